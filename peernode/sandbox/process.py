@@ -10,6 +10,7 @@ import errno
 import os
 import signal
 import subprocess
+import threading
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
@@ -76,12 +77,21 @@ def _handle(pid: int) -> Iterator[int | None]:
 
 @contextmanager
 def uninterrupted() -> Iterator[None]:
-    """Hold back signals until a process is started and noted. What is started inherits that: see `run_daemon`."""
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, INTERRUPTS)
+    """Hold back signals until a process is started and noted. Not by the mask: what is started would inherit that.
+
+    Only the main thread is ever interrupted.
+    """
+    came: list[int] = []
+    is_main = threading.current_thread() is threading.main_thread()
+    heard = [it for it in INTERRUPTS if is_main and signal.getsignal(it) not in (signal.SIG_IGN, None)]
+    before = {it: signal.signal(it, lambda number, _: came.append(number)) for it in heard}
     try:
         yield
     finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)
+        for heard_of, handler in before.items():
+            signal.signal(heard_of, handler)
+        for number in came:
+            signal.raise_signal(number)
 
 
 _started: list[subprocess.Popen[bytes]] = []
