@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
-from typing import Any, Generic, Literal, NamedTuple, TypeVar
+from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
 
 from .answers import (
     Cached,
@@ -261,7 +261,7 @@ def release(lease: Lease) -> Request[object]:
 
 def create_keyspace(name: str, policy: str | None, voters: Iterable[str] | None) -> Request[Keyspace]:
     named = None if voters is None else list(voters)
-    return Request("keyspace.create", {"name": name, "policy": policy, "voters": named})
+    return Request("keyspace.create", {"name": name, "policy": policy, "voters": named}, _keyspace)
 
 
 def keyspaces() -> Request[list[Keyspace]]:
@@ -269,7 +269,13 @@ def keyspaces() -> Request[list[Keyspace]]:
 
 
 def keyspace(name: str) -> Request[Keyspace]:
-    return Request("keyspace.show", {"name": name})
+    return Request("keyspace.show", {"name": name}, _keyspace)
+
+
+def _keyspace(answer: Keyspace) -> Keyspace:
+    """Without the token, which is no part of it: programs compare what different calls say of one keyspace."""
+    cast("dict[str, object]", answer).pop("token", None)
+    return answer
 
 
 def set_voters(timeout_s: float, name: str, voters: Iterable[str], force: bool) -> Request[Keyspace]:

@@ -280,7 +280,7 @@ class KvGet(kv.Params, frozen=True):
 class Whole(kv.KvGet, frozen=True): ...
 
 def get(api, params, answer):
-    tracking.GET(api, kv.KvGet(params.key, params.keyspace), answer)
+    kv.get(api, kv.KvGet(params.key, params.keyspace), answer)
 
 methods.METHODS["kv.get"] = methods.Method(KvGet, get)
 """
