@@ -94,6 +94,9 @@ class Config(msgspec.Struct, frozen=True):
     word_gap_s: float = 0.1
     """In a large cluster an observer gathers its reports for so long, as each has to reach thousands. The first
     one goes at once."""
+    silent_settle_s: float = 5.0
+    """When many members of a large cluster are silent, their number must have stayed the same for so long before any
+    is called dead: longer than a new observer takes to find one that it has never met."""
     avoid_s: float = 10.0
     """A neighbour on the rings that was dialled in vain is passed over for so long, or until there is a verdict on
     it."""

@@ -80,6 +80,8 @@ class Doubt(msgspec.Struct, frozen=True):
     ripe_s: float = inf
     news_s: float = -inf
     """A member that is alive does not become suspect before this time."""
+    is_refused: bool = False
+    """Whether a machine has answered at its address, that nothing listens there."""
 
     def holds(self, now_s: float) -> Evidence | None:
         """The evidence that counts by now."""

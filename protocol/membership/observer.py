@@ -279,7 +279,8 @@ class Observer:
                 ripe_s = inf
         # Where many start at once a first dial may run out of time: no news, while the newcomer has some left.
         can_wait = failed.outcome in TIMED_OUT and not member.was_met
-        member.doubt = Doubt(words, evidence, ripe_s, news_s=due_s if can_wait else -inf)
+        is_refused = failed.outcome is DialOutcome.REFUSED
+        member.doubt = Doubt(words, evidence, ripe_s, due_s if can_wait else -inf, is_refused)
 
     def _watch_link(self, turn: Turn, member: Member, up: Up) -> bool:
         config, now_s, node = self._config, turn.now.mono_s, member.node

@@ -7,8 +7,11 @@ the observers, and at least two. Each node computes the observers from its own t
 the word of the next member but one on a ring counts as well.
 
 A member that anybody accuses is no observer, and the next one takes its place. Otherwise nobody could judge the lost
-part of a cluster, whose observers are mostly lost with it. So here, unlike in a mesh, both sides of a split call each
-other dead, whatever their size, and take it back when the split heals.
+part of a cluster, whose observers are mostly lost with it. So each side of a split has its quorums, and it takes
+another count to tell the larger one: which part of all members is silent. Observers find these ring by ring, and lose
+some from sight. So when many are, verdicts wait until their number has settled, and it has to be well below half.
+That does not hold them up where this node's own dials are mostly refused: then the network works. They also wait
+when the dead come back, as these bring along what they held against others while they were cut off.
 
 A member that is about to be accused by a quorum answers itself. It publishes a newer record, which reaches everybody
 as fast as the accusations did, and voids them. A single accuser means a broken path between two members, and does not
@@ -36,6 +39,9 @@ SLACK = 2
 CASE_S = 0.0002
 """The pause between two rulings, for each member that is judged. Where hundreds are lost at once, there is other
 work, too."""
+SILENT_FEW, SILENT_STEP, SILENT_MAX = 1 / 8, 1 / 32, 0.45
+"""Parts of all members. More than few that are silent may be the first of a split; by less than a step their number
+has not changed; from the last on nobody is called dead for silence."""
 
 
 class RingVerdicts(Verdicts):
@@ -49,6 +55,16 @@ class RingVerdicts(Verdicts):
         self._moved: set[NodeId] = set()
         """Members that may have become observers, or ceased to be, since the last ruling."""
         self._rested_s = self._speak_after_s = 0.0
+        self._silent = 0.0
+        """Which part of the members was silent when that last changed."""
+        self._trusted_s = -inf
+        """From when on silence counts."""
+        self._dead: dict[NodeId, int] = {}
+        """The run of each member that is dead."""
+        self._returned_s = -inf
+        """When one of these was last found to live."""
+        self._held: set[NodeId] = set()
+        """Members that were judged while it did not."""
 
     def reopen(self) -> None:
         """Judge again, but not at once: much may come at the same time, and is judged together."""
@@ -141,6 +157,8 @@ class RingVerdicts(Verdicts):
         self._take(node, Spoken(0, 0, (), b""))
         del self._table.words[node]
         self._open.discard(node)
+        self._held.discard(node)
+        self._dead.pop(node, None)
         self._moved.discard(node)
 
     # What follows
@@ -175,7 +193,9 @@ class RingVerdicts(Verdicts):
         return any(it.evidence in ACCUSING for author, it in said.items() if author != self._me)
 
     def rule(self, now_s: float) -> list[Ruling]:
+        self._note_returns(now_s)
         self._open_beside()
+        self._weigh_silence(now_s)
         cases, self._open = self._open | self._quorum_s.keys() | self._unsettled(), set()
         self.deadline_s = inf
         self._rested_s = now_s + max(self._config.beat_gap_s, CASE_S * len(cases))
@@ -184,7 +204,48 @@ class RingVerdicts(Verdicts):
             member = self._table.members.get(node)
             if member is not None and member.state is not State.LEFT:
                 rulings.append(self._rule(member, self._bench_for(member), now_s))
+        if now_s < self._trusted_s:
+            self._held |= cases
+            self._look_again(self._trusted_s)
         return [ruling for ruling in rulings if ruling.is_news]
+
+    def _note_returns(self, now_s: float) -> None:
+        for member in filter(None, map(self._table.members.get, self._moved)):
+            if member.state is State.DEAD:
+                self._dead[member.node] = member.run
+            elif self._dead.pop(member.node, None) == member.run:
+                self._returned_s = now_s
+
+    def _weigh_silence(self, now_s: float) -> None:
+        silent = sum(map(self._is_silent, self._against)) / (self._overlay.live + 1)
+        if max(silent, self._silent) <= SILENT_FEW or self._is_mostly_refused():
+            self._silent, self._trusted_s = 0.0, -inf
+        elif silent >= SILENT_MAX:
+            self._silent, self._trusted_s = silent, inf
+        elif abs(silent - self._silent) > SILENT_STEP or self._trusted_s == inf:
+            self._silent, self._trusted_s = silent, now_s + self._config.silent_settle_s
+        self._trusted_s = max(self._trusted_s, self._returned_s + self._config.silent_settle_s)
+        if now_s >= self._trusted_s:
+            self._open |= self._held
+            self._held.clear()
+
+    def _silence_counts(self, live: int, accusers: int, now_s: float) -> bool:
+        return now_s >= self._trusted_s
+
+    def _is_silent(self, node: NodeId) -> bool:
+        """Whether a member should be there, and is missed by some, none of whom finds it CLOSED."""
+        member = self._table.members.get(node)
+        if member is None or member.state in GONE:
+            return False
+        found = {
+            it.evidence for it in self._against[node].values() if (it.run, it.incarnation) == member.order
+        }
+        return Evidence.UNREACHABLE in found and Evidence.CLOSED not in found
+
+    def _is_mostly_refused(self) -> bool:
+        observed = self._overlay.subjects(self._table.members)
+        doubts = [it.doubt for it in observed if it.doubt is not None and it.state not in GONE]
+        return 2 * sum(doubt.is_refused for doubt in doubts) > len(doubts)
 
     def _look_again(self, at_s: float) -> None:
         super()._look_again(max(at_s, self._rested_s))

@@ -20,8 +20,9 @@ called them dead: so a newcomer need not wait for the votes of the long dead. Me
 so the smaller side of a split never has a quorum.
 
 A *quorum* is more than half of the live observers, and at least two. If only this node is left, its own CLOSED is
-enough, since a refused connection is the kernel's word. Silence is not enough: of two nodes neither ever calls the
-silent other one dead, and both stay writable.
+enough, since a refused connection is the kernel's word. Silence is no such proof: where nobody finds the member
+CLOSED, the accusers have to be more than half of all that should be there, the accused included. So of two nodes
+neither ever calls the silent other one dead, nor does a half of a cluster the other half, and all stay writable.
 
 A report of STALLED accuses nobody. It holds up a quorum that finds the member unreachable, but not for ever: the
 refute window is `stall_s` then, as it may come from a proxy that answers for the dead. Against CLOSED it says
@@ -40,9 +41,6 @@ An observer that reads its messages late goes on hearing the dead. Against a quo
 echo therefore counts from when the echoed heartbeat was sent, not from when it was read. (Its stamp tells that,
 compared with the last heartbeat that came here.) If the member is only unreachable, the late reader is waited for, as
 it may be the one that still has a way to it.
-
-When a cluster is split in half, both halves call each other dead, as each is a majority of those that are not
-accused. Healing undoes it.
 
 What nobody can know is whether evidence is independent. The reports of a whole rack may share one broken switch.
 """
@@ -72,6 +70,11 @@ def is_quorum(live: int, accusers: int, own: Evidence | None) -> bool:
     if live == 1:
         return own is Evidence.CLOSED
     return accusers >= max(2, live // 2 + 1)
+
+
+def is_larger_side(live: int, accusers: int) -> bool:
+    """Whether so many accusers are more than half of so many live observers and the accused."""
+    return 2 * accusers > live + 1
 
 
 class Testimony(msgspec.Struct, frozen=True):
@@ -284,7 +287,8 @@ class Verdicts:
             hearers = self._up_to_date(hearers, member, bench, now_s)
         self._look_again(max(hearers.values(), default=inf))
         accusers = sum(evidence is not Evidence.STALLED for evidence in against.values())
-        has_quorum = is_quorum(live, accusers, own) and not hearers
+        is_proof = Evidence.CLOSED in against.values() or self._silence_counts(live, accusers, now_s)
+        has_quorum = is_proof and is_quorum(live, accusers, own) and not hearers
         if member.state is State.DEAD and not hearers:
             return Ruling(member, State.DEAD, member.why)
         if self._has_stood(member, has_quorum, self._window_s(against), now_s):
@@ -299,6 +303,10 @@ class Verdicts:
         if member.doubt is not None or against or member.state is State.DEAD:
             return Ruling(member, State.SUSPECT, self._words(member, against, hearers))
         return Ruling(member, State.ALIVE, "announced")
+
+    def _silence_counts(self, live: int, accusers: int, now_s: float) -> bool:
+        """Whether it cannot be the same on the side of the accused, the other way round."""
+        return is_larger_side(live, accusers)
 
     def _is_linked(self, member: Member, now_s: float) -> bool:
         """Whether there is a link. It is not silent, or there would be a doubt."""

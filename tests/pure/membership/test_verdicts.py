@@ -157,7 +157,7 @@ def test_the_smaller_side_of_a_split_has_no_quorum() -> None:
 
 
 def test_the_larger_side_of_a_split_has_one() -> None:
-    """Three of five: the second verdict counts without the first dead."""
+    """Three of five. Two are not enough, also when the first verdict has left four."""
     court = Court("abxy")
     for name in "xy":
         court.doubts(name, UNREACHABLE)
@@ -166,7 +166,10 @@ def test_the_larger_side_of_a_split_has_one() -> None:
 
     court.judged(0.0)
     assert court.judged(WINDOW_S) == "alive alive dead suspect"
-    assert court.judged(2 * WINDOW_S) == "alive alive dead dead"
+    assert court.judged(2 * WINDOW_S) == "alive alive dead suspect"
+    court.says("b", "xy")
+    court.judged(2 * WINDOW_S)
+    assert court.judged(4 * WINDOW_S) == "alive alive dead dead"
 
 
 def test_whom_this_node_holds_for_closed_does_not_vote_on_others() -> None:

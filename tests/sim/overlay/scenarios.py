@@ -65,6 +65,8 @@ class Cluster(World):
         """How long after its death each victim was called dead, by whom."""
         self.false: list[str] = []
         """Living machines that were called dead by those that could reach them."""
+        self.called_dead: dict[Machine, set[Machine]] = {}
+        """Whom each has ever called dead."""
         self.hops: dict[bytes, dict[Machine, int]] = {}
         self.start_as_one()
         self.advance(WARM_S)
@@ -73,6 +75,7 @@ class Cluster(World):
         subject = self.by_id[change.node]
         if change.state != State.DEAD:
             return
+        self.called_dead.setdefault(machine, set()).add(subject)
         if subject.node is None:
             self.found_s.setdefault(subject, {})[machine] = self.now - self.died_s[subject]
         elif subject.side == machine.side:
@@ -141,29 +144,25 @@ def crash(seed: int, size: int) -> Outcome:
     return outcome
 
 
-def split(seed: int, size: int) -> Outcome:
-    """Cut in half for 10 s: each half says so of the other, and all are one again 5 s after it heals."""
-    outcome, cluster = Outcome("split", size, seed), Cluster(seed, size)
-    far = cluster.rng.sample(cluster.machines, size // 2)
+def split(seed: int, size: int, part: float = 0.5, for_s: float = 25.0) -> Outcome:
+    """Cut in two for a while: only a larger side calls the other dead, and all are one again 5 s after it heals."""
+    outcome, cluster = Outcome(f"split{part:.0%}", size, seed), Cluster(seed, size)
+    far = cluster.rng.sample(cluster.machines, round(size * part))
     for machine in far:
         machine.side = 1
+    judges = [machine for machine in cluster.machines if not machine.side and 2 * len(far) < size]
 
     def is_told() -> bool:
-        """By everybody, about everybody beyond the cut."""
-        states = (
-            (member.state, cluster.by_id[node].side != machine.side)
-            for machine in cluster.live
-            if machine.node is not None
-            for node, member in machine.node.membership.table.members.items()
-        )
-        return all((state is State.DEAD) == is_beyond for state, is_beyond in states)
+        return all(cluster.called_dead.get(judge, set()) >= set(far) for judge in judges)
 
-    outcome.within("told", cluster.until(is_told, 20.0, 0.25), 8.0)
-    outcome.require(not cluster.false, "\n".join(cluster.false[:3]))
-    cluster.advance(max(0.0, 10.0 - outcome.figures["told"]))
+    if judges:
+        outcome.within("told", cluster.until(is_told, 20.0, 0.25), 15.0)
+    cluster.advance(max(0.0, for_s - outcome.figures.get("told", 0.0)))
     for machine in far:
         machine.side = 0
     outcome.within("healed", cluster.until(cluster.is_one, 20.0, 0.25), 5.0)
+    wrong = [it.name for it, dead in cluster.called_dead.items() if it not in judges or not dead <= set(far)]
+    outcome.require(not wrong, f"{len(wrong)} call the living dead without a majority: {wrong[:3]}")
     return outcome
 
 
@@ -350,4 +349,9 @@ STARVED = {
 SCENARIOS: dict[str, Callable[[int, int], Outcome]] = {
     scenario.__name__: scenario
     for scenario in (join, crash, split, leave, traffic, broadcast, collapse, remnant, grow, restart)
-} | {"stall": stall, "stall-blind": partial(stall, tells_acks=False), **STARVED}
+} | {
+    "split30%": partial(split, part=0.3, for_s=10.0),
+    "stall": stall,
+    "stall-blind": partial(stall, tells_acks=False),
+    **STARVED,
+}

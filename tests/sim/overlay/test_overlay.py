@@ -8,7 +8,8 @@ from .scenarios import SCENARIOS
 
 
 @pytest.mark.parametrize(
-    "name", ["join", "crash", "split", "leave", "traffic", "broadcast", "collapse", "remnant", "restart"]
+    "name",
+    ["join", "crash", "split", "split30%", "leave", "traffic", "broadcast", "collapse", "remnant", "restart"],
 )
 def test_a_cluster_too_large_for_a_mesh(name: str) -> None:
     """40 members, half of which would be a mesh: what the scenario promises holds."""

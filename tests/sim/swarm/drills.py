@@ -355,14 +355,14 @@ def all_isolated(swarm: Swarm) -> None:
 
 
 def split_in_half(swarm: Swarm) -> None:
-    """Of an even number each half may call the other dead, of two neither; healed, all are alive at once."""
+    """Neither half calls the other dead; healed, all are alive at once."""
     names = settled(swarm)
     one, other = names[: len(names) // 2], names[len(names) // 2 :]
     split(swarm, one, other)
     swarm.advance(LONG_S)
-    if len(names) == 2:
-        nobody_died(swarm)
-        all_suspect(swarm, names, names)
+    nobody_died(swarm)
+    all_suspect(swarm, one, other)
+    all_suspect(swarm, other, one)
     swarm.unblock(*swarm.blocked)
     until_alive(swarm)
 
@@ -461,7 +461,7 @@ DRILLS: dict[Drill, tuple[int, ...]] = {
     partitioned: (3, 4, 5),
     isolated: (2, 3, 4, 5),
     all_isolated: (3, 4, 5),
-    split_in_half: (2, 4),
+    split_in_half: (2, 4, 6),
     restarted_with_a_late_clock: (2, 3, 4, 5),
     refuses_where_never_reached: (2, 3, 4, 5),
     refuted: (3, 4, 5),

@@ -106,7 +106,7 @@ def paused_and_killed(swarm: Swarm) -> None:
 STALLS: dict[Drill, tuple[int, ...]] = {
     paused: (2, 3, 4, 5),
     paused_behind_nat: (2, 3, 4, 5),
-    paused_and_cut_off: (4, 5),
+    paused_and_cut_off: (5, 6),
     paused_and_missed_by_one: (3, 4, 5),
     paused_and_killed: (3, 4, 5),
 }

@@ -21,16 +21,24 @@ from .catching import Patch, assert_drill_catches
 from .drills import Drill
 
 
+def the_accused_does_not_count(patch: pytest.MonkeyPatch) -> None:
+    """Among those that should be there."""
+    patch.setattr(verdicts, "is_larger_side", lambda live, accusers: True)
+
+
 def half_is_enough(patch: pytest.MonkeyPatch) -> None:
+    the_accused_does_not_count(patch)
     patch.setattr(verdicts, "is_quorum", lambda live, accusers, own: accusers >= live / 2)
 
 
 def one_is_enough(patch: pytest.MonkeyPatch) -> None:
+    the_accused_does_not_count(patch)
     patch.setattr(verdicts, "is_quorum", lambda live, accusers, own: accusers >= 1)
 
 
 def silence_kills_when_alone(patch: pytest.MonkeyPatch) -> None:
     """As one of two."""
+    the_accused_does_not_count(patch)
     sound = verdicts.is_quorum
     patch.setattr(verdicts, "is_quorum", lambda live, *rest: live == 1 or sound(live, *rest))
 
@@ -65,6 +73,7 @@ def silence_kills(patch: pytest.MonkeyPatch) -> None:
 
 def a_stall_accuses(patch: pytest.MonkeyPatch) -> None:
     """Like a lost host."""
+    the_accused_does_not_count(patch)
     sound = verdicts.is_quorum
     patch.setattr(verdicts, "is_quorum", lambda live, accusers, own: sound(live, live, own))
 
@@ -246,6 +255,7 @@ def a_goodbye_is_undone_by_a_link(patch: pytest.MonkeyPatch) -> None:
 
 
 MUTANTS: list[tuple[Patch, Drill, int, str]] = [
+    (the_accused_does_not_count, drills.split_in_half, 4, "V2"),
     (half_is_enough, drills.partitioned, 5, "V2"),
     (one_is_enough, drills.partitioned, 3, "V2"),
     (silence_kills_when_alone, drills.lost_power, 2, "V2"),
@@ -254,8 +264,8 @@ MUTANTS: list[tuple[Patch, Drill, int, str]] = [
     (silence_kills, stalls.paused, 3, "V2"),
     (a_stall_accuses, stalls.paused, 3, "V2"),
     (acknowledgements_are_ignored, stalls.paused_behind_nat, 3, "V2"),
-    (a_stall_holds_nobody_up, stalls.paused_and_cut_off, 4, "V2"),
-    (a_stall_holds_up_for_ever, stalls.paused_and_cut_off, 4, "V1"),
+    (a_stall_holds_nobody_up, stalls.paused_and_cut_off, 5, "V2"),
+    (a_stall_holds_up_for_ever, stalls.paused_and_cut_off, 5, "V1"),
     (the_isolated_blame_the_others, drills.all_isolated, 4, "V2"),
     (a_broken_link_is_news, drills.links_reset, 3, "V4"),
     (an_answer_is_as_good_as_a_byte, drills.links_carry_nothing, 3, "V4"),
@@ -268,7 +278,7 @@ MUTANTS: list[tuple[Patch, Drill, int, str]] = [
     (the_dead_vote, drills.lost_power_one_by_one, 5, "V1"),
     (the_closed_vote, drills.killed_together, 5, "V1"),
     (the_silent_do_not_vote, drills.partitioned, 5, "V2"),
-    (the_word_of_hearers_is_ignored, drills.heard_by_one, 4, "I9"),
+    (the_word_of_hearers_is_ignored, drills.heard_by_one, 5, "I9"),
     (verdicts_are_not_told, drills.newcomer_hears_of_the_dead, 5, "V1"),
     (nobody_seconds, drills.killed_just_joined, 3, "V1"),
     (no_lag_credit, stalls.paused, 3, "V4"),
