@@ -157,9 +157,6 @@ it again."""
 CLIENT_SUBSCRIPTIONS_MAX = 256
 """Subscriptions of one client at a time."""
 
-CLIENT_TIED_MAX = 1024
-"""Keys that are deleted when one client is gone."""
-
 LOCK_TTL_MS_MIN = 100
 """A shorter lease could be over before the answer that grants it."""
 

@@ -58,6 +58,9 @@ class Config(msgspec.Struct, frozen=True):
 
     settle_s: float = 2.0
     """How long the first write after a start waits for peers that confirm our numbers and tell their clocks."""
+    first_sync_s: float = 2.0
+    """How much longer a write that rests on what is here, such as a count, waits for the first sync. Both together
+    are less than a client waits for its answer."""
 
     redial_min_s: float = 0.05
     redial_max_s: float = 2.0

@@ -73,6 +73,11 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
         return 0 < self.expires_ms < VERSIONED
 
     @property
+    def is_by_run(self) -> bool:
+        """Whether it ends with a run of its author."""
+        return self.expires_ms >= BY_RUN
+
+    @property
     def is_counter(self) -> bool:
         return COUNTED <= self.expires_ms < BY_RUN or self.renews >= ENDING
 

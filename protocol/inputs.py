@@ -129,6 +129,14 @@ class Put(Event, frozen=True):
     """It is also hidden where the node was not heard for so long; 0: never."""
     context: str | None = None
     """In a `manual` keyspace: cover what a reader has seen who was told this, and no other version."""
+    holder: object = None
+    """With `while_alive`: the key also ends when this `HangUp` comes, unless it was written anew."""
+
+
+class HangUp(Event, frozen=True):
+    """The client that was the `holder` of some keys is gone. It gets no answer."""
+
+    ref: object
 
 
 class Touch(Event, frozen=True):
@@ -349,6 +357,12 @@ class KeepKeyspace(Event, frozen=True):
 
 class SkipFirstSync(Event, frozen=True):
     """There is nobody left who could tell which keyspaces there are: go on with what is here. Answered by `Done`."""
+
+    ref: object
+
+
+class Settle(Event, frozen=True):
+    """Answered by `Done` when no write is put off any more because this node has just started."""
 
     ref: object
 

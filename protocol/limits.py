@@ -165,6 +165,9 @@ WRITES_WAITING_MAX = 10_000
 READS_WAITING_MAX = 10_000
 """Reads that wait for what another node had seen."""
 
+CLIENT_TIED_MAX = 1024
+"""Keys that are deleted when one client is gone."""
+
 VOIDED_MAX = 16
 """Lineages whose wrong stamps a member's record declares void. The oldest go first."""
 

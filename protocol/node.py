@@ -18,7 +18,19 @@ from .effects import (
     Halt,
     Reply,
 )
-from .inputs import Barrier, Confirm, Durable, Event, LinkDown, LinkUp, PersistFailed, Received, Start, Tick
+from .inputs import (
+    Barrier,
+    Confirm,
+    Durable,
+    Event,
+    LinkDown,
+    LinkUp,
+    PersistFailed,
+    Received,
+    Settle,
+    Start,
+    Tick,
+)
 from .links.links import Links
 from .links.signing import Signer
 from .outcomes import Done, Passed
@@ -58,12 +70,14 @@ class Node(Queries):
             self.settling,
             self.mending,
             self.broadcast,
+            self.first_sync,
             self.sync,
             self.comparing,
             self.serving,
             self.defining,
             self.deciding,
             self.admission,
+            self.ties,
             self.writing,
             self.reading,
             self.transactions,
@@ -99,6 +113,7 @@ class Node(Queries):
             PersistFailed: self._failed,
             Barrier: lambda turn, barrier: turn.reply_after_commit(barrier.ref, Passed()),
             Confirm: lambda turn, confirm: turn.reply_after_commit(confirm.ref, Done()),
+            Settle: self.admission.when_settled(lambda turn, settle: turn.do(Reply(settle.ref, Done()))),
         }
         for part in parts:
             for kind, take in part.events().items():
@@ -159,7 +174,7 @@ class Node(Queries):
         self.membership.start(turn.now)
         self.acquaintances.find(turn, event)
         is_alone = not self.membership.contacts.has_seeds and self.membership.table.is_alone()
-        self.settling.start(turn, alone=is_alone and not self.sync.awaits_first)
+        self.settling.start(turn, alone=is_alone and not self.first_sync.is_awaited)
         self._tick(turn, Tick())
 
     def _tick(self, turn: Turn, _: Tick) -> None:

@@ -14,10 +14,10 @@ from .limits import OTHERS_KEPT_MAX, SEEDS_MAX
 from .membership.membership import Membership
 from .membership.table import GONE
 from .part import Part, Take
+from .replica.first_sync import FIRST_MARK, First, FirstSync
 from .replica.replica import Replica
 from .replica.settling import Identity
 from .replica.store import Store
-from .replica.sync import FIRST_MARK, Sync
 from .turn import Turn
 
 SEED_RECORD = "seed"
@@ -33,10 +33,10 @@ class Others(Part):
     """Finds them."""
 
     def __init__(
-        self, identity: Identity, store: Store, replica: Replica, sync: Sync, membership: Membership
+        self, identity: Identity, store: Store, replica: Replica, first: FirstSync, membership: Membership
     ) -> None:
         self._identity, self._store = identity, store
-        self._replica, self._sync, self._membership = replica, sync, membership
+        self._replica, self._first, self._membership = replica, first, membership
 
     def events(self) -> Mapping[type, Take]:
         return {Join: lambda turn, join: self._dial(turn, join.seeds)}
@@ -44,7 +44,7 @@ class Others(Part):
     @property
     def addresses(self) -> tuple[str, ...] | None:
         """Those of the other members, those first that live. None: it does not know all of them yet."""
-        if self._sync.awaits_first:
+        if self._first.is_awaited:
             return None
         members, barred = self._membership.table.members, self._membership.contacts.barred
         known = sorted((it.state in GONE, node) for node, it in members.items() if node not in barred)
@@ -65,8 +65,10 @@ class Others(Part):
                 contacts.add_seed(address, turn.now.mono_s)
         was_alone = start.others == ()  # a seed may be this node itself, under another name
         is_new = not (members or self._replica.vector or was_alone) and self._store.mark(FIRST_MARK) is None
-        awaits_first = (is_new or self._identity.is_copy) and (contacts.has_seeds or bool(members))
-        self._sync.start(turn, awaits_first=awaits_first, has_forgotten=has_forgotten)
+        if has_forgotten:
+            self._first.start(turn, First.FORGOTTEN)
+        elif (is_new or self._identity.is_copy) and (contacts.has_seeds or members):
+            self._first.start(turn, First.AWAITED if is_new else First.COPIED)
 
     def _dial(self, turn: Turn, addresses: tuple[str, ...]) -> None:
         """They are stored, as a node may be killed before it has met anybody."""

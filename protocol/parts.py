@@ -40,9 +40,10 @@ from .replica.broadcast import Broadcast
 from .replica.changes import Changes
 from .replica.comparing import Comparing
 from .replica.counting import Counting
-from .replica.deciding import Deciding
+from .replica.deciding import Deciding, writer_of
 from .replica.defining import Defining
 from .replica.erasing import Erasing
+from .replica.first_sync import FirstSync
 from .replica.losers import Losers
 from .replica.mending import Mending, Voided
 from .replica.messages import MARKERS_SINCE
@@ -53,6 +54,7 @@ from .replica.serving import Serving
 from .replica.settling import Identity, Settling, fresh_lineage
 from .replica.store import Store
 from .replica.sync import Sync
+from .replica.ties import Ties
 from .replica.writing import Writing
 from .turn import Turn
 from .types import Instant, Keys, LinkId, NodeId, node_text
@@ -138,9 +140,10 @@ class Parts:
             random,
             self._declare_store,
         )
-        self.admission = Admission(self.settling)
-        self.sync = Sync(config, self.replica, store, self.settling)
-        self.serving = Serving(config, self.replica, store, lambda: self.sync.is_ignorant)
+        self.first_sync = FirstSync(config, self.replica, store)
+        self.admission = Admission(self.settling, self.first_sync, self.replica.keyspaces)
+        self.sync = Sync(config, self.replica, store, self.settling, self.first_sync)
+        self.serving = Serving(config, self.replica, store, lambda: self.first_sync.is_ignorant)
         self.comparing = Comparing(config, self.replica, self.sync, self._older)
         self.erasing = Erasing(
             self.replica, store, self.time, now, self.membership.table.expected, self._older
@@ -160,7 +163,8 @@ class Parts:
         self.primaries = Primaries(
             config, identity, self.replica, self.settling, self.membership, self.transactions
         )
-        self.counting = Counting(self.replica, store, identity.run, self.time.time_ms, self._older)
+        writer = writer_of(keys.node_id, identity.run, now)
+        self.counting = Counting(self.replica, store, writer, self.time.time_ms, self._older)
         self.losers = Losers(
             self.replica,
             store,
@@ -169,11 +173,13 @@ class Parts:
             self._older,
         )
         self.deciding = Deciding(
-            self.replica, store, identity.run, now, self._older, self._name_of, self.losers, self.time.time_ms
+            self.replica, store, writer, self._older, self._name_of, self.losers, self.time.time_ms
         )
+        self.ties = Ties(self.replica, self._older)
         self.writing = Writing(
             self.replica,
             self.sync,
+            self.ties,
             self.time,
             store,
             self.transactions.write,
@@ -209,7 +215,7 @@ class Parts:
         self.changes = Changes(self.replica, store, self.owners.living, self.owners.between)
         self.broadcast = Broadcast(config, self.replica, self.sync, self.writing, links)
         self.handover = Handover(self.replica, self.sync, self.membership)
-        self.acquaintances = Others(identity, store, self.replica, self.sync, self.membership)
+        self.acquaintances = Others(identity, store, self.replica, self.first_sync, self.membership)
         self.links: dict[LinkId, PeerLink] = {}
         """All that are up."""
         self.expelling = Expelling(self, self.links)

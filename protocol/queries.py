@@ -227,6 +227,10 @@ class Queries(Parts):
         return self.writing.why_not(since)
 
     @property
+    def why_no_counts(self) -> Refused | None:
+        return self.counting.why_not()
+
+    @property
     def seen(self) -> list[Head]:
         """All that clients of this node may have seen by now. It is another list as soon as that is more."""
         return self.reading.seen
@@ -254,7 +258,12 @@ class Queries(Parts):
     @property
     def awaits_first_sync(self) -> bool:
         """Whether it has still to hear from others what there is."""
-        return self.sync.awaits_first
+        return self.first_sync.is_awaited
+
+    @property
+    def why_blank(self) -> Refused | None:
+        """Why it cannot say what is not there, and so lists nothing; None: it can."""
+        return self.replica.blank
 
     @property
     def is_catching_up(self) -> bool:

@@ -77,6 +77,8 @@ def conflicts(api: Api, params: KvConflicts, answer: Answer[Conflicts]) -> None:
 
 
 def found_conflicts(api: Api, params: KvConflicts) -> Conflicts | Refused:
+    if api.node.why_blank is not None:
+        return api.node.why_blank
     if params.keyspace is None:
         used = [*api.node.keyspaces(), *api.node.keyspaces_in_use(api.now()), define(DEFAULT_KEYSPACE)]
         meant = sorted(used, key=lambda one: one.id)

@@ -112,7 +112,10 @@ def list_all(api: Api, _: Params, answer: Answer[list[Keyspace]]) -> None:
         found = [*api.node.keyspaces(), *api.node.keyspaces_in_use(api.now())]
         answer([keyspace_view(api, definition) for definition in sorted(found, key=lambda one: one.name)])
 
-    api.once_stored(read)
+    if api.node.why_blank is not None:
+        answer(api.node.why_blank)
+    else:
+        api.once_stored(read)
 
 
 def show(api: Api, params: KeyspaceShow, answer: Answer[Keyspace]) -> None:

@@ -11,9 +11,9 @@ from peernode.protocol.clock import stamp_ms
 from peernode.protocol.commit.part import stamp_text
 from peernode.protocol.commit.task import Committed, Conflicted, Snapshot
 from peernode.protocol.commit.task import Found as Copy
-from peernode.protocol.effects import BY_RUN, Entry
+from peernode.protocol.effects import Entry
 from peernode.protocol.errors import Outcome, Refused
-from peernode.protocol.inputs import ACKS_WAIT_MS, Barrier, Delete, Put, PutMany, QuorumRead
+from peernode.protocol.inputs import ACKS_WAIT_MS, Barrier, Delete, HangUp, Put, PutMany, QuorumRead
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 from peernode.protocol.limits import BATCH_ITEMS_MAX, SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SILENCE_S_MAX
 from peernode.protocol.outcomes import Nothing, Written
@@ -22,10 +22,9 @@ from peernode.protocol.replica.reading import Page
 from peernode.protocol.replica.store import damaged_row
 from peernode.protocol.replica.versions import Shown
 
-from ..limits import CLIENT_TIED_MAX
 from .api import Api
 from .conflicts import undecided
-from .lag import NO_LAG, Lag, get_fresh, is_older, lag_here, with_lag
+from .lag import NO_LAG, Lag, get_fresh, lag_here, lag_within, with_lag
 from .names import name_of, version_of
 from .notices import Outlet
 from .params import Answer, Params, T
@@ -182,7 +181,7 @@ class Listing(Lag):
     damaged: NotRequired[list[bytes]]
 
 
-def put(api: Api, params: KvPut, answer: Answer[Stored]) -> None:
+def put(api: Api, params: KvPut, answer: Answer[Stored], outlet: Outlet) -> None:
     if params.lives is not None and params.ttl_ms is not None:
         answer(Refused("invalid", "a key lives for a time or while its node does, not both"))
         return
@@ -220,29 +219,11 @@ def put(api: Api, params: KvPut, answer: Answer[Stored]) -> None:
             while_alive=params.lives is not None,
             silence_s=-(-(params.silence_ms or 0) // 1000),
             context=params.context,
+            holder=outlet if params.lives == "connection" else None,
         )
     )
-
-
-def put_for(api: Api, params: KvPut, answer: Answer[Stored], outlet: Outlet) -> None:
-    """The same for a client whose connection matters."""
-    if params.lives != "connection":
-        put(api, params, answer)
-        return
-
-    slot = (params.keyspace, params.key)
-    if len(outlet.tied) >= CLIENT_TIED_MAX and slot not in outlet.tied:
-        text = f"{CLIENT_TIED_MAX} keys live as long as this connection"
-        answer(Refused("overloaded", text, "open another connection for more"))
-        return
-
-    def reply(outcome: object) -> None:
-        if isinstance(outcome, dict):
-            gone = Delete(lambda _: None, *slot, if_version=outcome["version"])
-            outlet.tied[slot] = lambda: api.dispatch(gone)
-        answer(outcome)  # type: ignore[arg-type]
-
-    put(api, params, reply)
+    if params.lives == "connection":
+        outlet.tie(HangUp, lambda: api.dispatch(HangUp(outlet)))
 
 
 def get(api: Api, params: KvGet, answer: Answer[Item]) -> None:
@@ -250,21 +231,24 @@ def get(api: Api, params: KvGet, answer: Answer[Item]) -> None:
     if params.level != "local":
         get_voted(api, params, answer)
         return
-    if params.max_lag_ms is not None and is_older(api, params.keyspace, params.max_lag_ms):
-        get_fresh(
-            api, params, params.max_lag_ms, lambda found, lag: voted_view(api, params, found, lag), answer
-        )
-        return
+    judged = None
+    if params.max_lag_ms is not None:
+        judged = lag_within(api, params.keyspace, params.max_lag_ms)
+        if judged is None:
+            get_fresh(
+                api, params, params.max_lag_ms, lambda found, lag: voted_view(api, params, found, lag), answer
+            )
+            return
 
     def read() -> Item | Refused:
-        found = api.node.get(params.keyspace, key, api.now())
+        found, lag = api.node.get(params.keyspace, key, api.now()), judged or lag_here(api, params.keyspace)
         if found is None:
-            return with_lag(not_found(key), lag_here(api, params.keyspace))
+            return with_lag(not_found(key), lag)
         if isinstance(found, Refused):
             return found
         if isinstance(found, Shown) and found.is_undecided:
             return undecided(api, found, params.keyspace)
-        view: Item = {**item_view(api, found), **lag_here(api, params.keyspace)}
+        view: Item = {**item_view(api, found), **lag}
         return view if params.after is not None or params.track else api.on_read(params.keyspace, found, view)
 
     if api.node.is_staged(params.keyspace, key):
@@ -277,7 +261,7 @@ def item_view(api: Api, entry: Entry) -> Item:
     return {
         "value": entry.value,
         "version": version_of(api, entry),
-        "modified_ms": stamp_ms(entry.renewed or entry.hlc),
+        "modified_ms": stamp_ms(entry.hlc if entry.is_counter else entry.rank[0]),
         "origin": name_of(api, entry.node),
         "expires_in_ms": left_ms(api, entry),
     }
@@ -398,7 +382,7 @@ def left_ms(api: Api, entry: Entry) -> int | None:
     """How long an entry has still to live; 0 only where that is as long as its node, so that no copy outlives it."""
     if not entry.expires_ms or (entry.is_counter and not entry.is_timed):
         return None
-    return 0 if entry.expires_ms >= BY_RUN else max(1, entry.expires_ms - api.node.time_ms(api.now()))
+    return 0 if entry.is_by_run else max(1, entry.expires_ms - api.node.time_ms(api.now()))
 
 
 def get_voted(api: Api, params: KvGet, answer: Answer[Item]) -> None:

@@ -39,10 +39,15 @@ def with_lag(refused: Refused, lag: Lag) -> Refused:
     return msgspec.structs.replace(refused, details=(*refused.details, *lag.items()))
 
 
-def is_older(api: Api, keyspace: str, max_lag_ms: int) -> bool:
-    """Whether this node's copy may be older than that. Nobody can tell where there is no primary."""
-    lag_ms = lag_here(api, keyspace).get("lag_ms")
-    return lag_ms is None or lag_ms > max_lag_ms
+def lag_within(api: Api, keyspace: str, max_lag_ms: int) -> Lag | None:
+    """How old this node's copy may be; None: older than that, or nobody can tell, as where there is no primary.
+
+    That is the age to be told, however late the answer is made: it counts from a moment of the call, and a copy only
+    gets newer.
+    """
+    lag = lag_here(api, keyspace)
+    lag_ms = lag.get("lag_ms")
+    return lag if lag_ms is not None and lag_ms <= max_lag_ms else None
 
 
 def get_fresh(

@@ -48,11 +48,20 @@ class Outlet:
     def __init__(self, send: Send) -> None:
         self._send = send
         self._open: list[Subscription] = []
-        self.tied: dict[object, Callable[[], object]] = {}
-        """What lives as long as this connection, and how to end it."""
+        self._tied: dict[object, Callable[[], object]] = {}
+        self._is_closed = False
+
+    def tie(self, what: object, end: Callable[[], object]) -> None:
+        """Let something live as long as this connection. A request may have waited until that was gone."""
+        if self._is_closed:
+            end()
+        else:
+            self._tied[what] = end
 
     def subscribe(self) -> Subscription | Refused:
         """Open a subscription. Its number counts within the connection. Refused when there are too many."""
+        if self._is_closed:
+            return Refused("unavailable", "the connection has ended")
         if len(self._open) >= CLIENT_SUBSCRIPTIONS_MAX:
             text = f"{CLIENT_SUBSCRIPTIONS_MAX} subscriptions are open on this connection"
             return Refused("overloaded", text, "open another connection for more")
@@ -77,9 +86,10 @@ class Outlet:
 
     def close(self) -> None:
         """The client is gone: end its subscriptions."""
+        self._is_closed = True
         for subscription in self._open:
             subscription.on_close()
         self._open.clear()
-        for end in self.tied.values():
+        for end in self._tied.values():
             end()
-        self.tied.clear()
+        self._tied.clear()

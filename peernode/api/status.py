@@ -6,9 +6,9 @@ from collections import Counter
 from typing import TYPE_CHECKING
 
 from peernode.protocol.commit.transaction import majority
-from peernode.protocol.keyspaces.names import OUT_OF_TOUCH
 from peernode.protocol.membership.table import State
 from peernode.protocol.queries import Skew
+from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
 from peernode.protocol.types import node_text
 
 from ..version import VERSION

@@ -77,7 +77,7 @@ class Tracking:
             self._changes.enter(self)
             self._runtime.on_decided.append(self._look_ahead)
             self._runtime.on_new_changes.append(self._hear)
-        outlet.tied[self] = lambda: self._leave(outlet)
+        outlet.tie(self, lambda: self._leave(outlet))
         number = self._numbers[outlet] = next(self._next_number)
         self._clients[number] = outlet
         return number

@@ -149,7 +149,7 @@ class Watch:
 
 def watch(api: Api, params: KvWatch, answer: Answer[Watched], outlet: Outlet) -> None:
     """Send `watch` {watch, token, events, more} for all that changes, and `resync` where the history is gone."""
-    meant = api.node.resolve(params.keyspace)
+    meant = api.node.why_blank or api.node.resolve(params.keyspace)
     if isinstance(meant, Refused):
         answer(meant)
         return

@@ -15,8 +15,8 @@ from peernode.protocol.config import Config
 from peernode.protocol.handover import Leave
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Start
-from peernode.protocol.keyspaces.names import OUT_OF_TOUCH
 from peernode.protocol.node import Node
+from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
 from peernode.protocol.types import NodeId
 
 from ..api import cache, event, members, watch

@@ -28,7 +28,7 @@ from typing import TypeVar
 
 from peernode.protocol.identity.certificates import Chain, from_pem, to_pem
 from peernode.protocol.identity.keys import NodeKey
-from peernode.protocol.replica.sync import FIRST_MARK, First
+from peernode.protocol.replica.first_sync import FIRST_MARK, First
 from peernode.protocol.types import Grant
 
 from ..store.commits import counts

@@ -120,7 +120,7 @@ class Call(Generic[T]):
             unnamed.add(self._request.method)
             self._tried = self._tried[:-1]
             return
-        self._answer, self.is_over = answer, not (is_behind(answer) and self._has_others)
+        self._answer, self.is_over = answer, not (lacks_something(answer) and self._has_others)
 
     def result(self) -> T:
         """What the answer means to the program, behind that block. Raises PeernodeError."""
@@ -144,6 +144,11 @@ class Call(Generic[T]):
 def takes_no_token(answer: object) -> bool:
     """Whether an older daemon has refused the parameter that names what was seen."""
     return isinstance(answer, PeernodeError) and answer.code == "invalid" and "field `after" in answer.message
+
+
+def lacks_something(answer: object) -> bool:
+    """Whether a node has carried out nothing for want of what another one may have."""
+    return is_behind(answer) or (isinstance(answer, PeernodeError) and "unsynced" in answer.details)
 
 
 def is_behind(answer: object) -> bool:

@@ -61,20 +61,6 @@ LOSERS = COUNTERS - 2
 HIDDEN = frozenset({SYSTEM_KEYSPACE, COUNTERS, VERSIONS, LOSERS})
 """Their entries are no keys of users."""
 
-TOO_EARLY = Refused(
-    "unavailable",
-    "this node has just started, and does not know yet which keyspaces there are",
-    "try again in a moment",
-    retryable=True,
-)
-
-OUT_OF_TOUCH = Refused(
-    "unavailable",
-    "this node has heard from no other member yet which keyspaces there are: it is new, lost its store, or is a copy",
-    "start one of the others, and see to it that they reach each other; if none is left for good: peernode sync skip",
-    retryable=True,
-)
-
 
 class Policy(msgspec.Struct, frozen=True):
     """What becomes of concurrent writes."""
@@ -154,7 +140,7 @@ class Keyspaces:
         """The names of keyspaces that were written without a definition."""
         self.epochs = Epochs()
         self.doubt: Refused | None = None
-        """Why this node cannot know yet which keyspaces there are; None: it can. Until then no name counts as one
+        """Why this node cannot know yet what was written elsewhere; None: it can. Until then no name counts as one
         without a definition: if it has voters, they would never find what is written."""
 
     def __len__(self) -> int:

@@ -1,4 +1,7 @@
-"""Requests of clients that come before the node is settled (see settling.py). They wait, in their order."""
+"""Requests of clients that come before the node is settled (see settling.py). They wait, in their order.
+
+Those that rest on what is here also wait a moment for the first sync: it is mostly over within milliseconds.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from ..inputs import (
     CreateKeyspace,
     Delete,
     DropKeyspace,
+    HangUp,
     Inquire,
     Keep,
     KeepKeyspace,
@@ -22,13 +26,16 @@ from ..inputs import (
     ReadFresh,
     Resolve,
     SetPrimary,
+    Settle,
     SetVoters,
     Touch,
     Transact,
 )
+from ..keyspaces.names import FWW, MANUAL, Keyspaces
 from ..limits import WRITES_WAITING_MAX
 from ..part import Part, Take
 from ..turn import Turn
+from .first_sync import FirstSync
 from .settling import Settling
 
 if TYPE_CHECKING:
@@ -60,6 +67,7 @@ ADMITTED = frozenset(
         ReadFresh,
         DropKeyspace,
         KeepKeyspace,
+        HangUp,
     )
 )
 """The requests that wait."""
@@ -68,34 +76,51 @@ ADMITTED = frozenset(
 class Admission(Part):
     """Lets requests through once the node is settled."""
 
-    def __init__(self, settling: Settling) -> None:
-        self._settling = settling
+    def __init__(self, settling: Settling, first: FirstSync, keyspaces: Keyspaces) -> None:
+        self._settling, self._first, self._keyspaces = settling, first, keyspaces
         self._waiting: deque[tuple[Take, Request]] = deque()
+        self._is_settled = False
 
     @property
     def deadline_s(self) -> float:
-        return self._settling.until_s if self._waiting else float("inf")
+        if not self._waiting:
+            return float("inf")
+        return self._first.expected_s if self._is_settled else self._settling.until_s
 
     def when_settled(self, carry_out: Take) -> Take:
         """The same handler, but it carries out what comes early only when the node is settled."""
         return partial(self._admit, carry_out)
 
     def tick(self, turn: Turn) -> None:
-        """Carry out the requests that waited, if the node is settled by now."""
-        if self._waiting and self._settling.settle(turn):
-            while self._waiting:
-                carry_out, request = self._waiting.popleft()
-                carry_out(turn, request)
+        """Carry out the requests that waited, as far as their time has come."""
+        while self._waiting and self._is_due(turn, self._waiting[0][1]):
+            carry_out, request = self._waiting.popleft()
+            carry_out(turn, request)
 
     def beat(self, turn: Turn, link: PeerLink, beat: Heartbeat) -> None:
         self.tick(turn)
 
     def _admit(self, carry_out: Take, turn: Turn, request: Request) -> None:
-        if not self._waiting and self._settling.settle(turn):
+        if not self._waiting and self._is_due(turn, request):
             carry_out(turn, request)
-        elif len(self._waiting) < WRITES_WAITING_MAX:
+        elif len(self._waiting) < WRITES_WAITING_MAX or isinstance(request, HangUp):
             self._waiting.append((carry_out, request))
         else:
             turn.reply_after_commit(
                 request.ref, Refused("overloaded", "too many writes wait", retryable=True)
             )
+
+    def _is_due(self, turn: Turn, request: Request) -> bool:
+        self._is_settled = self._settling.settle(turn)
+        return self._is_settled and (
+            turn.now.mono_s >= self._first.expected_s or not self._rests_on_store(request)
+        )
+
+    def _rests_on_store(self, request: Request) -> bool:
+        """Whether what becomes of a request depends on what this node holds."""
+        match request:
+            case Put(if_version=None, if_absent=False) | PutMany(if_absent=False):
+                meant = self._keyspaces.resolve(request.keyspace)
+                return isinstance(meant, Refused) or meant.policy in (FWW, MANUAL)
+            case _:
+                return isinstance(request, Put | PutMany | Delete | Touch | Count | Resolve | Settle)

@@ -64,7 +64,9 @@ def renewed(entry: Entry, ends_ms: int) -> tuple[bytes | None, int, int]:
 
 def until(entry: Entry, ends_ms: int, number: int, generation: int) -> tuple[bytes | None, int, int]:
     """The same for one that is a counter, and began with this number."""
-    stamp = entry.renewed or entry.hlc
+    stamp = entry.rank[0]
+    if ends_ms and entry.is_counter and not entry.is_timed:
+        stamp += 1  # who begins the same counter later, and has not heard of this end, must not take it away
     if ends_ms:
         return b"%d %d" % (number, generation - COUNTED), ends_ms, ENDING + stamp
     return b"%d" % number, generation, stamp

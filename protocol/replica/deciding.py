@@ -38,15 +38,14 @@ DAMAGED = Refused(
 
 
 class Deciding(Part):
-    """Carries out writes where siblings are kept. `began`: when this run of this node did, so that no other has the
-    same rows; `older` names the members that speak no such version, `name_of` a member."""
+    """Carries out writes where siblings are kept. `writer` names the rows of this run of this node (`writer_of`);
+    `older` names the members that speak no such version, `name_of` a member."""
 
     def __init__(
         self,
         replica: Replica,
         store: Store,
-        run: int,
-        began: Instant,
+        writer: bytes,
         older: Callable[[int], list[str]],
         name_of: Callable[[NodeId], str],
         losers: Losers,
@@ -54,7 +53,7 @@ class Deciding(Part):
     ) -> None:
         self._losers, self._time_ms = losers, time_ms
         self._replica, self._store, self._older, self._name_of = replica, store, older, name_of
-        self._mine = writer_of(replica.origin[0], run, began)
+        self._mine = writer
 
     def events(self) -> Mapping[type, Take]:
         return {Resolve: self.resolve}
@@ -148,7 +147,9 @@ class Deciding(Part):
         if names := self._older(POLICIES[keyspace.policy].since):
             text = f"{', '.join(names)} cannot use the policy {keyspace.policy}: an older peernode runs there"
             return Refused("unavailable", text, "upgrade all members first")
-        return DISK_IS_BEHIND if self._replica.is_behind else None
+        # The first write may have been made while this node was away, and the next one would be taken in vain.
+        doubt = self._replica.keyspaces.doubt if keyspace.policy == FWW else self._replica.blank
+        return DISK_IS_BEHIND if self._replica.is_behind else doubt
 
     def _refuse(self, write: Write, keyspace: Definition, key: bytes, known: Versions) -> Refused | None:
         """Why a write must not happen, by the versions that are here."""

@@ -178,9 +178,13 @@ class Reading(Part):
             return meant
         try:
             entry = self._store.get(meant.id, key)
-            if entry is not None and self._may_be_staged(entry):
+            if entry is None:
+                return self._replica.blank
+            if self._replica.blank is not None and (entry.is_counter or entry.is_versioned):
+                return self._replica.blank  # it is made of rows of which some may not have come
+            if self._may_be_staged(entry):
                 self.tell_staged()  # the disk was quicker than its word that it has this
-            return None if entry is None else seen_as(entry, self._store, time_ms, self._replica.hides)
+            return seen_as(entry, self._store, time_ms, self._replica.hides)
         except DamagedRow:
             return damaged_row(key)
 
@@ -195,7 +199,7 @@ class Reading(Part):
     def scan(
         self, keyspace: str, prefix: bytes, after: bytes | None, limit: int, time_ms: int
     ) -> Page | Refused:
-        meant = self._replica.keyspaces.resolve_here(keyspace)
+        meant = self._replica.blank or self._replica.keyspaces.resolve_here(keyspace)
         if isinstance(meant, Refused):
             return meant
         self.tell_staged()  # some of it may be on the disk already

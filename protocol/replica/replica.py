@@ -36,7 +36,7 @@ from .entry import from_rows, outranks, row_bytes
 from .messages import Batch, batches_of
 from .moments import Moments
 from .pending import Block, Pending, Staged
-from .store import DamagedRow, Origin, Slot, Store
+from .store import DamagedRow, Origin, Slot, Store, damaged_row
 from .tally import Census, Change, Tally
 from .voids import Voids
 from .walk import Walk
@@ -100,6 +100,8 @@ class Replica(Part):
         """Hears that an entry takes the place of that of another node."""
         self.on_lost: Callable[[Entry, Entry], None] = lambda entry, current: None
         """Hears that an entry has come from another node that is older than the current one."""
+        self.blank: Refused | None = None
+        """Why this node cannot say that something is not there; None: it can (see first_sync.py)."""
         self.held_back: dict[Origin, Entry] = {}
         """For each origin the first entry that lies too far in the future to be merged, without its value. Neither it
         nor any later one is covered."""
@@ -197,6 +199,18 @@ class Replica(Part):
         """The newest entry of a key, stored or staged, also a delete."""
         staged = self._overlay.get(slot)
         return staged.entry if staged is not None else self._stored(slot)
+
+    def known(self, slot: Slot) -> Entry | Refused | None:
+        """The same for who decides by it: refused where the row is damaged, or there may be one that has not come."""
+        try:
+            staged = self._overlay.get(slot)
+            return (staged.entry if staged is not None else self._store.get(*slot)) or self.blank
+        except DamagedRow:
+            return damaged_row(slot[1])
+
+    def is_newest(self, entry: Entry) -> bool:
+        newest = self.newest((entry.keyspace, entry.key))
+        return newest is not None and newest.version == entry.version
 
     def exists(self, slot: Slot, time_ms: int) -> bool:
         return self.lives(self.newest(slot), time_ms)

@@ -52,6 +52,9 @@ STORE_ID_MARK = "store"
 PLACE_MARK = "place"
 FORMER_MARK = "former"
 LINEAGE_RANDOM_BITS = 20
+RUN_RANDOM_BITS = 20
+CLOCK_SET_MS = 1_577_836_800_000
+"""The beginning of 2020. A clock that tells an earlier time was never set: it tells about the same at each boot."""
 
 
 class Former(msgspec.Struct, frozen=True, array_like=True):
@@ -85,7 +88,7 @@ def next_identity(
     `is_set_back`: an older copy has taken the place of the database alone.
     """
     previous = int.from_bytes(store.mark(RUN_MARK) or b"", "big")
-    run = max(previous + 1, wall_ms)
+    run = next_run(previous, wall_ms, chance)
     stored = store.mark(LINEAGE_MARK)
     lineage = int.from_bytes(stored, "big") if stored is not None else run
     store_id = store.mark(STORE_ID_MARK) or chance.randbytes(STORE_ID_BYTES)
@@ -103,6 +106,17 @@ def next_identity(
         MarkRow(FORMER_MARK, encode_former(former)),
     )
     return Identity(run, previous, lineage, store_id, former, is_copy), rows
+
+
+def next_run(previous: int, wall_ms: int, chance: Random) -> int:
+    """The time, if that is later than the previous run.
+
+    A clock that is not tells nothing, and the folder may have been set back, too: counting on from what it knows
+    would give the number of a run that others know. So there is a leap, by chance.
+    """
+    if wall_ms > max(previous, CLOCK_SET_MS):
+        return wall_ms
+    return max(previous, wall_ms) + 1 + chance.getrandbits(RUN_RANDOM_BITS)
 
 
 def stored_former(store: Store) -> Former | None:

@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from enum import Enum
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -26,14 +25,12 @@ from msgspec.structs import replace
 from ..config import Config
 from ..effects import MarkRow, Synced
 from ..errors import Fault, Refused, RemoteFault
-from ..inputs import SkipFirstSync
-from ..keyspaces.names import OUT_OF_TOUCH, TOO_EARLY
 from ..limits import ORIGINS_MAX
-from ..outcomes import Done
-from ..part import Hear, Part, Take, by_link
+from ..part import Hear, Part, by_link
 from ..turn import Turn
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
 from ..wire.fields import COUNTER_MAX, Head, Heads
+from .first_sync import FirstSync
 from .messages import Chunk, Floor, Holding, More, Pull, as_heads, as_vector
 from .replica import Replica
 from .settling import Settling
@@ -44,17 +41,6 @@ if TYPE_CHECKING:
     from ..membership.record import Heartbeat
 
 RESUME_MARK = "resume"
-FIRST_MARK = "first_sync"
-
-
-class First(Enum):
-    """What is stored of the first sync, where this node has one to wait for."""
-
-    AWAITED = b"awaited"
-    FORGOTTEN = b"forgotten"
-    """It is awaited by a member that has forgotten what it knew."""
-    OVER = b"over"
-
 
 EVERYTHING = 1
 """As `above`: each entry has a later stamp."""
@@ -133,9 +119,11 @@ class Lag(msgspec.Struct, frozen=True):
 class Sync(Part):
     """Decides what to pull, and from whom; and knows which heads the peers have."""
 
-    def __init__(self, config: Config, replica: Replica, store: Store, settling: Settling) -> None:
+    def __init__(
+        self, config: Config, replica: Replica, store: Store, settling: Settling, first: FirstSync
+    ) -> None:
         self._config, self._replica, self._store = config, replica, store
-        self._settling = settling
+        self._settling, self._first = settling, first
         self._links: dict[LinkId, NodeId] = {}
         self._runs: dict[LinkId, int] = {}
         self._pulling: Pulling | None = None
@@ -152,9 +140,6 @@ class Sync(Part):
         self.peer_heads: dict[NodeId, dict[Origin, int]] = {}
         """What each peer holds durably, as far as it has told."""
         self.last_sync_ms: dict[NodeId, int] = {}
-        self._first = First(store.mark(FIRST_MARK) or First.OVER.value)
-        self._has_heard = False
-        """Whether the first sync is over, and only its last rows are not durable yet."""
         self._read_in: dict[NodeId, int] = {}
         """The run of each peer in which all that it had was last fetched."""
 
@@ -166,32 +151,6 @@ class Sync(Part):
         if self._wanted:
             due_s = min(due_s, min(it.since_s for it in self._wanted.values()) + self._config.catch_up_s)
         return due_s
-
-    @property
-    def awaits_first(self) -> bool:
-        """Whether this node has still to hear from others what there is."""
-        return self._first is not First.OVER
-
-    @property
-    def is_ignorant(self) -> bool:
-        """Whether it has forgotten that, so that nobody may learn it from this node."""
-        return self._first is First.FORGOTTEN
-
-    def start(self, turn: Turn, *, awaits_first: bool, has_forgotten: bool) -> None:
-        """Wait for the first sync, if there is reason to, or if the last run still did."""
-        if has_forgotten:
-            self._note_first(turn, First.FORGOTTEN)
-        elif awaits_first and not self.awaits_first:
-            self._note_first(turn, First.AWAITED)
-
-    def end_first(self, turn: Turn) -> None:
-        """It is over, or there is nobody left to wait for."""
-        if self.awaits_first:
-            self._note_first(turn, First.OVER)
-            self._doubt()
-
-    def events(self) -> Mapping[type, Take]:
-        return {SkipFirstSync: self._skip_first}
 
     def messages(self) -> Mapping[type[Payload], Hear]:
         return {
@@ -260,8 +219,6 @@ class Sync(Part):
             self._pulling.staged = None
         if self._awaited is not None and self._awaited <= number:
             self._awaited = None
-            if self._has_heard:
-                self._first, self._has_heard = First.OVER, False
             self._start_next(turn)
 
     def failed(self, turn: Turn, refusal: Refused) -> None:
@@ -270,7 +227,6 @@ class Sync(Part):
         if self._pulling is not None or self._awaited is not None:
             self._again_s = turn.now.mono_s + self._config.sync_idle_s
         self._pulling = self._awaited = None
-        self._has_heard = False
         self._read_in.clear()
 
     def on_vector(self, turn: Turn, link: LinkId, heads: list[Head]) -> None:
@@ -391,17 +347,7 @@ class Sync(Part):
             self._resume = None
             turn.stage(MarkRow(RESUME_MARK, b""))
         self.last_sync_ms[pulling.node] = turn.now.wall_ms
-        if self.awaits_first:
-            self._has_heard = True
-            turn.stage(MarkRow(FIRST_MARK, First.OVER.value))
-
-    def _skip_first(self, turn: Turn, skip: SkipFirstSync) -> None:
-        self.end_first(turn)
-        turn.reply_after_commit(skip.ref, Done())
-
-    def _note_first(self, turn: Turn, first: First) -> None:
-        self._first = first
-        turn.stage(MarkRow(FIRST_MARK, first.value))
+        self._first.complete(turn)
 
     def _remember(self, turn: Turn, pulling: Pulling, chunk: Chunk) -> None:
         """Store how far this session has come, together with its rows.
@@ -460,10 +406,7 @@ class Sync(Part):
         self._start_next(turn)
 
     def _start_next(self, turn: Turn) -> None:
-        if self._pulling is not None or self._awaited is not None:
-            return
-        self._doubt()
-        if not self._queue:
+        if self._pulling is not None or self._awaited is not None or not self._queue:
             return
         ask = self._queue.popleft()
         node, now_s = self._links[ask.link], turn.now.mono_s
@@ -482,9 +425,3 @@ class Sync(Part):
             turn.say_after_commit((ask.link,), replace(pull, hashes=hashes))
         else:
             turn.say((ask.link,), pull)
-
-    def _doubt(self) -> None:
-        """Tell whether this node knows which keyspaces there are."""
-        is_early = bool(self._links) and not self.last_sync_ms
-        doubt = OUT_OF_TOUCH if self.awaits_first else TOO_EARLY if is_early else None
-        self._replica.keyspaces.doubt = doubt

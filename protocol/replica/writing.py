@@ -39,6 +39,7 @@ from .replica import Replica
 from .results import REQUEST_RECORD, Results
 from .store import Slot, Store
 from .sync import Sync
+from .ties import Ties
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
@@ -87,6 +88,7 @@ class Writing(Part):
         self,
         replica: Replica,
         sync: Sync,
+        ties: Ties,
         time: ClusterTime,
         store: Store,
         coordinate: Callable[[Turn, Write, Definition], None],
@@ -94,7 +96,7 @@ class Writing(Part):
         run: int,
         older: Callable[[int], list[str]],
     ) -> None:
-        self._run, self._older, self._branch = run, older, branch
+        self._run, self._older, self._branch, self._ties = run, older, branch, ties
         self._replica, self._sync, self._time, self._coordinate = replica, sync, time, coordinate
         self.results = Results(store.records(REQUEST_RECORD))
         self._waiting: list[Waiting] = []
@@ -151,9 +153,10 @@ class Writing(Part):
             turn.reply_after_commit(touch.ref, keyspace)
             return
         slot = (keyspace.id, touch.key)
-        entry = self._replica.newest(slot)
-        refusal = check_item(touch.key, b"", touch.ttl_ms) or self._refuse_renewal(keyspace, entry)
-        if refusal is not None:
+        entry = check_item(touch.key, b"", touch.ttl_ms) or self._replica.known(slot)
+        if isinstance(entry, Refused):
+            turn.reply_after_commit(touch.ref, entry)
+        elif (refusal := self._refuse_renewal(keyspace, entry)) is not None:
             turn.reply_after_commit(touch.ref, refusal)
         elif not self._replica.lives(entry, time_ms):
             turn.reply_after_commit(touch.ref, Nothing())
@@ -251,9 +254,13 @@ class Writing(Part):
         time_ms = self._time.time_ms(turn.now)
         slots = [(keyspace.id, key) for key in keys_of(write)]
         known = self.results.find(write.request_id, slots) if write.request_id is not None else None
+        if known is not None and isinstance(write, Put) and self._has_ended(known[0], time_ms):
+            known, write = None, msgspec.structs.replace(write, if_version=None, if_absent=False)
         is_lww = keyspace.policy == LWW
         prepared = self._why_not(write, slots, time_ms) if is_lww else self._branch(write, keyspace)
         if known is not None:
+            if isinstance(write, Put) and write.while_alive and self._replica.is_newest(known[0]):
+                self._ties.tie(turn, slots[0], write.holder)
             self._answer(turn, write, Written(known))
         elif isinstance(prepared, Refused):
             turn.reply_after_commit(write.ref, prepared)
@@ -269,6 +276,13 @@ class Writing(Part):
                 self.results.keep(turn, write.request_id, entries, time_ms)
             self._answer(turn, write, Written(entries))
 
+    def _has_ended(self, first: Entry, time_ms: int) -> bool:
+        """Whether a write has ended with its run or its connection, and nothing came after it. Who repeats the
+        request lives, and is not served by the answer of then."""
+        newest = self._replica.newest((first.keyspace, first.key))
+        is_same = newest is not None and (newest.rank[0], newest.node) == (first.hlc, first.node)
+        return first.is_by_run and is_same and not self._replica.lives(newest, time_ms)
+
     def _why_not(self, write: Write, slots: list[Slot], time_ms: int) -> Refused | Nothing | None:
         """Why a write must not happen, by what is stored or staged here; None: it may."""
         if self._replica.is_behind:
@@ -276,27 +290,34 @@ class Writing(Part):
         if isinstance(write, PutMany):
             return self._refuse_existing(write.keyspace, slots, time_ms) if write.if_absent else None
         if isinstance(write, Put):
-            if write.while_alive and (refusal := self._refuse_short_life(write)) is not None:
+            if write.while_alive and (refusal := self._refuse_short_life(write, slots[0])) is not None:
                 return refusal
             if write.if_version is None and not write.if_absent:
                 return None
-        newest = self._replica.newest(slots[0])
+        newest = self._replica.known(slots[0])
+        if isinstance(newest, Refused):
+            is_plain = isinstance(write, Delete) and write.if_version is None
+            return None if is_plain and newest is not self._replica.blank else newest
         seen = newest if self._replica.lives(newest, time_ms) else None
         if_absent = isinstance(write, Put) and write.if_absent
         refusal = check_conditions(seen, write.if_version, if_absent, time_ms)
         return Nothing() if refusal is None and seen is None and isinstance(write, Delete) else refusal
 
-    def _refuse_short_life(self, put: Put) -> Refused | None:
+    def _refuse_short_life(self, put: Put, slot: Slot) -> Refused | None:
         """Why no key can live as long as this node does."""
         if names := self._older(MARKERS_SINCE):
             return too_old(names, "would never see that such a key ends")
         if put.silence_s and (names := self._older(SILENCE_SINCE)):
             return too_old(names, "would hide such a key at once")
-        return None
+        return self._ties.why_not(slot, put.holder)
 
     def _refuse_existing(self, keyspace: str, slots: list[Slot], time_ms: int) -> Refused | None:
-        newest = map(self._replica.newest, slots)
-        living = [entry for entry in newest if self._replica.lives(entry, time_ms)]
+        living = []
+        for entry in map(self._replica.known, slots):
+            if isinstance(entry, Refused):
+                return entry
+            if self._replica.lives(entry, time_ms):
+                living.append(entry)
         return existing(keyspace, living, len(slots)) if living else None
 
     def _stage(self, turn: Turn, write: Write, slots: list[Slot], time_ms: int) -> list[Entry]:
@@ -304,6 +325,7 @@ class Writing(Part):
             ends = time_ms + write.ttl_ms if write.ttl_ms else 0
             if write.while_alive:
                 ends = BY_RUN + (write.silence_s << SILENCE_BITS) + self._run
+                self._ties.tie(turn, slots[0], write.holder)
             return [self._replica.put(turn, slots[0], write.value, ends)]
         if isinstance(write, Delete):
             return [self._replica.put(turn, slots[0], None, 0)]

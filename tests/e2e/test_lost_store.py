@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from peernode import Cluster, connect_sync
 from peernode.client import Client, PeernodeError
 
 from ..waiting import wait_until
@@ -44,6 +45,16 @@ REQUESTS: dict[str, Callable[[Client], Any]] = {
     "snapshot": lambda node: node.snapshot(["k"], keyspace="bank"),
     "lock": lambda node: node.acquire("leader"),
     "create": lambda node: node.create_keyspace("bank", "coordinated"),
+    "get": lambda node: node.get("other"),
+    "get many": lambda node: list(node.get_many(["k", "other"])),
+    "list": lambda node: list(node.scan()),
+    "keyspaces": lambda node: node.keyspaces(),
+    "conflicts": lambda node: list(node.conflicts()),
+    "watch": lambda node: node.watch(),
+    "put if absent": lambda node: node.put("other", "guessed", if_absent=True),
+    "delete anywhere": lambda node: node.delete("other"),
+    "touch": lambda node: node.touch("other", 60),
+    "count": lambda node: node.incr("other"),
 }
 
 
@@ -81,6 +92,32 @@ def test_a_founder_without_its_store_guesses_nothing(daemons: Daemons) -> None:
         item = client.get("k", keyspace="bank", level="quorum")
         assert item is not None and item.value == b"before"
         client.put("k", "after", keyspace="bank")
+
+
+def test_nobody_is_told_that_there_is_nothing(daemons: Daemons) -> None:
+    """Commands fail, a watcher waits and misses nothing, and a program with several nodes asks another one."""
+    a, b = founder_and_member(daemons)
+    with a.connect() as node:
+        node.put("backends/1", "here", acks=1)
+    with connect_sync(a.folder / "sock", reconnect_s=60) as node, node.watch("backends/") as changes:
+        assert changes.hear(10).key == b"backends/1"
+        lose_store(a)
+        cut(a, b)
+        cut(b, a)
+        a.start()
+        for command in (["ls"], ["backup", "-"], ["kv", "export", "-"], ["watch", "--", "echo", "ran"]):
+            done = daemons.command("--node", "a", *command)
+            assert (done.returncode, done.stdout) == (5, ""), command
+            assert "peernode sync skip" in done.stderr
+        assert changes.hear(0.5) is None
+        with Cluster([str(daemon.folder / "sock") for daemon in (a, b)]) as both:
+            assert [both.get("backends/1").value for _ in range(4)] == [b"here"] * 4
+            assert [len(list(both.scan("backends/"))) for _ in range(4)] == [1] * 4
+        for daemon in (a, b):
+            cut(daemon)
+        with b.connect() as other:
+            other.put("backends/2", "too")
+        assert changes.hear(30).key == b"backends/2"
 
 
 def test_a_folder_that_does_not_tell_may_have_had_others(daemons: Daemons) -> None:

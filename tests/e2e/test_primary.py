@@ -120,6 +120,15 @@ def test_a_copy_says_how_old_it_may_be(daemons: Daemons) -> None:
             reader.get("age", max_lag=2)
 
 
+def test_no_answer_is_older_than_was_asked_for(daemons: Daemons) -> None:
+    """Also where the copy is just that old when the request is judged, and time passes until it is answered."""
+    with other_than(daemons, primary_of(daemons)).connect() as node:
+        node.put("edge", "v", keyspace=STOCK)
+        for _ in range(10 * READS):
+            asked_ms = node.call("kv.get", key="edge", keyspace=STOCK, max_lag_ms=5000)["lag_ms"]
+            assert node.call("kv.get", key="edge", keyspace=STOCK, max_lag_ms=asked_ms)["lag_ms"] <= asked_ms
+
+
 def test_handing_over_disturbs_nobody(daemons: Daemons) -> None:
     """Each node becomes the primary in turn, while clients write through all of them and get no error."""
     with Writers(daemons) as writers, daemons.all[0].connect() as node:

@@ -102,3 +102,68 @@ def test_what_cannot_be_is_refused(daemons: Daemons) -> None:
         node.create_keyspace("bank", "coordinated", voters=["a"])
         with pytest.raises(PeernodeError, match="until they are deleted"):
             node.put("k", "v", keyspace="bank", while_alive=True)
+
+
+TIED = {"key": "backend", "value": b"here", "while": "connection"}
+
+
+def test_a_repeated_registration_is_there(daemons: Daemons) -> None:
+    """The answer to the first one was lost with the daemon. In one run it is carried out once, as all are."""
+    a, b, _ = daemons.all
+    how = {"while_alive": True, "request_id": b"r" * 16, "acks": 2}
+    with b.connect() as node:
+        first = node.put("backend", "here", if_absent=True, **how)
+        assert node.put("backend", "here", if_absent=True, **how) == first
+        b.kill()
+        b.start(listen=b.address)
+        daemons.meet()
+        second = node.put("backend", "here", if_absent=True, **how)
+        assert node.put("backend", "here", if_absent=True, **how) == second
+    with a.connect() as other:
+        assert other.get("backend").version == second
+
+
+@pytest.mark.parametrize("hangs_up", ["before", "after"])
+def test_a_registration_may_be_repeated_on_a_new_connection(daemons: Daemons, hangs_up: str) -> None:
+    """Then it ends with that one, whenever the daemon notices the end of the old one."""
+    a = daemons.all[0]
+    with a.connect() as old, a.connect() as new, a.connect() as node:
+        old.call("kv.put", request_id=b"r" * 16, **TIED)
+        old.call("kv.put", **{**TIED, "key": "sign"})
+        if hangs_up == "before":
+            old.close()
+            wait_until(lambda: node.get("sign") is None)
+        new.call("kv.put", request_id=b"r" * 16, **TIED)
+        old.close()
+        wait_until(lambda: node.get("sign") is None)
+        assert node.get("backend").value == b"here"
+        new.close()
+        wait_until(lambda: node.get("backend") is None)
+
+
+def test_an_old_connection_ends_no_newer_registration(daemons: Daemons) -> None:
+    """The client has come back through another node, and the first one has not heard of that."""
+    a, b, c = daemons.all
+    with a.connect() as old, b.connect() as new, a.connect() as node:
+        old.call("kv.put", acks=2, **TIED)
+        cut(a, b, c)
+        version = new.call("kv.put", **TIED)["version"]
+        old.close()
+        wait_until(lambda: node.get("backend") is None)
+        node.put("sign", "")
+        cut(a)
+        wait_until(lambda: new.get("sign"), 30)
+        assert new.get("backend").version == version
+        wait_until(lambda: node.get("backend"), 30)
+
+
+def test_a_write_with_too_few_acks_ends_with_its_connection(daemons: Daemons) -> None:
+    """It was answered with an error, and is there all the same."""
+    a, b, c = daemons.all
+    with a.connect() as holder, a.connect() as node:
+        cut(a, b, c)
+        with pytest.raises(PeernodeError, match="written here and on 0 other members"):
+            holder.call("kv.put", acks=1, acks_wait_ms=50, **TIED)
+        assert node.get("backend") is not None
+        holder.close()
+        wait_until(lambda: node.get("backend") is None)

@@ -31,6 +31,7 @@ from peernode.protocol.inputs import (
     Durable,
     Event,
     Expect,
+    HangUp,
     Inquire,
     Keep,
     KeepKeyspace,
@@ -47,6 +48,7 @@ from peernode.protocol.inputs import (
     Received,
     Resolve,
     SetPrimary,
+    Settle,
     SetVoters,
     SkipFirstSync,
     Spread,
@@ -190,6 +192,8 @@ EVENTS: dict[type[Event], st.SearchStrategy[Event]] = {
     KeepKeyspace: st.builds(
         KeepKeyspace, ref, keyspace, st.sampled_from([define(name).id for name in NAMES])
     ),
+    HangUp: st.builds(HangUp, ref),
+    Settle: st.builds(Settle, ref),
     SkipFirstSync: st.builds(SkipFirstSync, ref),
     DropKeyspace: st.builds(
         DropKeyspace, ref, keyspace, st.sampled_from([define(name).id for name in NAMES])

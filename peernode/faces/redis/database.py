@@ -14,7 +14,8 @@ from peernode.protocol.errors import Refused
 from peernode.protocol.inputs import Count, Overwrite
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, LWW
 from peernode.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
-from peernode.protocol.replica.messages import MARKERS_SINCE, RENEWING_SINCE
+from peernode.protocol.replica.messages import RENEWING_SINCE
+from peernode.protocol.replica.store import damaged_row
 
 from .reply import WRONG_TYPE, Failure
 
@@ -115,12 +116,16 @@ class Database:
 
     def count(self, key: bytes, by: int) -> None:
         """Add to a whole number, so that what other nodes count meanwhile is not lost."""
-        self._may_write(MARKERS_SINCE)
+        if (refusal := self._node.why_no_counts) is not None:
+            raise failure(refusal)
+        self._may_write(1)
         self._face.api.dispatch(Count(self._face.commit.hear, self.name, key, by))
 
     def size(self) -> tuple[int, int]:
-        """How many keys there are, and how many of them have an end."""
+        """How many keys there are, and how many of them have an end. Raises Failure."""
         face, keyspace = self._face, self.id
+        if (refusal := self._node.why_blank) is not None:
+            raise failure(refusal)
         staged = [entry.key for entry in self._node.staged_in(keyspace)]
         keys, ends = face.api.runtime.count_keys(keyspace, face.time_ms, staged)
         found = [entry for key in staged if (entry := self.find(key)) is not None]
@@ -135,6 +140,8 @@ class Database:
         page = self._node.scan(self.name, prefix, after, limit, self._face.api.now())
         if isinstance(page, Refused):
             raise failure(page)
+        if page.damaged:
+            raise failure(damaged_row(page.damaged[0]))
         staged = {
             entry.key: entry
             for entry in self._node.staged_in(self.id)

@@ -156,7 +156,7 @@ def cluster(_: Session) -> dict[str, object]:
 
 def keyspace(session: Session) -> dict[str, object]:
     found: dict[str, object] = {}
-    for place, database in enumerate(session.face.databases):
+    for place, database in enumerate(() if session.face.api.node.why_blank else session.face.databases):
         keys, ends = database.size()
         if keys:
             found[f"db{place}"] = f"keys={keys},expires={ends},avg_ttl=0"

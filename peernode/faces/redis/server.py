@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import trio
 
-from peernode.protocol.inputs import Confirm, Keep
+from peernode.protocol.inputs import Confirm, Settle
 from peernode.protocol.limits import VALUE_BYTES_MAX
 
 from ...api.api import Api
@@ -100,7 +100,7 @@ class Face:
 
     async def serve(self) -> None:
         settled = trio.Event()
-        self.api.dispatch(Keep(lambda _: settled.set(), ()))
+        self.api.dispatch(Settle(lambda _: settled.set()))
         await settled.wait()  # until then writes would be put off, and reads not see them
         self.api.runtime.after_turn.append(self.flush)
         self.watch(self.setup.listener, 0, READ, self._accept)

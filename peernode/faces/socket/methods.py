@@ -76,7 +76,7 @@ PLAIN: dict[str, Method | Subscribing] = {
     "node.tags": Method(tags.NodeTags, tags.tags),
     "members.list": Method(NoParams, members.list_all),
     "members.subscribe": Subscribing(members.MembersSubscribe, members.subscribe),
-    "kv.put": Subscribing(kv.KvPut, kv.put_for),
+    "kv.put": Subscribing(kv.KvPut, kv.put),
     "kv.get": Subscribing(kv.KvGet, tracking.get_for),
     "kv.delete": Method(kv.KvDelete, kv.delete),
     "kv.incr": Method(amend.KvIncr, amend.incr),

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from random import Random
 
+import pytest
+from msgspec.structs import replace
+
 from peernode.protocol.effects import Disconnect, Effect, Entry, Halt, MarkRow, Stage, StartAgain
 from peernode.protocol.errors import Fault
 from peernode.protocol.inputs import Put
@@ -24,7 +27,9 @@ LATER = Peer("me", run=9)
 def linked(*peers: Peer) -> Rig:
     disk = Disk()
     disk.apply((mark(RUN_MARK, RUN - 1), mark(LINEAGE_MARK, LINEAGE)))
-    rig = Rig(disk=disk, identity=started(disk, RUN)).start()
+    identity = replace(started(disk, EPOCH_MS), run=RUN)
+    disk.apply((mark(RUN_MARK, RUN),))
+    rig = Rig(disk=disk, identity=identity).start()
     for peer in peers:
         rig.join(peer)
     return rig
@@ -56,13 +61,24 @@ def marks(effects: list[Effect]) -> dict[str, int]:
 
 
 def test_a_run_is_later_than_all_before_whatever_the_clock_says() -> None:
-    """It is the time of its start, or one more than the last; the lineage stays."""
+    """It is the time of its start, or some more than the last; the lineage stays."""
     disk = Disk()
     first = started(disk, EPOCH_MS)
     store = first.store_id
     assert first == Identity(EPOCH_MS, 0, EPOCH_MS, store)
     assert started(disk, EPOCH_MS + 7) == Identity(EPOCH_MS + 7, EPOCH_MS, EPOCH_MS, store)
-    assert started(disk, 1) == Identity(EPOCH_MS + 8, EPOCH_MS + 7, EPOCH_MS, store)
+    later = started(disk, 1)
+    assert later == Identity(later.run, EPOCH_MS + 7, EPOCH_MS, store)
+    assert later.run > EPOCH_MS + 7
+
+
+@pytest.mark.parametrize("has_run", [True, False])
+def test_the_same_folder_at_the_same_wrong_time_begins_another_run(has_run: bool) -> None:
+    """It may have been set back, or be new once more."""
+    disk = Disk()
+    if has_run:
+        started(disk, EPOCH_MS)
+    assert len({next_identity(disk, 30_000, Random(seed))[0].run for seed in range(50)}) == 50
 
 
 def test_nothing_is_said_under_numbers_that_are_not_stored() -> None:
@@ -140,7 +156,7 @@ def test_a_node_that_is_known_under_a_later_run_begins_anew() -> None:
     assert (marks(effects)[RUN_MARK], of(effects, StartAgain)) == (LATER.run, [])
     assert len(of(rig.commit(), StartAgain)) == 1
     identity = started(rig.disk, 1)
-    assert (identity.run, identity.previous_run) == (LATER.run + 1, LATER.run)
+    assert identity.run > identity.previous_run == LATER.run
 
 
 def test_its_numbers_begin_anew_too() -> None:

@@ -11,9 +11,7 @@ from peernode.protocol.inputs import CreateKeyspace, DropKeyspace, Put, Start
 from peernode.protocol.keyspaces.names import (
     COORDINATED,
     LWW,
-    OUT_OF_TOUCH,
     SYSTEM_KEYSPACE,
-    TOO_EARLY,
     Definition,
     define,
     encode,
@@ -22,6 +20,7 @@ from peernode.protocol.keyspaces.voters import Voter
 from peernode.protocol.limits import KEYSPACES_MAX
 from peernode.protocol.outcomes import Created, Dropped, Written
 from peernode.protocol.replica.entry import Row
+from peernode.protocol.replica.first_sync import OUT_OF_TOUCH, TOO_EARLY
 from peernode.protocol.replica.messages import Batch, Chunk, Group, Holding, Pull
 from peernode.protocol.replica.settling import Identity
 from peernode.protocol.replica.writing import SPREAD_WAIT_S
@@ -324,7 +323,7 @@ def test_a_write_that_waited_is_judged_by_what_its_keyspace_is_then() -> None:
 
 def test_a_name_means_nothing_before_the_first_sync_is_over() -> None:
     """Others may have created it meanwhile: then a write would be lost, and a second definition would harm all."""
-    rig = Rig().start("seed:1")
+    rig = Rig(first_sync_s=0).start("seed:1")
     rig.join(B)
     rig.measure(B)
     asked = [
@@ -382,7 +381,7 @@ def test_the_last_member_of_a_cluster_goes_on() -> None:
 
 def test_who_has_lost_its_store_lets_others_find_it_first() -> None:
     """It may have founded the cluster, and have no seeds: then it knows nobody, but others know it."""
-    rig = Rig()
+    rig = Rig(first_sync_s=0)
     rig.handle(Start((), has_lost_store=True))
     assert outcomes([*rig.handle(Put("put", "bank", b"k", b"v")), *rig.commit()]) == []
     rig.join(B)

@@ -8,6 +8,7 @@ from peernode.protocol.clock import ClusterTime, HybridClock
 from peernode.protocol.config import Config
 from peernode.protocol.effects import Entry
 from peernode.protocol.replica.entry import to_row
+from peernode.protocol.replica.first_sync import FirstSync
 from peernode.protocol.replica.messages import Batch, Chunk, Floor, More, Pull
 from peernode.protocol.replica.reissuing import Reissuing
 from peernode.protocol.replica.replica import Replica
@@ -72,7 +73,7 @@ def new_sync(config: Config, replica: Replica, disk: Disk) -> Sync:
     settling = Settling(
         config, identity, replica, reissuing, time, lambda: 0, set, Random(1), lambda *_: None
     )
-    return Sync(config, replica, disk, settling)
+    return Sync(config, replica, disk, settling, FirstSync(config, replica, disk))
 
 
 class Session:

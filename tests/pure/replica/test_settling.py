@@ -260,6 +260,7 @@ def test_what_waits_is_carried_out_in_order() -> None:
     rig.handle(PutMany(b"many", "default", ((b"1", b"", None), (b"2", b"", None))))
     rig.handle(Delete(b"delete", "default", b"k"))
     rig.receive(B, B.says(pull()))
+    rig.catch_up(B)
     effects = rig.measure(B)
     assert [entry.key for entry in written(effects)] == [b"k", b"1", b"2", b"k"]
     assert [reply.ref for reply in of(rig.commit(), Reply)] == [b"k", b"many", b"delete"]
@@ -276,6 +277,7 @@ def test_what_waits_is_judged_when_it_is_carried_out() -> None:
     rig = started(B)
     rig.handle(Put(b"judged", "default", b"k", b"v", if_absent=True))
     rig.receive(B, B.says(pull()))
+    rig.catch_up(B)
     rig.measure(B)
     first, second = outcomes(rig.commit())
     assert isinstance(first, Written)

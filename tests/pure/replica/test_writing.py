@@ -158,6 +158,7 @@ def test_a_write_that_too_few_hold_in_time_is_told_so() -> None:
 def test_a_write_for_more_members_than_there_are_is_refused(write: Put | PutMany | Delete) -> None:
     """At once, and before anything is written."""
     rig = linked(B)
+    rig.catch_up(B)
     effects = rig.handle(write)
     assert (codes(effects), staged(effects)) == (["unavailable"], [])
 
@@ -275,6 +276,7 @@ def test_a_write_in_memory_that_others_must_hold_waits_for_them() -> None:
 def test_what_comes_together_is_one_commit_and_one_message() -> None:
     """Three clients that write at once, the third what the first has written: three answers, one batch."""
     rig = linked(B)
+    rig.catch_up(B)
     effects = rig.handle(put(b"a", if_absent=True), put(b"b"), put(b"a", if_absent=True))
     assert [entry.key for entry in staged(effects)] == [b"a", b"b"]
     assert len(of(effects, Stage)) == 1

@@ -48,7 +48,7 @@ class Counters:
             if self._swarm.now < self._swarm.plan.faults_s and self._random.random() < 0.3:
                 self.asked += 1
                 self._swarm.handle(host, Count(self._answer, "default", b"counter"))
-                if self._random.random() < 0.2:  # its end is moved meanwhile, and never comes
+                if self._random.random() < 0.2 and shown:  # its end is moved meanwhile, and never comes
                     ends_ms = self._random.choice((0, FAR_MS))
                     self._swarm.handle(
                         host, Overwrite(lambda _: None, "default", b"counter", None, ends_ms, True)

@@ -1,0 +1,142 @@
+"""What a node cannot know before another one has told it all that it holds, and so refuses.
+
+A node that is new, or has lost its store, does not say that something is not there. Like one whose folder is a copy,
+and one that has just started and is linked, it also refuses names of keyspaces that it does not know, counts, and
+first writes.
+
+Only for the last of them that ends with its links: who has its store and reaches nobody may be a side of a split, and
+goes on with what it has. The others wait, over restarts, for a sync session or for a person's word.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from enum import Enum
+from math import inf
+from typing import TYPE_CHECKING
+
+from ..config import Config
+from ..effects import MarkRow
+from ..errors import Refused
+from ..inputs import SkipFirstSync
+from ..outcomes import Done
+from ..part import Part, Take
+from ..turn import Turn
+from ..types import CommitNumber, LinkId
+from .replica import Replica
+from .store import Store
+
+if TYPE_CHECKING:
+    from ..links.peer import PeerLink
+
+FIRST_MARK = "first_sync"
+
+
+class First(Enum):
+    """What is stored of the first sync, where this node has one to wait for."""
+
+    AWAITED = b"awaited"
+    """It is awaited by a new member."""
+    FORGOTTEN = b"forgotten"
+    """By one that has forgotten what it knew."""
+    COPIED = b"copied"
+    """By one whose folder may be an old copy."""
+    OVER = b"over"
+
+
+def _unsynced(message: str, hint: str) -> Refused:
+    return Refused("unavailable", message, hint, retryable=True, details=(("unsynced", True),))
+
+
+TOO_EARLY = _unsynced(
+    "this node has just started, and does not know yet which keyspaces there are, nor what was written meanwhile",
+    "try again in a moment",
+)
+OUT_OF_TOUCH = _unsynced(
+    "this node has heard from no other member yet which keyspaces there are, nor what they hold: "
+    "it is new, lost its store, or is a copy",
+    "start one of the others, and see to it that they reach each other; if none is left for good: peernode sync skip",
+)
+
+
+class FirstSync(Part):
+    """Knows whether it is over, and tells the replica what is in doubt until then."""
+
+    def __init__(self, config: Config, replica: Replica, store: Store) -> None:
+        self._config, self._replica = config, replica
+        self._stored = First(store.mark(FIRST_MARK) or First.OVER.value)
+        self._links: set[LinkId] = set()
+        self.expected_s = -inf
+        """Until when it is worth waiting for: not after it is over, nor when nobody is there to ask."""
+        self._is_over_in_this_run = False
+        self._staged: CommitNumber | None = None
+        """The commit with its last rows."""
+        self._tell_doubts()
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether this node has still to hear from others what there is, however long that takes."""
+        return self._stored is not First.OVER
+
+    @property
+    def is_ignorant(self) -> bool:
+        """Whether it has forgotten that, so that nobody may learn it from this node."""
+        return self._stored is First.FORGOTTEN
+
+    def start(self, turn: Turn, reason: First) -> None:
+        """Wait for it. What the last run still waited for goes on, unless all was forgotten since."""
+        if reason is First.FORGOTTEN or not self.is_awaited:
+            self._note(turn, reason)
+
+    def complete(self, turn: Turn) -> None:
+        """The last rows of a session are staged."""
+        if self._is_over_in_this_run or self._staged is not None:
+            return
+        if self.is_awaited:
+            turn.stage(MarkRow(FIRST_MARK, First.OVER.value))
+        if turn.rows:
+            self._staged = turn.number
+        else:
+            self._end(turn)
+
+    def events(self) -> Mapping[type, Take]:
+        return {SkipFirstSync: self._skip}
+
+    def link_up(self, turn: Turn, link: PeerLink) -> None:
+        if not self._links and not self._is_over_in_this_run:
+            self.expected_s = turn.now.mono_s + self._config.first_sync_s
+        self._links.add(link.id)
+        self._tell_doubts()
+
+    def link_down(self, turn: Turn, link: PeerLink) -> None:
+        self._links.discard(link.id)
+        if not self._links:
+            self.expected_s = turn.now.mono_s
+        self._tell_doubts()
+
+    def stored(self, turn: Turn, number: CommitNumber) -> None:
+        if self._staged is not None and self._staged <= number:
+            self._end(turn)
+
+    def failed(self, turn: Turn, refusal: Refused) -> None:
+        self._staged = None
+
+    def _skip(self, turn: Turn, skip: SkipFirstSync) -> None:
+        if self.is_awaited:
+            self._note(turn, First.OVER)
+        turn.reply_after_commit(skip.ref, Done())
+
+    def _note(self, turn: Turn, first: First) -> None:
+        self._stored = first
+        turn.stage(MarkRow(FIRST_MARK, first.value))
+        self._tell_doubts()
+
+    def _end(self, turn: Turn) -> None:
+        self.expected_s = turn.now.mono_s
+        self._stored, self._staged, self._is_over_in_this_run = First.OVER, None, True
+        self._tell_doubts()
+
+    def _tell_doubts(self) -> None:
+        is_early = self._links and not self._is_over_in_this_run
+        self._replica.keyspaces.doubt = OUT_OF_TOUCH if self.is_awaited else TOO_EARLY if is_early else None
+        self._replica.blank = OUT_OF_TOUCH if self._stored in (First.AWAITED, First.FORGOTTEN) else None
