@@ -18,12 +18,13 @@ from anyio.abc import TaskGroup
 from anyio.lowlevel import checkpoint
 
 from ..client.answers import Notice
-from ..client.connection import CONNECT_AGAIN_S, connected, has_hung_up, is_readable
+from ..client.connection import CONNECT_AGAIN_S, connected, has_hung_up, is_of_handler, is_readable
 from ..client.errors import (
     Closed,
     NoDaemon,
     PeernodeError,
     TimedOut,
+    broken_off,
     hung_up,
     not_accepted,
     of_another_process,
@@ -106,6 +107,13 @@ class Connection:
     async def answer_to(self, request: Request[Any]) -> Any:
         """As `result_of`, but an error answer is returned as a PeernodeError. Raises NoDaemon and TimedOut."""
         await self.ready()
+        try:
+            return await self._answer_to(request)
+        except BaseException as error:
+            self._give_up(error)
+            raise
+
+    async def _answer_to(self, request: Request[Any]) -> Any:
         calls = self._calls
         number = calls.queue(request.method, request.params)
         with anyio.move_on_after(self.timeout_s):
@@ -177,6 +185,14 @@ class Connection:
         if self._closed is not None:
             raise copy(self._closed)
 
+    def _give_up(self, error: BaseException) -> None:
+        """A signal's handler may have raised between any two steps: bytes may be lost, or a lock held for ever."""
+        if not isinstance(error, (PeernodeError, TypeError, anyio.get_cancelled_exc_class(), GeneratorExit)):
+            self._ended = self._ended or broken_off(self.path)
+            self._sending, self._is_reading = anyio.Lock(), False
+            self._hang_up()
+            self._tell_arrival()
+
     def _hang_up(self) -> None:
         if self._sock.fileno() >= 0:
             anyio.notify_closing(self._sock)
@@ -192,7 +208,9 @@ class Connection:
                         del unsent[: self._sock.send(unsent)]
                     except BlockingIOError:
                         await anyio.wait_writable(self._sock)
-            except (OSError, anyio.ClosedResourceError):
+            except (OSError, anyio.ClosedResourceError) as error:
+                if isinstance(error, OSError) and is_of_handler(error):
+                    raise
                 unsent.clear()  # reading will tell that it hung up, and perhaps why
 
     async def _read(self) -> None:
@@ -215,13 +233,20 @@ class Connection:
             self._ended = complaint.with_traceback(None)
         except BlockingIOError:
             pass  # somebody else was woken for it
-        except (OSError, anyio.ClosedResourceError):
-            self._ended = self._closed or hung_up(self.path)
+        except BaseException as error:
+            is_gone = isinstance(error, OSError) and not is_of_handler(error)
+            if not is_gone and not isinstance(error, anyio.ClosedResourceError):
+                self._give_up(error)
+                raise
+            self._ended = self._ended or self._closed or hung_up(self.path)
         finally:
             self._is_reading = False
-            if self._arrival is not None:
-                self._arrival.set()
-                self._arrival = None
+            self._tell_arrival()
+
+    def _tell_arrival(self) -> None:
+        if self._arrival is not None:
+            self._arrival.set()
+            self._arrival = None
 
     def _notified(self, notice: Notice) -> None:
         """Take a notification. There is none on a connection that is for calls; `Subscription` overrides this."""

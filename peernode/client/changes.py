@@ -1,15 +1,13 @@
 """The watch of a blocking program over keys."""
 
-import time
-from collections import deque
 from collections.abc import Iterator
 
-from .answers import Change
+from .answers import Change, Notice
 from .heard import HeardChanges
 from .notices import Feed, Subscription
 
 
-class Changes(Feed):
+class Changes(Feed[Change]):
     """A watch, made by `Client.watch`, on a connection of its own. Close it, or use it in a `with` block.
 
     Iterating over it waits for the next change as long as it takes. When the daemon is restarted it goes on with what
@@ -18,13 +16,13 @@ class Changes(Feed):
     """
 
     def __init__(self, subscription: Subscription, heard: HeardChanges) -> None:
-        self._subscription, self._heard = subscription, heard
-        self._changes: deque[Change] = deque()
+        super().__init__(subscription)
+        self._heard = heard
 
     @property
     def is_complete(self) -> bool:
         """Whether all was returned that was there already, so that what comes next is new."""
-        return not (self._changes or self._heard.has_more)
+        return not (self._taken or self._heard.has_more)
 
     def __iter__(self) -> Iterator[Change]:
         while True:
@@ -41,14 +39,8 @@ class Changes(Feed):
 
     def hear(self, timeout_s: float | None = None) -> Change | None:
         """Return the next change, or None: none came within `timeout_s`, or `is_complete` has become true."""
-        until_s = None if timeout_s is None else time.monotonic() + timeout_s
-        while not self._changes:
-            left_s = None if until_s is None else max(0.0, until_s - time.monotonic())
-            notice = self._subscription.hear(left_s)
-            if notice is None:
-                return None
-            was_complete = self.is_complete
-            self._changes += self._heard.take(notice)
-            if self.is_complete and not was_complete:
-                return None
-        return self._changes.popleft()
+        was_complete = self.is_complete
+        return self._hear(self._take, timeout_s, lambda: self.is_complete and not was_complete)
+
+    def _take(self, notice: Notice) -> None:
+        self._taken += self._heard.take(notice)

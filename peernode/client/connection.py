@@ -2,6 +2,9 @@
 
 Sending never waits for reading or the other way round, so client and daemon cannot block each other with full
 buffers. Of the threads that wait one reads, for all.
+
+A signal's handler may raise between any two steps. So locks are only taken by `with`, which releases them whatever
+happens (threading.Condition does not), and where bytes may have been lost or sent twice the connection ends.
 """
 
 from __future__ import annotations
@@ -13,7 +16,6 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from copy import copy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -22,7 +24,7 @@ from .. import registry
 from ..sharing import is_trusted
 from . import process
 from .answers import Notice
-from .errors import NoDaemon, PeernodeError, hung_up, not_reached
+from .errors import NoDaemon, PeernodeError, broken_off, hung_up, not_reached
 from .rpc import Calls
 
 if TYPE_CHECKING:
@@ -51,6 +53,11 @@ def is_readable(sock: sockets.socket) -> bool:
     return bool(poller.poll(0))
 
 
+def is_of_handler(error: OSError) -> bool:
+    """Whether a signal's handler has raised this, and not the kernel: TimeoutError is a usual choice."""
+    return error.errno is None
+
+
 def connected(path: Path) -> sockets.socket | None:
     """Open a non-blocking connection. None: the daemon's queue of new connections is full; try again in a moment.
 
@@ -63,6 +70,8 @@ def connected(path: Path) -> sockets.socket | None:
         sock.connect(str(path))
     except OSError as error:
         sock.close()
+        if is_of_handler(error):
+            raise
         if isinstance(error, BlockingIOError):
             return None
         raise not_reached(path, error) from None
@@ -96,11 +105,10 @@ class Connection:
         self.notices: deque[Notice] = deque(maxlen=notices_max)
         self._lock = threading.RLock()
         """Held whenever something here changes, and never while a thread waits."""
-        self._change = threading.Condition(self._lock)
-        self._reader: int | None = None
-        """The thread that reads."""
-        self._polling = 0
-        """How many threads wait for the socket: the last one out closes it."""
+        self._polling: dict[object, int | None] = {}
+        """Who waits for the socket, with its thread if it reads. The last one out closes it."""
+        self._sleeping: dict[object, threading.Lock] = {}
+        """Who waits until another thread has read: each for a lock of its own to be released."""
         self._ended: PeernodeError | None = None
 
     @property
@@ -111,15 +119,19 @@ class Connection:
     @property
     def is_awaited(self) -> bool:
         """Whether a thread waits on it."""
-        return self._polling > 0
+        return bool(self._polling or self._sleeping)
 
     def end(self, why: PeernodeError) -> None:
         """Close it. Threads that wait are woken, and told why."""
         with self._lock:
             self._ended = self._ended or why.with_traceback(None)
-            with suppress(OSError):
+            try:
                 self._sock.shutdown(sockets.SHUT_RDWR)  # closing alone would wake nobody
-            self._leave()
+            except OSError as error:
+                if is_of_handler(error):
+                    raise
+            self._wake()
+            self._close_if_over()
 
     def queue(self, method: str, params: dict[str, Any]) -> int:
         """Encode a request, to be sent together with the next ones: that wakes the daemon only once."""
@@ -140,59 +152,84 @@ class Connection:
                     del unsent[: self._sock.send(unsent)]
             except BlockingIOError:
                 return
-            except OSError:
+            except BaseException as error:
+                if not isinstance(error, OSError) or is_of_handler(error):
+                    self.end(broken_off(self._path))
+                    raise
                 unsent.clear()  # reading will tell that it hung up, and perhaps why
 
     def wait(self, has_come: Callable[[], bool], until_s: float) -> bool:
         """Send and read until this holds. False: not in time. Raises PeernodeError when the connection ends."""
-        with self._lock:
-            while not has_come():
-                if self._ended is not None:
-                    raise copy(self._ended)
-                if self.calls.unsent:
-                    self.send()
-                left_s = max(0.0, until_s - time.monotonic())
-                is_read_by_another = self._reader not in (None, threading.get_ident())
-                wait = self._change.wait if is_read_by_another and not self.calls.unsent else self._exchange
-                if not wait(min(left_s, POLL_S_MAX)) and left_s <= POLL_S_MAX:
-                    return has_come()
-            return True
+        me = object()
+        try:
+            return self._wait(me, has_come, until_s)
+        except BaseException:
+            with self._lock:
+                self._leave(me)
+            raise
 
     def look(self) -> None:
         """Take what has come already."""
         with self._lock:
-            if self._ended is not None or self._reader == threading.get_ident():
+            reader = self._reader
+            if self._ended is not None or reader == threading.get_ident():
                 return
-            if self._reader is None:
+            if reader is None:
                 self._read()
-            elif is_readable(self._sock):
-                self._change.wait(CONNECT_AGAIN_S)  # whoever reads is about to take it
+                return
+        until_s = time.monotonic() + CONNECT_AGAIN_S  # whoever reads is about to take it
+        self.wait(lambda: self._ended is not None or not is_readable(self._sock), until_s)
 
-    def _exchange(self, timeout_s: float) -> bool:
-        """Wait until bytes can be sent, or have come, and read those if no other thread does. False: not in time."""
-        before = self._reader
-        reads = before in (None, threading.get_ident())  # it is this thread where a signal has interrupted it
-        if reads:
-            self._reader = threading.get_ident()
-        poller = select.poll()
-        poller.register(self._sock, (select.POLLIN * reads) | (select.POLLOUT * bool(self.calls.unsent)))
-        self._polling += 1
-        self._lock.release()
-        try:
-            ready = poller.poll(timeout_s * 1000)
-        finally:
-            self._lock.acquire()
-            self._polling -= 1
-            if reads:
-                self._reader = before
-            self._leave()
-        if reads and ready and ready[0][1] & ~select.POLLOUT and self._ended is None:
-            self._read()
-        return bool(ready)
+    @property
+    def _reader(self) -> int | None:
+        """The thread that reads."""
+        return next(filter(None, self._polling.values()), None) if self._polling else None
 
-    def _leave(self) -> None:
-        """Let another thread read. When this has ended, the last one to leave closes the socket."""
-        self._change.notify_all()
+    def _wait(self, me: object, has_come: Callable[[], bool], until_s: float) -> bool:
+        is_late = can_read = False
+        while True:
+            with self._lock:
+                if can_read and self._ended is None:
+                    self._read()
+                self._leave(me)
+                if (is_there := has_come()) or is_late:
+                    return is_there
+                if self._ended is not None:
+                    raise copy(self._ended)
+                if self.calls.unsent:
+                    self.send()
+                left_s, thread = max(0.0, until_s - time.monotonic()), threading.get_ident()
+                reads = self._reader in (None, thread)  # it is this thread where a signal has interrupted it
+                wanted = (select.POLLIN * reads) | (select.POLLOUT * bool(self.calls.unsent))
+                if wanted:
+                    poller = select.poll()
+                    poller.register(self._sock, wanted)
+                    self._polling[me] = thread if reads else None
+                else:
+                    bell = threading.Lock()
+                    bell.acquire()
+                    self._sleeping[me] = bell
+            if wanted:
+                ready = poller.poll(min(left_s, POLL_S_MAX) * 1000)
+                is_woken, can_read = bool(ready), bool(reads and ready and ready[0][1] & ~select.POLLOUT)
+            else:
+                is_woken, can_read = bell.acquire(timeout=min(left_s, POLL_S_MAX)), False
+            is_late = not is_woken and left_s <= POLL_S_MAX
+
+    def _leave(self, me: object) -> None:
+        """Let another thread read. It does no harm to do that again."""
+        if me in self._polling:
+            self._wake()
+            del self._polling[me]
+        self._sleeping.pop(me, None)
+        self._close_if_over()
+
+    def _wake(self) -> None:
+        for bell in self._sleeping.values():
+            if bell.locked():
+                bell.release()
+
+    def _close_if_over(self) -> None:
         if self._ended is not None and not self._polling:
             self._sock.close()
 
@@ -208,3 +245,6 @@ class Connection:
             self.end(hung_up(self._path))
         except PeernodeError as complaint:
             self.end(complaint)
+        except BaseException:
+            self.end(broken_off(self._path))
+            raise

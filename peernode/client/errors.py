@@ -99,6 +99,10 @@ class Closed(NoDaemon):
     """This program has closed the client or the subscription. Whoever still waits in another thread is told, too."""
 
 
+def broken_off(path: Path) -> NoDaemon:
+    return NoDaemon(f"a call on the connection to {path} broke off", hint="ask again")
+
+
 def hung_up(path: Path) -> NoDaemon:
     """The error for a connection that the daemon has ended."""
     return NoDaemon(f"the daemon at {path} hung up", hint="is it still running?")

@@ -1,17 +1,16 @@
 """The subscription of a blocking program to events."""
 
-import time
 from collections.abc import Iterator
 
 from . import methods
-from .answers import Event, Place
+from .answers import Event, Notice, Place
 from .errors import Closed, NoDaemon
 from .heard import HeardEvents
 from .methods import Bytes
 from .notices import Feed, Subscription
 
 
-class Events(Feed):
+class Events(Feed[Event]):
     """A subscription, made by `Client.subscribe`, on a connection of its own. Close it, or use it in a `with` block.
 
     Iterating over it waits for the next event as long as it takes. When the daemon is restarted it goes on with what
@@ -20,7 +19,8 @@ class Events(Feed):
     """
 
     def __init__(self, subscription: Subscription, heard: HeardEvents) -> None:
-        self._subscription, self._heard = subscription, heard
+        super().__init__(subscription)
+        self._heard = heard
 
     @property
     def places(self) -> list[Place]:
@@ -45,11 +45,8 @@ class Events(Feed):
 
     def hear(self, timeout_s: float | None = None) -> Event | None:
         """Return the next event, or None when none comes within `timeout_s`."""
-        until_s = None if timeout_s is None else time.monotonic() + timeout_s
-        while True:
-            left_s = None if until_s is None else max(0.0, until_s - time.monotonic())
-            notice = self._subscription.hear(left_s)
-            if notice is None:
-                return None
-            if (event := self._heard.take(notice)) is not None:
-                return event
+        return self._hear(self._take, timeout_s)
+
+    def _take(self, notice: Notice) -> None:
+        if (event := self._heard.take(notice)) is not None:
+            self._taken += (event,)

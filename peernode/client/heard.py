@@ -75,9 +75,9 @@ class HeardEvents:
             self._lost += told["lost"]
             return None
         event = Event(**{name: told[name] for name in Event._fields if name in told}, lost=self._lost)
-        self._lost = 0
         if event.seq:
             self._note((event.origin, event.run), event.seq)
+        self._lost = 0
         return event
 
     def _note(self, stream: Stream, seq: int) -> None:
@@ -116,11 +116,12 @@ class HeardChanges:
         if notice.method != "watch":
             self._token, self.has_more = told.get("token", before), True  # the first release tells none here
             return [Change("resync", b"", None, None, self._token)]
-        self._token, self.has_more = told["token"], told["more"]
         changes = [
             Change(it["type"], it["key"], it.get("value"), it["version"], before) for it in told["events"]
         ]
-        return [*changes[:-1], *(it._replace(token=told["token"]) for it in changes[-1:])]
+        changes[-1:] = [it._replace(token=told["token"]) for it in changes[-1:]]
+        self._token, self.has_more = told["token"], told["more"]
+        return changes
 
 
 class HeardMembers:

@@ -1,12 +1,14 @@
 """Keeps a lock while a block of a blocking program runs: a thread renews it, over connections of its own.
 
-So a call of the program that takes long cannot hold up a renewal.
+So a call of the program that takes long cannot hold up a renewal. The two threads share plain locks only: a signal
+may break off `Event.set` or `Thread.start` halfway, and the lock would be renewed for ever.
 """
 
 from __future__ import annotations
 
 import threading
 import time
+from _thread import start_new_thread
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -23,30 +25,39 @@ def kept(path: Path, timeout_s: float, lease: Lease) -> Iterator[None]:
 
     In the child of a fork the end of the block raises PeernodeError, and releases nothing.
     """
-    is_over = threading.Event()
+    in_block, renewing = threading.Lock(), threading.Lock()
     lost: list[Conflict] = []
-    keeper = threading.Thread(target=keep, args=(path, timeout_s, lease, is_over, lost), daemon=True)
-    keeper.start()
     try:
-        yield
+        with in_block:
+            start_new_thread(keep, (path, timeout_s, lease, in_block, renewing, lost))
+            yield
     finally:
         if not lease.is_copy:
-            is_over.set()
-            keeper.join()
-            give_back(path, timeout_s, lease)
+            with renewing:
+                give_back(path, timeout_s, lease)
     lease.check()
     if lost:
         raise lost[0]
 
 
-def keep(path: Path, timeout_s: float, lease: Lease, is_over: threading.Event, lost: list[Conflict]) -> None:
+def keep(
+    path: Path,
+    timeout_s: float,
+    lease: Lease,
+    in_block: threading.Lock,
+    renewing: threading.Lock,
+    lost: list[Conflict],
+) -> None:
     """Renew `lease` until the block is over; if it is lost before, put the reason into `lost`."""
-    failure: PeernodeError | None = None
-    while (pause_s := next_renewal_s(lease, failure)) is not None:
-        if is_over.wait(pause_s):
-            return
-        failure = renew(path, min(timeout_s, max(0.0, lease.left_s)), lease)
-    lost.append(end(lease, failure))
+    if (pause_s := next_renewal_s(lease, None)) is None:
+        lost.append(end(lease, None))
+    while pause_s is not None and not in_block.acquire(timeout=pause_s):
+        with renewing:
+            if not in_block.locked():
+                return
+            failure = renew(path, min(timeout_s, max(0.0, lease.left_s)), lease)
+            if (pause_s := next_renewal_s(lease, failure)) is None:
+                lost.append(end(lease, failure))
 
 
 def give_back(path: Path, timeout_s: float, lease: Lease) -> None:

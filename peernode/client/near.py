@@ -174,8 +174,7 @@ class Near:
         if "key" in notice:
             self._drop((notice["keyspace"], notice["key"]))
         else:
-            self._kept.clear()
-            self._bytes = 0
+            self._kept, self._bytes = OrderedDict(), 0
 
     def _keep(self, slot: Slot, item: Item | None, read_s: float) -> None:
         size = KEPT_BYTES + len(slot[1]) + (len(item.value) if item is not None else 0)
@@ -192,5 +191,6 @@ class Near:
                 self._drop(oldest)
 
     def _drop(self, slot: Slot) -> None:
-        if (kept := self._kept.pop(slot, None)) is not None:
+        if (kept := self._kept.get(slot)) is not None:
+            del self._kept[slot]  # not `pop`: behind a call a signal may be handled, before it is counted
             self._bytes -= kept.size

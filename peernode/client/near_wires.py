@@ -136,12 +136,14 @@ class NearWire(Wire):
         """Other threads may ask at the same time. A late answer is as good for the cache: so the connection is only
         given up when nothing has come for a second time."""
         request, answers = tracked_get(slot), connection.calls.answers
-        number = connection.queue(request.method, request.params)
         try:
+            number = connection.queue(request.method, request.params)
             if connection.wait(lambda: number in answers, time.monotonic() + timeout_s):
                 return connection.calls.take(number)
-        finally:
             connection.forget([number])
+        except BaseException as error:
+            self._give_up(error)
+            raise
         failure = TimedOut(f"no answer from {self.path} within {timeout_s:g} s", retryable=True)
         if self.near.silent_until_s:
             connection.end(hung_up(self.path))

@@ -2,21 +2,28 @@
 
 When the daemon ends, a subscription waits for it to be started again, subscribes anew and goes on. This happens in a
 thread that waits for notices, and only then.
+
+What has come is lost nowhere on its way to the program, also when a signal's handler raises. CPython runs handlers,
+and changes threads, only at calls and where a loop begins again: so the first of a queue is taken by `del`, and not
+by `popleft`.
 """
 
 import math
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Self
+from typing import Generic, Self, TypeVar
 
 from . import methods
 from .answers import Notice
-from .errors import NoDaemon, PeernodeError, hung_up
+from .errors import NoDaemon, PeernodeError, broken_off, hung_up
 from .heard import Heard
 from .patience import AGAIN_S, Absence, Patience, tell_if_alone
 from .session import Session
 from .wire import Wire
+
+T = TypeVar("T")
 
 
 class Subscription(Wire):
@@ -44,16 +51,15 @@ class Subscription(Wire):
             self.close()
             raise
 
-    def hear(self, timeout_s: float | None = None) -> Notice | None:
-        """Return the next notice, or None when none comes within `timeout_s`."""
-        until_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+    def hear(self, take: Callable[[Notice], None], until_s: float) -> bool:
+        """Hand the next notice to `take`. False: none has come in time."""
         while True:
             self.check()
             try:
-                return self._next(until_s)
+                return self._next(take, until_s)
             except NoDaemon:
                 if not self._await_daemon(until_s):
-                    return None
+                    return False
 
     @property
     def is_awaited(self) -> bool:
@@ -64,14 +70,19 @@ class Subscription(Wire):
         self.check()
         raise NoDaemon(f"the connection to {self.path} of this subscription is gone", hint="subscribe again")
 
-    def _next(self, until_s: float) -> Notice | None:
+    def _next(self, take: Callable[[Notice], None], until_s: float) -> bool:
         notices = self._connection.notices
         while self._connection.wait(lambda: bool(notices), until_s):
-            try:
-                return notices.popleft()
-            except IndexError:
-                continue  # another thread was faster
-        return None
+            if notices:  # else another thread was faster
+                notice = notices[0]
+                del notices[0]
+                try:
+                    take(notice)
+                except BaseException:
+                    notices.appendleft(notice)
+                    raise
+                return True
+        return False
 
     def _await_daemon(self, until_s: float) -> bool:
         """Wait until the daemon is back, and subscribe again. False: not in time. Raises PeernodeError."""
@@ -102,6 +113,9 @@ class Subscription(Wire):
                 self.check()
                 self._connection.end(hung_up(self.path))
                 return failure
+            except BaseException:  # it may be connected, and have no subscription
+                self._connection.end(broken_off(self.path))
+                raise
             if self._absence is not None:
                 self._absence.end()
                 self._absence = None
@@ -109,10 +123,12 @@ class Subscription(Wire):
             return None
 
 
-class Feed:
+class Feed(Generic[T]):
     """What comes by a subscription, on a connection of its own. Close it, or use it in a `with` block."""
 
-    _subscription: Subscription
+    def __init__(self, subscription: Subscription) -> None:
+        self._subscription = subscription
+        self._taken: deque[T] = deque()
 
     def __enter__(self) -> Self:
         return self
@@ -123,8 +139,23 @@ class Feed:
     def close(self) -> None:
         self._subscription.close()
 
+    def _hear(
+        self,
+        take: Callable[[Notice], None],
+        timeout_s: float | None,
+        is_over: Callable[[], bool] = lambda: False,
+    ) -> T | None:
+        """The next of what `take` makes of notices and adds to `_taken`. None: not in time, or it `is_over`."""
+        until_s = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
+        while not self._taken:
+            if not self._subscription.hear(take, until_s) or is_over():
+                return None
+        first = self._taken[0]
+        del self._taken[0]
+        return first
 
-class Notices(Feed):
+
+class Notices(Feed[Notice]):
     """A subscription to changes of members, or to stale cache keys. Close it, or use it in a `with` block.
 
     Iterating over it waits for the next notice as long as it takes. When the daemon is restarted it goes on, and
@@ -133,7 +164,8 @@ class Notices(Feed):
     """
 
     def __init__(self, subscription: Subscription, heard: Heard) -> None:
-        self._subscription, self._heard = subscription, heard
+        super().__init__(subscription)
+        self._heard = heard
 
     def __iter__(self) -> Iterator[Notice]:
         while (notice := self.hear()) is not None:
@@ -141,7 +173,8 @@ class Notices(Feed):
 
     def hear(self, timeout_s: float | None = None) -> Notice | None:
         """Return the next notice, or None when none comes within `timeout_s`."""
-        notice = self._subscription.hear(timeout_s)
-        if notice is not None:
-            self._heard.take(notice)
-        return notice
+        return self._hear(self._take, timeout_s)
+
+    def _take(self, notice: Notice) -> None:
+        self._heard.take(notice)
+        self._taken += (notice,)

@@ -64,8 +64,8 @@ class Calls:
             raise PeernodeError(text, code="too_large", hint=f"a value may have {VALUE_BYTES_MAX} bytes")
         if self._near is not None:
             self._near.asked(self.last_number, given)
-        self.unsent += request
         self._awaited.add(self.last_number)
+        self.unsent += request
         return self.last_number
 
     @property

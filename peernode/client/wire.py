@@ -9,13 +9,13 @@ from __future__ import annotations
 import threading
 import time
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from copy import copy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from .connection import CONNECT_AGAIN_S, Connection, connected
-from .errors import Closed, NoDaemon, PeernodeError, TimedOut, not_accepted, of_another_process
+from .errors import Closed, NoDaemon, PeernodeError, TimedOut, broken_off, not_accepted, of_another_process
 from .methods import TIMEOUT_S, Request, T
 from .process import this_process
 
@@ -85,11 +85,22 @@ class Wire:
 
     def result_of(self, request: Request[T]) -> T:
         """Send a request, and return its result. Raises PeernodeError."""
-        with self.turn():
-            answer = self._answer_to(self._queue(request.method, request.params))
+        answer = self.answer(request)
         if isinstance(answer, PeernodeError):
             raise answer
         return request.result(answer)
+
+    def answer(self, request: Request[Any], on_sent: Callable[[], None] | None = None) -> Any:
+        """The same, but an error answer is returned. `on_sent` hears when the daemon may have got the request."""
+        with self.turn():
+            try:
+                number = self._queue(request.method, request.params)
+                if on_sent is not None:
+                    on_sent()
+                return self._answer_to(number)
+            except BaseException as error:
+                self._give_up(error)
+                raise
 
     def call_many(self, requests: Iterable[tuple[str, dict[str, Any]]]) -> list[Any]:
         """Send many (method, params) at once; returns the answers in order, errors among them as PeernodeError."""
@@ -100,12 +111,18 @@ class Wire:
             while True:
                 while self.has_room(len(under_way)) and (request := next(source, None)) is not None:
                     with self.turn():
-                        under_way.append(self._queue(*request))
+                        try:
+                            under_way.append(self._queue(*request))
+                        except BaseException as error:
+                            self._give_up(error)
+                            raise
                 if not under_way:
                     return answers
                 answers.append(self.answer_to(under_way[0]))
                 under_way.popleft()
         finally:
+            if under_way and self._process == this_process():
+                self._connection.send()  # now, and not along with some later call
             self.forget(under_way)
 
     # Pipelining by hand
@@ -113,8 +130,12 @@ class Wire:
     def ask(self, request: Request[Any]) -> int:
         """Send a request without waiting; its number is for `answer_to`."""
         with self.turn():
-            number = self._queue(request.method, request.params)
-            self._connection.send()
+            try:
+                number = self._queue(request.method, request.params)
+                self._connection.send()
+            except BaseException as error:
+                self._give_up(error)
+                raise
             return number
 
     def answer_to(self, number: int) -> Any:
@@ -158,6 +179,11 @@ class Wire:
             self.reconnect()
         return self._connection.queue(method, params)
 
+    def _give_up(self, error: BaseException) -> None:
+        """A call was broken off, as by a signal: what it has queued must not go along with a later one."""
+        if not isinstance(error, PeernodeError | TypeError) and not self._connection.calls.is_idle:
+            self._connection.end(broken_off(self.path))
+
     def _answer_to(self, number: int) -> Any:
         connection, answers = self._connection, self._connection.calls.answers
         if not connection.calls.is_awaited(number):
@@ -168,6 +194,6 @@ class Wire:
                 text = f"no answer from {self.path} within {self.timeout_s:g} s"
                 raise TimedOut(text, hint="the request may still be carried out", retryable=True)
         except BaseException:
-            connection.end(NoDaemon(f"a call on the connection to {self.path} broke off", hint="ask again"))
+            connection.end(broken_off(self.path))
             raise
         return connection.calls.take(number)

@@ -108,7 +108,7 @@ class Routed(Connection):
             with call.attempt() as node:
                 connection = self._each.get(node) or await self._connect(node)
                 await connection.ready()
-                call.is_sent = True
+                call.sent()
                 call.answered(await connection.answer_to(request))
             if call.is_over:
                 return call.result()
@@ -223,10 +223,7 @@ class Cluster(Client):
         call = Call(self.route, request)
         while True:
             with call.attempt() as node:
-                wire = self._several.of(node).for_calls()
-                number = wire.ask(request)
-                call.is_sent = True
-                call.answered(wire.answer_to(number))
+                call.answered(self._several.of(node).for_calls().answer(request, call.sent))
             if call.is_over:
                 return call.result()
 

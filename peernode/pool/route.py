@@ -63,6 +63,11 @@ class Route:
                 node, CircuitBreaker(failures=5, timeout_s=5, counts=PeernodeError)
             )
 
+    def broke_off(self, node: str) -> None:
+        """A call has found out nothing. If it was to try a node again, it may not have got to say so."""
+        if self.breaker(node).state == "half_open":
+            self._breakers.pop(node, None)
+
     def states(self) -> list[State]:
         return [
             State(node, self._health(node), self.breaker(node).state, self.balancer.in_flight(node))
@@ -92,8 +97,7 @@ class Call(Generic[T]):
     def __init__(self, route: Route, request: Request[T]) -> None:
         self._route, self._request = route, request
         self._tried: tuple[str, ...] = ()
-        self.is_sent = False
-        """Whether the node of this attempt may have got it."""
+        self._is_sent = False
         self.is_over = False
         self._answer: Any = None
 
@@ -102,16 +106,23 @@ class Call(Generic[T]):
         """A node to ask. If that fails and another one may be tried, the block ends as if nothing
         had happened. An error that a node answers is no failure."""
         node = self._route.choose(self._request.method, self._tried)
-        self._tried, self.is_sent = (*self._tried, node), False
-        self._route.balancer.begun(node)
+        self._tried, self._is_sent = (*self._tried, node), False
         try:
+            self._route.balancer.under_way[self] = node
             with self._route.breaker(node):
                 yield node
         except PeernodeError:
             if not self._may_go_on:
                 raise
+        except BaseException:
+            self._route.broke_off(node)
+            raise
         finally:
-            self._route.balancer.ended(node)
+            self._route.balancer.under_way.pop(self, None)
+
+    def sent(self) -> None:
+        """The node of this attempt may have got it."""
+        self._is_sent = True
 
     def answered(self, answer: Any) -> None:
         """A node has answered, be it with an error. To be called in the block of `attempt`."""
@@ -138,7 +149,7 @@ class Call(Generic[T]):
     @property
     def _may_go_on(self) -> bool:
         reads = CATALOGUE.get(self._request.method, Kind()).reads
-        return (reads or not self.is_sent) and self._has_others
+        return (reads or not self._is_sent) and self._has_others
 
 
 def takes_no_token(answer: object) -> bool:

@@ -30,11 +30,11 @@ class Use(AbstractContextManager[N], AbstractAsyncContextManager[N]):
 
     def __enter__(self) -> N:
         self._node = self._balancer.next(self._skip)
-        self._balancer.begun(self._node)
+        self._balancer.under_way[self] = self._node
         return self._node
 
     def __exit__(self, *_: object) -> None:
-        self._balancer.ended(self._node)
+        self._balancer.under_way.pop(self, None)
 
     async def __aenter__(self) -> N:
         return self.__enter__()
@@ -49,7 +49,8 @@ class Balancer(ABC, Generic[N]):
     def __init__(self, nodes: Mapping[N, float] | Iterable[N] = ()) -> None:
         self._lock = threading.Lock()
         self._weights: dict[N, float] = {}
-        self._in_flight: dict[N, int] = {}
+        self.under_way: dict[object, N] = {}
+        """The node of each call. Unlike a count this stays right wherever a signal breaks a call off."""
         for node in nodes:
             self.add(node, nodes[node] if isinstance(nodes, Mapping) else 1)
 
@@ -85,20 +86,16 @@ class Balancer(ABC, Generic[N]):
 
     def in_flight(self, node: N) -> int:
         """How many calls to a node are under way, of those of `use`."""
-        with self._lock:
-            return self._in_flight.get(node, 0)
+        return [*self.under_way.values()].count(node)
 
     def begun(self, node: N) -> None:
         """A call to this node begins."""
-        with self._lock:
-            self._in_flight[node] = self._in_flight.get(node, 0) + 1
+        self.under_way[object()] = node
 
     def ended(self, node: N) -> None:
         """A call to it is over."""
         with self._lock:
-            self._in_flight[node] -= 1
-            if not self._in_flight[node]:
-                del self._in_flight[node]
+            del self.under_way[{it: call for call, it in self.under_way.copy().items()}[node]]
 
     @abstractmethod
     def _choose(self, able: list[N]) -> N:
@@ -131,6 +128,6 @@ class LeastInFlight(Weighted[N]):
     """The node with the fewest calls under way, for its weight; of several each in turn. It counts those of `use`."""
 
     def _choose(self, able: list[N]) -> N:
-        load = {node: self._in_flight.get(node, 0) / self._weights[node] for node in able}
+        load = {node: self.in_flight(node) / self._weights[node] for node in able}
         least = min(load.values())
         return super()._choose([node for node in able if load[node] == least])

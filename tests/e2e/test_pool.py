@@ -154,7 +154,8 @@ def test_what_is_repeated_elsewhere(request_: Request[Any], was_sent: bool, asks
 
     def fail() -> None:
         with call.attempt():
-            call.is_sent = was_sent
+            if was_sent:
+                call.sent()
             raise NoDaemon("it hung up")
 
     if asks_again:
