@@ -65,6 +65,8 @@ CATALOGUE = {
     "sync.status": ASK,
     "sync.keys": ASK,
     "sync.skip": OPERATE,
+    "store.check": ASK._replace(of_node=True),
+    "store.seen": Kind(of_node=True),
     "event.publish": USE,
     "event.subscribe": USE,
     "event.request": USE,

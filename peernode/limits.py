@@ -172,3 +172,18 @@ LOCKS_WATCHED_MAX = 10_000
 
 EVENTS_AT_ONCE_MAX = 500
 """How many events one subscriber is sent at a time: some 2 ms of work. The next follow when it has read them."""
+
+DAMAGED_MAX = 1000
+"""Keys of which it is remembered that their rows are damaged. One is enough to say so."""
+
+LOSSES_MAX = 10
+"""Losses of the disk that `health` tells of, the latest."""
+
+CHECK_AT_START_BYTES_MAX = 64 << 20
+"""A store up to this size is checked before anything is read from it, in a second or so. A larger one meanwhile."""
+
+CHECK_AGAIN_S = 24 * 3600.0
+"""How often the store is checked when nobody asks for it."""
+
+CHECK_PAUSE_TIMES = 100
+"""What a check has found is good for so many times as long as it took: so checks take a hundredth of a core."""

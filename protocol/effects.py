@@ -204,6 +204,12 @@ class Synced(Effect, frozen=True):
     rows: int
 
 
+class Altered(Effect, frozen=True):
+    """A census has found something else on the disk than was written there: so many keys more."""
+
+    keys: int
+
+
 class Invalidated(Effect, frozen=True, gc=False):
     """Another node says that what is cached under this key (or keys of this glob) is stale."""
 

@@ -16,6 +16,7 @@ from .api import Api
 from .members import live_names
 from .names import name_of
 from .params import Answer, NoParams
+from .store import troubles
 
 if TYPE_CHECKING:
     from ..client.answers import Clock, Health, Status
@@ -90,6 +91,7 @@ def health(api: Api, _: NoParams, answer: Answer[Health]) -> None:
     ]
     if api.node.store_failed:
         reasons.append(f"the store takes no writes: {api.node.store_failed}")
+    reasons += [f"{trouble}; when that is known: peernode health --seen" for trouble in troubles(api)]
     answer({"healthy": not reasons, "reasons": reasons})
 
 

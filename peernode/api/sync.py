@@ -13,6 +13,7 @@ from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 from peernode.protocol.limits import SCAN_ITEMS_MAX
 from peernode.protocol.membership.table import Member, State
 from peernode.protocol.replica.reading import Page
+from peernode.protocol.replica.store import damaged_row
 from peernode.protocol.replica.versions import Shown
 
 from .api import Api
@@ -70,6 +71,9 @@ def keys(api: Api, params: SyncKeys, answer: Answer[Records]) -> None:
         page = api.node.scan(params.keyspace, params.prefix, params.after, params.limit, api.now())
         if not isinstance(page, Page):
             answer(page)
+            return
+        if page.damaged:
+            answer(damaged_row(page.damaged[0]))
             return
         others = [member for _, member in sorted(api.node.members.items()) if member.state is not State.LEFT]
         records = [record_view(api, entry, others) for entry in page.items]

@@ -18,7 +18,7 @@ from peernode.protocol.inputs import Await
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.messages import as_heads, as_vector
-from peernode.protocol.replica.store import Origin
+from peernode.protocol.replica.store import Origin, damaged_row
 from peernode.protocol.replica.versions import Shown
 from peernode.protocol.replica.watcher import News, Place, Watcher
 from peernode.protocol.types import NodeId
@@ -156,6 +156,12 @@ def watch(api: Api, params: KvWatch, answer: Answer[Watched], outlet: Outlet) ->
     place = None if params.token is None else place_of(params.token, meant.id, params.prefix)
     if isinstance(place, Refused):
         answer(place)
+        return
+    damaged = [
+        key for space, key in api.runtime.damaged if space == meant.id and key.startswith(params.prefix)
+    ]
+    if damaged and place is None and not params.changes_only:
+        answer(damaged_row(min(damaged)))
         return
     subscription = outlet.subscribe()
     if isinstance(subscription, Refused):

@@ -15,7 +15,7 @@ from ..client.bulk import pages
 from ..client.methods import Request
 from ..client.wire import Wire
 from .archive import Archive, is_whole, open_archive, open_target, read_archive
-from .bulk import DEFAULT_KEYSPACE, LOCKS, Step, progress, told_apart, told_as_ours, write_all
+from .bulk import DEFAULT_KEYSPACE, LOCKS, Step, check_store, progress, told_apart, told_as_ours, write_all
 from .common import Context, client_command
 from .conflicts import latest
 from .folder import Skipped
@@ -36,7 +36,8 @@ def backup(context: Context, target: str) -> int:
     It is not one moment of the store: a key that is written meanwhile comes as it was or as it is, and keys that are
     written together need not come together. For one moment stop the writers.
 
-    Exit 1: something is damaged on the disk of this node, and not in FILE; ask another one with --node.
+    Exit 1: something is damaged on the disk of this node, and not in FILE; ask another one with --node. The
+    node checks its store first, and where keys may be hidden or gone there is no FILE.
 
     \b
     peernode backup all.jsonl
@@ -49,6 +50,7 @@ def backup(context: Context, target: str) -> int:
         context.connect() as node,
         Wire(node.path, timeout_s=context.timeout_s) as wire,
     ):
+        check_store(node, is_fresh=True)
         time_ms = cluster_clock(node)
         known = [one for one in node.keyspaces() if one["name"] not in (DEFAULT_KEYSPACE, LOCKS)]
         keyspaces = told_apart(known, report)

@@ -16,6 +16,7 @@ import click
 from ..client import Client, Item, NewItem, PeernodeError
 from ..client.answers import Keyspace
 from ..client.bulk import beyond, put_batches
+from ..client.methods import Request
 from ..client.wire import Wire
 from .common import Context, client_command
 from .conflicts import latest
@@ -28,6 +29,8 @@ from .output import Output, printable
 from .report import Report
 
 Step = Callable[[int], None]
+CHECKED_BYTES_PER_S = 1 << 20
+"""How much of its store the slowest daemon checks."""
 DEFAULT_KEYSPACE, LOCKS = "default", "locks"
 """The second one holds the leases of this moment, and nothing to be kept."""
 
@@ -191,6 +194,7 @@ def export_keys(
     if is_whole and (keyspace is not None or not (target == "-" or is_lines(target))):
         raise click.UsageError("--all-keyspaces goes with FILE.jsonl or -, and without --keyspace")
     with told_as_ours(target), context.connect() as node:
+        check_store(node, is_fresh=is_whole)
         damaged: list[bytes] = []
         named = (
             [keyspace] if keyspace is not None else chosen(node, encoded(prefix), report, is_whole=is_whole)
@@ -211,6 +215,14 @@ def export_keys(
                 report.skip(Skipped(key, "damaged on the disk of this node", is_failure=True))
     report.tell(output, sys.stderr if target == "-" else sys.stdout)
     return report.exit_code(strict)
+
+
+def check_store(node: Client, *, is_fresh: bool) -> None:
+    """Raise PeernodeError where what the daemon lists may be short. An older one cannot tell."""
+    if "store.check" in node.info()["methods"]:
+        timeout_s = node.timeout_s + node.status()["disk_bytes"] / CHECKED_BYTES_PER_S
+        with Wire(node.path, timeout_s=timeout_s) as wire:
+            wire.result_of(Request("store.check", {"fresh": is_fresh}))
 
 
 def is_lines(target: str) -> bool:

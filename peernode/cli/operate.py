@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import click
+
 from ..client.answers import Clock
 from .common import Context, client_command
 from .output import ago, one_line
@@ -65,13 +67,16 @@ def held_back_text(clock: Clock) -> str:
 
 
 @client_command("health")
-def health(context: Context) -> int:
+@click.option("--seen", is_flag=True, help="Tell no more of what this node's disk has lost until now.")
+def health(context: Context, seen: bool) -> int:
     """Exit 0 when writes work and every member is well, else 8 and the reasons.
 
     \b
     peernode health && echo fine
     """
     with context.connect() as node:
+        for trouble in node.call("store.seen")["seen"] if seen else ():
+            context.output.say(f"seen: {one_line(trouble)}")
         found = node.health()
     if context.output.is_json:
         context.output.document(found)

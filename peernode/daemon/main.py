@@ -12,6 +12,7 @@ import resource
 import signal
 import socket
 import sys
+import time
 from collections.abc import AsyncIterator, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -42,6 +43,7 @@ from ..sharing import group_number, make_folder, share, shared_path
 from ..text import one_line
 from .enrol import NotAllowed, change_cluster, found_cluster, join_cluster, read_ticket, ticket_for
 from .last_words import StartError, is_damage, last_words
+from .mending import mend
 from .own_address import LOOPBACK, own_host
 from .redis_port import open_redis
 from .serve import Setup, serve
@@ -77,9 +79,9 @@ def run_daemon(options: RunOptions) -> int:
             return 0 if terminated else 130
         if is_damage(error):
             with opened(folder_path(options)) as folder:
-                aside = folder.set_store_aside()
-            if aside is not None:
-                say(f"the store is damaged ({error}), and now lies in {aside}: this node begins without it")
+                done = mend(folder, error, time.time_ns() // 1_000_000)
+            if done is not None:
+                say(done)
                 os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
         if (told := last_words(error, partial(folder_path, options))) is None:
             raise

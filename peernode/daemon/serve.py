@@ -21,9 +21,11 @@ from peernode.protocol.types import NodeId
 
 from ..api import cache, event, members, watch
 from ..api.api import Api
+from ..engine.checks import Checks
 from ..engine.faults import FaultPoint
 from ..engine.folder import Folder
 from ..engine.gate import Gate
+from ..engine.losses import Losses
 from ..engine.others import keep_others
 from ..engine.runtime import Runtime
 from ..engine.world import World
@@ -90,6 +92,11 @@ async def serve(
         return mute
 
     try:
+        checks = Checks(setup.folder.database, world)
+        checks.begin()
+        reader.on_damaged = lambda: checks.ask(is_fresh=False)
+        if writer.commits_lost:
+            Losses(setup.folder, log).note(commits_lost(writer.commits_lost), world.now().wall_ms)
         node: Node | None
         try:
             node = beginning.node()
@@ -101,7 +108,8 @@ async def serve(
             return False
         async with trio.open_nursery() as nursery:
             runtime = Runtime(node, setup.keys, setup.folder, contexts, reader, world, log, nursery)
-            runtime.faults = setup.faults
+            runtime.faults, runtime.checks = setup.faults, checks
+            nursery.start_soon(checks.run)
             runtime.committer = (setup.new_committer or start_thread)(writer, runtime.on_outcome, nursery)
             start_tasks(runtime, setup, nursery, stop, on_ready)
             await runtime.ended.wait()
@@ -114,6 +122,13 @@ async def serve(
         reader.close()
         if runtime is not None:
             runtime.close()
+
+
+def commits_lost(count: int) -> str:
+    return (
+        f"the last {count} commits are gone from the store, with the writes that they held: "
+        "it was damaged, deleted, or replaced by an older copy"
+    )
 
 
 def start_tasks(

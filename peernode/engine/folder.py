@@ -7,6 +7,7 @@
     store.sqlite    everything else
     seeds           members' addresses as of the enrolment
     others          members' addresses as they were last
+    losses          what is gone from the disk, until somebody has seen that
     address         the port of the last run
     lock            held while a daemon runs on the folder
     commits.N       empty: the database has seen N commits
@@ -141,7 +142,7 @@ class Folder:
         """Remove the certificates and the store. The node keeps its key, and with it its id."""
         for file in self.path.glob(f"{self.database.name}*"):
             file.unlink()
-        for name in ("chain.pem", "issuing.pem", "cluster.key", "seeds", "others"):
+        for name in ("chain.pem", "issuing.pem", "cluster.key", "seeds", "others", "losses"):
             (self.path / name).unlink(missing_ok=True)
 
     def seeds(self) -> tuple[str, ...]:
@@ -152,8 +153,26 @@ class Folder:
         """The addresses of the other members, as the last run knew them; None: it did not say."""
         return self._addresses("others")
 
+    @property
+    def has_others(self) -> bool:
+        """Whether the last run knew of other members."""
+        others = self.others()
+        return bool(self.seeds() if others is None else others)
+
     def keep_others(self, addresses: tuple[str, ...]) -> None:
         self._write("others", lines(addresses))
+
+    def losses(self) -> tuple[str, ...]:
+        try:
+            return tuple((self.path / "losses").read_text(errors="replace").splitlines())
+        except FileNotFoundError:
+            return ()
+
+    def keep_losses(self, told: tuple[str, ...]) -> None:
+        if told:
+            self._write("losses", lines(told))
+        else:
+            (self.path / "losses").unlink(missing_ok=True)
 
     def place(self) -> bytes:
         """A mark that no copy of this folder has: which files these are, not what they hold.
@@ -185,8 +204,7 @@ class Folder:
         None: there are none, or this happened before: then a person should look at the disk.
         """
         aside = self.path / "store.sqlite.damaged"
-        others = self.others()
-        if aside.exists() or not (self.seeds() if others is None else others):
+        if aside.exists() or not self.has_others:
             return None
         for ending in ("-wal", "-shm", ""):
             with suppress(FileNotFoundError):

@@ -19,6 +19,7 @@ from typing import Any
 import trio
 
 from peernode.protocol.effects import (
+    Altered,
     Dial,
     Disconnect,
     Effect,
@@ -41,6 +42,7 @@ from peernode.protocol.inputs import Durable, Event, LinkDown, LinkUp, PersistFa
 from peernode.protocol.membership.evidence import Acks
 from peernode.protocol.membership.renewal import Certify
 from peernode.protocol.node import Node
+from peernode.protocol.replica.store import Slot
 from peernode.protocol.turn import Turn
 from peernode.protocol.types import LinkId, NodeId, node_text
 from peernode.protocol.wire.hello import Hello, close_frame
@@ -56,9 +58,11 @@ from ..net.unanswered import Unanswered
 from ..store.committer import Broken, Committer, NotStored, Outcome, Stored
 from ..store.reader import Reader
 from .certificates import certify
+from .checks import Checks, Found
 from .dials import dial
 from .faults import FaultPoint
 from .folder import Folder
+from .losses import Losses
 from .world import World
 
 LAG_DECAY = 0.9
@@ -105,6 +109,10 @@ class Runtime:
         self.node, self.keys, self.folder, self.contexts = node, keys, folder, contexts
         self.world, self.log, self._reader, self._nursery = world, log, reader, nursery
         self.committer: Committer | None = None
+        self.checks: Checks | None = None
+        self.losses = Losses(folder, log)
+        self.damaged, self.damage_seen = reader.damaged, set[Slot]()
+        """Keys whose rows are damaged, and those of which a person knows that."""
         self.refusing_seeds: dict[str, str] = {}
         """Seeds that answer and will never accept a link with this node (another cluster, for example), and why."""
         self.unanswered = Unanswered()
@@ -155,6 +163,7 @@ class Runtime:
             Disconnect: self._disconnect,
             MemberChanged: self._member_changed,
             Synced: self._synced,
+            Altered: self._altered,
             Invalidated: self._invalidated,
             NewChanges: self._new_changes,
             NewEvents: self._new_events,
@@ -292,6 +301,21 @@ class Runtime:
         if not self.first_sync.is_set():
             self.first_sync_from = synced.node
             self.first_sync.set()
+        self.losses.synced()
+
+    def _altered(self, altered: Altered) -> None:
+        """The index may hide rows. If it does not, they are gone: damaged ones do not count either.
+
+        Peers notice that by comparing, and mend it.
+        """
+        gone = -altered.keys - len(self.damaged)
+
+        def hear(found: Found) -> None:
+            if isinstance(found, int) and gone > 0 and not self.folder.has_others:
+                self.losses.note(f"{gone} keys are gone from the disk", self.world.now().wall_ms)
+
+        if self.checks is not None:
+            self.checks.ask(hear, is_fresh=True)
 
     def _invalidated(self, stale: Invalidated) -> None:
         for hear in self.on_invalidated:

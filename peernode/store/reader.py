@@ -7,7 +7,7 @@ Runs in the main thread on a connection that cannot write. The cache holds what 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -17,10 +17,9 @@ from peernode.protocol.replica.coverage import Coverage, decode_ranges
 from peernode.protocol.replica.store import DamagedRow, Origin, Slot
 from peernode.protocol.types import NodeId
 
-from ..limits import CACHE_BYTES_MAX, ENTRY_OVERHEAD_BYTES, MISSING_MAX
-from .schema import entry_checksum, open_reader, row_checksum
+from ..limits import CACHE_BYTES_MAX, DAMAGED_MAX, ENTRY_OVERHEAD_BYTES, MISSING_MAX
+from .schema import ENTRY_COLUMNS, SEALED, entry_checksum, is_sealed, open_reader
 
-COLUMNS = "keyspace, key, origin, seq, hlc, expires, checksum, value, renews"
 NOBODY: Origin = (NodeId(b""), 0)
 """The origin of a row whose origin number is unknown. No checksum fits it, so the row counts as damaged."""
 Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int]
@@ -36,6 +35,10 @@ class Reader:
         self._cache = EntryCache(CACHE_BYTES_MAX)
         self._missing: set[Slot] = set()
         """Keys that were looked for and are not there."""
+        self.damaged: set[Slot] = set()
+        """Keys whose rows were found damaged, and not replaced since."""
+        self.on_damaged: Callable[[], None] = lambda: None
+        """Hears of each new one: it may be the index that is wrong."""
 
     def get(self, keyspace: int, key: bytes) -> Entry | None:
         slot = (keyspace, key)
@@ -43,7 +46,7 @@ class Reader:
         if cached is not None or slot in self._missing:
             return cached
         row = self._connection.execute(
-            f"SELECT {COLUMNS} FROM entry WHERE keyspace = ? AND key = ?", slot
+            f"SELECT {ENTRY_COLUMNS} FROM entry WHERE keyspace = ? AND key = ?", slot
         ).fetchone()
         if row is None:
             if len(self._missing) == MISSING_MAX:
@@ -129,17 +132,17 @@ class Reader:
             self._connection.execute("COMMIT")
 
     def coverage(self) -> dict[Origin, Coverage]:
-        rows = self._sealed("SELECT checksum, node, lineage, head, beyond FROM origin")
+        rows = self._sealed("origin")
         return {
             (NodeId(node), lineage): Coverage(head, decode_ranges(beyond))
             for node, lineage, head, beyond in rows
         }
 
     def mark(self, name: str) -> bytes | None:
-        return dict(self._sealed("SELECT checksum, name, value FROM mark WHERE name = ?", name)).get(name)
+        return dict(self._sealed("mark", "WHERE name = ?", name)).get(name)
 
     def records(self, kind: str) -> dict[bytes, bytes]:
-        rows = self._sealed("SELECT checksum, kind, key, value FROM record WHERE kind = ? ORDER BY key", kind)
+        rows = self._sealed("record", "WHERE kind = ? ORDER BY key", kind)
         return {key: value for _, key, value in rows}
 
     def committed(self, stages: Iterable[Stage]) -> None:
@@ -149,21 +152,25 @@ class Reader:
                 if isinstance(row, Entry):
                     self._cache.keep((row.keyspace, row.key), row)
                     self._missing.discard((row.keyspace, row.key))
+                    if self.damaged:
+                        self.damaged.discard((row.keyspace, row.key))
 
     def close(self) -> None:
         self._connection.close()
 
-    def _sealed(self, query: str, *arguments: str) -> Iterator[tuple[Any, ...]]:
-        """Rows of a query whose first column is their checksum, without it. Raises DamagedRow."""
-        for found, *row in self._connection.execute(query, arguments):
-            if found != row_checksum(*row):
-                raise DamagedRow(f"{row[0]!r} {row[1]!r} fails its checksum")
-            yield tuple(row)
+    def _sealed(self, table: str, where: str = "", *arguments: str) -> Iterator[tuple[Any, ...]]:
+        """Rows of a table, without their checksums. Raises DamagedRow."""
+        for row in self._connection.execute(
+            f"SELECT checksum, {SEALED[table]} FROM {table} {where}", arguments
+        ):
+            if not is_sealed(row):
+                raise DamagedRow(f"{row[1]!r} {row[2]!r} fails its checksum")
+            yield row[1:]
 
     def _select(
         self, where: str, arguments: tuple[object, ...], damaged: list[bytes] | None = None
     ) -> Iterator[Entry]:
-        cursor = self._connection.execute(f"SELECT {COLUMNS} FROM entry {where}", arguments)
+        cursor = self._connection.execute(f"SELECT {ENTRY_COLUMNS} FROM entry {where}", arguments)
         try:
             for row in cursor:
                 try:
@@ -183,8 +190,15 @@ class Reader:
             self._load_origins()
         node, lineage = self._origins.get(number, NOBODY)
         if checksum != entry_checksum(keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews):
+            self._note_damage((keyspace, key))
             raise DamagedRow(f"key {key!r} fails its checksum")
         return Entry(keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews)
+
+    def _note_damage(self, slot: Slot) -> None:
+        if slot not in self.damaged and len(self.damaged) < DAMAGED_MAX:
+            if isinstance(slot[0], int) and isinstance(slot[1], bytes):
+                self.damaged.add(slot)
+            self.on_damaged()
 
     def _number_of(self, origin: Origin) -> int | None:
         if origin not in self._ids:
@@ -192,7 +206,12 @@ class Reader:
         return self._ids.get(origin)
 
     def _load_origins(self) -> None:
-        for number, node, lineage in self._connection.execute("SELECT id, node, lineage FROM origin"):
+        """Those that are new: their numbers only rise."""
+        query, last = (
+            "SELECT id, node, lineage FROM origin WHERE id > ? ORDER BY id",
+            next(reversed(self._origins), 0),
+        )
+        for number, node, lineage in self._connection.execute(query, (last,)):
             self._origins[number] = (NodeId(node), lineage)
             self._ids[NodeId(node), lineage] = number
 

@@ -15,7 +15,7 @@ import os
 import shutil
 import sqlite3
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from zlib import crc32
 
@@ -65,6 +65,10 @@ all schemas."""
 
 SCHEMA = len(STEPS)
 
+ENTRY_COLUMNS = "keyspace, key, origin, seq, hlc, expires, checksum, value, renews"
+SEALED = {"origin": "node, lineage, head, beyond", "mark": "name, value", "record": "kind, key, value"}
+"""The other tables, and what the checksum of their rows is over."""
+
 SIGN = f"""
 INSERT OR REPLACE INTO mark (name, value, checksum)
 SELECT 'software', version, row_checksum('software', version) FROM (SELECT CAST('{VERSION}' AS BLOB) AS version);
@@ -96,8 +100,10 @@ def open_writer(path: Path, say: Say = lambda text: None) -> sqlite3.Connection:
             f"this Python has SQLite {sqlite3.sqlite_version}, and {'.'.join(map(str, SQLITE_MIN))} is needed"
         )
         raise sqlite3.NotSupportedError(f"{lacks}: run peernode with another Python, such as that of uv")
+    _take_rebuilt(path)
     renew(path.with_name(f"{path.name}-wal"))
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=64)
+    connection.text_factory = _text
     try:
         connection.execute(f"PRAGMA page_size={PAGE_BYTES}")
         _keep_wal(connection, path)
@@ -108,6 +114,37 @@ def open_writer(path: Path, say: Say = lambda text: None) -> sqlite3.Connection:
         connection.close()  # may move the WAL; should that fail, the next start moves all of it again
         raise
     return connection
+
+
+def open_new(path: Path) -> sqlite3.Connection:
+    """Make a database that nobody else knows of: it has no journal, and `put_rebuilt` syncs it."""
+    connection = sqlite3.connect(path, isolation_level=None)
+    for setting in (f"page_size={PAGE_BYTES}", "journal_mode=OFF", "synchronous=OFF", "cache_size=-65536"):
+        connection.execute(f"PRAGMA {setting}")
+    _migrate(connection, path, lambda text: None)
+    return connection
+
+
+def put_rebuilt(new: Path, path: Path) -> None:
+    """From now on this takes the place of the database when that is opened."""
+    with new.open("rb") as file:
+        os.fsync(file.fileno())
+    _put_in_place(new, path.with_name(f"{path.name}.rebuilt"))
+
+
+def _take_rebuilt(path: Path) -> None:
+    """The old WAL must not meet the new database. Killed in between, the next start goes on with this."""
+    rebuilt, before = (path.with_name(f"{path.name}.{ending}") for ending in ("rebuilt", "before"))
+    if not rebuilt.exists():
+        return
+    before.unlink(missing_ok=True)
+    with suppress(OSError):  # not every file system has links
+        before.hardlink_to(path)
+    with suppress(FileNotFoundError):
+        Path(f"{path}-wal").rename(f"{before}-wal")
+    Path(f"{path}-shm").unlink(missing_ok=True)
+    sync_folder(path.parent)
+    _put_in_place(rebuilt, path)
 
 
 def _keep_wal(connection: sqlite3.Connection, path: Path) -> None:
@@ -220,8 +257,14 @@ def open_reader(path: Path, *, in_one_thread: bool = True) -> sqlite3.Connection
     connection = sqlite3.connect(
         uri, uri=True, isolation_level=None, check_same_thread=in_one_thread, cached_statements=64
     )
+    connection.text_factory = _text
     connection.execute("PRAGMA query_only=1")
     return connection
+
+
+def _text(stored: bytes) -> str:
+    """One wrong bit makes text of any bytes. It is for the checksum to find that."""
+    return stored.decode(errors="replace")
 
 
 def entry_checksum(
@@ -237,7 +280,15 @@ def entry_checksum(
 ) -> int:
     """The checksum of an entry: CRC-32 over all its columns. `renews` counts where there is something to renew."""
     columns = (keyspace, key, node, lineage, seq, hlc, expires, value is None)
-    return crc32(value or b"", row_checksum(*columns, renews) if renews else row_checksum(*columns))
+    try:
+        return crc32(value or b"", row_checksum(*columns, renews) if renews else row_checksum(*columns))
+    except TypeError:  # one wrong bit has made text of the value, or a number
+        return 1 << 32
+
+
+def is_sealed(row: tuple[object, ...]) -> bool:
+    """Whether a row of another table fits its checksum, which is its first column."""
+    return row[0] == row_checksum(*row[1:])
 
 
 def row_checksum(*columns: object) -> int:

@@ -51,8 +51,11 @@ class Writer:
         """That of the database, after the last commit."""
         self._count = Count(path.parent)
         marks = dict(self._connection.execute("SELECT name, value FROM mark"))
-        commits = int.from_bytes(marks.get(COMMITS_MARK, b""), "big")
-        self.is_set_back = RUN_MARK in marks and self._count.number > commits
+        stored = marks.get(COMMITS_MARK, b"")
+        commits = int.from_bytes(stored, "big") if isinstance(stored, bytes) else 0
+        self.commits_lost = max(0, self._count.number - commits)
+        """How many commits the folder has seen that the database has not."""
+        self.is_set_back = RUN_MARK in marks and self.commits_lost > 0
         """Whether an older copy has taken the place of the database since its last commit."""
         self._commits = max(commits, self._count.number)
         rows = self._connection.execute("SELECT node, lineage, id FROM origin")
@@ -85,7 +88,7 @@ class Writer:
         self._size = size
 
     def _transact(self, stages: Iterable[Stage]) -> None:
-        known = dict(self._origins)
+        known = len(self._origins)
         try:
             self._connection.execute("BEGIN IMMEDIATE")
             self._write(stages)
@@ -97,7 +100,8 @@ class Writer:
                 raise
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
-            self._origins = known
+            while len(self._origins) > known:
+                self._origins.popitem()
             raise StorageFull(str(error)) from None
 
     def _write(self, stages: Iterable[Stage]) -> None:

@@ -24,7 +24,7 @@ from typing import TypeGuard
 import msgspec
 
 from ..clock import COUNTER_BITS, HybridClock
-from ..effects import Entry, HeadRow, MarkRow
+from ..effects import Altered, Entry, HeadRow, MarkRow
 from ..errors import Fault, Refused, RemoteFault
 from ..keyspaces.names import SYSTEM_KEYSPACE, Keyspaces
 from ..limits import ORIGINS_MAX, RESERVED_MS, RESERVED_SEQS, STAGED_BYTES_MAX
@@ -374,6 +374,8 @@ class Replica(Part):
         if wrong.keys or wrong.digest:
             note = "the disk holds something else than was written there; peers bring back what they have"
             turn.log("store.altered", keys=f"{wrong.keys:+}", note=note)
+            turn.stage(MarkRow(TALLY_MARK, self.tally.encode()))
+            turn.do(Altered(wrong.keys))
 
     def tick(self, turn: Turn) -> None:
         self.sweep(self._clock.time.time_ms(turn.now))

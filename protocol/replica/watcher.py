@@ -169,12 +169,17 @@ class Watcher:
         place = self.place.moved(told, heads=heads, swept_ms=swept_ms, living=living)
         return News(told, place, number, overlap=self._overlap)
 
-    def _list(self, number: int) -> News:
-        """The next keys that are there. What is on its way to the disk comes with the changes."""
+    def _list(self, number: int) -> News | None:
+        """The next keys that are there. What is on its way to the disk comes with the changes.
+
+        None: one of them is damaged. The list would seem whole without it, so it waits until that is replaced.
+        """
         swept_ms, after = self.place.swept_ms, self.place.listed
         page = read_page(
             self._store, self._keyspace, self._prefix, after, self.items_max, swept_ms, self._replica.hides
         )
+        if page.damaged:
+            return None
         told: list[tuple[Kind, Entry]] = [
             ("put", entry) for entry in page.items if not self._replica.is_under_way(entry)
         ]

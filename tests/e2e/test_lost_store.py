@@ -80,7 +80,8 @@ def test_a_founder_without_its_store_guesses_nothing(daemons: Daemons) -> None:
         with a.connect() as client:
             client.put("k", "v")
             assert refusals(client) == dict.fromkeys(REQUESTS, "unavailable")
-            (reason,) = client.health()["reasons"]
+            reason, loss = client.health()["reasons"]
+            assert "commits are gone from the store" in loss
             assert reason.endswith("if none is left for good: peernode sync skip")
         a.kill()
 

@@ -1,0 +1,56 @@
+"""Whether a database hides something. Rows have checksums, but what leads to them has none: one wrong bit in an
+index, or in the head of a page, and SQLite finds fewer rows without a word.
+
+So the indexes are held against the tables (https://sqlite.org/pragma.html#pragma_integrity_check), and the rows
+against the number of keys that was stored with them. That takes some 4 s for a million entries.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+
+from peernode.protocol.effects import VERSIONED
+from peernode.protocol.keyspaces.names import HIDDEN
+from peernode.protocol.replica.replica import TALLY_MARK
+from peernode.protocol.replica.store import DamagedRow
+from peernode.protocol.replica.tally import Tally
+
+from .schema import SEALED, is_sealed, open_reader
+
+CACHE_KIB = 65_536
+STEPS_BETWEEN_LOOKS = 1_000_000
+
+KEYS = f"""SELECT count(*) FROM entry NOT INDEXED WHERE keyspace NOT IN ({",".join(map(str, sorted(HIDDEN)))})
+AND length(key) > 0 AND (expires BETWEEN :swept + 1 AND {VERSIONED - 1}
+                         OR (value IS NOT NULL AND (expires = 0 OR expires >= {VERSIONED})))"""
+"""Counts no fewer than the tally: a value may have been erased since that was stored."""
+
+
+def check(path: Path, is_given_up: Callable[[], bool] = lambda: False) -> int:
+    """Return how many keys are missing from a database that is sound otherwise.
+
+    Raises DamagedRow or sqlite3.DatabaseError where it is not, and sqlite3.OperationalError when it `is_given_up`.
+    """
+    with closing(open_reader(path)) as connection:
+        connection.set_progress_handler(is_given_up, STEPS_BETWEEN_LOOKS)
+        connection.execute(f"PRAGMA cache_size=-{CACHE_KIB}")
+        connection.execute("BEGIN")
+        check_structure(connection)
+        for table, columns in SEALED.items():
+            for row in connection.execute(f"SELECT checksum, {columns} FROM {table}"):
+                if not is_sealed(row):
+                    raise DamagedRow(f"a row of the table {table} fails its checksum")
+        stored = connection.execute("SELECT value FROM mark WHERE name = ?", (TALLY_MARK,)).fetchone()
+        tally = Tally(stored and stored[0])
+        (keys,) = connection.execute(KEYS, {"swept": tally.swept_ms}).fetchone()
+        return max(0, tally.durable.keys - int(keys))
+
+
+def check_structure(connection: sqlite3.Connection, table: str = "") -> None:
+    """That of all, or of one table and its indexes. Raises sqlite3.DatabaseError."""
+    (found,) = connection.execute(f"PRAGMA integrity_check({table or 1})").fetchone()
+    if found != "ok":
+        raise sqlite3.DatabaseError(found.splitlines()[-1])

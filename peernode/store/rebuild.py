@@ -1,0 +1,181 @@
+"""Makes a sound database of a damaged one, with all rows that can be read.
+
+Entries are read by the table and by the index over keys, and damage seldom hits both. So a key whose row is lost is
+still known, and gets a row that fails its checksum: who asks for it is told so, not that there is none, and any
+intact version replaces it.
+
+Where marks or records may be lost the new database looks like a copy, as it may have forgotten what it had promised.
+Without its origins no entry could be verified: then there is none.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+
+from peernode.protocol.replica.results import REQUEST_RECORD
+from peernode.protocol.replica.settling import PLACE_MARK
+from peernode.protocol.replica.store import DamagedRow
+
+from .check import check_structure
+from .schema import (
+    ENTRY_COLUMNS,
+    SEALED,
+    entry_checksum,
+    is_sealed,
+    open_new,
+    open_reader,
+    put_rebuilt,
+    row_checksum,
+)
+
+Row = tuple[Any, ...]
+
+UNREADABLE = (sqlite3.DatabaseError, MemoryError)
+"""A wrong length may ask for any amount of memory."""
+
+CHECKS_TABLES_SINCE = (3, 33)
+"""Earlier versions of SQLite check only a whole database."""
+
+KEEP = f"INSERT OR IGNORE INTO entry ({ENTRY_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
+
+
+def rebuild(path: Path) -> bool:
+    """Write the new database beside it; it takes its place when that is opened next.
+
+    Returns whether it has all marks and records. Raises DamagedRow or sqlite3.DatabaseError where it cannot be made.
+    """
+    aside = path.with_name(f"{path.name}.new")
+    aside.unlink(missing_ok=True)
+    try:
+        with (
+            closing(open_reader(path)) as old,
+            closing(open_reader(path)) as other,
+            closing(open_new(aside)) as new,
+        ):
+            new.execute("BEGIN")
+            _copy_origins(old, new)
+            is_whole = _copy_sealed(old, new, "mark", "name") & _copy_sealed(
+                old, new, "record", "kind", "key"
+            )
+            if not is_whole:
+                _keep(new, "mark", (row_checksum(PLACE_MARK, b"elsewhere"), PLACE_MARK, b"elsewhere"))
+            Entries(old, other, new).copy()
+            new.execute("COMMIT")
+        put_rebuilt(aside, path)
+    finally:
+        aside.unlink(missing_ok=True)
+    return is_whole
+
+
+def _copy_origins(old: sqlite3.Connection, new: sqlite3.Connection) -> None:
+    if sqlite3.sqlite_version_info >= CHECKS_TABLES_SINCE:
+        check_structure(old, "origin")
+    for row in old.execute(f"SELECT id, checksum, {SEALED['origin']} FROM origin"):
+        if not is_sealed(row[1:]):
+            raise DamagedRow("a row of the table origin fails its checksum")
+        new.execute(f"INSERT INTO origin (id, checksum, {SEALED['origin']}) VALUES (?, ?, ?, ?, ?, ?)", row)
+
+
+def _copy_sealed(old: sqlite3.Connection, new: sqlite3.Connection, table: str, *key: str) -> bool:
+    """Returns whether nothing can be missing but answers to requests, which are kept for minutes."""
+    rows = FromBothEnds(old, f"SELECT checksum, {SEALED[table]} FROM {table}", *key)
+    is_whole = True
+    for row in rows:
+        if is_sealed(row):
+            _keep(new, table, row)
+        else:
+            is_whole = is_whole and row[1] == REQUEST_RECORD
+    try:
+        if sqlite3.sqlite_version_info >= CHECKS_TABLES_SINCE:
+            check_structure(old, table)
+    except UNREADABLE:
+        return False
+    return is_whole and rows.is_complete
+
+
+def _keep(new: sqlite3.Connection, table: str, row: Row) -> None:
+    places = ", ".join("?" * len(row))
+    new.execute(f"INSERT OR REPLACE INTO {table} (checksum, {SEALED[table]}) VALUES ({places})", row)
+
+
+class FromBothEnds:
+    """The rows of a query in the order of some columns; where that breaks off, those from the other end, too."""
+
+    def __init__(self, connection: sqlite3.Connection, query: str, *order: str) -> None:
+        self._connection, self._query, self._order = connection, query, order
+        self.is_complete = False
+
+    def __iter__(self) -> Iterator[Row]:
+        with suppress(*UNREADABLE):
+            yield from self._connection.execute(f"{self._query} ORDER BY {', '.join(self._order)}")
+            self.is_complete = True
+            return
+        with suppress(*UNREADABLE):
+            yield from self._connection.execute(f"{self._query} ORDER BY {' DESC, '.join(self._order)} DESC")
+
+
+class Entries:
+    """Copies them. Single rows are read by the `other` connection: an error ends all that one is reading."""
+
+    def __init__(self, old: sqlite3.Connection, other: sqlite3.Connection, new: sqlite3.Connection) -> None:
+        self._old, self._other, self._new = old, other, new
+        self._origins = {
+            number: origin for number, *origin in new.execute("SELECT id, node, lineage FROM origin")
+        }
+        self._damaged: dict[int, Row] = {}
+        """Rows that fail their checksums, by their numbers in the table."""
+
+    def copy(self) -> None:
+        table = FromBothEnds(self._old, f"SELECT rowid, {ENTRY_COLUMNS} FROM entry NOT INDEXED", "rowid")
+        index = FromBothEnds(self._old, "SELECT rowid, keyspace, key FROM entry", "keyspace", "key")
+        for row in table:
+            self._take(row[0], row[1:])
+        for row in index:
+            if not self._new.execute(
+                "SELECT 1 FROM entry WHERE keyspace = ? AND key = ?", row[1:]
+            ).fetchone():
+                self._take_by_index(row[0], row[1:])
+        if not (table.is_complete or index.is_complete):
+            raise DamagedRow("neither the table of entries nor its index can be read to the end")
+        for row in self._damaged.values():
+            self._keep_damaged(row)
+
+    def _take(self, number: int, row: Row) -> None:
+        if self._is_intact(row):
+            self._new.execute(KEEP, row)
+            self._damaged.pop(number, None)
+        else:
+            self._damaged[number] = row
+
+    def _take_by_index(self, number: int, slot: Row) -> None:
+        """The table has no intact row under this key. If it has one under another, it is the index that is wrong."""
+        found = None
+        with suppress(*UNREADABLE):
+            query = f"SELECT {ENTRY_COLUMNS} FROM entry WHERE rowid = ?"
+            found = self._other.execute(query, (number,)).fetchone()
+        if found is None:
+            self._keep_damaged((*slot, 0, 0, b"", 0))
+        elif self._is_intact(found):
+            self._take(number, found)
+        else:
+            self._take(number, (*slot, *found[2:]))
+
+    def _is_intact(self, row: Row) -> bool:
+        keyspace, key, number, seq, hlc, expires_ms, checksum, value, renews = row
+        if number not in self._origins:
+            return False
+        node, lineage = self._origins[number]
+        return bool(
+            checksum == entry_checksum(keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews)
+        )
+
+    def _keep_damaged(self, row: Row) -> None:
+        """With its origin and number where these make sense, as peers must not take it for sent."""
+        keyspace, key, number, seq, *_, value, _ = row
+        if isinstance(keyspace, int) and isinstance(key, bytes):
+            dot = (number, seq) if number in self._origins and isinstance(seq, int) else (0, 0)
+            self._new.execute(KEEP, (keyspace, key, *dot, 0, 0, -1, value, 0))
