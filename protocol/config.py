@@ -15,7 +15,7 @@ class Config(msgspec.Struct, frozen=True):
     software: str = "0"
     tags: tuple[tuple[str, str], ...] = ()
     protocol_min: int = 1
-    protocol_max: int = 4
+    protocol_max: int = 5
     votes: bool = True  # whether it may be named a voter of a coordinated keyspace
 
     heartbeat_s: float = 0.25
@@ -126,6 +126,9 @@ class Config(msgspec.Struct, frozen=True):
     """How often a long session is reported in the log."""
     sync_rows_max: int = SYNC_ROWS_MAX
     """The most rows of one chunk. The simulator makes it small, so that sessions have many chunks."""
+    fold_min: int = 32
+    """So many closed origins are folded up at a time. Until then each takes 70 bytes of every token. The simulator
+    makes it small."""
     gossip_grace_s: float = 0.05
     """How long to wait for a message that a peer has announced. It may be on its way from its author, and asking
     sooner would bring it twice."""

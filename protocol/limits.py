@@ -34,7 +34,22 @@ REMEMBERED_MS = 7 * 24 * 3600 * 1000
 """How long members that were dropped from the list are remembered: somebody may come back with their old records."""
 
 ORIGINS_MAX = 8 * 1024
-"""Entries of a version vector: members times the lineages that each ever had; 416 KiB on the wire."""
+"""Heads of a vector: the origins that are not folded up, about one for each member; 416 KiB on the wire."""
+
+ORIGINS_KNOWN_MAX = 500_000
+"""Origins that have ever written. Each takes some 1 KiB of memory on every node; at 200 a day that lasts 7 years."""
+
+ORIGINS_SPARE = 64
+"""So far below either bound nobody begins to write: others may be doing so at the same moment."""
+
+FOLD_HEADS_MAX = 2048
+"""Heads of one fold, which is a value: some 110 KiB."""
+
+FOLDS_TOLD_MAX = 1024
+"""Its latest folds that a node names to a peer which does not know the last of them."""
+
+LINEAGES_TOLD_MAX = 1024
+"""Its latest lineages of which a peer is told what is here: it looks only for those of its last runs."""
 
 RANGES_MAX = 64
 """Gaps remembered in what is covered of one origin; more are left to sync."""

@@ -70,6 +70,7 @@ class Node(Queries):
             self.settling,
             self.mending,
             self.broadcast,
+            self.folding,
             self.first_sync,
             self.sync,
             self.comparing,

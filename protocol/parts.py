@@ -44,6 +44,7 @@ from .replica.deciding import Deciding, writer_of
 from .replica.defining import Defining
 from .replica.erasing import Erasing
 from .replica.first_sync import FirstSync
+from .replica.folding import Folding
 from .replica.losers import Losers
 from .replica.mending import Mending, Voided
 from .replica.messages import MARKERS_SINCE
@@ -141,7 +142,13 @@ class Parts:
             self._declare_store,
         )
         self.first_sync = FirstSync(config, self.replica, store)
-        self.admission = Admission(self.settling, self.first_sync, self.replica.keyspaces)
+        table = self.membership.table
+        self.folding = Folding(
+            config, self.replica, random, table.expects, table.expected, self._older, self._may_fold
+        )
+        self.admission = Admission(
+            self.settling, self.first_sync, self.replica.keyspaces, self.folding.why_not
+        )
         self.sync = Sync(config, self.replica, store, self.settling, self.first_sync)
         self.serving = Serving(config, self.replica, store, lambda: self.first_sync.is_ignorant)
         self.comparing = Comparing(config, self.replica, self.sync, self._older)
@@ -169,7 +176,7 @@ class Parts:
             self.replica,
             store,
             self.settling.settle,
-            lambda node: self.sync.peer_heads.get(node, {}),
+            self.sync.head_at,
             self._older,
         )
         self.deciding = Deciding(
@@ -258,6 +265,9 @@ class Parts:
         if node != self.keys.node_id:
             return self.sync.has_rest_of(node, run)
         return run < self.identity.run and self.settling.is_confirmed and not self.sync.is_catching_up
+
+    def _may_fold(self, turn: Turn) -> bool:
+        return not (self.first_sync.is_awaited or self.sync.is_catching_up) and self.settling.settle(turn)
 
     def _speakers(self) -> set[NodeId]:
         """The nodes that may answer a request: this one, and all members that know of events and are not gone."""

@@ -224,7 +224,12 @@ class Queries(Parts):
 
     def why_no_writes(self, since: int = 1) -> Refused | None:
         """Why nothing can be written now that members can only read from this version of the protocol on."""
-        return self.writing.why_not(since)
+        return self.folding.why_not() or self.writing.why_not(since)
+
+    @property
+    def why_no_origin(self) -> Refused | None:
+        """Why this node, which has not written yet, cannot begin to."""
+        return self.folding.why_not()
 
     @property
     def why_no_counts(self) -> Refused | None:
@@ -272,7 +277,7 @@ class Queries(Parts):
 
     def has_told_to_hold(self, node: NodeId, entry: Entry) -> bool:
         """Whether a member has said that it holds this entry, or what came after it."""
-        return self.sync.peer_heads.get(node, {}).get(entry.origin, 0) >= entry.seq
+        return self.sync.head_at(node, entry.origin) >= entry.seq
 
     @property
     def holders(self) -> int:

@@ -93,7 +93,7 @@ class Payload(msgspec.Struct, frozen=True, array_like=True):
     """Base of all messages' payloads: a MessagePack array. Unknown fields at its end are ignored, and relayed."""
 
     later_fields: ClassVar[int] = 0
-    """How many of its last fields came after the message was released. They are not sent when all are empty."""
+    """How many of its last fields came after the message was released. Empty ones at the end are not sent."""
 
 
 def node_of(text: str) -> NodeId:

@@ -83,6 +83,7 @@ def health(api: Api, _: NoParams, answer: Answer[Health]) -> None:
     if (skew := api.node.skew).is_suspect:
         reasons.append(f"this machine's clock is off: {skew_text(skew)}")
     doubts = [OUT_OF_TOUCH] if api.node.awaits_first_sync else []
+    doubts += filter(None, [api.node.why_no_origin])
     reasons += [f"{refusal.message}; {refusal.hint}" for refusal in (*doubts, *api.node.keyspaces_refused())]
     reasons += vacancies(api)
     differing = api.node.differing.items()

@@ -9,6 +9,7 @@ from ..effects import Entry
 from ..limits import SURVEY_VALUES_BYTES_MAX, SURVEY_VALUES_MAX
 from ..replica.coverage import NOTHING
 from ..replica.entry import row_bytes
+from ..replica.messages import as_heads
 from ..replica.replica import Replica
 from ..replica.store import DamagedRow, Slot, Store
 from ..types import NodeId
@@ -34,7 +35,7 @@ class Ledger:
 
     def heads(self) -> Heads:
         """The head of each origin, as it will be when everything staged is durable."""
-        return [(*origin, at.head) for origin, at in sorted(self._replica.reached.items())]
+        return as_heads(self._replica.reached_heads())
 
     def loose(self, keyspace: int) -> list[Entry] | None:
         """Entries of a keyspace that no head covers: from a sync session that still runs, or a batch that came early.
@@ -52,14 +53,14 @@ class Ledger:
 
     def covers(self, heads: Heads) -> bool:
         """Whether this node durably covers all up to these heads."""
-        vector = self._replica.vector
-        return all(vector.get((NodeId(node), lineage), 0) >= head for node, lineage, head in heads)
+        head_of = self._replica.folds.head_of
+        return all(head_of((NodeId(node), lineage)) >= head for node, lineage, head in heads)
 
     def _is_loose(self, entry: Entry) -> bool:
         return entry.seq > self._replica.reached.get(entry.origin, NOTHING).head
 
     def _stored_loose(self) -> Iterator[Entry]:
         """The same, of all keyspaces."""
-        for origin, at in sorted(self._replica.reached.items()):
-            if self._store.top(origin) > at.head:
-                yield from self._store.by_origin(origin, at.head)
+        for origin in sorted(self._replica.ahead):
+            if self._store.top(origin) > (head := self._replica.reached_head(origin)):
+                yield from self._store.by_origin(origin, head)

@@ -6,6 +6,7 @@ Those that rest on what is here also wait a moment for the first sync: it is mos
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
@@ -72,11 +73,20 @@ ADMITTED = frozenset(
 )
 """The requests that wait."""
 
+NO_WRITES = (QuorumRead, Inquire, Keep, ReadFresh, HangUp, Settle)
+
 
 class Admission(Part):
-    """Lets requests through once the node is settled."""
+    """Lets requests through once the node is settled. `why_not`: why it takes no writes even then."""
 
-    def __init__(self, settling: Settling, first: FirstSync, keyspaces: Keyspaces) -> None:
+    def __init__(
+        self,
+        settling: Settling,
+        first: FirstSync,
+        keyspaces: Keyspaces,
+        why_not: Callable[[], Refused | None],
+    ) -> None:
+        self._why_not = why_not
         self._settling, self._first, self._keyspaces = settling, first, keyspaces
         self._waiting: deque[tuple[Take, Request]] = deque()
         self._is_settled = False
@@ -94,21 +104,27 @@ class Admission(Part):
     def tick(self, turn: Turn) -> None:
         """Carry out the requests that waited, as far as their time has come."""
         while self._waiting and self._is_due(turn, self._waiting[0][1]):
-            carry_out, request = self._waiting.popleft()
-            carry_out(turn, request)
+            self._carry_out(turn, *self._waiting.popleft())
 
     def beat(self, turn: Turn, link: PeerLink, beat: Heartbeat) -> None:
         self.tick(turn)
 
     def _admit(self, carry_out: Take, turn: Turn, request: Request) -> None:
         if not self._waiting and self._is_due(turn, request):
-            carry_out(turn, request)
+            self._carry_out(turn, carry_out, request)
         elif len(self._waiting) < WRITES_WAITING_MAX or isinstance(request, HangUp):
             self._waiting.append((carry_out, request))
         else:
             turn.reply_after_commit(
                 request.ref, Refused("overloaded", "too many writes wait", retryable=True)
             )
+
+    def _carry_out(self, turn: Turn, take: Take, request: Request) -> None:
+        refusal = self._why_not()
+        if refusal is None or isinstance(request, NO_WRITES):
+            take(turn, request)
+        else:
+            turn.reply_after_commit(request.ref, refusal)
 
     def _is_due(self, turn: Turn, request: Request) -> bool:
         self._is_settled = self._settling.settle(turn)

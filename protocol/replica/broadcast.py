@@ -46,12 +46,14 @@ class Broadcast(Part):
         own, heads = self._replica.fresh
         for batch in self._replica.batches(own, confirm=self._writing.wants_confirmation):
             turn.say(self._links(), batch)
-        for origin in heads:
-            self._moved.add(origin)
+        for origin, head in heads.items():
+            if head:
+                self._moved.add(origin)
 
     def next_heads(self, now_s: float) -> list[Head]:
         """What the next heartbeat is to tell."""
-        return [(*origin, self._replica.vector[origin]) for origin in self._moved.next(now_s)]
+        heads = self._replica.folds.heads  # without what was folded up meanwhile
+        return [(*origin, heads[origin]) for origin in self._moved.next(now_s) if origin in heads]
 
     def _on_batch(self, turn: Turn, link: PeerLink, unopened: Unopened, batch: Batch) -> None:
         if batch.last < batch.first or any(not batch.first <= row.seq <= batch.last for row in batch.rows):

@@ -68,7 +68,7 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
 class Losers(Part):
     """Hears from the replica what replaces what, and what does not.
 
-    `may_write` tells whether this node may number new entries yet, `heads_of` how much a peer has said to hold, and
+    `may_write` tells whether this node may number new entries yet, `head_at` how much a peer has said to hold, and
     `older` names members of older versions.
     """
 
@@ -77,11 +77,11 @@ class Losers(Part):
         replica: Replica,
         store: Store,
         may_write: Callable[[Turn], bool],
-        heads_of: Callable[[NodeId], Mapping[Origin, int]],
+        head_at: Callable[[NodeId, Origin], int],
         older: Callable[[int], list[str]],
     ) -> None:
         self._replica, self._store, self._may_write = replica, store, may_write
-        self._heads_of, self._older = heads_of, older
+        self._head_at, self._older = head_at, older
         self._me = replica.origin[0]
         self._turns: OrderedDict[Slot, tuple[Written, ...]] = OrderedDict()
         self._sent: dict[NodeId, range] = {}
@@ -116,7 +116,7 @@ class Losers(Part):
             self._silent.discard(node)
             held = as_vector(pull.vector)
             for entry in self._unsure.pop(node, ()):
-                if entry.seq > held.get(entry.origin, 0):
+                if entry.seq > self._replica.folds.head_in(held, entry.origin):
                     self._note(entry)
 
     def _replaced(self, entry: Entry, current: Entry) -> None:
@@ -138,7 +138,7 @@ class Losers(Part):
 
     def _ask(self, node: NodeId, entry: Entry) -> None:
         """Note an own entry that was replaced from this node, unless it has come there: then that one can tell."""
-        if entry.seq <= self._heads_of(node).get(entry.origin, 0):
+        if entry.seq <= self._head_at(node, entry.origin):
             return
         if entry.origin == self._replica.origin and entry.seq in self._sent.get(node, ()):
             self._unsure.setdefault(node, deque(maxlen=UNSURE_MAX)).append(entry)

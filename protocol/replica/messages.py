@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
+from itertools import islice
 from typing import Annotated
 
 import msgspec
@@ -46,10 +47,10 @@ class Pull(Payload, frozen=True):
     (lineage, seq), the highest entry that the sender holds of each of the receiver's lineages, even if earlier ones
     are missing. `above`, if not 0, asks for everything with a later stamp, covered or not; such a session covers
     nothing (see mending.py). With `hashes`, of the keys of each bucket, it is only asked for where these differ (see
-    comparing.py).
+    comparing.py). The folds among the heads of the `floor` count only before `position`.
     """
 
-    later_fields = 1
+    later_fields = 2
     session: Counter
     vector: Heads
     known_run: Counter
@@ -57,6 +58,7 @@ class Pull(Payload, frozen=True):
     floor: Floor | None
     above: Stamp = 0
     hashes: Annotated[bytes, msgspec.Meta(max_length=ROW_BUCKETS * HASH_BYTES)] = b""
+    position: Head | None = None
 
 
 MARKERS_SINCE = 3
@@ -67,6 +69,9 @@ RENEWING_SINCE = 4
 
 SILENCE_SINCE = 4
 """The version since which entries may be hidden when their node was silent for long."""
+
+FOLDS_SINCE = 5
+"""The version since which heads may name folds."""
 
 
 class Group(Payload, frozen=True):
@@ -156,8 +161,13 @@ def grouped(entries: list[Entry]) -> tuple[list[Group], tuple[Renewals, ...]]:
     return rows, renews if any(renews) else ()
 
 
-def as_heads(vector: dict[Origin, int]) -> list[Head]:
+def as_heads(vector: Mapping[Origin, int]) -> list[Head]:
     return [(node, lineage, head) for (node, lineage), head in sorted(vector.items())]
+
+
+def as_many_as_fit(vector: Mapping[Origin, int]) -> list[Head]:
+    """The first heads, where it does no harm to tell too few."""
+    return as_heads(dict(islice(vector.items(), ORIGINS_MAX)))
 
 
 def as_vector(heads: list[Head]) -> dict[Origin, int]:

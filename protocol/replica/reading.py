@@ -28,7 +28,7 @@ from ..types import CommitNumber, NodeId
 from ..wire.fields import Head
 from .counter import summed
 from .entry import row_bytes
-from .messages import as_heads, as_vector
+from .messages import as_many_as_fit, as_vector
 from .replica import Replica
 from .store import DamagedRow, Origin, Store, damaged_row
 from .versions import Shown, shown
@@ -91,18 +91,19 @@ class Reading(Part):
         What is staged is among it only if somebody was told of it: it may still come to nothing.
         """
         if self._seen is None:
-            vector, tops = self._replica.vector, self._replica.tops
+            replica = self._replica
             heads = {(node, GIVEN_IN + run): 0 for node, run in self._me.items()}
-            for origin, reached in self._replica.reached.items():
-                told = min(self._told.get(origin, 0), reached.head)
-                heads[origin] = max(vector.get(origin, 0), tops.get(origin, 0), told)
-            self._seen = as_heads(heads)
+            heads.update(replica.folds.heads)
+            for origin in filter(replica.reached.__contains__, replica.ahead):
+                told = min(self._told.get(origin, 0), replica.reached_head(origin))
+                heads[origin] = max(replica.vector.get(origin, 0), replica.tops.get(origin, 0), told)
+            self._seen = as_many_as_fit(heads)  # all, but in the middle of a first sync of very many origins
         return self._seen
 
     def tell_staged(self) -> None:
         """From now on clients may know of everything that is staged."""
-        for origin, reached in self._replica.reached.items():
-            self._told[origin] = max(reached.head, self._told.get(origin, 0))
+        for origin in self._replica.ahead:
+            self._told[origin] = max(self._replica.reached_head(origin), self._told.get(origin, 0))
         self._seen = None
 
     def events(self) -> Mapping[type, Take]:
@@ -163,7 +164,7 @@ class Reading(Part):
         }
 
     def _lacks(self, origin: Origin, head: int, givers: Givers) -> bool:
-        here = self._replica.vector.get(origin, 0)
+        here = self._replica.folds.head_of(origin)
         if head <= here:
             return False
         if givers == self._me:  # what was not told early was on the disk, perhaps beyond a gap

@@ -2,9 +2,8 @@
 
 The last write wins: an entry replaces another one of its key iff its rank is greater (`Entry.rank`).
 Rows are staged first, and count when their commit is durable. Until then only later decisions of this node see them,
-in the *overlay*. So coverage is kept twice: `durable` may be told to others, and its heads are the `vector`;
-`reached` is what it will be when everything staged is stored. A failed commit takes everything with it that is staged
-(see `Stage`), so it is undone by forgetting the overlay. Sequence numbers are never used again.
+in the *overlay*, and what they cover in `reached` (origins.py). A failed commit takes everything with it that is
+staged (see `Stage`), so it is undone by forgetting both. Sequence numbers are never used again.
 
 Invariants, which the simulator checks after every event:
 - S1: a dot names one entry for ever
@@ -27,14 +26,16 @@ from ..clock import COUNTER_BITS, HybridClock
 from ..effects import Altered, Entry, HeadRow, MarkRow
 from ..errors import Fault, Refused, RemoteFault
 from ..keyspaces.names import SYSTEM_KEYSPACE, Keyspaces
-from ..limits import ORIGINS_MAX, RESERVED_MS, RESERVED_SEQS, STAGED_BYTES_MAX
+from ..limits import ORIGINS_KNOWN_MAX, RESERVED_MS, RESERVED_SEQS, STAGED_BYTES_MAX
 from ..part import Part
 from ..turn import Turn
 from ..types import CommitNumber, Instant, LinkId, NodeId, node_text
 from .coverage import NOTHING, Coverage
 from .entry import from_rows, outranks, row_bytes
+from .folds import is_fold
 from .messages import Batch, batches_of
 from .moments import Moments
+from .origins import Origins
 from .pending import Block, Pending, Staged
 from .store import DamagedRow, Origin, Slot, Store, damaged_row
 from .tally import Census, Change, Tally
@@ -57,18 +58,13 @@ CENSUS_AGAIN_S = 24 * 3600.0
 """How often everything that is stored is counted again: a disk may lose something while the node runs."""
 
 
-class Replica(Part):
+class Replica(Origins, Part):
     """The entries of all keys, as this node has them. `origin` is the one under which it writes now."""
 
     def __init__(self, origin: Origin, store: Store, clock: HybridClock) -> None:
+        super().__init__(store)
         self.origin, self._store, self._clock = origin, store, clock
         self._reserved = self._durable_block = Block.decode(store.mark(RESERVED_MARK))
-        self.durable = store.coverage()
-        """What is durably covered of each origin; `reached` is the same with everything that is staged."""
-        self.reached = dict(self.durable)
-        self.vector = {origin: coverage.head for origin, coverage in self.durable.items()}
-        self.tops = {origin: store.top(origin) for origin in self.durable}
-        """The highest entry of each origin that came from others, covered or not."""
         self._written = {lineage: head for (node, lineage), head in self.vector.items() if node == origin[0]}
         self.next_seq = self.own_head + 1
         if (
@@ -83,7 +79,7 @@ class Replica(Part):
         self._staged_bytes = 0
         self._current: Pending | None = None
         self.fresh: tuple[list[Entry], dict[Origin, int]] = ([], {})
-        """What the last commit has brought: our own entries, and the heads that moved."""
+        """What the last commit has brought: our own entries, and what is new in the heads that are told."""
         self.current: list[Entry] = []
         """All entries that it made current, in their order."""
         self.tally = Tally(store.mark(TALLY_MARK))
@@ -109,6 +105,8 @@ class Replica(Part):
         self.voids = Voids(self.keyspaces.has_voters)
         for entry in store.scan(SYSTEM_KEYSPACE, b"", None):
             self.keyspaces.note(entry.key, entry.value, entry.hlc)
+            self.folds.note(entry.key, entry.value, is_durable=True)
+        self.folds.moved({})
         self.walks: dict[LinkId, Walk] = {}
         """Walks under way, by the link of their reader. They are told of every entry that is replaced."""
 
@@ -118,14 +116,6 @@ class Replica(Part):
     def lineage(self) -> int:
         """The lineage under which this node writes. It also names this store."""
         return self.origin[1]
-
-    def tops_of(self, node: NodeId) -> list[tuple[int, int]]:
-        """(lineage, seq) for each lineage of a node: the highest entry that is here, covered or not, or staged."""
-        return [
-            (origin[1], max(coverage.top, self.tops.get(origin, 0)))
-            for origin, coverage in sorted(self.reached.items())
-            if origin[0] == node
-        ]
 
     def begin_lineage(self, turn: Turn, lineage: int) -> None:
         """Number our entries from 1 again, under a lineage that nobody can have entries of."""
@@ -149,7 +139,7 @@ class Replica(Part):
     def has_lost(self, heads: Mapping[Origin, int]) -> bool:
         """Whether somebody who knows these heads knows what is not here any more, as the whole disk was set back."""
         origin, head, first = self._skipped
-        return head < heads.get(origin, 0) < first
+        return head < self.folds.head_in(heads, origin) < first
 
     def put(self, turn: Turn, slot: Slot, value: bytes | None, expires_ms: int, renews: int = 0) -> Entry:
         """Stage a write of this node. `value` None: a delete. `renews`: see `Entry`."""
@@ -241,9 +231,10 @@ class Replica(Part):
 
     # What peers ask for and send
 
-    def walk(self, reader: LinkId, floor: dict[Origin, int], above: int = 0) -> Walk:
-        """Begin to read everything that a peer lacks. Replaces an earlier walk for the same reader."""
-        walk = Walk(self.vector, floor, self.reached, self._overlay, above)
+    def walk(self, reader: LinkId, heads: dict[Origin, int], above: int = 0) -> Walk:
+        """Begin to read everything that a peer with these heads lacks. Replaces an earlier walk for that reader."""
+        floor = self.beyond(heads)
+        walk = Walk(self.vector, floor, self._overlay, above)
         self.walks[reader] = walk
         return walk
 
@@ -270,6 +261,10 @@ class Replica(Part):
                 self._stage(turn, entry, current)
                 for tops in (self.tops, self._commit_of(turn).tops):
                     tops[origin] = max(entry.seq, tops.get(origin, 0))
+                if entry.seq > self.vector.get(origin, 0):
+                    self.ahead[origin] = None
+                if entry.keyspace == SYSTEM_KEYSPACE:  # the cut of this very session may name it
+                    self.folds.note(entry.key, entry.value, is_durable=False)
                 merged += 1
             else:
                 self.on_lost(entry, current)
@@ -290,9 +285,6 @@ class Replica(Part):
     def advance(self, turn: Turn, origin: Origin, head: int) -> None:
         """Cover everything up to `head`: all of it is staged here, or superseded. Raises RemoteFault QUOTA."""
         self._cover(turn, origin, 0, head)
-
-    def reached_head(self, origin: Origin) -> int:
-        return self.reached.get(origin, NOTHING).head
 
     # Commits
 
@@ -334,7 +326,10 @@ class Replica(Part):
             for entry in pending.entries:
                 self._drop_staged((entry.keyspace, entry.key), pending.number)
         self.durable.update(covered)
-        return own, {origin: coverage.head for origin, coverage in covered.items()}
+        for origin, coverage in covered.items():
+            if self.top_of(origin) <= coverage.head:
+                self.ahead.pop(origin, None)
+        return own, self.folds.moved({origin: coverage.head for origin, coverage in covered.items()})
 
     def failed(self, turn: Turn, refusal: Refused) -> None:
         self.tally.roll_back()
@@ -419,11 +414,14 @@ class Replica(Part):
         if last < first:
             return
         before = self.reached.get(origin)
-        if before is None and len(self.reached) >= ORIGINS_MAX:
-            raise RemoteFault(Fault.QUOTA, f"more than {ORIGINS_MAX} origins")
+        if before is None and is_fold(origin):
+            raise RemoteFault(Fault.MALFORMED, "entries under the name of a fold")
+        if before is None and len(self.reached) >= ORIGINS_KNOWN_MAX:
+            raise RemoteFault(Fault.QUOTA, f"more than {ORIGINS_KNOWN_MAX} origins")
         after = (before or NOTHING).with_range(first, last)
         if after != before:
             self._commit_of(turn).covered[origin] = self.reached[origin] = after
+            self.ahead[origin] = None
 
     def _commit_of(self, turn: Turn) -> Pending:
         if self._current is None:
@@ -448,6 +446,7 @@ class Replica(Part):
         pending = self._commit_of(turn)
         pending.own.append(entry)
         pending.covered[self.origin] = self.reached[self.origin] = Coverage(entry.seq)
+        self.ahead[self.origin] = None
         return entry
 
     def _stage(self, turn: Turn, entry: Entry, current: Entry | None, *, can_wait: bool = False) -> None:
@@ -477,6 +476,7 @@ class Replica(Part):
             entry = self._stored(slot)
             value, stamp = (entry.value, entry.hlc) if entry is not None else (None, 0)
             self.keyspaces.note(slot[1], value, stamp)
+            self.folds.note(slot[1], value, is_durable=True)
 
     def _holds_keys(self, keyspace: int) -> bool:
         """Whether there is a value among the first entries of a keyspace."""

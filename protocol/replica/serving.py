@@ -20,8 +20,10 @@ import msgspec
 from ..config import Config
 from ..part import Hear, Part
 from ..turn import Turn
-from ..types import LinkId, Payload
-from .messages import Chunk, More, Pull, as_heads, as_vector, grouped
+from ..types import LinkId, NodeId, Payload
+from ..wire.fields import Head
+from .folds import is_fold
+from .messages import Chunk, Floor, More, Pull, as_many_as_fit, as_vector, grouped
 from .replica import Replica
 from .store import DamagedRow, Origin, Store
 from .walk import BucketWalk, Walk
@@ -35,6 +37,8 @@ class Session(msgspec.Struct):
 
     number: int
     walk: Walk | BucketWalk
+    cut: list[Head] = []
+    """That of the walk, as it is told."""
     index: int = 0
 
 
@@ -95,7 +99,7 @@ class Serving(Part):
         floor = as_vector(pull.vector)
         if pull.floor is not None and pull.floor.lineage == self._replica.lineage:
             self.resumed += 1
-            for origin, head in as_vector(pull.floor.heads).items():
+            for origin, head in self._floor_of(pull.floor, pull.position).items():
                 floor[origin] = max(head, floor.get(origin, 0))
         if pull.above:
             floor = {}
@@ -104,7 +108,25 @@ class Serving(Part):
             origin: seq for origin, seq in self._damaged.items() if self._is_damaged(origin, seq)
         }
         walk.cut |= {origin: min(seq, walk.cut.get(origin, 0)) for origin, seq in self._damaged.items()}
-        self._sessions[link] = Session(pull.session, walk)
+        self._sessions[link] = Session(pull.session, walk, self._cut_of(walk))
+
+    def _floor_of(self, floor: Floor, position: Head | None) -> dict[Origin, int]:
+        heads = as_vector(floor.heads)
+        found = {origin: head for origin, head in heads.items() if not is_fold(origin)}
+        if position is not None:
+            last = (NodeId(position[0]), position[1])
+            for origin, head in self._replica.folds.unfolded(heads).items():
+                if origin <= last:
+                    sent = head if origin < last else min(head, position[2])
+                    found[origin] = max(sent, found.get(origin, 0))
+        return found
+
+    def _cut_of(self, walk: Walk) -> list[Head]:
+        """Without folds where these would cover a damaged row: then with the heads that the reader lacks."""
+        folds = self._replica.folds
+        if any(folds.is_folded(origin, seq + 1) for origin, seq in self._damaged.items()):
+            return as_many_as_fit({origin: walk.cut.get(origin, 0) for origin in walk.floor})
+        return as_many_as_fit(dict(folds.heads) | {origin: walk.cut[origin] for origin in self._damaged})
 
     def _send_next(self, turn: Turn, link: LinkId) -> None:
         session = self._sessions[link]
@@ -122,7 +144,7 @@ class Serving(Part):
             self._damaged |= walk.damaged
             self.stop(link)
             return
-        cut = as_heads(walk.cut) if session.index == 0 else None
+        cut = session.cut if session.index == 0 else None
         lineage, position = self._replica.lineage, walk.position
         groups, renews = grouped(entries)
         chunk = Chunk(session.number, session.index, lineage, groups, cut, position, last, renews)

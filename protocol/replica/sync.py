@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
+from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -25,13 +26,14 @@ from msgspec.structs import replace
 from ..config import Config
 from ..effects import MarkRow, Synced
 from ..errors import Fault, Refused, RemoteFault
-from ..limits import ORIGINS_MAX
+from ..limits import FOLDS_TOLD_MAX, ORIGINS_MAX, ORIGINS_SPARE
 from ..part import Hear, Part, by_link
 from ..turn import Turn
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
 from ..wire.fields import COUNTER_MAX, Head, Heads
 from .first_sync import FirstSync
-from .messages import Chunk, Floor, Holding, More, Pull, as_heads, as_vector
+from .folds import FOLD, is_fold
+from .messages import Chunk, Floor, Holding, More, Pull, as_heads, as_many_as_fit, as_vector
 from .replica import Replica
 from .settling import Settling
 from .store import Origin, Store
@@ -52,18 +54,22 @@ class Resume(msgspec.Struct, frozen=True):
     node: NodeId
     lineage: int
     heads: Heads
+    position: Head | None = None
+    """Up to where the folds among them count."""
 
 
 class Ask(msgspec.Struct, frozen=True):
     """A session that waits for its turn.
 
     `audits`: it asks for late stamps (see `Pull.above`). `compares`: for all that differs (see `Pull.hashes`).
+    `named`: all that the peer has named in a cut, where it may not know the folds that stand for these here.
     """
 
     link: LinkId
     known_run: int = 0
     audits: bool = False
     compares: bool = False
+    named: tuple[Origin, ...] = ()
 
 
 class Pulling(msgspec.Struct):
@@ -85,6 +91,10 @@ class Pulling(msgspec.Struct):
     held_back: bool = False
     """Whether an entry was held back. Then what it superseded was not sent, and the cut does not count."""
     compares: bool = False
+    position: Head | None = None
+    """Up to where the folds in `floor` count."""
+    folds: frozenset[Origin] = frozenset()
+    """Those that were named to the peer, which may not know them."""
 
     @property
     def percent(self) -> int:
@@ -138,7 +148,7 @@ class Sync(Part):
         """Peers that have told all late stamps since an audit was last called for."""
         self._resume = self._stored_resume()
         self.peer_heads: dict[NodeId, dict[Origin, int]] = {}
-        """What each peer holds durably, as far as it has told."""
+        """What each peer holds durably, as far as it has told, with folds: see `head_at`."""
         self.last_sync_ms: dict[NodeId, int] = {}
         self._read_in: dict[NodeId, int] = {}
         """The run of each peer in which all that it had was last fetched."""
@@ -200,7 +210,7 @@ class Sync(Part):
             audits = pulling.above > 0 and not pulling.compares
             self._enqueue(turn, Ask(pulling.link, audits=audits, compares=pulling.compares))
         for origin, wanted in list(self._wanted.items()):
-            if self._replica.vector.get(origin, 0) >= wanted.head:
+            if self._replica.folds.head_of(origin) >= wanted.head:
                 del self._wanted[origin]
             elif now_s >= wanted.since_s + self._config.catch_up_s:
                 self._pull(turn, origin, wanted)
@@ -245,13 +255,15 @@ class Sync(Part):
             origin = (NodeId(author), lineage)
             if origin == self._replica.origin and head > self._replica.own_head:
                 self._settling.contradicted(turn, node)
-            if origin not in known and len(known) >= ORIGINS_MAX:
-                raise RemoteFault(Fault.QUOTA, f"it holds more than {ORIGINS_MAX} origins")
             known[origin] = max(head, known.get(origin, 0))
-            is_lacking = head > self._replica.vector.get(origin, 0) and origin not in self._replica.held_back
+            is_lacking = head > self._replica.folds.head_of(origin) and origin not in self._replica.held_back
             if is_lacking and len(self._wanted) < ORIGINS_MAX:
                 wanted = self._wanted.get(origin, Wanted(head, turn.now.mono_s))
                 self._wanted[origin] = replace(wanted, head=max(head, wanted.head))
+        if any(lineage == FOLD for _, lineage, _ in heads):
+            known = self.peer_heads[node] = self._replica.folds.pruned(known)
+        if len(known) > ORIGINS_MAX + ORIGINS_SPARE:
+            raise RemoteFault(Fault.QUOTA, f"it holds more than {ORIGINS_MAX} origins that are not folded")
 
     def forget(self, node: NodeId) -> None:
         """Forget a node that is no member any more."""
@@ -274,19 +286,23 @@ class Sync(Part):
         """How many peers are linked."""
         return len(self._links)
 
+    def head_at(self, node: NodeId, origin: Origin) -> int:
+        """How far a peer holds an origin, as far as it has told."""
+        return self._replica.folds.head_in(self.peer_heads.get(node, {}), origin)
+
     def holders(self, origin: Origin, head: int) -> int:
         """How many peers hold everything of this origin up to `head`, as far as they have told."""
-        return sum(1 for heads in self.peer_heads.values() if heads.get(origin, 0) >= head)
+        return sum(1 for node in self.peer_heads if self.head_at(node, origin) >= head)
 
     def lacking(self, origin: Origin, head: int) -> list[LinkId]:
         """The links to peers that do not hold everything of this origin up to `head`, as far as they have told."""
-        return [link for link in self._links if self._head_at(link, origin) < head]
+        return [link for link, node in self._links.items() if self.head_at(node, origin) < head]
 
     def lag(self, node: NodeId) -> Lag:
         """How far apart this node and a peer are."""
-        mine, theirs = self._replica.vector, self.peer_heads.get(node, {})
+        mine, theirs = self._replica.vector, self._replica.folds.against(self.peer_heads.get(node, {}))
         behind = sum(max(0, head - mine.get(origin, 0)) for origin, head in theirs.items())
-        ahead = sum(max(0, head - theirs.get(origin, 0)) for origin, head in mine.items())
+        ahead = sum(max(0, mine.get(origin, 0) - head) for origin, head in theirs.items())
         pulling = self._pulling
         percent = pulling.percent if pulling is not None and pulling.node == node else None
         return Lag(min(behind, COUNTER_MAX), min(ahead, COUNTER_MAX), self.last_sync_ms.get(node), percent)
@@ -304,8 +320,18 @@ class Sync(Part):
             raise RemoteFault(Fault.MALFORMED, f"chunk {chunk.index} of a sync session was not asked for yet")
         if chunk.cut is not None:
             pulling.cut = as_vector(chunk.cut)
+            if not (
+                chunk.last or pulling.folds <= pulling.cut.keys()
+            ):  # it may be sending all that these stand for
+                self._pulling = None
+                self._queue.appendleft(Ask(link, named=tuple(pulling.cut)))
+                self._start_next(turn)
+                return
             if self._resume is None or self._resume.lineage != chunk.lineage:
-                pulling.floor = {}  # another store than the one that the floor was for
+                pulling.floor, pulling.position = (
+                    {},
+                    None,
+                )  # another store than the one that the floor was for
         pulling.progress_s = turn.now.mono_s
         pulling.index += 1
         for origin, entries in chunk.entries():
@@ -340,7 +366,9 @@ class Sync(Part):
             for origin, wanted in self._wanted.items():
                 self._wanted[origin] = replace(wanted, since_s=again_s)
         else:
-            for origin, head in pulling.cut.items():
+            folds = self._replica.folds
+            news = {origin: head for origin, head in pulling.cut.items() if origin not in folds.covered}
+            for origin, head in folds.unfolded(news).items():
                 self._replica.advance(turn, origin, head)
             self._read_in[pulling.node] = self._runs[pulling.link]
         if self._resume is not None:
@@ -358,12 +386,18 @@ class Sync(Part):
             return
         node, lineage, seq = chunk.position
         position = (NodeId(node), lineage)
+        if pulling.position is None or chunk.position >= pulling.position:
+            pulling.floor = {origin: head for origin, head in pulling.floor.items() if not is_fold(origin)}
+            pulling.floor |= {origin: head for origin, head in pulling.cut.items() if is_fold(origin)}
+            pulling.position = chunk.position if any(map(is_fold, pulling.cut)) else None
         for origin, head in pulling.cut.items():
+            if is_fold(origin):
+                continue
             if origin < position:
                 pulling.floor[origin] = head
             elif origin == position:
                 pulling.floor[origin] = min(seq, head)
-        self._resume = Resume(pulling.node, chunk.lineage, as_heads(pulling.floor))
+        self._resume = Resume(pulling.node, chunk.lineage, as_many_as_fit(pulling.floor), pulling.position)
         turn.stage(MarkRow(RESUME_MARK, msgspec.msgpack.encode(self._resume)))
 
     def _tell_progress(self, turn: Turn, pulling: Pulling) -> None:
@@ -381,18 +415,16 @@ class Sync(Part):
         stored = self._store.mark(RESUME_MARK)
         return msgspec.msgpack.decode(stored, type=Resume) if stored else None
 
-    def _head_at(self, link: LinkId, origin: Origin) -> int:
-        """How far the peer of a link has an origin, as far as it has told."""
-        return self.peer_heads.get(self._links[link], {}).get(origin, 0)
-
     def _pull(self, turn: Turn, origin: Origin, wanted: Wanted) -> None:
         """Pull a head from the peer that has most of this origin.
 
         If several have as much, not from the one asked before.
         """
-        heads = [(self._head_at(link, origin), link != wanted.asked, link) for link in self._links]
+        heads = [
+            (self.head_at(node, origin), link != wanted.asked, link) for link, node in self._links.items()
+        ]
         head, _, link = max(heads, default=(0, False, None))
-        if link is None or head <= self._replica.vector.get(origin, 0):
+        if link is None or head <= self._replica.folds.head_of(origin):
             del self._wanted[origin]
             return
         self._wanted[origin] = Wanted(head, turn.now.mono_s + self._config.sync_idle_s, link)
@@ -413,15 +445,24 @@ class Sync(Part):
         self._sessions += 1
         above = self._above if ask.audits else EVERYTHING if ask.compares else 0
         pulling = self._pulling = Pulling(ask.link, node, self._sessions, now_s, now_s, above)
-        pulling.started_at, pulling.compares = dict(self._replica.vector), ask.compares
+        pulling.started_at, pulling.compares = self._vector_for(ask), ask.compares
+        if not (ask.named or above):
+            pulling.folds = frozenset(filter(is_fold, pulling.started_at))
         floor = None
         if self._resume is not None and self._resume.node == node and not above:
-            pulling.floor = as_vector(self._resume.heads)
+            pulling.floor, pulling.position = as_vector(self._resume.heads), self._resume.position
             floor = Floor(self._resume.lineage, self._resume.heads)
-        vector, known = as_heads(self._replica.vector), self._replica.tops_of(node)
-        pull = Pull(self._sessions, vector, ask.known_run, known, floor, above)
+        vector, known = as_many_as_fit(pulling.started_at), self._replica.tops_of(node)
+        pull = Pull(self._sessions, vector, ask.known_run, known, floor, above, position=pulling.position)
         if ask.compares:  # they include what is on its way to the disk
             hashes = self._replica.tally.census.hashes()
             turn.say_after_commit((ask.link,), replace(pull, hashes=hashes))
         else:
             turn.say((ask.link,), pull)
+
+    def _vector_for(self, ask: Ask) -> dict[Origin, int]:
+        """What this node covers; if the peer has `named` what it knows, also in these terms."""
+        folds = self._replica.folds
+        earlier = islice(reversed(folds.covered), FOLDS_TOLD_MAX) if ask.named else ()
+        named = {origin: folds.head_of(origin) for origin in (*earlier, *ask.named)}
+        return {origin: head for origin, head in named.items() if head} | dict(folds.heads)

@@ -24,23 +24,22 @@ from .tally import BEFORE_ALL, bucket_of
 
 
 class Walk:
-    """One walk. `cut` is the durable vector when it begins, `floor` what the reader covers already.
+    """One walk. `cut` is the durable vector when it begins, `floor` what the reader covers already of each origin of
+    which there may be more.
 
-    `known`: all origins of which entries may be stored. `staged`: keys with a newer entry on its way to the disk.
-    `above`: send only entries with later stamps.
+    `staged`: keys with a newer entry on its way to the disk. `above`: send only entries with later stamps.
     """
 
     def __init__(
         self,
         cut: dict[Origin, int],
         floor: dict[Origin, int],
-        known: Iterable[Origin],
         staged: Iterable[Slot],
         above: int = 0,
     ) -> None:
         self.cut = dict(cut)
-        self._floor, self._above = floor, above
-        self._origins = sorted(known)
+        self.floor, self._above = floor, above
+        self._origins = sorted(floor)
         self._at = 0
         self._after_seq = 0
         self._again: dict[Slot, None] = dict.fromkeys(staged)
@@ -80,7 +79,7 @@ class Walk:
         while self._at < len(self._origins):
             origin = self._origins[self._at]
             damaged: list[bytes] = []
-            last = max(self._floor.get(origin, 0), self._after_seq)
+            last = max(self.floor[origin], self._after_seq)
             for entry in store.by_origin(origin, last, damaged):
                 if damaged:
                     self.damaged.setdefault(origin, last)

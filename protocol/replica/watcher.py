@@ -24,6 +24,7 @@ from ..limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SCAN_LOOKS_MAX
 from .changes import Changes, Living
 from .counter import summed
 from .entry import row_bytes
+from .folds import is_fold
 from .meant import meant_by
 from .reading import read_page
 from .store import DamagedRow, Origin
@@ -36,7 +37,8 @@ class Place(msgspec.Struct, frozen=True):
     """How much a watcher knows.
 
     `living` are the runs of nodes that it knows to live. `listed`: the last key that the first listing has told;
-    None: that is complete. `beyond`: the highest number of each origin that it was told of across a gap.
+    None: that is complete. `beyond`: the highest number of each origin that it was told of across a gap, or that was
+    there while it caught up.
     """
 
     heads: dict[Origin, int]
@@ -49,14 +51,6 @@ class Place(msgspec.Struct, frozen=True):
     def needed(self) -> dict[Origin, int]:
         """What a node has to hold before the watcher can go on there."""
         return self.heads | self.beyond
-
-    def moved(self, told: Iterable[tuple[Kind, Entry]], **changes: Any) -> Place:
-        """The place after it was told this."""
-        heads, beyond = changes.get("heads", self.heads), dict(self.beyond)
-        for _, entry in told:
-            beyond[entry.origin] = max(entry.seq, beyond.get(entry.origin, 0))
-        beyond = {origin: seq for origin, seq in beyond.items() if seq > heads.get(origin, 0)}
-        return msgspec.structs.replace(self, beyond=beyond, **changes)
 
 
 class Catching(msgspec.Struct, frozen=True):
@@ -72,11 +66,6 @@ class Catching(msgspec.Struct, frozen=True):
     swept_ms: int
     living: Living
     read: dict[Origin, int]
-
-    @property
-    def sure(self) -> dict[Origin, int]:
-        """The heads up to which it has read everything."""
-        return {origin: min(seq, self.heads.get(origin, 0)) for origin, seq in self.read.items()}
 
 
 class News(msgspec.Struct, frozen=True):
@@ -103,7 +92,7 @@ class Watcher:
         self, changes: Changes, keyspace: int, prefix: bytes, place: Place | None, *, lists: bool = True
     ) -> None:
         self._changes, self._keyspace, self._prefix = changes, keyspace, prefix
-        self._replica, self._store = changes.replica, changes.store
+        self._replica, self._store, self._folds = changes.replica, changes.store, changes.replica.folds
         changes.enter(self)
         self._number = None if place is not None else changes.end
         self._catching: Catching | None = None
@@ -111,7 +100,7 @@ class Watcher:
         self.items_max = SCAN_ITEMS_MAX
         """How many changes it is told at a time."""
         self.place = place or Place(
-            dict(self._replica.vector), self._replica.tally.swept_ms, changes.living(), b"" if lists else None
+            dict(self._folds.heads), self._replica.tally.swept_ms, changes.living(), b"" if lists else None
         )
 
     def close(self) -> None:
@@ -124,7 +113,7 @@ class Watcher:
         """
         if not self._changes.has_begun:
             return None
-        if self._number is None or self._number < self._changes.first:
+        if self._number is None or self._is_behind:
             return self._catch_up()
         if self._number < self._changes.end:
             return self._follow(self._number)
@@ -133,6 +122,11 @@ class Watcher:
     def take(self, news: News) -> None:
         self.place, self._number = news.place, news.number
         self._catching, self._overlap = news.catching, news.overlap
+
+    @property
+    def _is_behind(self) -> bool:
+        """Whether it has to read the store, as the changes that it lacks are not kept."""
+        return self._number is None or self._number < self._changes.first
 
     def _wants(self, entry: Entry) -> bool:
         listed = self.place.listed
@@ -162,11 +156,13 @@ class Watcher:
                 wanted = [entry for entry in wanted if self._is_current(entry)]
             number += 1
             heads.update(change.heads)
+            if any(map(is_fold, change.heads)):
+                heads = self._folds.pruned(heads)
             swept_ms, living = change.swept_ms, change.living or living
             for entry in wanted:
                 self._tell(told, entry, swept_ms)
             size += sum(map(row_bytes, wanted))
-        place = self.place.moved(told, heads=heads, swept_ms=swept_ms, living=living)
+        place = self._moved(told, heads=heads, swept_ms=swept_ms, living=living)
         return News(told, place, number, overlap=self._overlap)
 
     def _list(self, number: int) -> News | None:
@@ -183,49 +179,64 @@ class Watcher:
         told: list[tuple[Kind, Entry]] = [
             ("put", entry) for entry in page.items if not self._replica.is_under_way(entry)
         ]
-        return News(told, self.place.moved(told, listed=page.next), number)
+        return News(told, self._moved(told, listed=page.next), number)
 
     def _catch_up(self) -> News:
         """What has expired, and then what was written, since it knew everything up to its place."""
         place = self.place
         catching = self._catching or Catching(
             self._changes.end,
-            dict(self._replica.vector),
+            dict(self._folds.heads),
             self._replica.tally.swept_ms,
             self._changes.living(),
-            place.heads,
+            {},
         )
         swept_ms = catching.swept_ms
         if place.swept_ms != swept_ms:
             until_ms, told = self._expired(swept_ms)
-            return News(told, place.moved(told, swept_ms=until_ms), None, catching)
+            return News(told, self._moved(told, swept_ms=until_ms), None, catching)
         if place.living != catching.living:
             tied = self._changes.between(place.living, catching.living)
             told = [self._told(entry, swept_ms) for entry in tied if self._knows(entry)]
-            return News(told, place.moved(told, living=catching.living), None, catching)
+            return News(told, self._moved(told, living=catching.living), None, catching)
         read, told, looks, size = dict(catching.read), [], 0, 0
-        for origin, top in self._tops():
-            if read.get(origin, 0) >= top:
+        for origin, head in sorted(self._replica.beyond(place.heads).items()):
+            head, top = max(head, read.get(origin, 0)), self._replica.top_of(origin)
+            if head >= top:
                 continue
-            for entry in self._store.by_origin(origin, read.get(origin, 0), damaged=[]):
+            for entry in self._store.by_origin(origin, head, damaged=[]):
                 if looks == SCAN_LOOKS_MAX or len(told) == self.items_max or size >= SCAN_BYTES_MAX:
                     catching = msgspec.structs.replace(catching, read=read)
-                    return News(told, place.moved(told, heads=catching.sure), None, catching)
+                    return News(told, self._moved(told, heads=self._sure(catching)), None, catching)
                 read[origin], looks = entry.seq, looks + 1
                 if self._wants(meant := meant_by(entry)) and not self._replica.is_under_way(entry):
                     self._tell(told, meant, swept_ms)
                     size += row_bytes(entry)
             read[origin] = top
-        place = place.moved(told, heads=catching.heads)
+        place = self._moved(told, heads=catching.heads)
         return News(told, place, catching.number, overlap=self._changes.end)
 
-    def _tops(self) -> list[tuple[Origin, int]]:
-        """All origins, with the highest number that is stored of each, be it across a gap."""
-        vector, tops = self._replica.vector, self._replica.tops
-        return [
-            (origin, max(vector.get(origin, 0), tops.get(origin, 0)))
-            for origin in sorted(vector.keys() | tops.keys())
-        ]
+    def _sure(self, catching: Catching) -> dict[Origin, int]:
+        """The heads up to which it has read everything. Not those that are folded: they may be very many."""
+        heads = dict(self.place.heads)
+        for origin, seq in catching.read.items():
+            head = min(seq, self._folds.head_in(catching.heads, origin))
+            if not self._folds.is_folded(origin, head):
+                heads[origin] = max(head, heads.get(origin, 0))
+        return heads
+
+    def _moved(self, told: Iterable[tuple[Kind, Entry]], **changes: Any) -> Place:
+        """The place after it was told this.
+
+        While it catches up it passes over what is superseded, perhaps by what it has not read yet. So it goes on only
+        where all is that is here.
+        """
+        unread = self._folds.heads.items() if self._is_behind else ()
+        heads, beyond = changes.get("heads", self.place.heads), dict(self.place.beyond)
+        for origin, seq in (*((entry.origin, entry.seq) for _, entry in told), *unread):
+            beyond[origin] = max(seq, beyond.get(origin, 0))
+        beyond = {origin: seq for origin, seq in beyond.items() if seq > self._folds.head_in(heads, origin)}
+        return msgspec.structs.replace(self.place, beyond=self._folds.rounded_up(beyond), **changes)
 
     def _expired(self, until_ms: int) -> tuple[int, list[tuple[Kind, Entry]]]:
         """Entries that it knows, and that have expired since; with the time up to which these are all.
@@ -247,7 +258,7 @@ class Watcher:
 
     def _knows(self, entry: Entry) -> bool:
         """Whether it was told of this entry."""
-        return self._wants(entry) and entry.seq <= self.place.heads.get(entry.origin, 0)
+        return self._wants(entry) and entry.seq <= self._folds.head_in(self.place.heads, entry.origin)
 
     def _tell(self, told: list[tuple[Kind, Entry]], entry: Entry, swept_ms: int) -> None:
         """Add what became of a key, by this entry of it. Where hidden rows are kept a write has several entries."""

@@ -95,8 +95,9 @@ def encode_payload(payload: Payload) -> bytes:
     later = payload.later_fields
     if later:
         fields = msgspec.structs.astuple(payload)
-        if not any(fields[-later:]):
-            return _encode(fields[:-later])
+        while later and not fields[-1]:
+            fields, later = fields[:-1], later - 1
+        return _encode(fields)
     return _encode(payload)
 
 

@@ -65,15 +65,21 @@ class Peer:
     """Another member, in one run of it, for whom the test speaks."""
 
     def __init__(
-        self, name: str, run: int = 1_000, authority: Authority = AUTHORITY, inviters: tuple[Peer, ...] = ()
+        self,
+        name: str,
+        run: int = 1_000,
+        authority: Authority = AUTHORITY,
+        inviters: tuple[Peer, ...] = (),
+        version: int = 4,
     ) -> None:
+        self.version = version
         self.name, self.run, self.address = name, run, f"{name}:1"
         self.keys = FakeKeys(authority, name, tuple(inviter.node_id for inviter in inviters))
         self.node_id = self.keys.node_id
         self._seq = 0
 
     def established(self) -> Established:
-        return Established(self.node_id, 4, (1, 4), self.run, 0, False, (0, b""))
+        return Established(self.node_id, self.version, (1, self.version), self.run, 0, False, (0, b""))
 
     def record(self, **changes: object) -> MemberRecord:
         record = own_record(Config(self.name, self.address), self.keys, EPOCH_MS, [], store_id(self.name))

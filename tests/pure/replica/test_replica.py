@@ -13,7 +13,6 @@ from peernode.protocol.keyspaces.names import COORDINATED, define, encode
 from peernode.protocol.keyspaces.voters import Voter
 from peernode.protocol.limits import (
     BATCH_BYTES_MAX,
-    ORIGINS_MAX,
     RESERVED_SEQS,
     VALUE_BYTES_MAX,
 )
@@ -297,15 +296,19 @@ def test_a_block_is_reserved_before_it_is_used_and_renewed_before_it_is_empty() 
     assert write(Instant(60.0, 60_000)) == (False, True)  # its stamp lies behind the block
 
 
+KNOWN = 100
+
+
 def full_of_origins() -> Copy:
     """A replica that knows as many origins as it may."""
     disk = Disk()
-    disk.apply(tuple(HeadRow(NodeId(n.to_bytes(32, "big")), 1, 1) for n in range(ORIGINS_MAX)))
+    disk.apply(tuple(HeadRow(NodeId(n.to_bytes(32, "big")), 1, 1) for n in range(KNOWN)))
     return Copy(ME, disk)
 
 
-def test_an_origin_too_many_is_refused_and_nothing_of_it_staged() -> None:
-    """By its rows, and by a vector alone: else our own vector would outgrow what peers accept."""
+def test_an_origin_too_many_is_refused_and_nothing_of_it_staged(monkeypatch: pytest.MonkeyPatch) -> None:
+    """By its rows, and by a vector alone: else a member could fill the memory of all."""
+    monkeypatch.setattr("peernode.protocol.replica.replica.ORIGINS_KNOWN_MAX", KNOWN)
     copy = full_of_origins()
     with pytest.raises(RemoteFault) as refused, copy.turn() as turn:
         try:
@@ -317,4 +320,4 @@ def test_an_origin_too_many_is_refused_and_nothing_of_it_staged() -> None:
         copy.merge([], {ORIGINS[0]: 1})
     copy.merge([], {(NodeId(bytes(32)), 1): 2})
     copy.commit()
-    assert len(copy.replica.vector) == ORIGINS_MAX
+    assert len(copy.replica.vector) == KNOWN

@@ -6,9 +6,9 @@ from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS
 from peernode.protocol.effects import Disconnect, Effect, Entry, LogLine, Synced
 from peernode.protocol.errors import Fault
 from peernode.protocol.inputs import Put, Tick
-from peernode.protocol.limits import ORIGINS_MAX
+from peernode.protocol.limits import ORIGINS_MAX, ORIGINS_SPARE
 from peernode.protocol.replica.entry import Row
-from peernode.protocol.replica.messages import Batch, Chunk, Group, More, Pull
+from peernode.protocol.replica.messages import Batch, Chunk, Group, Holding, More, Pull
 from peernode.protocol.replica.sync import Lag
 from peernode.protocol.types import LinkId
 from peernode.protocol.wire.fields import Head, Heads
@@ -192,7 +192,12 @@ def test_a_peer_that_announces_ever_more_origins_is_cut_off() -> None:
     rig = linked(B)
     rig.receive(B, B.says(pull(1, *((C.node_id, lineage, 1) for lineage in range(ORIGINS_MAX)))))
     assert of(rig.receive(B, beat(B, (C.node_id, 0, 2))), Disconnect) == []
-    (end,) = of(rig.receive(B, beat(B, (C.node_id, ORIGINS_MAX, 1))), Disconnect)
+    (end,) = of(
+        rig.receive(
+            B, B.says(Holding([(C.node_id, ORIGINS_MAX + more, 1) for more in range(ORIGINS_SPARE + 1)]))
+        ),
+        Disconnect,
+    )
     assert end.fault == Fault.QUOTA
 
 

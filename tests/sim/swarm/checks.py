@@ -5,6 +5,7 @@ Each check has a mutant in `test_mutants.py` that it catches.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
@@ -141,6 +142,9 @@ class Checks:
         for origin, head in vector.items():
             if head > durable.get(origin, NOTHING).head:
                 raise Violation(f"S2: {host.name} speaks of a head that is not durable")
+        folds = host.node.replica.folds
+        if folds.covered and Counter(folds.unfolded(folds.heads)) != Counter(vector):
+            raise Violation(f"S6: the folds and heads that {host.name} tells are not what it covers")
         if any(vector.get(origin, 0) < head for origin, head in before.items()):
             raise Violation(f"D2: a head of {host.name} went back")
         self._vectors[life] = dict(vector)

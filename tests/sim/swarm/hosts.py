@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 
+from peernode.protocol.config import Config
 from peernode.protocol.effects import Stage
 from peernode.protocol.inputs import Event
 from peernode.protocol.membership.evidence import Acks
@@ -48,12 +49,16 @@ class Plan:
     """Two nodes that never reach each other while there are faults: they hear of each other by sync only."""
     protocol: int = 2
     """The version that all links speak."""
+    fold_min: int = 32
     tells_acks: bool = True
     """Whether nodes can ask their kernels who still acknowledges: only Linux says it."""
     tied: float = 0.0
     """Which part of the puts is to live as long as its node."""
     outbound_only: tuple[str, ...] = ()
     """Nodes whose advertised address refuses: they sit behind a NAT and dial the others."""
+
+    def config_of(self, name: str, address: str) -> Config:
+        return Config(name, address, sync_rows_max=self.sync_rows_max, fold_min=self.fold_min)
 
     @property
     def spoken(self) -> tuple[int, tuple[int, int]]:
@@ -149,6 +154,11 @@ def plan_of(seed: int) -> Plan:
         tells_acks=seed % 3 > 0,
         alters=seed % 2 == 1,
     )
+
+
+def folding_plan(seed: int) -> Plan:
+    """The same, and each origin that is closed is folded up at once."""
+    return replace(plan_of(seed), protocol=5, fold_min=1)
 
 
 def wrong_clock_plan(seed: int) -> Plan:

@@ -17,7 +17,6 @@ from hashlib import blake2b
 from itertools import count
 from random import Random
 
-from peernode.protocol.config import Config
 from peernode.protocol.effects import (
     Dial,
     DialOutcome,
@@ -250,7 +249,7 @@ class Swarm:
         identity, rows = next_identity(host.disk, self.wall_ms_of(host), chance, host.place)
         host.disk.apply(rows)
         host.begin(identity.run)
-        config = Config(host.name, host.address, sync_rows_max=self.plan.sync_rows_max)
+        config = self.plan.config_of(host.name, host.address)
         random = Random(self.rng.random())
         host.node = self._new_node(config, host.keys, host.disk, random, identity, self.instant(host))
         if self.plan.tells_acks:

@@ -9,7 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from .hosts import wrong_clock_plan
+from peernode.protocol.replica.folds import Folds
+from peernode.protocol.replica.store import Origin
+
+from .catching import assert_one_trips
+from .hosts import folding_plan, wrong_clock_plan
 from .swarm import Swarm
 
 REGRESSIONS = (125, 216, 405, 2633)
@@ -26,12 +30,13 @@ PRINT_TRACE = "from tests.sim.swarm.swarm import Swarm; print(Swarm(7).run())"
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """The regressions belong to the first seeds; every tenth seed is one of a wrong clock, too."""
+    """The regressions belong to the first seeds; every tenth seed is also one of a wrong clock, and of folds."""
     option = metafunc.config.getoption
     given, first, count = option("--swarm-seed"), option("--swarm-first"), option("--swarm-seeds")
     for fixture, regressions, share in (
         ("swarm_seed", REGRESSIONS, 1),
         ("wrong_clock_seed", WRONG_CLOCK_REGRESSIONS, 10),
+        ("folding_seed", (), 10),
     ):
         if fixture in metafunc.fixturenames:
             seeds = {*range(first // share, (first + count) // share), *(() if first else regressions)}
@@ -48,6 +53,24 @@ def test_invariants_hold_under_faults(swarm_seed: int) -> None:
 def test_one_wrong_clock_harms_nobody(wrong_clock_seed: int) -> None:
     """Up to fifteen minutes off, ahead or behind, founder or not: all converge, and agree on the time."""
     Swarm(wrong_clock_seed, wrong_clock_plan(wrong_clock_seed)).run()
+
+
+def test_folds_hide_nothing(folding_seed: int) -> None:
+    """The same faults, where each origin is folded up as soon as its node is dead, or has another lineage."""
+    Swarm(folding_seed, folding_plan(folding_seed)).run()
+
+
+def test_a_fold_that_is_covered_too_early_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As soon as its entry is there."""
+    sound = Folds._cover
+
+    def cover(self: Folds, name: Origin) -> bool:
+        with monkeypatch.context() as patch:
+            patch.setattr(self, "head_of", lambda origin: 1 << 62)
+            return sound(self, name)
+
+    monkeypatch.setattr(Folds, "_cover", cover)
+    assert_one_trips("covered too early", "S6", range(20), lambda seed: Swarm(seed, folding_plan(seed)).run())
 
 
 def test_the_same_seed_gives_the_same_trace() -> None:

@@ -11,8 +11,9 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from peernode.protocol.effects import BY_RUN, SILENCE_BITS
-from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, define
+from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, SYSTEM_KEYSPACE, define
 from peernode.protocol.replica.coverage import NOTHING
+from peernode.protocol.replica.folds import KEY_BEGIN, Folds
 from peernode.protocol.replica.replica import RESERVED_MARK, Block
 from peernode.protocol.replica.watcher import Place, Watcher
 from peernode.protocol.wire.fields import COUNTER_MAX
@@ -79,9 +80,15 @@ class Watchers:
         went beyond what the copy had reserved, they are given out again. Those who know of that begin anew here, as
         nothing could tell them to.
         """
+        folds = Folds({})
+        for other in self._swarm.hosts.values():
+            for entry in other.disk.scan(SYSTEM_KEYSPACE, KEY_BEGIN, None):
+                folds.note(entry.key, entry.value, is_durable=False)
         reserved = Block.decode(host.disk.mark(RESERVED_MARK)).seq
         for client in (*self._residents.values(), *self._slow.values(), self._rover):
-            for (node, lineage), seq in () if client.place is None else client.place.needed.items():
+            for (node, lineage), seq in (
+                () if client.place is None else folds.unfolded(client.place.needed).items()
+            ):
                 head = host.disk.coverage().get((node, lineage), NOTHING).head
                 if node == host.keys.node_id and seq > (head if client is self._rover else reserved):
                     client.place = None
@@ -140,8 +147,8 @@ class Watchers:
     def _begin(self, client: Client, host: Host) -> bool:
         """Whether it could go on where it was, or begin anew."""
         assert host.node is not None
-        vector, place = host.node.replica.vector, client.place
-        if place is not None and any(vector.get(origin, 0) < head for origin, head in place.needed.items()):
+        head_of, place = host.node.replica.folds.head_of, client.place
+        if place is not None and any(head_of(origin) < head for origin, head in place.needed.items()):
             if self._swarm.now - client.since_s < PATIENCE_S:
                 return False
             place = None
