@@ -1,4 +1,4 @@
 """What was released keeps working: commands, answers, the library, folders, and clusters of old and new nodes."""
 
-COMMIT = "2d99dc6"
-"""What this commit offers is released."""
+COMMITS = FIRST, LATEST = "2d99dc6", "a5f9300"
+"""What these commits offer is released."""

@@ -166,7 +166,7 @@ def call_of(it: Any) -> str:
         if inspect.isasyncgenfunction(it)
         else ""
     )
-    return f"{waits}{Signature(bare)}"
+    return waits + re.sub(" at 0x[0-9a-f]+", "", str(Signature(bare)))  # where a default lies is no promise
 
 
 # Errors

@@ -8,19 +8,25 @@ from typing import Any
 
 import pytest
 
-from . import COMMIT
+from . import COMMITS, FIRST
 from .differences import LOSSES
 from .losses import losses
 from .record import PARTS
 
-OFFER: dict[str, Any] = json.loads(Path(__file__).with_name(f"offer-{COMMIT}.json").read_text())
+OFFERS = {it: json.loads(Path(__file__).with_name(f"offer-{it}.json").read_text()) for it in COMMITS}
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("part", OFFER)
+@pytest.mark.parametrize("part", PARTS)
 def test_nothing_that_was_offered_is_lost(part: str, tmp_path: Path) -> None:
     """Whoever built on it finds it as it was. A loss that is right belongs in differences.py, with its reason."""
-    lost = [loss for loss in losses(OFFER[part], PARTS[part](tmp_path), part) if loss not in LOSSES]
+    today = PARTS[part](tmp_path)
+    lost = [
+        f"{loss} (since {commit})"
+        for commit, offer in OFFERS.items()
+        for loss in losses(offer[part], today, part)
+        if loss not in LOSSES
+    ]
     assert not lost, "\n" + "\n".join(lost)
 
 
@@ -86,7 +92,7 @@ def test_additions_are_no_loss() -> None:
 
 
 def part_at(place: str) -> Any:
-    found = OFFER
+    found = OFFERS[FIRST]
     for name in place.split(" > "):
         found = found[name]
     return found

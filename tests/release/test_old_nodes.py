@@ -4,29 +4,33 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from base64 import urlsafe_b64decode
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from uuid import uuid4
 
 import pytest
+from msgpack import unpackb
 
 from peernode.client import Client, Conflict, PeernodeError
+from peernode.protocol.replica.folds import FOLD
 
 from ..e2e.clusters import value
 from ..e2e.daemons import Daemon, Daemons
 from ..e2e.older import NoHistory, code_of, skip
+from ..e2e.patched import patched
 from ..waiting import wait_until
-from . import COMMIT
+from . import COMMITS, FIRST, LATEST
 
 HOUR_MS = 3_600_000
 
 
-@pytest.fixture(scope="module")
-def then(tmp_path_factory: pytest.TempPathFactory) -> str:
-    """The PYTHONPATH of the released code."""
+@pytest.fixture(scope="module", params=COMMITS)
+def then(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> str:
+    """The PYTHONPATH of the released code. The commit is in it."""
     try:
-        path = code_of(COMMIT, tmp_path_factory.mktemp("released"))
+        path = code_of(request.param, tmp_path_factory.mktemp(request.param))
     except NoHistory as missing:
         skip(missing)
     with released(path):
@@ -94,6 +98,7 @@ def test_a_folder_is_opened_whole(daemons: Daemons, then: str) -> None:
             assert used_by[ticket["id"]] == [joined.status()["id"]]
 
 
+@pytest.mark.parametrize("then", [FIRST], indirect=True)
 def test_exports_and_names_of_then(daemons: Daemons, then: str, tmp_path: Path) -> None:
     """An export looks as it did, and is imported; a keyspace is listed by its id until a write tells its name."""
     a = daemons("a")
@@ -168,13 +173,65 @@ def test_old_and_new_nodes_are_one_cluster(daemons: Daemons, then: str) -> None:
 
     check_exchange(old, a)
     check_exchange(b, old)
-    check_refusals(a, because_of=old)
+    if FIRST in then:
+        check_refusals(a, because_of=old)
     with released(then):
         restart(old, others=(a, b))
     restart(a, others=(old, b))
     restart(old, others=(a, b))  # which makes it one of today
     check_exchange(old, a)
     wait_until(lambda: len({digest(node) for node in nodes}) == 1)
+
+
+@pytest.mark.parametrize("then", [LATEST], indirect=True)
+def test_counters_and_tokens_go_both_ways(daemons: Daemons, then: str) -> None:
+    """Both count in one counter, also after the upgrade; a key of a connection ends on both."""
+    old, a = daemons("old"), daemons("a")
+    with released(then):
+        old.start()
+    a.start("--seed", old.address)
+    with old.connect() as there, a.connect() as here:
+        for key, (one, other) in {"begun there": (there, here), "begun here": (here, there)}.items():
+            assert (one.incr(key), one.touch(key, 3600)) == (1, True)
+            assert other.get(key, after=one.token()).value == b"1"
+            assert other.incr(key, 2) == 3
+            assert one.get(key, after=other.token()).value == b"3"
+        with a.connect() as holder:
+            holder.call("kv.put", key="service", value="v", acks=1, **{"while": "connection"})
+        wait_until(lambda: there.get("service") is None)
+        old.terminate()
+        old.start()
+        assert [there.incr(key) for key in ("begun there", "begun here")] == [4, 4]
+        assert all(item.expires_in_ms for item in there.scan())
+
+
+FOLDS_AT_ONCE = """
+import msgspec
+from peernode.daemon import serve
+config_of = serve.config_of
+serve.config_of = lambda setup: msgspec.structs.replace(config_of(setup), fold_min=1)
+"""
+
+
+def test_an_old_node_joins_where_origins_were_folded_up(daemons: Daemons, then: str) -> None:
+    """It holds the folds without knowing them, and hands them on."""
+    a, gone, old, b = (daemons(name) for name in ("a", "gone", "old", "b"))
+    a.start(prefix=patched(FOLDS_AT_ONCE))
+    with gone.start("--seed", a.address).connect() as node:
+        node.put("k", "v", acks=1)
+    gone.terminate()
+    with a.connect() as node:
+        wait_until(lambda: FOLD in [lineage for _, lineage, _ in unpackb(urlsafe_b64decode(node.token()))])
+        with released(then):
+            old.start("--seed", a.address)
+        node.put("later", "v")
+        with old.connect() as there:
+            assert there.get("later", after=node.token()).value == b"v"
+            assert (everything(there), there.keyspaces()) == (everything(node), [])
+            assert there.health()["healthy"] and there.status()["keys"] == 2
+        a.terminate()
+    with b.start("--seed", old.address).connect() as node:
+        assert everything(node).keys() == {b"k", b"later"}
 
 
 def check_refusals(node: Daemon, because_of: Daemon) -> None:

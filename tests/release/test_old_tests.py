@@ -1,6 +1,6 @@
 """The README and the tests of the command line, as they were released, on today's code.
 
-They run in a folder with all files of the released commit, where only `bin` and `.venv` are today's. So what a test
+They run in a folder with all files of a released commit, where only `bin` and `.venv` are today's. So what a test
 imports is the code of then, whatever has been renamed since; what it starts is today's.
 """
 
@@ -13,26 +13,26 @@ from pathlib import Path
 import pytest
 
 from ..e2e.older import ROOT, NoHistory, skip, take_out
-from . import COMMIT
+from . import COMMITS
 from .differences import README, TESTS
 
 README_TESTS = "tests/e2e/test_readme.py"
 COMMAND_TESTS = ("tests/e2e/test_cli.py", "tests/e2e/test_cli_endings.py", "tests/e2e/test_cli_keys.py")
 
 
-@pytest.fixture(scope="module")
-def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder in which they run."""
-    folder = tmp_path_factory.mktemp("released")
+@pytest.fixture(scope="module", params=COMMITS)
+def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
+    """The folder in which they run, named like the commit."""
+    folder = tmp_path_factory.mktemp(request.param, numbered=False)
     try:
-        take_out(COMMIT, folder)
+        take_out(request.param, folder)
     except NoHistory as missing:
         skip(missing)
     (folder / "bin").rename(folder / "bin-of-then")
     for name in ("bin", ".venv"):
         (folder / name).symlink_to(ROOT / name)
     readme = (folder / "README.md").read_text()
-    for was, now in README.items():
+    for was, now in README.get(folder.name, {}).items():
         assert was in readme, f"the released README has no {was!r}"
         readme = readme.replace(was, now)
     (folder / "README.md").write_text(readme)
@@ -43,7 +43,7 @@ def released(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def test_old_tests_pass_on_todays_code(released: Path) -> None:
     """A difference that is right belongs in differences.py, with its reason."""
     others = [file for file in COMMAND_TESTS if not is_in_todays_suite(released, file)]
-    left_out = [f"--deselect={test}" for test in TESTS]
+    left_out = [f"--deselect={test}" for test in TESTS.get(released.name, ())]
     command = [sys.executable, "-P", "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     done = subprocess.run(
         [*command, README_TESTS, *others, *left_out],
