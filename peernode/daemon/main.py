@@ -78,8 +78,11 @@ def run_daemon(options: RunOptions) -> int:
         if isinstance(error, KeyboardInterrupt):
             return 0 if terminated else 130
         if is_damage(error):
-            with opened(folder_path(options)) as folder:
-                done = mend(folder, error, time.time_ns() // 1_000_000)
+            try:
+                with opened(folder_path(options)) as folder:
+                    done = mend(folder, error, time.time_ns() // 1_000_000)
+            except StartError as failed:
+                error, done = failed, None
             if done is not None:
                 say(done)
                 os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])

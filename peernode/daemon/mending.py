@@ -10,6 +10,9 @@ from ..engine.folder import Folder
 from ..engine.losses import Losses
 from ..store.check import check
 from ..store.rebuild import rebuild
+from ..store.schema import NO_ROOM
+from ..store.wal import REFUSED
+from .last_words import StartError
 
 FORGOTTEN = (
     "what this node knew of members, tickets and transactions under way was damaged, and some may be gone"
@@ -17,7 +20,10 @@ FORGOTTEN = (
 
 
 def mend(folder: Folder, why: BaseException, wall_ms: int) -> str | None:
-    """Rebuild the store, or else give it up where others have what it held. Returns what was done; None: nothing."""
+    """Rebuild the store, or else give it up where others have what it held. Returns what was done; None: nothing.
+
+    Raises StartError where only room is lacking: that is no reason to give it up.
+    """
     if _is_rebuilt(folder, wall_ms):
         return f"the store was damaged ({why}), and is rebuilt; as it was it lies in {folder.database}.before"
     aside = folder.set_store_aside()
@@ -32,7 +38,15 @@ def _is_rebuilt(folder: Folder, wall_ms: int) -> bool:
     except (DamagedRow, DatabaseError):
         try:
             is_whole = rebuild(folder.database)
-        except (DamagedRow, DatabaseError, OSError):
+        except (DamagedRow, DatabaseError, OSError) as failed:
+            if (
+                getattr(failed, "sqlite_errorcode", None) in REFUSED
+                or getattr(failed, "errno", None) in NO_ROOM
+            ):
+                text = f"the store is damaged, and there is no room to rebuild it: {failed}"
+                raise StartError(
+                    text, f"free as much space as {folder.database} takes, then start it again"
+                ) from None
             return False
         if not is_whole:
             Losses(folder).note(FORGOTTEN, wall_ms)

@@ -140,7 +140,7 @@ class Folder:
 
     def forget_cluster(self) -> None:
         """Remove the certificates and the store. The node keeps its key, and with it its id."""
-        for file in self.path.glob(f"{self.database.name}*"):
+        for file in (*self.path.glob(f"{self.database.name}*"), *counts(self.path).values()):
             file.unlink()
         for name in ("chain.pem", "issuing.pem", "cluster.key", "seeds", "others", "losses"):
             (self.path / name).unlink(missing_ok=True)

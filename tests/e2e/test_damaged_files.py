@@ -25,6 +25,16 @@ from peernode.protocol.replica.replica import Replica; Replica.count_on = lambda
 """
 """As where the damage comes while the daemon runs, and nothing has met it yet."""
 
+NO_ROOM = """
+from peernode.store import rebuild
+open_new = rebuild.open_new
+def open_small(path):
+    connection = open_new(path)
+    connection.execute("PRAGMA max_page_count=20")
+    return connection
+rebuild.open_new = open_small
+"""
+
 LEAF_OF_INDEX, LEAF_OF_TABLE = 10, 13
 
 
@@ -70,6 +80,15 @@ def test_an_index_that_hides_keys_is_rebuilt_before_anybody_asks(daemons: Daemon
         assert all(isinstance(it, Conflict) for it in refused)
         assert (node.status()["keys"], node.health()["healthy"]) == (len(HELD), True)
     assert "and is rebuilt" in a.log.read_text()
+
+
+def test_a_store_is_not_given_up_for_want_of_room(daemons: Daemons) -> None:
+    """The daemon says what it needs, and rebuilds it when it has that."""
+    a = filled(daemons)
+    hide_keys(a)
+    a.launch(prefix=patched(NO_ROOM))
+    assert (a.wait(), "there is no room to rebuild it" in a.log.read_text()) == (1, True)
+    assert listed(a.start()) == HELD
 
 
 def test_a_large_store_is_checked_while_it_serves(daemons: Daemons) -> None:

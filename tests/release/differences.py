@@ -17,7 +17,7 @@ TESTS = {
             "how much a command loads is no promise, and the package `protocol` is now `peernode.protocol`"
         ),
         "tests/e2e/test_cli.py::test_tickets_tell_who_came_with_them": (
-            "on a slow machine the ticket, good for a minute, is gone by then; test_joining.py has that"
+            "on a slow machine the ticket, good for a minute, is gone by then; test_joining.py has the promise"
         ),
         "tests/e2e/test_cli_keys.py::test_what_is_no_duration": (
             "`5` and `1h30m` were refused, and are what they say now"
@@ -27,4 +27,4 @@ TESTS = {
 """Old tests of each release that are not run."""
 
 README: dict[str, dict[str, str]] = {}
-"""Words of the README of each release, and those that take their place before its blocks are run. A comment says why."""
+"""Words of the README of each release, and what takes their place before its blocks are run. A comment says why."""
