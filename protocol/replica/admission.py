@@ -32,7 +32,7 @@ from ..inputs import (
     Touch,
     Transact,
 )
-from ..keyspaces.names import FWW, MANUAL, Keyspaces
+from ..keyspaces.names import FWW, Keyspaces
 from ..limits import WRITES_WAITING_MAX
 from ..part import Part, Take
 from ..turn import Turn
@@ -137,6 +137,6 @@ class Admission(Part):
         match request:
             case Put(if_version=None, if_absent=False) | PutMany(if_absent=False):
                 meant = self._keyspaces.resolve(request.keyspace)
-                return isinstance(meant, Refused) or meant.policy in (FWW, MANUAL)
+                return isinstance(meant, Refused) or meant.policy == FWW
             case _:
                 return isinstance(request, Put | PutMany | Delete | Touch | Count | Resolve | Settle)

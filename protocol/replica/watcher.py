@@ -200,8 +200,8 @@ class Watcher:
             told = [self._told(entry, swept_ms) for entry in tied if self._knows(entry)]
             return News(told, self._moved(told, living=catching.living), None, catching)
         read, told, looks, size = dict(catching.read), [], 0, 0
-        for origin, head in sorted(self._replica.beyond(place.heads).items()):
-            head, top = max(head, read.get(origin, 0)), self._replica.top_of(origin)
+        for origin, known, top in self._unread():
+            head = max(known, read.get(origin, 0))
             if head >= top:
                 continue
             for entry in self._store.by_origin(origin, head, damaged=[]):
@@ -215,6 +215,11 @@ class Watcher:
             read[origin] = top
         place = self._moved(told, heads=catching.heads)
         return News(told, place, catching.number, overlap=self._changes.end)
+
+    def _unread(self) -> list[tuple[Origin, int, int]]:
+        """Each origin of which there is more than it knows, with both numbers; also what lies across a gap."""
+        known = sorted(self._replica.beyond(self.place.heads).items())
+        return [(origin, head, self._replica.top_of(origin)) for origin, head in known]
 
     def _sure(self, catching: Catching) -> dict[Origin, int]:
         """The heads up to which it has read everything. Not those that are folded: they may be very many."""

@@ -139,7 +139,7 @@ class Writers(Watchers):
         resolved = host.node.resolve(NAME)
         if not isinstance(resolved, Definition) or resolved.id != self._keyspace:
             return  # it has not heard of the keyspace
-        if not host.node.settling._is_settled:
+        if not host.node.settling._is_settled or self._swarm.now <= host.node.first_sync.expected_s + PAUSE_S:
             return  # by the time that it writes it may know more
         name = b"%d" % next(self._numbers)
         known = values_of(host.node.deciding._versions((self._keyspace, key)).siblings)
@@ -264,7 +264,7 @@ def test_no_version_vanishes_unsettled(policy: str, settings: Plan) -> None:
 
 def continues_its_row(patch: pytest.MonkeyPatch) -> None:
     """A later run writes to the rows of earlier ones, as if no folder were ever restored."""
-    patch.setattr("peernode.protocol.replica.deciding.writer_of", lambda node, run, began: node[:10])
+    patch.setattr("peernode.protocol.parts.writer_of", lambda node, run, began: node[:10])
 
 
 def covers_what_came_meanwhile(patch: pytest.MonkeyPatch) -> None:

@@ -61,8 +61,8 @@ class SeesNothingAcrossGaps(Watching):
     """Catches up with what is covered, as if nothing else could be there."""
 
     class kind(Watcher):
-        def _tops(self) -> Any:
-            return sorted(self._replica.vector.items())
+        def _unread(self) -> Any:
+            return [(it, known, self._replica.vector.get(it, 0)) for it, known, _ in super()._unread()]
 
 
 class BelievesItsNumbers(Watching):
