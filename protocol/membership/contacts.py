@@ -120,8 +120,7 @@ class Contacts:
 
     def linked(self) -> list[tuple[NodeId, Up]]:
         """All links that are up, by node id."""
-        ups = [(node, contact) for node, contact in self.by_node.items() if isinstance(contact, Up)]
-        return sorted(ups, key=lambda pair: pair[0])
+        return [(node, up) for node in sorted(self.by_link.values()) if (up := self.up(node)) is not None]
 
     def up(self, node: NodeId) -> Up | None:
         contact = self.by_node.get(node)
@@ -158,6 +157,8 @@ class Contacts:
         """Drop a member that nobody remembers any more."""
         self.overlay.strike(node)
         self._brief.pop(node, None)
+        if self.up(node) is None:
+            self.by_node.pop(node, None)
 
     def want_links(self, nodes: list[NodeId], now_s: float) -> None:
         """Dial members of the last run: a few at once, the others as if they had just been heard of.
@@ -284,9 +285,8 @@ class Contacts:
         )
         is_growing = bool(self.by_link) and self.pace.is_growing(now_s)  # one link is enough to be known
         self._is_crowded = False
-        for node, contact in sorted(self.by_node.items()):
-            if not isinstance(contact, Idle) or contact.dial_s > now_s:
-                continue
+        due = [(node, it) for node, it in self.by_node.items() if isinstance(it, Idle) and it.dial_s <= now_s]
+        for node, contact in sorted(due):
             member = table.find(node)
             if member is None or node in self.barred or not self.overlay.keeps(node):
                 del self.by_node[node]  # it was gone before its record came, or is no neighbour any more
