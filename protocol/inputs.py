@@ -393,7 +393,8 @@ class Spread(Event, frozen=True):
 class Await(Event, frozen=True):
     """Wait until all up to these heads is durable here. Answered by `Done`, or by `Refused` after ACKS_WAIT_MS.
 
-    `writes`: it will do that it is staged, as what is written then is stored after it, or not at all.
+    `writes`: it will do that it is staged, as what is written then is stored after it, or not at all. But for
+    the definition of a keyspace.
     """
 
     ref: object

@@ -26,7 +26,7 @@ from .entry import version_text
 from .losers import Losers
 from .replica import Replica
 from .store import DamagedRow, Slot, Store
-from .versions import MARKS, WRITER_BYTES, Seen, Versions, encode, rows_by, rows_of, seen_in
+from .versions import MARKS, WRITER_BYTES, Seen, Versions, encode, rows_of, seen_in
 from .writing import DISK_IS_BEHIND, Prepared, Write, check_conditions, check_item, existing, keys_of
 
 DAMAGED = Refused(
@@ -177,15 +177,10 @@ class Deciding(Part):
         return Refused("exists", text, hint, details=(("version", version_text(first)),))
 
     def _versions(self, slot: Slot) -> Versions:
-        """The versions of a key as clients of this node may know them: with its own that are not stored yet."""
+        """The versions of a key as clients may know them: with those that are not stored here yet."""
         begin = rows_of(slot)
         rows = {row.key: row for row in self._store.scan(VERSIONS, begin, None)}
-        for key in (begin + name for name in rows_by(self._mine)):
-            if self._replica.is_staged((VERSIONS, key)) and (row := self._replica.newest((VERSIONS, key))):
-                rows[key] = row
-            elif key not in rows:
-                break
-        return Versions(rows.values())
+        return Versions((rows | self._replica.overlay.rows(VERSIONS, begin)).values())
 
     def _write_all(
         self, turn: Turn, write: Write, keyspace: Definition, known: dict[bytes, Versions]

@@ -5,11 +5,15 @@ from __future__ import annotations
 import msgspec
 
 from ..effects import Entry
+from ..keyspaces.names import COUNTERS, SYSTEM_KEYSPACE, VERSIONS
 from ..types import CommitNumber
 from .coverage import Coverage
 from .entry import NEVER_MS
-from .store import Origin
+from .store import Origin, Slot
 from .tally import Change
+
+GROUP_BYTES = 16
+"""The hidden rows of one counter, or of the versions of one key, have at least so much of their keys in common."""
 
 
 class Block(msgspec.Struct, frozen=True, array_like=True):
@@ -29,6 +33,43 @@ class Staged(msgspec.Struct, frozen=True):
 
     number: CommitNumber
     entry: Entry
+
+
+class Overlay:
+    """The newest entry of each key that is on its way to the disk."""
+
+    def __init__(self) -> None:
+        self.by_slot: dict[Slot, Staged] = {}
+        self._groups: dict[Slot, set[bytes]] = {}
+        """The keys of the hidden rows among them, by how they begin."""
+        self.definitions: set[bytes] = set()
+        """The keys among them that say what names of keyspaces mean. They hold only when they are stored."""
+
+    def add(self, slot: Slot, staged: Staged) -> None:
+        self.by_slot[slot] = staged
+        if slot[0] in (COUNTERS, VERSIONS):
+            self._groups.setdefault((slot[0], slot[1][:GROUP_BYTES]), set()).add(slot[1])
+        elif slot[0] == SYSTEM_KEYSPACE:
+            self.definitions.add(slot[1])
+
+    def drop(self, slot: Slot, number: CommitNumber) -> None:
+        """This commit is durable. A later one may have a newer entry."""
+        staged = self.by_slot.get(slot)
+        if staged is None or staged.number != number:
+            return
+        del self.by_slot[slot]
+        if slot[0] in (COUNTERS, VERSIONS):
+            group = (slot[0], slot[1][:GROUP_BYTES])
+            self._groups[group].remove(slot[1])
+            if not self._groups[group]:
+                del self._groups[group]
+        elif slot[0] == SYSTEM_KEYSPACE:
+            self.definitions.remove(slot[1])
+
+    def rows(self, keyspace: int, begin: bytes) -> dict[bytes, Entry]:
+        """The hidden rows whose keys begin so, whoever wrote them."""
+        keys = sorted(self._groups.get((keyspace, begin[:GROUP_BYTES]), ()))
+        return {key: self.by_slot[keyspace, key].entry for key in keys if key.startswith(begin)}
 
 
 class Pending(msgspec.Struct):

@@ -156,7 +156,8 @@ class Reading(Part):
 
     def _lacking(self, client: Waiting) -> dict[Origin, int]:
         """The heads for which this client has to wait."""
-        reached = self._replica.reached_head if client.writes else lambda _: 0
+        staged_will_do = client.writes and not self._replica.overlay.definitions
+        reached = self._replica.reached_head if staged_will_do else lambda _: 0
         return {
             origin: head
             for origin, head in client.heads.items()

@@ -36,7 +36,7 @@ from .folds import is_fold
 from .messages import Batch, batches_of
 from .moments import Moments
 from .origins import Origins
-from .pending import Block, Pending, Staged
+from .pending import Block, Overlay, Pending, Staged
 from .store import DamagedRow, Origin, Slot, Store, damaged_row
 from .tally import Census, Change, Tally
 from .voids import Voids
@@ -74,7 +74,7 @@ class Replica(Origins, Part):
             clock.observe(self._reserved.hlc)
         self._skipped = (self.origin, self.own_head, self.next_seq)
         """Numbers between these two were used by nobody, or for what this store has lost."""
-        self._overlay: dict[Slot, Staged] = {}
+        self.overlay = Overlay()
         self._pending: deque[Pending] = deque()
         self._staged_bytes = 0
         self._current: Pending | None = None
@@ -187,13 +187,13 @@ class Replica(Origins, Part):
 
     def newest(self, slot: Slot) -> Entry | None:
         """The newest entry of a key, stored or staged, also a delete."""
-        staged = self._overlay.get(slot)
+        staged = self.overlay.by_slot.get(slot)
         return staged.entry if staged is not None else self._stored(slot)
 
     def known(self, slot: Slot) -> Entry | Refused | None:
         """The same for who decides by it: refused where the row is damaged, or there may be one that has not come."""
         try:
-            staged = self._overlay.get(slot)
+            staged = self.overlay.by_slot.get(slot)
             return (staged.entry if staged is not None else self._store.get(*slot)) or self.blank
         except DamagedRow:
             return damaged_row(slot[1])
@@ -211,19 +211,19 @@ class Replica(Origins, Part):
 
     @property
     def has_staged(self) -> bool:
-        return bool(self._overlay)
+        return bool(self.overlay.by_slot)
 
     def is_staged(self, slot: Slot) -> bool:
-        return slot in self._overlay
+        return slot in self.overlay.by_slot
 
     def is_under_way(self, entry: Entry) -> bool:
         """Whether this very entry is on its way to the disk. It may be there already, before its commit says so."""
-        staged = self._overlay.get((entry.keyspace, entry.key))
+        staged = self.overlay.by_slot.get((entry.keyspace, entry.key))
         return staged is not None and staged.entry == entry
 
     def staged(self) -> list[Entry]:
         """The staged entry of each key that has one. There may be many: this is not for every request."""
-        return [staged.entry for staged in self._overlay.values()]
+        return [staged.entry for staged in self.overlay.by_slot.values()]
 
     def staged_in(self, keyspace: int) -> list[Entry]:
         """The same, of one keyspace."""
@@ -234,7 +234,7 @@ class Replica(Origins, Part):
     def walk(self, reader: LinkId, heads: dict[Origin, int], above: int = 0) -> Walk:
         """Begin to read everything that a peer with these heads lacks. Replaces an earlier walk for that reader."""
         floor = self.beyond(heads)
-        walk = Walk(self.vector, floor, self._overlay, above)
+        walk = Walk(self.vector, floor, self.overlay.by_slot, above)
         self.walks[reader] = walk
         return walk
 
@@ -335,7 +335,7 @@ class Replica(Origins, Part):
         self.tally.roll_back()
         self._staged_bytes = 0
         self._reserved = self._durable_block
-        self._overlay.clear()
+        self.overlay = Overlay()
         self._pending.clear()
         self.reached = dict(self.durable)
 
@@ -465,13 +465,11 @@ class Replica(Origins, Part):
         pending.size += size
         self._staged_bytes += size
         pending.entries.append(entry)
-        self._overlay[slot] = Staged(turn.number, entry)
+        self.overlay.add(slot, Staged(turn.number, entry))
         turn.stage(entry, can_wait=can_wait)
 
     def _drop_staged(self, slot: Slot, number: CommitNumber) -> None:
-        staged = self._overlay.get(slot)
-        if staged is not None and staged.number == number:
-            del self._overlay[slot]
+        self.overlay.drop(slot, number)
         if slot[0] == SYSTEM_KEYSPACE:
             entry = self._stored(slot)
             value, stamp = (entry.value, entry.hlc) if entry is not None else (None, 0)
