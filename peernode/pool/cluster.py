@@ -1,7 +1,7 @@
 """The clients that speak to several daemons: blocking, and for asyncio and trio."""
 
 import socket
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, closing
 from pathlib import Path
 from typing import Any
@@ -45,25 +45,22 @@ class Several(Wires):
         )
 
     def for_calls(self) -> Wire:
-        """For what stays with one node: with one that can be reached, if any can."""
+        return self._with_any(connected)
+
+    def _with_any(self, begin: Callable[[Wires], T]) -> T:
+        """Begin what stays with one node: with one that can be reached, if any can."""
         for _ in self._cluster.nodes[1:]:
             try:
-                return self._connected()
+                return begin(self.of(self._cluster.choose()))
             except Closed:
                 raise
             except NoDaemon:
                 continue
-        return self._connected()
-
-    def _connected(self) -> Wire:
-        wire = self.of(self._cluster.choose()).for_calls()
-        if wire.is_lost():
-            wire.reconnect()
-        return wire
+        return begin(self.of(self._cluster.choose()))
 
     def subscribe(self, heard: Heard) -> Subscription:
         """It goes on with another node when this one is gone."""
-        subscription = self.of(self._cluster.choose()).subscribe(heard)
+        subscription = self._with_any(lambda wires: wires.subscribe(heard))
         subscription.find = lambda: self.path
         return subscription
 
@@ -81,6 +78,14 @@ class Several(Wires):
         self._closed = self._closed or Closed("this cluster's client is closed", hint="make a new one")
         for wires in self._each.values():
             wires.close()
+
+
+def connected(wires: Wires) -> Wire:
+    """The connection for calls, made anew if it was lost. Raises PeernodeError."""
+    wire = wires.for_calls()
+    if wire.is_lost():
+        wire.reconnect()
+    return wire
 
 
 class Routed(Connection):

@@ -39,8 +39,9 @@ def play(home: Path, containers: int) -> int:
             )
         )
         token = nodes[-1].token()
-        assert all(node.get("c", after=token) and not node.status()["refused"] for node in nodes)
         for node in nodes:
+            assert node.get("c", after=token), f"{node.status()['name']} lacks what the token names"
+            assert not node.status()["refused"], node.status()["refused"]
             node.close()
         return len(token)
 

@@ -1,7 +1,8 @@
 """`python -m tests.e2e.one_node`: a program uses three nodes as if they were one, while these are killed and paused.
 
 It is the only one that writes. So whatever it finds must be what it has done before, in any way that there is, on any
-node. A call that was not answered may have been carried out or not, but not later than the next one that was.
+node. A write that was not answered may have been carried out or not, and may come to light when its node is back.
+Until then its key is only read, or plainly replaced. Once it was seen it stays. Only calls that were answered count.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import count
 from pathlib import Path
 from random import Random
 from threading import Event, Thread
@@ -25,7 +27,10 @@ from .near import disturb
 
 KEYS = 40
 """So few that most were used before, by another call."""
-TTL_S = 600.0
+LATE_CALLS = 3000
+"""After so many calls a write that was not answered has come to light, or never does."""
+AGAIN_S = 0.05
+TTL_S = 86_400.0
 PLAIN, MANUAL, FIRST, VOTED, LED = "default", "manual", "first", "voted", "led"
 POLICIES = {MANUAL: "manual", FIRST: "fww", VOTED: "coordinated", LED: "primary"}
 NOT_ANSWERED = {"timeout", "no_daemon", "unavailable", "overloaded", "unknown_outcome"}
@@ -45,19 +50,26 @@ class Program:
     def __init__(self, node: Cluster, seed: int) -> None:
         self.node, self.random = node, Random(seed)
         self.held: dict[Slot, set[Value]] = defaultdict(lambda: {None})
+        self.late: dict[Slot, set[Value]] = defaultdict(set)
+        """What the writes have left that were not answered."""
+        self._late_until: dict[Slot, int] = {}
+        self._values = count(1)
         self.calls: Counter[str] = Counter()
         self.unanswered: Counter[str] = Counter()
 
     def play(self, calls: int) -> None:
         while self.calls.total() < calls:
             step = self.random.choice(STEPS)
-            self.calls[step.__name__] += 1
             try:
                 step(self)
+                self.calls[step.__name__] += 1
             except PeernodeError as error:
                 if error.code not in NOT_ANSWERED:
                     raise
                 self.unanswered[f"{step.__name__}: {error.code}"] += 1
+                time.sleep(AGAIN_S)  # as programs do
+            for slot in [slot for slot, until in self._late_until.items() if until <= self.calls.total()]:
+                del self._late_until[slot], self.late[slot]
 
     # What is expected
 
@@ -65,20 +77,34 @@ class Program:
         keyspace = self.random.choice(keyspaces)
         return keyspace, f"{keyspace}/{self.random.randrange(KEYS)}"
 
+    def settled(self, *keyspaces: str, prefix: str = "") -> Slot:
+        """A key to which no write is under way."""
+        while True:
+            keyspace, key = self.slot(*keyspaces)
+            if (slot := (keyspace, prefix + key)) not in self._late_until:
+                return slot
+
     def value(self) -> bytes:
-        return b"%d" % self.calls.total()
+        return b"%d" % next(self._values)
+
+    @contextmanager
+    def leaving(self, values: dict[Slot, set[Value]]) -> Iterator[None]:
+        """The block makes a call that leaves one of these values under each key."""
+        try:
+            yield
+        except PeernodeError as error:
+            for slot in values if error.code in NOT_ANSWERED else ():
+                self.held[slot] = self.held[slot] | values[slot]
+                self.late[slot] |= values[slot]
+                self._late_until[slot] = self.calls.total() + LATE_CALLS
+            raise
+        for slot in values:
+            self.held[slot], self.late[slot] = values[slot], set()
 
     def change(self, slot: Slot, value: Value, call: Callable[[], T]) -> T:
         """Carry out a call that leaves this value."""
-        before = self.held[slot]
-        self.held[slot] = before | {value}
-        try:
-            result = call()
-        except Conflict:
-            self.held[slot] = before
-            raise
-        self.held[slot] = {value}
-        return result
+        with self.leaving({slot: {value}}):
+            return call()
 
     def find(self, slot: Slot, value: Value) -> None:
         """The program was told that a key holds this."""
@@ -86,7 +112,7 @@ class Program:
             raise Unexplained(
                 f"{slot} has {value!r}, not {self.held[slot]}, after {self.calls.total()} calls"
             )
-        self.held[slot] = {value}
+        self.held[slot] = {value} | self.late[slot]
 
     def exists(self, slot: Slot, exists: bool) -> None:
         """The program was told whether there is such a key."""
@@ -98,12 +124,13 @@ class Program:
     # What it does
 
     def put(self) -> None:
-        slot, value = self.slot(PLAIN, MANUAL, VOTED, LED), self.value()
+        slot = self.settled(MANUAL) if self.random.random() < 0.25 else self.slot(PLAIN, VOTED, LED)
+        value = self.value()
         self.change(slot, value, lambda: self.node.put(slot[1], value, keyspace=slot[0]))
 
     def put_absent(self) -> None:
         """Whoever writes first stays, where the keyspace is for that, also without a condition."""
-        slot, value = self.slot(PLAIN, FIRST, VOTED), self.value()
+        slot, value = self.settled(PLAIN, FIRST, VOTED), self.value()
         try:
             self.change(
                 slot,
@@ -115,7 +142,7 @@ class Program:
 
     def put_version(self) -> None:
         """Nobody else has changed it since."""
-        keyspace, key = slot = self.slot(PLAIN, VOTED)
+        keyspace, key = slot = self.settled(PLAIN, VOTED)
         found, value = self.node.get(key, keyspace=keyspace), self.value()
         self.find(slot, found and found.value)
         if found is not None:
@@ -128,14 +155,11 @@ class Program:
     def put_many(self) -> None:
         slots = {self.slot(PLAIN) for _ in range(5)}
         items = {key: self.value() for _, key in slots}
-        for slot in slots:
-            self.held[slot] |= {items[slot[1]]}
-        self.node.put_many(items)
-        for slot in slots:
-            self.held[slot] = {items[slot[1]]}
+        with self.leaving({slot: {items[slot[1]]} for slot in slots}):
+            self.node.put_many(items)
 
     def delete(self) -> None:
-        keyspace, key = slot = self.slot(PLAIN, MANUAL, FIRST, VOTED)
+        keyspace, key = slot = self.settled(PLAIN, MANUAL, FIRST, VOTED)
         before = self.held[slot]
         existed = self.change(slot, None, lambda: self.node.delete(key, keyspace=keyspace))
         if not any((value is not None) == existed for value in before):
@@ -143,11 +167,11 @@ class Program:
 
     def count(self) -> None:
         """And as a limit does it: the first one gives the counter its end."""
-        slot = PLAIN, f"count/{self.random.randrange(KEYS)}"
+        slot = self.settled(PLAIN, prefix="count/")
         before = self.held[slot]
         expected = {int(value or 0) + 1 for value in before}
-        self.held[slot] = before | {b"%d" % number for number in expected}
-        number = self.node.incr(slot[1])
+        with self.leaving({slot: {b"%d" % number for number in expected}}):
+            number = self.node.incr(slot[1])
         if number not in expected:
             raise Unexplained(f"{slot}: counted {number}, after {before}")
         self.held[slot] = {b"%d" % number}
@@ -159,7 +183,7 @@ class Program:
                 raise Unexplained(f"{slot} has no end: {found}")
 
     def touch(self) -> None:
-        slot = self.slot(PLAIN)
+        slot = self.settled(PLAIN)
         self.exists(slot, self.node.touch(slot[1], TTL_S))
 
     def get(self) -> None:
@@ -196,13 +220,9 @@ class Program:
     def transfer(self) -> None:
         one, other = self.slot(VOTED), self.slot(VOTED)
         value = self.value()
-        before = {slot: self.held[slot] for slot in (one, other)}
-        with self.node.transaction(VOTED) as transaction:
+        with self.leaving({other: {value}}), self.node.transaction(VOTED) as transaction:
             self.find(one, transaction.get(one[1]))
             transaction.put(other[1], value)
-            before[one] = self.held[one]
-            self.held[other] = self.held[other] | {value}
-        self.held[other] = {value}
 
 
 STEPS: Sequence[Callable[[Program], None]] = (

@@ -69,6 +69,17 @@ def test_who_stands_still_gets_no_calls(trio_of_daemons: list[Daemon]) -> None:
         wait_until(lambda: "b" in asked(cluster, 3))
 
 
+def test_a_watch_begins_with_a_node_that_is_there(trio_of_daemons: list[Daemon]) -> None:
+    """Also in the moment before it is known that another one is gone."""
+    with Cluster(sockets(trio_of_daemons)) as cluster:
+        cluster.put("k", "v", acks=2)
+        assert asked(cluster, 3).keys() == {"a", "b", "c"}
+        trio_of_daemons[1].kill()
+        for _ in range(3):
+            with cluster.watch("k") as changes:
+                assert [it.value for it in changes.initial()] == [b"v"]
+
+
 def test_no_node_is_said(trio_of_daemons: list[Daemon], daemons: Daemons) -> None:
     """At once where it is known already, which may be so with the first call."""
     gone = daemons("gone").start()
