@@ -41,7 +41,8 @@ def play(home: Path, containers: int) -> int:
         token = nodes[-1].token()
         for node in nodes:
             assert node.get("c", after=token), f"{node.status()['name']} lacks what the token names"
-            assert not node.status()["refused"], node.status()["refused"]
+            refused = node.status()["refused"]
+            assert refused.keys() <= {"wrong_peer"}, refused  # a new one may be given the port of a dead one
             node.close()
         return len(token)
 
