@@ -69,6 +69,8 @@ class FirstSync(Part):
         self.expected_s = -inf
         """Until when it is worth waiting for: not after it is over, nor when nobody is there to ask."""
         self._is_over_in_this_run = False
+        self._is_partial = False
+        """Whether the last session left rows out, and has not counted yet."""
         self._staged: CommitNumber | None = None
         """The commit with its last rows."""
         self._tell_doubts()
@@ -88,9 +90,16 @@ class FirstSync(Part):
         if reason is First.FORGOTTEN or not self.is_awaited:
             self._note(turn, reason)
 
-    def complete(self, turn: Turn) -> None:
-        """The last rows of a session are staged."""
+    def complete(self, turn: Turn, *, held_back: bool) -> None:
+        """The last rows of a session are staged.
+
+        `held_back`: but for some from the future. They may only seem so to a clock that has not been measured yet,
+        and then come in another session. So this one counts only when the time for that is over.
+        """
         if self._is_over_in_this_run or self._staged is not None:
+            return
+        self._is_partial = held_back and turn.now.mono_s < self.expected_s
+        if self._is_partial:
             return
         if self.is_awaited:
             turn.stage(MarkRow(FIRST_MARK, First.OVER.value))
@@ -98,6 +107,11 @@ class FirstSync(Part):
             self._staged = turn.number
         else:
             self._end(turn)
+
+    def idle(self, turn: Turn) -> None:
+        """No session is under way or due."""
+        if self._is_partial and self._links:
+            self.complete(turn, held_back=True)
 
     def events(self) -> Mapping[type, Take]:
         return {SkipFirstSync: self._skip}
@@ -111,7 +125,7 @@ class FirstSync(Part):
     def link_down(self, turn: Turn, link: PeerLink) -> None:
         self._links.discard(link.id)
         if not self._links:
-            self.expected_s = turn.now.mono_s
+            self.expected_s, self._is_partial = turn.now.mono_s, False
         self._tell_doubts()
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:

@@ -222,6 +222,8 @@ class Sync(Part):
             if self._above:
                 self.audit(turn)
         self._start_next(turn)
+        if not self.is_catching_up:
+            self._first.idle(turn)
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
         """The next chunk may come, or the next session begin."""
@@ -375,7 +377,7 @@ class Sync(Part):
             self._resume = None
             turn.stage(MarkRow(RESUME_MARK, b""))
         self.last_sync_ms[pulling.node] = turn.now.wall_ms
-        self._first.complete(turn)
+        self._first.complete(turn, held_back=pulling.held_back)
 
     def _remember(self, turn: Turn, pulling: Pulling, chunk: Chunk) -> None:
         """Store how far this session has come, together with its rows.

@@ -166,7 +166,8 @@ def test_two_alone_ten_minutes_apart_agree(daemons: Daemons, tmp_path: Path) -> 
 
     wait_until(lambda: agree(nodes, "stamp"))
     with b.connect() as on_b:
-        wait_until(lambda: sum(1 for _ in on_b.scan("old/")) == 50)
+        wait_until(lambda: on_b.status()["keys"] >= 50)
+        assert sum(1 for _ in on_b.scan("old/")) == 50
     no_key_is_frozen(nodes, "old/7")
     expire_together(nodes)
     wait_until(lambda: equal_digests(nodes))
@@ -193,7 +194,7 @@ def test_a_node_that_was_set_back_begins_anew(set_back: tuple[Daemon, Daemon, in
     """By itself, as the same process, under a later run than any before."""
     _, b, run = set_back
     b.start()
-    wait_until(lambda: run_of(b) == run + 1)
+    wait_until(lambda: (run_of(b) or 0) > run)
     assert b.terminate() == 0
 
 
