@@ -22,6 +22,7 @@ from typing import TypeVar
 
 from peernode import Cluster, Conflict, PeernodeError
 
+from ..waiting import wait_until
 from .daemons import Daemon, daemons_in
 from .near import disturb
 
@@ -29,7 +30,6 @@ KEYS = 40
 """So few that most were used before, by another call."""
 LATE_CALLS = 3000
 """After so many calls a write that was not answered has come to light, or never does."""
-AGAIN_S = 0.05
 TTL_S = 86_400.0
 PLAIN, MANUAL, FIRST, VOTED, LED = "default", "manual", "first", "voted", "led"
 POLICIES = {MANUAL: "manual", FIRST: "fww", VOTED: "coordinated", LED: "primary"}
@@ -67,7 +67,7 @@ class Program:
                 if error.code not in NOT_ANSWERED:
                     raise
                 self.unanswered[f"{step.__name__}: {error.code}"] += 1
-                time.sleep(AGAIN_S)  # as programs do
+                wait_until(self.node.route.well, what="a node that is well")
             for slot in [slot for slot, until in self._late_until.items() if until <= self.calls.total()]:
                 del self._late_until[slot], self.late[slot]
 

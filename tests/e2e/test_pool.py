@@ -72,12 +72,13 @@ def test_who_stands_still_gets_no_calls(trio_of_daemons: list[Daemon]) -> None:
 def test_a_watch_begins_with_a_node_that_is_there(trio_of_daemons: list[Daemon]) -> None:
     """Also in the moment before it is known that another one is gone."""
     with Cluster(sockets(trio_of_daemons)) as cluster:
-        cluster.put("k", "v", acks=2)
+        cluster.put("begun", "v", acks=2)
         assert asked(cluster, 3).keys() == {"a", "b", "c"}
         trio_of_daemons[1].kill()
         for _ in range(3):
-            with cluster.watch("k") as changes:
+            with cluster.watch("begun") as changes:
                 assert [it.value for it in changes.initial()] == [b"v"]
+    trio_of_daemons[1].start()
 
 
 def test_no_node_is_said(trio_of_daemons: list[Daemon], daemons: Daemons) -> None:
@@ -114,6 +115,7 @@ async def test_tasks_share_a_cluster(trio_of_daemons: list[Daemon]) -> None:
 
 def test_a_cluster_is_like_one_node(trio_of_daemons: list[Daemon]) -> None:
     """A program finds what it has done, in all ways that there are, while nodes are killed and paused."""
+    wait_until(lambda: all(it.state_of(name) == "alive" for it in trio_of_daemons for name in "abc"))
     program = play(trio_of_daemons, calls=2000, seed=1)
     assert program.unanswered.total() < 100
 

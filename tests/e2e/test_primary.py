@@ -88,8 +88,8 @@ def test_reads_are_spread_and_miss_nothing(daemons: Daemons) -> None:
     """Three nodes serve as many reads each, and what was answered before is in all that want no lag."""
     asked: Counter[str] = Counter()
     with Cluster([str(daemon.folder / "sock") for daemon in daemons.all]) as cluster:
-        begun = cluster.route.balancer.begun
-        cluster.route.balancer.begun = lambda node: begun(asked.update([node]) or node)  # type: ignore[method-assign]
+        choose = cluster.route.choose
+        cluster.route.choose = lambda *call: asked.update([node := choose(*call)]) or node  # type: ignore[method-assign]
         for number in range(READS):
             if number % 10 == 0:
                 cluster.put("spread", str(number), keyspace=STOCK)

@@ -37,6 +37,7 @@ OF_THE_OWNER = {
     "keyspace.voters",
     "keyspace.vouch",
     "node.tags",
+    "store.seen",
     "sync.skip",
     "ticket.create",
     "ticket.list",

@@ -8,7 +8,7 @@ import pytest
 
 from peernode.protocol.node import Node
 from peernode.protocol.replica.defining import Defining
-from peernode.protocol.replica.sync import Sync
+from peernode.protocol.replica.first_sync import FirstSync
 
 from . import naming
 from .catching import Patch, assert_drill_catches
@@ -17,7 +17,7 @@ from .drills import Drill
 
 def who_forgot_all_guesses(patch: pytest.MonkeyPatch) -> None:
     """A name without a known definition is that of an ordinary keyspace, whatever the node has lost."""
-    patch.setattr(Sync, "_doubt", lambda self: None)
+    patch.setattr(FirstSync, "_tell_doubts", lambda self: None)
 
 
 def the_others_are_forgotten(patch: pytest.MonkeyPatch) -> None:
