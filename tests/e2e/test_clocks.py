@@ -154,6 +154,15 @@ def test_an_hours_jump_changes_nothing(daemons: Daemons, tmp_path: Path) -> None
     assert equal_digests(nodes)
 
 
+def count_of(node: Client, prefix: str) -> int | None:
+    """None: its first sync is not over, so it does not say what there is."""
+    try:
+        return sum(1 for _ in node.scan(prefix))
+    except PeernodeError as error:
+        assert error.code == "unavailable"
+        return None
+
+
 def test_two_alone_ten_minutes_apart_agree(daemons: Daemons, tmp_path: Path) -> None:
     """Also when the one ahead had written much by itself: what it wrote is there, and can be overwritten."""
     ahead = Clock(tmp_path, "a", 600)
@@ -166,8 +175,7 @@ def test_two_alone_ten_minutes_apart_agree(daemons: Daemons, tmp_path: Path) -> 
 
     wait_until(lambda: agree(nodes, "stamp"))
     with b.connect() as on_b:
-        wait_until(lambda: on_b.status()["keys"] >= 50)
-        assert sum(1 for _ in on_b.scan("old/")) == 50
+        assert wait_until(lambda: count_of(on_b, "old/")) == 50
     no_key_is_frozen(nodes, "old/7")
     expire_together(nodes)
     wait_until(lambda: equal_digests(nodes))
