@@ -114,7 +114,7 @@ class Watch:
             has_more = news.number is None or news.place.listed is not None
             if news.told or has_more or self._has_more:
                 self._is_reading = True
-                if self._subscription.offer("watch", **self._message(news, has_more)):
+                if self._subscription.offer("watch", **self._message(self._watcher.place, news, has_more)):
                     self._watcher.take(news)
                     self._has_more = has_more
                 return
@@ -126,16 +126,18 @@ class Watch:
         if self._watcher is not None:
             self._watcher.close()
 
-    def _message(self, news: News, has_more: bool) -> dict[str, Any]:
+    def _message(self, before: Place, news: News, has_more: bool) -> dict[str, Any]:
         events = []
         for kind, entry in news.told:
             value: dict[str, Any] = {"value": entry.value} if kind == "put" else {}
             if isinstance(entry, Shown) and entry.is_undecided:
                 value = {"siblings": len(entry.siblings)}
             events.append({"type": kind, "key": entry.key, **value, "version": version_of(self._api, entry)})
+        midway = {"midway": self._token(before.towards(news.place))} if len(events) > 1 else {}
         return {
             "watch": self._subscription.number,
             "token": self._token(news.place),
+            **midway,
             "events": events,
             "more": has_more,
         }

@@ -111,13 +111,14 @@ class HeardChanges:
         self._token, self.has_more = answer["token"], answer["more"]
 
     def take(self, notice: Notice) -> list[Change]:
-        """The changes in a notification. The last one has its token, those before it that of the one before."""
+        """The changes in a notification. The last one has its token, those before it go on before all of them."""
         told, before = notice.params, self._token or ""
         if notice.method != "watch":
             self._token, self.has_more = told.get("token", before), True  # the first release tells none here
             return [Change("resync", b"", None, None, self._token)]
+        midway = told.get("midway", before)  # the first releases tell none
         changes = [
-            Change(it["type"], it["key"], it.get("value"), it["version"], before) for it in told["events"]
+            Change(it["type"], it["key"], it.get("value"), it["version"], midway) for it in told["events"]
         ]
         changes[-1:] = [it._replace(token=told["token"]) for it in changes[-1:]]
         self._token, self.has_more = told["token"], told["more"]

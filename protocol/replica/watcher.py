@@ -52,6 +52,11 @@ class Place(msgspec.Struct, frozen=True):
         """What a node has to hold before the watcher can go on there."""
         return self.heads | self.beyond
 
+    def towards(self, later: Place) -> Place:
+        """The place of one who was told a part of what leads to a later one: it goes on here, and needs all of it."""
+        beyond = {origin: seq for origin, seq in later.needed.items() if seq > self.heads.get(origin, 0)}
+        return msgspec.structs.replace(self, beyond=beyond)
+
 
 class Catching(msgspec.Struct, frozen=True):
     """How far a watcher has read what happened while it was away.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Iterator
+from itertools import islice
 from random import Random
 from typing import Any
 
@@ -165,6 +166,21 @@ def test_every_method_takes_a_token(nodes: list[Client]) -> None:
             assert b.touch(key, 60, after=a.token())
             assert a.delete(key, after=b.token())
             assert b.put(key, "3", if_absent=True, after=a.token())
+
+
+def test_each_change_of_a_message_has_a_token_that_names_it(daemons: Daemons) -> None:
+    """Also one that is not its last: a node that lacks the change says so, and a watch from there brings it again."""
+    a, b = daemons.start("ab")
+    b.terminate()
+    with a.connect() as node, node.watch("") as changes:
+        node.put_many({"one": "1", "two": "2"})
+        first = next(iter(changes))
+        with node.watch("", resume=first.token) as again:
+            assert [it.key for it in islice(again, 2)] == [b"one", b"two"]
+    a.terminate()
+    with b.start().connect(timeout_s=30) as node, pytest.raises(PeernodeError) as refused:
+        node.get("one", after=first.token)
+    assert refused.value.code == "timeout"
 
 
 def test_calls_at_once_are_joined() -> None:
