@@ -1,6 +1,7 @@
 """Which of several nodes to ask next. A node is whatever a program calls one: an address, a client, a name.
 
-Threads and tasks may share a balancer: a choice is made at once, and waits for nobody.
+Threads and tasks may share a balancer: a choice is made at once, and waits for nobody. After a fork each process
+counts its own calls.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from typing import Generic, TypeVar
 
 from ..client.errors import PeernodeError
+from ..client.process import Own
 
 N = TypeVar("N", bound=Hashable)
 
@@ -47,33 +49,41 @@ class Balancer(ABC, Generic[N]):
     """Nodes with their weights. They may come and go at any time."""
 
     def __init__(self, nodes: Mapping[N, float] | Iterable[N] = ()) -> None:
-        self._lock = threading.Lock()
+        self._lock = Own(threading.RLock)
         self._weights: dict[N, float] = {}
-        self.under_way: dict[object, N] = {}
-        """The node of each call. Unlike a count this stays right wherever a signal breaks a call off."""
+        self._under_way: Own[dict[object, N]] = Own(dict)
         for node in nodes:
             self.add(node, nodes[node] if isinstance(nodes, Mapping) else 1)
 
     @property
+    def under_way(self) -> dict[object, N]:
+        """The node of each call. Unlike a count this stays right wherever a signal breaks a call off."""
+        return self._under_way()
+
+    @property
     def nodes(self) -> list[N]:
-        with self._lock:
+        with self._lock():
             return list(self._weights)
 
     def add(self, node: N, weight: float = 1) -> None:
         """Add a node, or give it another weight. With the weight 0 it is not asked, but stays."""
         if weight < 0:
             raise ValueError(f"{node} has the weight {weight}; it must not be below 0")
-        with self._lock:
+        with self._lock():
             self._weights[node] = weight
+
+    def weight(self, node: N) -> float:
+        """The weight of a node; 0 for one that is not known."""
+        return self._weights.get(node, 0)
 
     def remove(self, node: N) -> None:
         """Ask a node no more. Calls to it that are under way go on."""
-        with self._lock:
+        with self._lock():
             self._weights.pop(node, None)
 
     def next(self, skip: Collection[N] = ()) -> N:
         """The node to ask now, but none of `skip`. Raises NoNode when no other is left."""
-        with self._lock:
+        with self._lock():
             able = [node for node, weight in self._weights.items() if weight > 0 and node not in skip]
             if not able:
                 known = ", ".join(map(str, self._weights)) or "none"
@@ -94,8 +104,9 @@ class Balancer(ABC, Generic[N]):
 
     def ended(self, node: N) -> None:
         """A call to it is over."""
-        with self._lock:
-            del self.under_way[{it: call for call, it in self.under_way.copy().items()}[node]]
+        with self._lock():
+            calls = {it: call for call, it in self.under_way.copy().items()}
+            self.under_way.pop(calls.get(node), None)
 
     @abstractmethod
     def _choose(self, able: list[N]) -> N:

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import inspect
 import socket
+import subprocess
+import sys
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from contextvars import copy_context
+from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
 
 import anyio
 import pytest
@@ -19,6 +25,7 @@ import peernode
 from peernode import CircuitBreaker, CircuitOpen, HealthCheck, LeastInFlight, NoNode, RoundRobin, Weighted
 from peernode.services.circuit import Circuit
 
+from ..e2e.hosts import hosts
 from ..waiting import wait_until
 
 # Circuit breakers
@@ -164,6 +171,119 @@ def test_threads_share_a_breaker() -> None:
     assert sorted(it.result() for it in calls) == [False] * 7 + [True]
 
 
+def dependency(breaker: CircuitBreaker) -> Iterator[None]:
+    with breaker:
+        yield
+
+
+def stacked(breaker: CircuitBreaker) -> Iterator[None]:
+    with ExitStack() as stack:
+        stack.enter_context(breaker)
+        yield
+
+
+@pytest.mark.parametrize("kind", [dependency, stacked])
+def test_a_block_may_end_in_another_context(kind: Callable[[CircuitBreaker], Iterator[None]]) -> None:
+    """As a dependency of FastAPI does that is not async. Also the one that tries."""
+    clock = Clock()
+    breaker = CircuitBreaker(failures=1, timeout_s=1, clock=clock)
+    fail(breaker, 1)
+    clock.now_s = 1
+    steps = kind(breaker)
+    copy_context().run(next, steps)
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(copy_context().run, next, steps, None).result()
+    assert breaker.state == "closed"
+
+
+def test_blocks_of_generators_end_in_any_order() -> None:
+    """One from before the failures is not taken for the one that tries."""
+    clock = Clock()
+    breaker = CircuitBreaker(failures=1, timeout_s=1, clock=clock)
+    next(early := dependency(breaker))
+    fail(breaker, 1)
+    clock.now_s = 1
+    next(trial := dependency(breaker))
+    next(early, None)
+    assert breaker.state == "half_open"
+    next(trial, None)
+    assert breaker.state == "closed"
+
+
+def test_a_trial_that_never_ends_is_given_up() -> None:
+    """Else nobody would ever get through again."""
+    clock = Clock()
+    breaker = CircuitBreaker(failures=1, timeout_s=30, clock=clock)
+    fail(breaker, 1)
+    clock.now_s = 30
+    breaker.__enter__()
+    clock.now_s = 59
+    with pytest.raises(CircuitOpen):
+        breaker.call(Service())
+    clock.now_s = 60
+    assert (breaker.call(Service()), breaker.state) == ("answer", "closed")
+
+
+def rows() -> Iterator[int]:
+    yield 1
+    raise OSError
+
+
+async def rows_later() -> AsyncIterator[int]:
+    yield 1
+    raise OSError
+
+
+async def later() -> None:
+    raise OSError
+
+
+class Later:
+    async def __call__(self) -> None:
+        raise OSError
+
+
+async def in_a_group() -> None:
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(later)
+
+
+@pytest.mark.anyio
+@pytest.mark.parametrize("way", ["decorated", "called"])
+@pytest.mark.parametrize("function", [rows, rows_later, Later(), lambda: later(), partial(later), in_a_group])
+async def test_failures_count_wherever_they_come_from(function: Callable[[], Any], way: str) -> None:
+    """Also those that are raised after the call has returned, and those inside a group."""
+    breaker = CircuitBreaker(failures=2, counts=OSError)
+    for _ in range(2):
+        with pytest.raises((OSError, ExceptionGroup)):
+            result = breaker(function)() if way == "decorated" else breaker.call(function)
+            if inspect.isasyncgen(result):
+                [it async for it in result]
+            await result if inspect.isawaitable(result) else list(result)
+    assert breaker.state == "open"
+
+
+@pytest.mark.anyio
+async def test_a_guarded_generator_is_still_one() -> None:
+    """Frameworks look at its kind, and raise in it what has gone wrong."""
+    breaker, heard = CircuitBreaker(), []
+
+    @asynccontextmanager
+    @breaker
+    async def session() -> AsyncIterator[None]:
+        try:
+            yield
+        except KeyError as error:
+            heard.append(error)
+
+    async with session():
+        raise KeyError
+    assert len(heard) == 1
+    assert inspect.isgeneratorfunction(breaker(rows))
+    assert inspect.isasyncgenfunction(breaker(rows_later))
+    assert inspect.iscoroutinefunction(breaker(Later()))
+
+
 STEPS = st.lists(
     st.tuples(st.sampled_from(["begin", "good", "bad", "cancelled", "wait"]), st.integers(0, 5)), max_size=60
 )
@@ -176,8 +296,9 @@ def test_a_circuit_is_what_its_calls_say(steps: list[tuple[str, int]], failures:
     under_way: list[tuple[int, int]] = []
     on_end, change = 0, 0  # failures since the last success, and how often the state was other
     opened_s: float | None = None
+    tried_s: float | None = None
     for step, number in steps:
-        trying = [it for it in under_way if opened_s is not None and it[1] == change]
+        trying = tried_s is not None and now_s < tried_s + 10
         if step == "wait":
             now_s += 3 * number
         elif step == "begin":
@@ -186,6 +307,7 @@ def test_a_circuit_is_what_its_calls_say(steps: list[tuple[str, int]], failures:
             assert (era is not None) == may
             if era is not None:
                 under_way.append((era, change))
+                tried_s = None if opened_s is None else now_s
         elif under_way:
             era, since = under_way.pop(number % len(under_way))
             match step:
@@ -195,6 +317,7 @@ def test_a_circuit_is_what_its_calls_say(steps: list[tuple[str, int]], failures:
                     circuit.failed(era, now_s)
                 case _:
                     circuit.broke_off(era)
+            tried_s = None if since == change else tried_s
             if since == change and step == "good":
                 on_end, change, opened_s = 0, change + (opened_s is not None), None
             elif since == change and step == "bad":
@@ -267,7 +390,9 @@ class Answers(BaseHTTPRequestHandler):
             self.wfile.write(b"HTTP/1.1 ")
             self.server.may_end.wait(20)  # type: ignore[attr-defined]
             return
-        self.send_response(200 if self.path == "/ok?deep" else 503)
+        if self.path.startswith("/hints"):
+            self.wfile.write(b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\n\r\n")
+        self.send_response(200 if self.path in ("/ok?deep", "/hints/ok", "/gr%C3%BCn") else 503)
         self.end_headers()
 
     def log_message(self, *_: object) -> None:
@@ -299,7 +424,32 @@ def test_a_check_says_what_an_answer_means() -> None:
         assert HealthCheck(f"http://{address}/broken", healthy_s=ever)() == "down"
         assert HealthCheck(f"http://{address}/silent", healthy_s=ever, timeout_s=0.05)() == "down"
         assert HealthCheck(f"tcp://{address}", healthy_s=ever)() == "healthy"
+        for path, health in {"hints/ok": "healthy", "hints/broken": "down", "grün": "healthy"}.items():
+            assert HealthCheck(f"http://{address}/{path}", healthy_s=ever, degraded_s=ever)() == health
     assert HealthCheck(f"tcp://{address}", healthy_s=ever)() == "down"
+
+
+def test_an_address_of_ipv6_needs_no_port() -> None:
+    """On a host of its own, where the usual port is free."""
+    program = """if True:
+        import http.server, socket, threading, peernode
+        http.server.HTTPServer.address_family = socket.AF_INET6
+        server = http.server.HTTPServer(("::1", 80), http.server.SimpleHTTPRequestHandler)
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        print(peernode.HealthCheck("http://[::1]/", healthy_s=1e9, degraded_s=1e9)())
+    """
+    with hosts(1) as (host,):
+        assert subprocess.check_output([*host.prefix, sys.executable, "-P", "-c", program]) == b"healthy\n"
+
+
+def test_the_threads_of_a_check_do_not_pile_up() -> None:
+    """However often its block is entered, while an answer is awaited."""
+    with served() as address:
+        check, before = HealthCheck(f"http://{address}/silent", timeout_s=30), len(sys._current_frames())
+        for _ in range(30):
+            with check, check:
+                assert check.state == "unknown"
+        wait_until(lambda: len(sys._current_frames()) <= before + 2)  # one asks, and one is the server's
 
 
 def test_a_check_goes_on_beside_the_program() -> None:
@@ -315,7 +465,7 @@ def test_a_check_goes_on_beside_the_program() -> None:
             wait_until(lambda: check.state == "down")
 
 
-@pytest.mark.parametrize("url", ["h1:80", "ftp://h1", "http://"])
+@pytest.mark.parametrize("url", ["h1:80", "ftp://h1", "http://", "tcp://h1"])
 def test_what_cannot_be_checked_is_named(url: str) -> None:
     """At once, not with the first check."""
     with pytest.raises(ValueError, match="cannot be checked; write http"):
