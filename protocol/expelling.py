@@ -271,10 +271,10 @@ class Expelling(Part):
                 self.part(turn, link, why)
 
     def _withdraw_tickets(self, turn: Turn) -> None:
-        """Drop the tickets that an expelled member has used: it knows their secrets, and can make new keys."""
-        invitations, against = self._parts.invitations, self._parts.revocations.against
-        for row in list(invitations.rows.values()):
-            if any(against(NodeId(node)) for node in row.used_by):
+        """Drop the tickets that an expelled member has used."""
+        invitations = self._parts.invitations
+        for row in invitations.given():
+            if invitations.is_leaked(row):
                 invitations.drop(turn, row.ticket_id)
 
     def objection(self, link: PeerLink) -> str:

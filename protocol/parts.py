@@ -29,7 +29,7 @@ from .membership.owners import Owners
 from .membership.record import News
 from .membership.renewal import Renewal
 from .membership.revocation import REVOCATION_RECORD, Revocations
-from .membership.table import GONE, Member, decode_member
+from .membership.table import GONE, Member, State, decode_member
 from .membership.tags import TAGS_MARK, Tags
 from .others import Others
 from .primary import messages as primary_messages
@@ -57,6 +57,7 @@ from .replica.store import Store
 from .replica.sync import Sync
 from .replica.ties import Ties
 from .replica.writing import Writing
+from .shared_tickets import SharedTickets
 from .turn import Turn
 from .types import Instant, Keys, LinkId, NodeId, node_text
 from .wire import hello
@@ -144,7 +145,7 @@ class Parts:
         self.first_sync = FirstSync(config, self.replica, store)
         table = self.membership.table
         self.folding = Folding(
-            config, self.replica, random, table.expects, table.expected, self._older, self._may_fold
+            config, self.replica, random, table.expects, table.expected, self._older, self._is_informed
         )
         self.admission = Admission(
             self.settling, self.first_sync, self.replica.keyspaces, self.folding.why_not
@@ -217,6 +218,8 @@ class Parts:
             store.records,
             self.revocations,
             lambda: self.membership.record.address,
+            lambda: [it.record.address for it in self._present() if it.state is State.ALIVE],
+            SharedTickets(self.replica, store, self.revocations, self.settling.settle, self._is_informed),
         )
         self.invalidations = Invalidations(links)
         self.changes = Changes(self.replica, store, self.owners.living, self.owners.between)
@@ -266,7 +269,8 @@ class Parts:
             return self.sync.has_rest_of(node, run)
         return run < self.identity.run and self.settling.is_confirmed and not self.sync.is_catching_up
 
-    def _may_fold(self, turn: Turn) -> bool:
+    def _is_informed(self, turn: Turn) -> bool:
+        """Whether this node may write, and has what its peers have."""
         return not (self.first_sync.is_awaited or self.sync.is_catching_up) and self.settling.settle(turn)
 
     def _speakers(self) -> set[NodeId]:

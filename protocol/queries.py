@@ -138,7 +138,7 @@ class Queries(Parts):
     @property
     def tickets(self) -> Iterable[TicketRow]:
         """Those that this node has given out."""
-        return self.invitations.rows.values()
+        return self.invitations.given()
 
     def has_live_ticket(self, now: Instant) -> bool:
         return self.invitations.has_live(now.wall_ms)

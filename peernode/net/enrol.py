@@ -2,8 +2,8 @@
 
 The joiner has no certificate yet. So it sends the byte `J` before the handshake, and the listener answers without
 asking for one, but only while a ticket is valid; otherwise with a TLS alert. The joiner trusts nobody until the
-cluster key in its ticket vouches for the certificate of this very connection, and the ticket's id for its key. The
-issuer's end can do one thing only: redeem a ticket.
+cluster key in its ticket vouches for the certificate of this very connection, and for a node the ticket's id for
+its key: a program calls any member anyway. The issuer's end can do one thing only: redeem a ticket.
 """
 
 from __future__ import annotations
@@ -62,6 +62,10 @@ class NotReached(Exception):
     """Nobody could be asked this time. Trying again may help."""
 
 
+class NotYet(NotReached):
+    """The member is there, and can decide in a moment."""
+
+
 async def join(
     ticket: Ticket, address: str, key: NodeKey, nonce: bytes, *, as_program: bool = False
 ) -> Joined:
@@ -96,12 +100,12 @@ async def _converse(stream: Stream, ticket: Ticket, key: NodeKey, nonce: bytes, 
     challenge = decode_challenge(await messages.receive())
     kind = ProgramRequest if as_program else JoinRequest
     answer = challenge_answer(ticket, key, challenge, leaf, nonce, kind)
-    if id_of(ticket.secret, NodeId(public_key_of(leaf))) != ticket.ticket_id:
+    if not as_program and id_of(ticket.secret, NodeId(public_key_of(leaf))) != ticket.ticket_id:
         raise RemoteFault(Fault.REFUSED_TICKET, "this member did not make this ticket")
     await messages.send(encode(answer))
     verdict = decode_verdict(await messages.receive())
     if isinstance(verdict, JoinRefused):
-        raise TicketRefused(verdict.message)
+        raise (NotYet if verdict.code == "unavailable" else TicketRefused)(verdict.message)
     if as_program:
         grant = Grant(accept_program_grant(ticket, key.node_id, verdict), ())
     else:

@@ -247,7 +247,7 @@ def judge(
     said = _said(nonce, request.nonce, own_leaf, request.node_id)
     expected = _proof(row.secret_hash if row is not None else bytes(32), said)
     if not hmac.compare_digest(expected, request.proof) or row is None:
-        return _no("no such ticket here: a ticket is good only at the member that made it")
+        return _no("no such ticket here: it was revoked, or is good only at the member that made it")
     signed = SIGNATURE_DOMAIN + said + request.proof
     if not is_strong(request.node_id) or not verify(request.node_id, request.signature, signed):
         return _no("the joiner's key is weak or its signature is wrong")

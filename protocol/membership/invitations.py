@@ -1,12 +1,14 @@
 """Tickets that this node has issued: created, used, revoked. Each change is durable before anybody is told.
 
-What is stored is not enough to use a ticket: of the secret there is only the hash.
+What is stored is not enough to use a ticket: of the secret there is only the hash. Tickets for programs are
+shared with all members, which take them, too.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from hashlib import sha256
+from typing import Protocol
 
 import msgspec
 
@@ -24,6 +26,8 @@ from .revocation import Revocations
 
 TICKET_RECORD, PROGRAM_TICKET_RECORD = "ticket", "program-ticket"
 """Versions that know no programs would let in nodes with a program's ticket, so they do not find it."""
+
+NOT_YET = Refused("unavailable", "this member has just started, or catches up", "try again", retryable=True)
 
 
 class CreateTicket(Event, frozen=True):
@@ -56,8 +60,24 @@ class Redeem(Event, frozen=True):
     nonce: bytes
 
 
+class Shared(Protocol):
+    """The tickets for programs of all members: see shared_tickets.py."""
+
+    may_write: Callable[[Turn], bool]
+    is_informed: Callable[[Turn], bool]
+
+    def find(self, ticket_id: bytes) -> ProgramTicketRow | None: ...
+    def is_dropped(self, ticket_id: bytes) -> bool: ...
+    def users(self, ticket_id: bytes) -> list[NodeId]: ...
+    def has_live(self, wall_ms: int) -> bool: ...
+    def share(self, turn: Turn, row: ProgramTicketRow) -> None: ...
+    def use(self, turn: Turn, ticket_id: bytes, program: NodeId) -> None: ...
+    def drop(self, turn: Turn, ticket_id: bytes) -> None: ...
+
+
 class Invitations(Part):
-    """The tickets of this node. `stored` returns the records of a kind, `address` where this node is dialled."""
+    """The tickets of this node. `stored` returns the records of a kind, `address` where this node is dialled, and
+    `others` where the members are that live."""
 
     def __init__(
         self,
@@ -65,7 +85,10 @@ class Invitations(Part):
         stored: Callable[[str], dict[bytes, bytes]],
         revocations: Revocations,
         address: Callable[[], str],
+        others: Callable[[], list[str]],
+        shared: Shared,
     ) -> None:
+        self._others, self._shared = others, shared
         self._keys, self._stored, self._revocations, self._address = keys, stored, revocations, address
         self.rows = self._load()
 
@@ -74,7 +97,13 @@ class Invitations(Part):
 
     def has_live(self, wall_ms: int) -> bool:
         """Whether there is any valid ticket. Without one, joiners are turned away."""
-        return any(row.is_live(wall_ms) for row in self.rows.values())
+        return any(row.is_live(wall_ms) for row in self.rows.values()) or self._shared.has_live(wall_ms)
+
+    def given(self) -> list[TicketRow]:
+        """The tickets that this node has made, and that nobody has revoked."""
+        return [
+            self._with_all_uses(it) for it in self.rows.values() if not self._shared.is_dropped(it.ticket_id)
+        ]
 
     def create(self, turn: Turn, event: CreateTicket) -> None:
         self._drop_expired(turn)
@@ -91,22 +120,30 @@ class Invitations(Part):
             event.ticket_id, sha256(event.secret).digest(), turn.now.wall_ms + event.ttl_ms, event.uses
         )
         self._keep(turn, row)
-        addresses = tuple(dict.fromkeys((self._address(), *event.addresses)))[:TICKET_ADDRESSES_MAX]
+        if isinstance(row, ProgramTicketRow) and self._shared.may_write(turn):
+            self._shared.share(turn, row)
+        addresses = self._addresses(row, event.addresses)
         ticket = Ticket(event.ticket_id, event.secret, self._keys.cluster_key, addresses)
         turn.reply_after_commit(event.ref, TicketCreated(ticket, row.expires_ms))
 
     def revoke(self, turn: Turn, event: RevokeTicket) -> None:
-        if event.ticket_id not in self.rows:
+        is_shared = self._shared.find(event.ticket_id) is not None
+        if event.ticket_id not in self.rows and not is_shared:
             turn.reply_after_commit(event.ref, Refused("not_found", "no such ticket was made here"))
-            return
-        self.drop(turn, event.ticket_id)
-        turn.reply_after_commit(event.ref, Done())
+        elif is_shared and not self._shared.may_write(turn):
+            turn.reply_after_commit(event.ref, NOT_YET)
+        else:
+            self.drop(turn, event.ticket_id)
+            turn.reply_after_commit(event.ref, Done())
 
     def redeem(self, turn: Turn, event: Redeem) -> None:
         request = event.request
-        row = self.rows.get(request.ticket_id)
+        row = self._find(request.ticket_id)
         verdict = judge(row, request, event.nonce, self._keys.credential[0], turn.now.wall_ms)
-        if isinstance(verdict, TicketRow):
+        is_ready = self._shared.may_write if request.ticket_id in self.rows else self._shared.is_informed
+        if self._shared.find(request.ticket_id) is not None and not is_ready(turn):
+            turn.reply_after_commit(event.ref, NOT_YET)
+        elif isinstance(verdict, TicketRow):
             turn.reply_after_commit(event.ref, self._grant(turn, verdict, request))
         else:
             turn.reply_after_commit(event.ref, verdict)
@@ -116,7 +153,31 @@ class Invitations(Part):
 
     def drop(self, turn: Turn, ticket_id: bytes) -> None:
         """Forget a ticket."""
-        turn.stage(RecordRow(record_of(self.rows.pop(ticket_id)), ticket_id, None))
+        if (row := self.rows.pop(ticket_id, None)) is not None:
+            turn.stage(RecordRow(record_of(row), ticket_id, None))
+        if self._shared.find(ticket_id) is not None and self._shared.may_write(turn):
+            self._shared.drop(turn, ticket_id)
+
+    def is_leaked(self, row: TicketRow) -> bool:
+        """Whether somebody who was expelled has used it: he knows the secret, and can make new keys."""
+        return any(self._revocations.against(NodeId(node)) for node in row.used_by)
+
+    def _find(self, ticket_id: bytes) -> TicketRow | None:
+        row = self.rows.get(ticket_id) or self._shared.find(ticket_id)
+        if row is None or self._shared.is_dropped(ticket_id):
+            return None
+        row = self._with_all_uses(row)
+        return None if self.is_leaked(row) else row
+
+    def _with_all_uses(self, row: TicketRow) -> TicketRow:
+        """A ticket with the uses that other members have seen, too."""
+        more = [it for it in self._shared.users(row.ticket_id) if it not in row.used_by]
+        uses_left = max(0, row.uses_left - len(more))
+        return msgspec.structs.replace(row, uses_left=uses_left, used_by=(*row.used_by, *more))
+
+    def _addresses(self, row: TicketRow, further: tuple[str, ...] = ()) -> tuple[str, ...]:
+        others = self._others() if isinstance(row, ProgramTicketRow) else ()
+        return tuple(dict.fromkeys((self._address(), *further, *others)))[:TICKET_ADDRESSES_MAX]
 
     def _load(self) -> dict[bytes, TicketRow]:
         return _decoded(TicketRow, self._stored(TICKET_RECORD)) | _decoded(
@@ -134,8 +195,11 @@ class Invitations(Part):
                 grant = self._keys.issue(joiner)
             except PathTooLong as error:
                 return Refused("not_allowed", str(error))
-        self._keep(turn, row)
-        return Redeemed(JoinGranted(grant.chain, grant.issuing, (self._address(),)))
+        if row.ticket_id in self.rows:
+            self._keep(turn, row)
+        if self._shared.find(row.ticket_id) is not None:
+            self._shared.use(turn, row.ticket_id, joiner)
+        return Redeemed(JoinGranted(grant.chain, grant.issuing, self._addresses(row)))
 
     def _keep(self, turn: Turn, row: TicketRow) -> None:
         self.rows[row.ticket_id] = row

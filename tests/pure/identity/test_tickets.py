@@ -109,7 +109,7 @@ def test_the_right_proof_uses_the_ticket_once() -> None:
     assert verdict(request_of(key(5)), empty) == empty
 
 
-PROOF = "no such ticket here: a ticket is good only at the member that made it"
+PROOF = "no such ticket here: it was revoked, or is good only at the member that made it"
 SIGNATURE = "the joiner's key is weak or its signature is wrong"
 GOOD = request_of(key(5))
 WRONG_SECRET = msgspec.structs.replace(TICKET, secret=bytes(16))
