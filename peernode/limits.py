@@ -187,3 +187,18 @@ CHECK_AGAIN_S = 24 * 3600.0
 
 CHECK_PAUSE_TIMES = 100
 """What a check has found is good for so many times as long as it took: so checks take a hundredth of a core."""
+
+PROGRAM_MEMBERS_MAX = 12
+"""Members that a program on another machine remembers. All of them can be dialled within REACH_S."""
+
+NEXT_MEMBER_S = 0.25
+"""How long a member has to answer such a program, before the next one is dialled, too."""
+
+REACH_S = 4.0
+"""How long it tries all of them: less than a call waits, so that it is told why nobody answers."""
+
+MEMBERS_AGAIN_S = 1.0
+"""The pause before it asks another member who there is."""
+
+PROGRAM_SILENCE_S = 4.0
+"""How long the machine of a program, or of its member, may leave questions unanswered. A lost packet or two pass."""

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import anyio
-from anyio.abc import TaskGroup
 from anyio.lowlevel import checkpoint
 
 from ..client import bulk, methods
@@ -31,20 +30,21 @@ from ..client.answers import (
     Undecided,
 )
 from ..client.bulk import Pairs
-from ..client.connect import path_for
 from ..client.discovery import find_socket
 from ..client.errors import NotFound, PeernodeError
 from ..client.heard import HeardChanges, HeardEvents, HeardKeys
-from ..client.lock import Lease, extend, retry_s
+from ..client.lock import Lease, extend, lease_time_s, retry_s
 from ..client.methods import TIMEOUT_S, Bytes, Durability, Level, Request
 from ..client.near import Near
 from ..client.patience import Patience
+from ..client.tunnels import file_of, path_for
 from .cluster import AsyncClusterCalls, AsyncKeyspaceCalls
-from .connection import Connection, open_socket, tasks_beside
+from .connection import Connection, open_socket
 from .handlers import Handler, Handlers
 from .lock import kept
 from .near import get_near
 from .subscription import AsyncChanges, AsyncEvents, AsyncNotices, open_changes, open_events, open_notices
+from .tasks import Start, tasks_beside
 from .transaction import AsyncTransaction
 
 
@@ -88,7 +88,7 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
     It belongs to the process that has made it: in the child of a fork it raises PeernodeError.
     """
 
-    def __init__(self, wire: Connection, tasks: TaskGroup) -> None:
+    def __init__(self, wire: Connection, tasks: Start) -> None:
         self._wire, self._handlers = wire, Handlers(wire, tasks)
 
     async def aclose(self) -> None:
@@ -99,7 +99,7 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
     @property
     def path(self) -> Path:
         """The daemon's socket."""
-        return self._wire.path
+        return file_of(self._wire.path)
 
     @property
     def timeout_s(self) -> float:
@@ -366,7 +366,7 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
         """
         until_s = time.monotonic() + wait
         while True:
-            asked_s = time.monotonic()
+            asked_s = lease_time_s()
             try:
                 return Lease(name, ttl, await self._wire.result_of(methods.acquire(name, ttl)), asked_s)
             except PeernodeError as refused:
@@ -374,7 +374,7 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
 
     async def renew(self, lease: Lease) -> None:
         """Keep a lock for another `ttl` seconds from now. Raises Conflict when it was lost."""
-        asked_s = time.monotonic()
+        asked_s = lease_time_s()
         await self._wire.result_of(methods.renew(lease))
         extend(lease, asked_s)
 

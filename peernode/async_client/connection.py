@@ -2,19 +2,20 @@
 
 There is no task in the background. One of the waiting tasks reads, also for the others, until its own answer has
 come; then another one goes on. So an error is raised in a task that waits for an answer.
+
+Tasks of two event loops cannot wake each other. A call from another thread has a connection of its own.
 """
 
 from __future__ import annotations
 
 import socket as sockets
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import closing
 from copy import copy
 from pathlib import Path
+from threading import get_ident
 from typing import Any
 
 import anyio
-from anyio.abc import TaskGroup
 from anyio.lowlevel import checkpoint
 
 from ..client.answers import Notice
@@ -50,22 +51,6 @@ async def open_socket(path: Path, timeout_s: float) -> sockets.socket:
     return sock
 
 
-@asynccontextmanager
-async def tasks_beside() -> AsyncIterator[TaskGroup]:
-    """A group of tasks that are cancelled when the block ends. A single exception is raised without a group."""
-    failed: BaseException | None = None
-    try:
-        async with anyio.create_task_group() as tasks:
-            yield tasks
-            tasks.cancel_scope.cancel()
-    except BaseExceptionGroup as group:
-        if len(group.exceptions) > 1:
-            raise
-        failed = group.exceptions[0]
-    if failed is not None:
-        raise failed
-
-
 class Connection:
     """A connection, and the calls on it; a dead one is made anew. Every call may raise PeernodeError."""
 
@@ -82,7 +67,7 @@ class Connection:
     ) -> None:
         self._sock, self.path, self.timeout_s, self.patience = sock, path, timeout_s, patience
         self.near, self.session = near, session
-        self._process = this_process()
+        self._process, self._thread = this_process(), get_ident()
         self.subscriptions: set[Connection] = set()
         """They have connections of their own, and are closed with this one."""
         self.beginning: set[anyio.Event] = set()
@@ -107,11 +92,27 @@ class Connection:
     async def answer_to(self, request: Request[Any]) -> Any:
         """As `result_of`, but an error answer is returned as a PeernodeError. Raises NoDaemon and TimedOut."""
         await self.ready()
+        if self.is_elsewhere:
+            return await self._answer_aside(request)
         try:
             return await self._answer_to(request)
         except BaseException as error:
             self._give_up(error)
             raise
+
+    @property
+    def is_elsewhere(self) -> bool:
+        """Whether a call comes from another thread, and may go by another connection."""
+        return self._thread != get_ident() and self.kind == "client"
+
+    async def _answer_aside(self, request: Request[Any]) -> Any:
+        sock = await open_socket(self.path, self.timeout_s)
+        with closing(Connection(sock, self.path, self.timeout_s, session=self.session)) as aside:
+            try:
+                return await aside.answer_to(request)
+            finally:
+                if self.near is not None:
+                    self.near.look_s = 0.0  # what this has changed is told on the connection of the client
 
     async def _answer_to(self, request: Request[Any]) -> Any:
         calls = self._calls
@@ -145,6 +146,8 @@ class Connection:
     async def ready(self) -> None:
         """Wait until a request can be sent. Raises NoDaemon and TimedOut."""
         self.check()
+        if self.is_elsewhere:
+            return
         for listens in list(self.beginning):
             await listens.wait()
         self.check()
@@ -154,6 +157,11 @@ class Connection:
     def is_lost(self) -> bool:
         """Whether the connection is dead, so that the next call needs a new one."""
         return self._ended is not None or (self._calls.is_idle and has_hung_up(self._sock.fileno()))
+
+    async def open_another(self) -> tuple[sockets.socket, Path]:
+        """One more connection, and where it leads. Raises NoDaemon and TimedOut."""
+        path = self.path
+        return await open_socket(path, self.timeout_s), path
 
     async def renew(self) -> None:
         """Open a new connection, if no other task has done so. Raises NoDaemon and TimedOut."""

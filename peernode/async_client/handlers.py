@@ -5,17 +5,18 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from inspect import isawaitable
 from typing import Any
 
 import anyio
-from anyio.abc import TaskGroup
 
 from ..client.answers import Event
 from ..client.errors import Closed, NotFound
 from ..client.heard import HeardEvents
 from .connection import Connection
 from .subscription import AsyncEvents, open_events
+from .tasks import Start
 
 Handler = Callable[[Event], Any]
 """May be async."""
@@ -24,17 +25,17 @@ LOG = logging.getLogger("peernode")
 
 
 class Handlers:
-    """The handlers of one client. They run until `tasks` is cancelled; calls on `wire` wait until they listen."""
+    """The handlers of one client. They run in tasks that `start` makes; calls on `wire` wait until they listen."""
 
-    def __init__(self, wire: Connection, tasks: TaskGroup) -> None:
-        self._wire, self._tasks = wire, tasks
+    def __init__(self, wire: Connection, start: Start) -> None:
+        self._wire, self._start = wire, start
 
     def begin(self, pattern: str, handler: Handler, *, answers: bool) -> None:
         """Call `handler` with each event; `answers`: with each request, to answer it with what is returned."""
         self._wire.check()
         listens = anyio.Event()
         self._wire.beginning.add(listens)
-        self._tasks.start_soon(self._serve, pattern, handler, answers, listens)
+        self._start(partial(self._serve, pattern, handler, answers, listens))
 
     async def _serve(self, pattern: str, handler: Handler, answers: bool, listens: anyio.Event) -> None:
         try:

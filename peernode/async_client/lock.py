@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -10,15 +9,16 @@ import anyio
 
 from ..client import methods
 from ..client.errors import Conflict, PeernodeError
-from ..client.lock import Lease, end, extend, next_renewal_s
-from .connection import Connection, tasks_beside
+from ..client.lock import Lease, end, extend, lease_time_s, next_renewal_s
+from .connection import Connection
+from .tasks import scope_with_tasks
 
 
 @asynccontextmanager
 async def kept(wire: Connection, lease: Lease) -> AsyncIterator[None]:
     """Renew `lease` during the block. When it is lost the block is cancelled, and Conflict raised after it."""
     lost: list[Conflict] = []
-    async with tasks_beside() as tasks:
+    async with scope_with_tasks() as tasks:
         tasks.start_soon(keep, wire, lease, lost, tasks.cancel_scope)
         yield
     lease.check()
@@ -31,7 +31,7 @@ async def keep(wire: Connection, lease: Lease, lost: list[Conflict], block: anyi
     failure: PeernodeError | None = None
     while (pause_s := next_renewal_s(lease, failure)) is not None:
         await anyio.sleep(pause_s)
-        asked_s = time.monotonic()
+        asked_s = lease_time_s()
         try:
             with anyio.move_on_after(lease.left_s):
                 await wire.result_of(methods.renew(lease))

@@ -19,6 +19,8 @@ async def get_near(wire: Connection, near: Near, key: Bytes, keyspace: str | Non
     Other tasks run when it is time to look, and not at every read: that would take ten times as long.
     """
     wire.check()
+    if wire.is_elsewhere:
+        return await get_plainly(wire, key, keyspace)
     if (now_s := time.monotonic()) >= near.look_s:
         await look(wire, near, now_s)
         now_s = time.monotonic()

@@ -8,6 +8,7 @@ import socket as sockets
 from collections import deque
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing
+from pathlib import Path
 from typing import Self
 
 import anyio
@@ -18,7 +19,7 @@ from ..client.errors import Closed, NoDaemon, PeernodeError, hung_up
 from ..client.heard import Heard, HeardChanges, HeardEvents
 from ..client.methods import Bytes
 from ..client.patience import AGAIN_S, Absence, tell_if_alone
-from .connection import Connection, open_socket
+from .connection import Connection
 
 
 class Subscription(Connection):
@@ -26,8 +27,8 @@ class Subscription(Connection):
 
     kind = "subscription"
 
-    def __init__(self, sock: sockets.socket, wire: Connection, heard: Heard) -> None:
-        super().__init__(sock, wire.path, wire.timeout_s, wire.patience, session=wire.session)
+    def __init__(self, sock: sockets.socket, path: Path, wire: Connection, heard: Heard) -> None:
+        super().__init__(sock, path, wire.timeout_s, wire.patience, session=wire.session)
         self._heard, self._client = heard, wire
         self._notices: deque[Notice] = deque()
         self._returning = anyio.Lock()
@@ -184,8 +185,7 @@ class AsyncEvents:
 async def subscribed(wire: Connection, heard: Heard) -> AsyncIterator[Subscription]:
     """A subscription of the client of `wire` for the length of the block. Raises PeernodeError."""
     wire.check()
-    sock = await open_socket(wire.path, wire.timeout_s)
-    with closing(Subscription(sock, wire, heard)) as subscription:
+    with closing(Subscription(*await wire.open_another(), wire, heard)) as subscription:
         wire.subscriptions.add(subscription)
         try:
             wire.check()  # it may have been closed meanwhile

@@ -36,10 +36,7 @@ def tunnel(context: Context, ticket: str, path: Path) -> None:
         if context.output.is_json:
             context.output.lines([{"event": "ready", "socket": str(path.absolute())}])
 
-    try:
-        trio.run(partial(serve_until_told, redeemed(ticket), path, ready))
-    finally:
-        path.unlink(missing_ok=True)
+    trio.run(partial(serve_until_told, redeemed(ticket), path, ready))
 
 
 COMMANDS = {"tunnel": tunnel}

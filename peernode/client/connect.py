@@ -2,19 +2,13 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from pathlib import Path
 
 from .discovery import find_socket
 from .methods import TIMEOUT_S
 from .patience import Patience
 from .sync import Client
-
-
-def path_for(ticket: str, address: str | None = None) -> Path:
-    """The socket that leads to the cluster of a ticket, or to the member at this address. Raises PeernodeError."""
-    path: Path = import_module("peernode.tunnel.beside").path_for(ticket, address)  # loads what TLS needs
-    return path
+from .tunnels import path_for
 
 
 def connect_sync(

@@ -26,6 +26,7 @@ from . import process
 from .answers import Notice
 from .errors import NoDaemon, PeernodeError, broken_off, hung_up, not_reached
 from .rpc import Calls
+from .tunnels import TUNNELS
 
 if TYPE_CHECKING:
     from .near import Near
@@ -63,6 +64,10 @@ def connected(path: Path) -> sockets.socket | None:
 
     Raises NoDaemon.
     """
+    if (tunnel := TUNNELS.get(path)) is not None:
+        sock = tunnel.connect()
+        sock.setblocking(False)
+        return sock
     sock = sockets.socket(sockets.AF_UNIX)
     process.sockets.add(sock)
     sock.setblocking(False)

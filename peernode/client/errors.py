@@ -7,6 +7,9 @@ from typing import Any
 
 from .answers import Seen, Sibling
 
+UNSENT = "unsent"
+"""Is in the details of the error of a tunnel that has reached no member: nothing was carried out."""
+
 
 class PeernodeError(Exception):
     """A call failed; all errors of this package are of this class.
@@ -162,7 +165,7 @@ OWN_FIELDS = ("code", "message", "hint", "retryable")
 def from_answer(error: dict[str, object]) -> PeernodeError:
     """The exception for an error map of the socket."""
     code = str(error.get("code", "internal"))
-    kind = CLASSES.get(code, PeernodeError)
+    kind = NoDaemon if UNSENT in error else CLASSES.get(code, PeernodeError)
     return kind(
         str(error.get("message", "")),
         code=code,

@@ -7,7 +7,6 @@ may break off `Event.set` or `Thread.start` halfway, and the lock would be renew
 from __future__ import annotations
 
 import threading
-import time
 from _thread import start_new_thread
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -15,7 +14,7 @@ from pathlib import Path
 
 from . import methods
 from .errors import Conflict, PeernodeError
-from .lock import Lease, end, extend, next_renewal_s
+from .lock import Lease, end, extend, lease_time_s, next_renewal_s
 from .wire import Wire
 
 
@@ -69,7 +68,7 @@ def give_back(path: Path, timeout_s: float, lease: Lease) -> None:
 
 def renew(path: Path, timeout_s: float, lease: Lease) -> PeernodeError | None:
     """Renew `lease` once. Returns what has gone wrong, if anything."""
-    asked_s = time.monotonic()
+    asked_s = lease_time_s()
     try:
         with Wire(path, timeout_s=timeout_s) as wire:
             wire.result_of(methods.renew(lease))

@@ -13,6 +13,12 @@ RENEWALS = 3
 """How often a lease is renewed within its time: two renewals in a row may fail."""
 RENEW_AGAIN_S = 0.05
 """The pause after a renewal that failed."""
+BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def lease_time_s() -> float:
+    """The clock of leases. It goes on while this machine sleeps, as those of the others do: see clock_gettime(2)."""
+    return time.clock_gettime(BOOT_CLOCK)
 
 
 class Lease:
@@ -41,7 +47,7 @@ class Lease:
     def left_s(self) -> float:
         """Seconds until others may take the lock; 0 or less: it is over."""
         self.check()
-        return self.until_s - time.monotonic()
+        return self.until_s - lease_time_s()
 
     @property
     def renewal_s(self) -> float:
@@ -58,13 +64,13 @@ def next_renewal_s(lease: Lease, failure: PeernodeError | None) -> float | None:
 
 
 def extend(lease: Lease, asked_s: float) -> None:
-    """A renewal that was sent at `asked_s` (monotonic) has succeeded."""
+    """A renewal that was sent at `asked_s`, by `lease_time_s`, has succeeded."""
     lease.until_s = asked_s + lease.ttl_s
 
 
 def end(lease: Lease, failure: PeernodeError | None) -> Conflict:
     """End a lease that is lost. Returns what to tell its holder."""
-    lease.until_s = min(lease.until_s, time.monotonic())
+    lease.until_s = min(lease.until_s, lease_time_s())
     why = f": {failure.message}" if failure else ""
     return Conflict(f"the lock {lease.name!r} was lost{why}", hint=failure.hint if failure else "")
 

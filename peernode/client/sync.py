@@ -31,11 +31,12 @@ from .errors import NotFound, PeernodeError
 from .events import Events
 from .heard import HeardChanges, HeardEvents, HeardKeys
 from .keeper import kept
-from .lock import Lease, extend, retry_s
+from .lock import Lease, extend, lease_time_s, retry_s
 from .methods import TIMEOUT_S, Bytes, Durability, Level, Request
 from .notices import Notices
 from .patience import PATIENCE, Patience
 from .transaction import Transaction
+from .tunnels import file_of
 from .wires import Wires
 
 if TYPE_CHECKING:
@@ -91,7 +92,7 @@ class Client(ClusterCalls, KeyspaceCalls):
     @property
     def path(self) -> Path:
         """The daemon's socket."""
-        return self._wires.path
+        return file_of(self._wires.path)
 
     @property
     def timeout_s(self) -> float:
@@ -363,7 +364,7 @@ class Client(ClusterCalls, KeyspaceCalls):
         lease is over.
         """
         lease = self.acquire(name, ttl=ttl, wait=wait)
-        with kept(self.path, self.timeout_s, lease):
+        with kept(self._wires.path, self.timeout_s, lease):
             yield lease
 
     def acquire(self, name: str, *, ttl: float = 10.0, wait: float = 0.0) -> Lease:
@@ -373,7 +374,7 @@ class Client(ClusterCalls, KeyspaceCalls):
         """
         until_s = time.monotonic() + wait
         while True:
-            asked_s = time.monotonic()
+            asked_s = lease_time_s()
             try:
                 return Lease(name, ttl, self._result_of(methods.acquire(name, ttl)), asked_s)
             except PeernodeError as refused:
@@ -381,7 +382,7 @@ class Client(ClusterCalls, KeyspaceCalls):
 
     def renew(self, lease: Lease) -> None:
         """Keep a lock for another `ttl` seconds from now. Raises Conflict when it was lost."""
-        asked_s = time.monotonic()
+        asked_s = lease_time_s()
         self._result_of(methods.renew(lease))
         extend(lease, asked_s)
 

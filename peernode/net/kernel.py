@@ -12,12 +12,14 @@ from __future__ import annotations
 import socket
 import struct
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 
 import trio
 
 from peernode.protocol.membership.evidence import Acks
+
+from ..limits import PROGRAM_SILENCE_S
 
 TCP_INFO = struct.Struct("=3xB20xI28xI")
 """Fields of linux/tcp.h: probes (unanswered questions whether there is room again), unacked, last_ack_recv in ms."""
@@ -34,6 +36,37 @@ def acks_of(sock: trio.socket.SocketType) -> Acks | None:
     probes, unacked, ago_ms = TCP_INFO.unpack(found)
     # One question may stay open: a kernel without room answers only two a second.
     return Acks(ago_ms / 1000, unacked + max(0, probes - 1))
+
+
+ASK_S = 1
+"""How often our kernel asks the other one whether an idle connection is still there: see TCP_KEEPIDLE in tcp(7)."""
+KEEP_IDLE, KEEP_INTERVAL = (
+    (0x10, 0x101) if sys.platform == "darwin" else (socket.TCP_KEEPIDLE, socket.TCP_KEEPINTVL)
+)
+
+
+def keep_asking(sock: trio.socket.SocketType) -> None:
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, KEEP_IDLE, ASK_S)
+    sock.setsockopt(socket.IPPROTO_TCP, KEEP_INTERVAL, ASK_S)
+
+
+@asynccontextmanager
+async def while_acknowledged(sock: trio.socket.SocketType) -> AsyncIterator[None]:
+    """Cancel the block when the other machine is gone. Keepalives alone are not sent while data is under way."""
+
+    async def watch() -> None:
+        while (acks := acks_of(sock)) is not None:
+            if acks.owed and acks.ago_s > PROGRAM_SILENCE_S:
+                nursery.cancel_scope.cancel()
+            await trio.sleep(ASK_S)
+
+    with suppress(OSError):  # it is broken already: who reads will hear of it
+        keep_asking(sock)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch)
+        yield
+        nursery.cancel_scope.cancel()
 
 
 RECEIVE_ERRORS = {socket.AF_INET: (socket.IPPROTO_IP, 11), socket.AF_INET6: (socket.IPPROTO_IPV6, 25)}

@@ -6,11 +6,12 @@ import trio
 
 from ..limits import RECEIVE_BYTES_MAX
 from .address import STREAM_ERRORS
+from .kernel import while_acknowledged
 from .stream import Stream
 
 
 async def relay(stream: Stream, sock: trio.socket.SocketType) -> None:
-    """Until one of them ends. What has come by then is handed on."""
+    """Until one of them ends, or the other machine is gone. What has come by then is handed on."""
 
     async def outwards() -> None:
         try:
@@ -20,7 +21,7 @@ async def relay(stream: Stream, sock: trio.socket.SocketType) -> None:
             pass  # the other side has ended
         nursery.cancel_scope.cancel()
 
-    async with trio.open_nursery() as nursery:
+    async with while_acknowledged(stream.socket), trio.open_nursery() as nursery:
         nursery.start_soon(outwards)
         try:
             while chunk := await stream.receive_some():

@@ -12,10 +12,8 @@ import socket
 import trio
 
 from ..limits import UNANSWERED_MAX
-from .kernel import acks_of
+from .kernel import acks_of, keep_asking
 
-ASK_S = 1
-"""How often our kernel asks the other one whether the connection is still there: see TCP_KEEPIDLE in tcp(7)."""
 GONE_S = 3.5
 """After so long without an acknowledgement the machine may be gone."""
 
@@ -31,9 +29,7 @@ class Unanswered:
         try:
             if address in self._socks or len(self._socks) >= UNANSWERED_MAX or acks_of(sock) is None:
                 return
-            sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, ASK_S)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, ASK_S)
+            keep_asking(sock)
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(GONE_S * 1000))
             self._socks[address] = sock
             await trio.lowlevel.wait_readable(sock)

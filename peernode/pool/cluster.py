@@ -2,15 +2,15 @@
 
 import socket
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import AsyncExitStack, closing
+from contextlib import AsyncExitStack, closing, suppress
 from pathlib import Path
 from typing import Any
 
 import anyio
 
 from ..async_client.client import AsyncClient
-from ..async_client.connection import Connection, open_socket, tasks_beside
-from ..client.connect import path_for
+from ..async_client.connection import Connection, open_socket
+from ..async_client.tasks import tasks_beside
 from ..client.discovery import find_socket
 from ..client.errors import Closed, NoDaemon
 from ..client.heard import Heard
@@ -18,6 +18,7 @@ from ..client.methods import TIMEOUT_S, Request, T
 from ..client.notices import Subscription
 from ..client.patience import PATIENCE
 from ..client.sync import Client
+from ..client.tunnels import path_for
 from ..client.wire import Wire
 from ..client.wires import Wires
 from ..registry import running
@@ -56,7 +57,8 @@ class Several(Wires):
                 raise
             except NoDaemon:
                 continue
-        return begin(self.of(self._cluster.choose()))
+        with self._cluster.route.last_attempt():
+            return begin(self.of(self._cluster.choose()))
 
     def subscribe(self, heard: Heard) -> Subscription:
         """It goes on with another node when this one is gone."""
@@ -71,12 +73,12 @@ class Several(Wires):
     @timeout_s.setter
     def timeout_s(self, timeout_s: float) -> None:
         self._timeout_s = timeout_s
-        for wires in self._each.values():
+        for wires in [*self._each.values()]:
             wires.timeout_s = timeout_s
 
     def close(self) -> None:
         self._closed = self._closed or Closed("this cluster's client is closed", hint="make a new one")
-        for wires in self._each.values():
+        for wires in [*self._each.values()]:
             wires.close()
 
 
@@ -105,6 +107,14 @@ class Routed(Connection):
     @path.setter
     def path(self, _: Path) -> None:
         """It is another one each time."""
+
+    async def open_another(self) -> tuple[socket.socket, Path]:
+        """To a node that can be reached, if any can."""
+        for _ in self._cluster.nodes[1:]:
+            with suppress(NoDaemon):
+                return await super().open_another()
+        with self._cluster.route.last_attempt():
+            return await super().open_another()
 
     async def result_of(self, request: Request[T]) -> T:
         self.check()
@@ -141,9 +151,9 @@ class Cluster(Client):
 
     balance: "round_robin"; "weighted", with nodes as a map of weights; or "least_in_flight".
 
-    A node that does not answer within half a second gets no calls until it does again; those under way wait for
-    `timeout_s`. A call that fails is repeated once on another node, if that can do no harm: reads, and writes that
-    were never sent.
+    A node that does not answer within half a second gets no calls until it does again, unless no other is better;
+    those under way wait for `timeout_s`. A call that fails is repeated once on another node, if that can do no harm:
+    reads, and writes that were never sent.
 
     All that the program has written and read holds for its later calls, whichever node they go to. If only a node
     that is gone has some of it, one call raises TimedOut, and those after it go on without that.
@@ -165,9 +175,14 @@ class Cluster(Client):
         weights = nodes if isinstance(nodes, Mapping) else dict.fromkeys(nodes or (), 1.0)
         self._ticket, self._timeout_s = ticket, timeout_s
         self._watches: dict[str, Watch] = {}
+        self._finder: Client | None = None
         self._search = Search(self) if nodes is None else None
         self.route = Route(
-            weights, balance, lambda node: self._watch(node).health, lambda node: self._watch(node).is_behind
+            weights,
+            balance,
+            lambda node: self._watch(node).health,
+            lambda node: self._watch(node).is_behind,
+            lambda node: self._watch(node).is_gone,
         )
         self._wires = self._several = Several(self, timeout_s)
 
@@ -191,7 +206,9 @@ class Cluster(Client):
         super().close()
         if self._search is not None:
             self._search.end()
-        for watch in self._watches.values():
+        if self._finder is not None:
+            self._finder.close()
+        for watch in [*self._watches.values()]:
             watch.end()
 
     def choose(self) -> str:
@@ -208,8 +225,8 @@ class Cluster(Client):
         """All nodes there are now. Raises PeernodeError."""
         if self._ticket is None:
             return {daemon.socket for daemon in running()}
-        with closing(Client(path_for(self._ticket), timeout_s=self._timeout_s)) as node:
-            return {member["address"] for member in node.members() if member["state"] == "alive"}
+        self._finder = self._finder or Client(path_for(self._ticket), timeout_s=self._timeout_s)
+        return {member["address"] for member in self._finder.members() if member["state"] == "alive"}
 
     def path_of(self, node: str) -> Path:
         """The socket that leads to a node. Raises PeernodeError."""

@@ -2,20 +2,24 @@
 
 A read may be repeated elsewhere. A write may only if it was never carried out: request ids hold on one node, and it
 might be done twice. A node that has not got all that the program has seen carries out nothing, and another is asked.
+
+When no node is well the least bad one is asked: what is known of them is up to a second old, and one that hesitates
+may still answer in time.
 """
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from threading import RLock
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from ..catalogue import CATALOGUE, Kind
-from ..client.errors import PeernodeError
+from ..client.errors import UNSENT, Closed, NoDaemon, PeernodeError
 from ..client.methods import Request
+from ..client.process import Own
 from ..client.session import BEHIND, Session
-from ..services.balance import Balancer, LeastInFlight, RoundRobin, Weighted
+from ..services.balance import Balancer, LeastInFlight, NoNode, RoundRobin, Weighted
 from ..services.circuit import CircuitBreaker
 from ..services.health import Health
 
@@ -41,7 +45,7 @@ class State(NamedTuple):
 
 class Route:
     """The nodes, with what is known of them. `health` returns that of a node, `is_behind` whether it lacks something
-    that the program has seen."""
+    that the program has seen, `is_gone` whether nobody was there."""
 
     def __init__(
         self,
@@ -49,24 +53,27 @@ class Route:
         balance: Balance,
         health: Callable[[str], Health],
         is_behind: Callable[[str], bool] = lambda _: False,
+        is_gone: Callable[[str], bool] = lambda _: False,
     ) -> None:
         self.balancer = BALANCERS[balance](nodes)
-        self._health, self._is_behind = health, is_behind
+        self._health, self._is_behind, self._is_gone = health, is_behind, is_gone
         self._breakers: dict[str, CircuitBreaker] = {}
-        self._lock = threading.Lock()
-        self._home = ""
+        self._lock, self._home = Own(RLock), ""
         self.session = Session()
 
     def breaker(self, node: str) -> CircuitBreaker:
-        with self._lock:
-            return self._breakers.setdefault(
-                node, CircuitBreaker(failures=5, timeout_s=5, counts=PeernodeError)
-            )
+        return self._breakers.get(node) or self._breakers.setdefault(
+            node, CircuitBreaker(failures=5, timeout_s=5, counts=PeernodeError)
+        )
 
     def broke_off(self, node: str) -> None:
         """A call has found out nothing. If it was to try a node again, it may not have got to say so."""
         if self.breaker(node).state == "half_open":
-            self._breakers.pop(node, None)
+            self.forgive(node)
+
+    def forgive(self, node: str) -> None:
+        """Close its circuit."""
+        self._breakers.pop(node, None)
 
     def states(self) -> list[State]:
         return [
@@ -78,14 +85,31 @@ class Route:
         """The nodes that get calls."""
         return {it.node for it in self.states() if it.health != "down" and it.circuit != "open"}
 
+    @contextmanager
+    def last_attempt(self) -> Iterator[None]:
+        """Raise NoNode where the block reaches no daemon, and none is well."""
+        try:
+            yield
+        except NoDaemon as failure:
+            if isinstance(failure, Closed) or self.well():
+                raise
+            raise NoNode(
+                f"no node is available: {failure.message}", hint=failure.hint, retryable=True
+            ) from None
+
     def choose(self, method: str = "", tried: tuple[str, ...] = ()) -> str:
-        """The node for a call: one that is behind only if no other is well. Raises NoNode when none is."""
-        well = self.well().difference(tried)
-        well = {node for node in well if not self._is_behind(node)} or well
-        skip = set(self.balancer.nodes) - well
+        """The node for a call, one of the best that were not tried. Raises NoNode when none is left."""
+        well, nodes = self.well(), self.balancer.nodes
+        ranks = {
+            node: (False, self._is_behind(node)) if node in well else (True, self._is_gone(node))
+            for node in nodes
+            if node not in tried and self.balancer.weight(node)
+        }
+        best = min(ranks.values(), default=None)
+        skip = {node for node in nodes if node not in ranks or ranks[node] != best}
         if not CATALOGUE.get(method, Kind()).of_node:
             return self.balancer.next(skip)
-        with self._lock:
+        with self._lock():
             if self._home not in self.balancer.nodes or self._home in skip:
                 self._home = self.balancer.next(skip)
             return self._home
@@ -107,13 +131,19 @@ class Call(Generic[T]):
         had happened. An error that a node answers is no failure."""
         node = self._route.choose(self._request.method, self._tried)
         self._tried, self._is_sent = (*self._tried, node), False
+        breaker = self._route.breaker(node)
+        is_last_resort = breaker.state != "closed" and self._route.well() <= {node}
         try:
             self._route.balancer.under_way[self] = node
-            with self._route.breaker(node):
+            with nullcontext() if is_last_resort else breaker:
                 yield node
-        except PeernodeError:
+            if is_last_resort:
+                self._route.forgive(node)
+        except PeernodeError as failure:
+            self._is_sent &= UNSENT not in failure.details
             if not self._may_go_on:
-                raise
+                with nullcontext() if self._is_sent else self._route.last_attempt():
+                    raise
         except BaseException:
             self._route.broke_off(node)
             raise
@@ -149,7 +179,9 @@ class Call(Generic[T]):
     @property
     def _may_go_on(self) -> bool:
         reads = CATALOGUE.get(self._request.method, Kind()).reads
-        return (reads or not self._is_sent) and self._has_others
+        others = [it for it in self._route.balancer.nodes if it not in self._tried]
+        is_one_left = len(self._tried) < ATTEMPTS_MAX and any(map(self._route.balancer.weight, others))
+        return (reads or not self._is_sent) and is_one_left
 
 
 def takes_no_token(answer: object) -> bool:

@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from threading import RLock
 from typing import Protocol
 
 from ..client import methods
-from ..client.errors import PeernodeError, TimedOut
-from ..client.process import Process, this_process
+from ..client.errors import NoDaemon, PeernodeError, TimedOut
+from ..client.process import Background, Own, Pause, Process, this_process
 from ..client.session import Session
 from ..client.wire import Wire
 from ..services.health import Health, health_of
@@ -35,39 +35,42 @@ class Watch:
         self._found: Health = "unknown"
         self.is_behind = False
         """Whether it lacked something, when it was last asked, that the program had seen by then."""
-        self._asked_s: float | None = None
-        self._process: Process | None = None
-        self._stop = threading.Event()
+        self.is_gone = False
+        """Whether nobody was there, when it was last asked. One that is only slow may yet answer."""
+        self._asked: tuple[Process, float] | None = None
+        self._background = Background(self._follow)
 
     @property
     def health(self) -> Health:
         """An answer that is overdue says as much as one that comes late."""
-        if self._process != this_process():  # a thread does not survive a fork
-            self._begin()
-        asked_s = self._asked_s
-        is_overdue = asked_s is not None and time.monotonic() - asked_s > DEGRADED_S
+        if not self._background.has_begun:
+            self._found, self.is_behind, self.is_gone = (
+                "unknown",
+                False,
+                False,
+            )  # it may be from before a fork
+            self._background.go_on()
+        process, asked_s = self._asked or (None, 0.0)
+        is_overdue = time.monotonic() - asked_s > DEGRADED_S and process == this_process()
         return "down" if is_overdue else self._found
 
     def end(self) -> None:
-        self._stop.set()
+        self._background.end()
 
-    def _begin(self) -> None:
-        self._process, self._stop, self._asked_s = this_process(), threading.Event(), None
-        threading.Thread(target=self._follow, args=(self._stop,), name="peernode health", daemon=True).start()
-
-    def _follow(self, stop: threading.Event) -> None:
+    def _follow(self, pause: Pause) -> None:
         wire: Wire | None = None
-        while not stop.is_set():
-            self._asked_s = began_s = time.monotonic()
+        while True:
+            self._asked = _, began_s = this_process(), time.monotonic()
             try:
                 wire = wire or self._connect(TIMEOUT_S)
                 known = wire.result_of(methods.info())["methods"]
                 self._found = health_of(time.monotonic() - began_s, HEALTHY_S, DEGRADED_S)
-                self._asked_s = None
+                self._asked, self.is_gone = None, False
                 self.is_behind = "kv.token" in known and self._lacks_something(wire)
-            except PeernodeError:
-                self._found, self._asked_s = health_of(None, HEALTHY_S, DEGRADED_S), None
-            stop.wait(EVERY_S)
+            except PeernodeError as failure:
+                self._found, self._asked, self.is_gone = "down", None, isinstance(failure, NoDaemon)
+            if not pause(EVERY_S):
+                break
         if wire is not None:
             wire.close()
 
@@ -89,31 +92,27 @@ class Search:
     def __init__(self, nodes: Nodes) -> None:
         self._nodes = nodes
         self._known: set[str] = set()
-        self._process: Process | None = None
-        self._stop, self._turn = threading.Event(), threading.Lock()
+        self._background, self._turn = Background(self._follow), Own(RLock)
 
     def begin(self) -> None:
-        """Look for the first time, and from then on in a thread. Raises PeernodeError."""
-        with self._turn:
-            if self._process != this_process():
-                self._look()
-                self._process, self._stop = this_process(), threading.Event()
-                threading.Thread(
-                    target=self._follow, args=(self._stop,), name="peernode nodes", daemon=True
-                ).start()
+        """Look for the first time in this process, and from then on in a thread. Raises PeernodeError."""
+        if not self._background.has_begun:
+            self._look()
+            self._background.go_on()
 
     def end(self) -> None:
-        self._stop.set()
+        self._background.end()
 
-    def _follow(self, stop: threading.Event) -> None:
-        while not stop.wait(EVERY_S):
+    def _follow(self, pause: Pause) -> None:
+        while pause(EVERY_S):
             with suppress(PeernodeError):  # those that are known remain
                 self._look()
 
     def _look(self) -> None:
         found = self._nodes.found()
-        for node in found - self._known:
-            self._nodes.add(node)
-        for node in self._known - found:
-            self._nodes.remove(node)
-        self._known = found
+        with self._turn():
+            for node in found - self._known:
+                self._nodes.add(node)
+            for node in self._known - found:
+                self._nodes.remove(node)
+            self._known = found

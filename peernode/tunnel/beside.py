@@ -1,43 +1,97 @@
-"""Tunnels beside a program, each in a thread of its own: they serve threads, asyncio and trio alike."""
+"""Tunnels beside a program, in one thread of each of its processes: they serve threads, asyncio and trio alike.
+
+Clients get there by pairs of sockets. So no file is left, however the program ends.
+"""
 
 from __future__ import annotations
 
+import atexit
+import shutil
+import socket
 import tempfile
-import threading
+import time
+from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
 
 import trio
 
-from ..client.process import Process, this_process
-from .credential import Credential, redeemed
-from .tunnel import serve
+from ..client import process
+from ..client.connection import CONNECT_AGAIN_S
+from ..client.process import Background, Own, Process, this_process
+from ..client.tunnels import TUNNELS
+from ..faces.socket.server import open_listener
+from .credential import Credential, read_ticket, redeemed
+from .members import follow_members
+from .tunnel import carry, serve
 
-OPENED: dict[tuple[Process, str, str | None], Path] = {}
-"""The socket for each ticket. It stays as long as the process: subscriptions may outlive their client."""
-OPENING = threading.Lock()
+Work = Callable[[], Awaitable[None]]
+
+OPENED: dict[tuple[str, str | None], Path] = {}
+"""The path for each ticket. It stays as long as the program: subscriptions may outlive their client."""
+STARTS: dict[Process, Callable[[Work], None]] = {}
+"""How work gets into the thread of each process."""
 
 
 def path_for(ticket: str, address: str | None) -> Path:
-    """The socket that leads to the cluster of this ticket, or to one of its members. Raises PeernodeError."""
-    with OPENING:
-        known = this_process(), ticket, address
-        if known not in OPENED:
-            credential = redeemed(ticket)
-            OPENED[known] = open_beside(credential if address is None else credential.at(address))
-        return OPENED[known]
+    """The path that leads to the cluster of this ticket, or to one of its members. Raises PeernodeError."""
+    if (ticket, address) not in OPENED:
+        credential, name = redeemed(ticket), f"ticket:{read_ticket(ticket).ticket_id.hex()}"
+        path = Path(name if address is None else f"{address} by {name}")
+        TUNNELS.setdefault(path, Beside(credential if address is None else credential.at(address)))
+        OPENED[ticket, address] = path
+    return OPENED[ticket, address]
 
 
-def open_beside(credential: Credential) -> Path:
-    folder = tempfile.TemporaryDirectory(prefix="peernode-")  # removed when the process ends
-    path, is_ready = Path(folder.name, "sock"), threading.Event()
+class Beside:
+    """One tunnel."""
 
-    def work() -> None:
-        try:
-            trio.run(partial(serve, credential, path, is_ready.set))
-        finally:
-            folder.cleanup()
+    def __init__(self, credential: Credential) -> None:
+        self._credential = credential
+        self._following = Own(self._follow)
+        self._file = Own(self._open_file)
 
-    threading.Thread(target=work, name="peernode tunnel", daemon=True).start()
-    is_ready.wait()
-    return path
+    def connect(self) -> socket.socket:
+        self._following()
+        near, far = socket.socketpair()
+        process.sockets.add(near)
+        process.sockets.add(far)
+        start_soon(partial(carry, self._credential, far))
+        return near
+
+    def file(self) -> Path:
+        return self._file()
+
+    def _follow(self) -> bool:
+        start_soon(partial(follow_members, self._credential))
+        return True
+
+    def _open_file(self) -> Path:
+        folder, owner = tempfile.mkdtemp(prefix="peernode-"), this_process()
+
+        @atexit.register
+        def remove() -> None:
+            if owner == this_process():
+                shutil.rmtree(folder, ignore_errors=True)
+
+        listener = open_listener(Path(folder, "sock"))
+        process.sockets.add(listener)
+        start_soon(partial(serve, self._credential, listener))
+        return Path(folder, "sock")
+
+
+def start_soon(work: Work) -> None:
+    THREAD.go_on()
+    while (start := STARTS.get(this_process())) is None:
+        time.sleep(CONNECT_AGAIN_S)
+    start(work)
+
+
+async def work_for_ever() -> None:
+    async with trio.open_nursery() as nursery:
+        token = trio.lowlevel.current_trio_token()
+        STARTS[this_process()] = lambda work: token.run_sync_soon(lambda: nursery.start_soon(work))
+        await trio.sleep_forever()
+
+
+THREAD = Background(lambda _: trio.run(work_for_ever))

@@ -7,7 +7,8 @@ expired for others.
 from __future__ import annotations
 
 import os
-import ssl
+from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
 import trio
@@ -20,8 +21,9 @@ from peernode.protocol.types import ClusterId
 
 from .. import registry
 from ..client.errors import NoDaemon, NotAllowed, PeernodeError
+from ..limits import NEXT_MEMBER_S, PROGRAM_MEMBERS_MAX, REACH_S
 from ..net.address import join_address, split_address
-from ..net.enrol import NotReached, TicketRefused, join
+from ..net.enrol import Joined, NotReached, NotYet, TicketRefused, join
 from ..net.tls import member_context
 
 PROGRAMS = ".programs"
@@ -29,21 +31,38 @@ PROGRAMS = ".programs"
 
 
 class Credential:
-    """The certificate of a program, in its folder, and the addresses of members."""
+    """The certificate of a program, and the addresses of members. Raises OSError.
 
-    def __init__(self, folder: Path, cluster: ClusterId, addresses: tuple[str, ...]) -> None:
-        self._folder, self.cluster, self.addresses = folder, cluster, addresses
+    `named` are those of its ticket; without any it is for one member alone.
+    """
+
+    def __init__(
+        self, folder: Path, cluster: ClusterId, addresses: tuple[str, ...], named: tuple[str, ...] = ()
+    ) -> None:
+        self._folder, self.cluster, self.addresses, self._named = folder, cluster, addresses, named
+        chain = folder / "chain.pem"
+        root = to_pem(from_pem(chain.read_bytes())[-1:]).decode()
+        self.context = member_context(chain, folder / "key.pem", root)
+        """For connections to members: both ends show a certificate of this cluster."""
+
+    @property
+    def is_for_all(self) -> bool:
+        return bool(self._named)
 
     def at(self, address: str) -> Credential:
         """The same for one member alone. Raises ValueError if this is no address."""
         return Credential(self._folder, self.cluster, (join_address(*split_address(address)),))
 
-    def context(self) -> ssl.SSLContext:
-        """For connections to members: both ends show a certificate of this cluster."""
-        chain = self._folder / "chain.pem"
-        return member_context(
-            chain, self._folder / "key.pem", to_pem(from_pem(chain.read_bytes())[-1:]).decode()
-        )
+    def prefer(self, address: str) -> None:
+        self.addresses = tuple(dict.fromkeys((address, *self.addresses)))
+
+    def remember(self, members: list[str]) -> None:
+        """These are the members now. Where one has answered, or the ticket says, may be none of their addresses."""
+        addresses = tuple(dict.fromkeys((self.addresses[0], *members[:PROGRAM_MEMBERS_MAX], *self._named)))
+        is_new, self.addresses = {*addresses} != {*self.addresses}, addresses
+        if is_new:
+            with suppress(OSError):  # the next start makes do with the older list
+                _write(self._folder / "members", "\n".join(addresses).encode())
 
 
 def read_ticket(text: str) -> Ticket:
@@ -62,46 +81,66 @@ async def credential_for(ticket: Ticket) -> Credential:
         registry.make_private(folder)
         if not (folder / "chain.pem").exists():
             await _redeem(ticket, folder)
-        addresses = tuple((folder / "members").read_text().split())
+        addresses = tuple(dict.fromkeys((*(folder / "members").read_text().split(), *ticket.addresses)))
+        return Credential(folder, cluster_id_of(ticket.cluster_key), addresses, ticket.addresses)
     except OSError as error:
         text = f"the program's certificate cannot be kept: {error}"
         raise PeernodeError(text, hint="name a folder that this user may write: PEERNODE_HOME") from None
-    return Credential(folder, cluster_id_of(ticket.cluster_key), addresses)
 
 
 async def _redeem(ticket: Ticket, folder: Path) -> None:
+    """Ask one member after the other, so that the first one counts the uses as long as it is there."""
     key = _key(folder / "key.pem")
-    failures: list[str] = []
+    failures: dict[str, Exception] = {}
     for address in ticket.addresses:
         try:
-            joined = await join(ticket, address, key, os.urandom(16), as_program=True)
-        except NotReached as failure:
-            failures.append(str(failure))
-        except TicketRefused as refusal:
-            hint = "make another one, on any member: peernode invite --client"
-            raise NotAllowed(f"the ticket was refused: {refusal}", hint=hint) from None
+            joined = await _join(ticket, address, key)
+        except (NotReached, TicketRefused) as failure:
+            failures[address] = failure
+            if isinstance(failure, TicketRefused) and address == ticket.addresses[0]:
+                break
         else:
             members = dict.fromkeys((address, *joined.addresses, *ticket.addresses))
             _write(folder / "members", "\n".join(members).encode())
             _write(folder / "chain.pem", to_pem(joined.grant.chain))
             return
-    raise NoDaemon("; ".join(failures), hint="does a member run there, and let this machine in?")
+    if refusals := [it for it in failures.values() if isinstance(it, TicketRefused)]:
+        hint = "make another one, on any member: peernode invite --client"
+        raise NotAllowed(f"the ticket was refused: {refusals[0]}", hint=hint)
+    raise NoDaemon(
+        "; ".join(map(str, failures.values())), hint="does a member run there, and let this machine in?"
+    )
+
+
+async def _join(ticket: Ticket, address: str, key: NodeKey) -> Joined:
+    until_s = trio.current_time() + REACH_S
+    while True:
+        try:
+            return await join(ticket, address, key, os.urandom(16), as_program=True)
+        except NotYet:
+            if trio.current_time() > until_s:
+                raise
+        await trio.sleep(NEXT_MEMBER_S)
 
 
 def _key(path: Path) -> NodeKey:
-    """A lost answer can be asked for again, but only with the same key."""
+    """A lost answer can be asked for again, but only with the same key. Of several workers one makes it."""
     if not path.exists():
-        _write(path, NodeKey.from_seed(os.urandom(32)).to_pem())
+        with suppress(FileExistsError):
+            _write(path, NodeKey.from_seed(os.urandom(32)).to_pem(), os.link)
     return NodeKey.from_pem(path.read_bytes())
 
 
-def _write(path: Path, content: bytes) -> None:
-    aside = path.with_name(f".{path.name}.{os.getpid()}")
+def _write(path: Path, content: bytes, place: Callable[[Path, Path], None] = os.replace) -> None:
+    aside = path.with_name(f".{path.name}.{os.urandom(4).hex()}")
     with os.fdopen(os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
         file.write(content)
         file.flush()
         os.fsync(file.fileno())
-    aside.replace(path)
+    try:
+        place(aside, path)
+    finally:
+        aside.unlink(missing_ok=True)
 
 
 def redeemed(text: str) -> Credential:

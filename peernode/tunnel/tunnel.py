@@ -1,68 +1,73 @@
-"""A local socket that leads to the cluster: each of its connections goes to the first member that answers."""
+"""Local connections that lead to the cluster: each goes to the first member that answers."""
 
 from __future__ import annotations
 
 import signal
+import socket
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
+import msgpack
 import trio
 
-from peernode.protocol.errors import RemoteFault
-
-from ..faces.socket.server import open_listener
-from ..limits import HANDSHAKE_S
-from ..net.address import STREAM_ERRORS, DialError, connect
+from ..client.errors import UNSENT
+from ..faces.socket.rpc import NOT_READ, RESPONSE
+from ..faces.socket.server import ACCEPT_AGAIN_S, open_listener
 from ..net.hangup import hang_up
 from ..net.relay import relay
-from ..net.stream import Stream
-from ..net.tls import peer_of
 from .credential import Credential
-
-
-async def serve(credential: Credential, path: Path, ready: Callable[[], None]) -> None:
-    """Until cancelled. `ready` is called when programs can connect."""
-    listener = trio.socket.from_stdlib_socket(open_listener(path))
-    ready()
-    with listener:
-        async with trio.open_nursery() as nursery:
-            while True:
-                accepted, _ = await listener.accept()
-                nursery.start_soon(carry, credential, accepted)
+from .members import follow_members
+from .reaching import NoMember, leave_to_parent, reach
 
 
 async def serve_until_told(credential: Credential, path: Path, ready: Callable[[], None]) -> None:
-    """The same as a program of its own: until SIGTERM, or until its terminal is closed."""
-    with trio.open_signal_receiver(signal.SIGTERM, signal.SIGHUP) as told:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(serve, credential, path, ready)
-            await anext(told)
-            nursery.cancel_scope.cancel()
+    """A program of its own: until SIGTERM, or until its terminal is closed unless `nohup` is used."""
+    endings = [it for it in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(it) is not signal.SIG_IGN]
+    with trio.open_signal_receiver(signal.SIGTERM, *endings) as told, open_listener(path) as listener:
+        try:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(serve, credential, listener)
+                nursery.start_soon(follow_members, credential)
+                ready()
+                await anext(told)
+                nursery.cancel_scope.cancel()
+        finally:
+            path.unlink(missing_ok=True)  # noqa: ASYNC240
 
 
-async def carry(credential: Credential, local: trio.socket.SocketType) -> None:
+async def serve(credential: Credential, listener: socket.socket) -> None:
+    """Until cancelled."""
+    async with trio.open_nursery() as nursery:
+        while True:
+            await trio.lowlevel.wait_readable(listener)
+            try:
+                nursery.start_soon(carry, credential, listener.accept()[0])
+            except OSError:  # it is gone again, or there are too many files
+                await trio.sleep(ACCEPT_AGAIN_S)
+
+
+async def carry(credential: Credential, accepted: socket.socket) -> None:
     """Serve one connection of a program."""
-    with local:
-        stream = await reach(credential)
-        if stream is None:
-            return  # it is told that the daemon hung up
+    with trio.socket.from_stdlib_socket(accepted) as local:
+        leave_to_parent(local)
+        try:
+            stream = await reach(credential)
+        except NoMember as why:
+            with suppress(OSError):
+                await local.send(not_reached(why))
+            return
         await relay(stream, local)
-        await hang_up(stream, b"")
+    await hang_up(stream, b"")
 
 
-async def reach(credential: Credential) -> Stream | None:
-    """Connect to the first member that answers; None: none does."""
-    context = credential.context()
-    for address in credential.addresses:
-        with trio.move_on_after(HANDSHAKE_S):
-            try:
-                stream = Stream(await connect(address), context)
-            except DialError:
-                continue
-            try:
-                await stream.do_handshake()
-                peer_of(stream, credential.cluster)
-                return stream
-            except (OSError, RemoteFault, *STREAM_ERRORS):
-                await hang_up(stream, b"")
-    return None
+def not_reached(why: NoMember) -> bytes:
+    """An error about the connection, as a daemon would tell it."""
+    error = {
+        "code": "no_daemon",
+        "message": f"no member answers ({why})",
+        "hint": "does one run there, and let this machine in?",
+        "retryable": True,
+        UNSENT: True,
+    }
+    return bytes(msgpack.packb([RESPONSE, NOT_READ, error, None]))

@@ -6,6 +6,7 @@ import os
 import signal
 from collections import Counter
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import anyio
@@ -69,6 +70,33 @@ def test_who_stands_still_gets_no_calls(trio_of_daemons: list[Daemon]) -> None:
         wait_until(lambda: "b" in asked(cluster, 3))
 
 
+def test_the_last_node_is_asked_though_it_hesitates(daemons: Daemons) -> None:
+    """One of two is down and the other stands still: calls wait for it, as those of a plain client do."""
+    a, b = daemons.start("ab")
+    with Cluster(sockets([a, b]), timeout_s=30) as cluster, ThreadPoolExecutor(8) as threads:
+        a.kill()
+        os.kill(b.pid, signal.SIGSTOP)
+        try:
+            wait_until(lambda: [it.health for it in cluster.nodes] == ["down", "down"])
+            calls = [threads.submit(cluster.put, f"k{number}", "v") for number in range(8)]
+            wait_until(lambda: cluster.nodes[1].in_flight == 8 or any(it.done() for it in calls))
+        finally:
+            os.kill(b.pid, signal.SIGCONT)
+        assert all(it.result() for it in calls)
+
+
+def test_a_node_that_is_back_is_asked_at_once(daemons: Daemons) -> None:
+    """If there is no other, whatever was last known of it, and however often it has failed."""
+    a = daemons("a").start()
+    with Cluster(sockets([a])) as cluster:
+        a.kill()
+        for _ in range(10):
+            with pytest.raises((NoDaemon, NoNode)):
+                cluster.get("k")
+        a.start()
+        assert cluster.put("k", "v")
+
+
 def test_a_watch_begins_with_a_node_that_is_there(trio_of_daemons: list[Daemon]) -> None:
     """Also in the moment before it is known that another one is gone."""
     with Cluster(sockets(trio_of_daemons)) as cluster:
@@ -78,6 +106,13 @@ def test_a_watch_begins_with_a_node_that_is_there(trio_of_daemons: list[Daemon])
         for _ in range(3):
             with cluster.watch("begun") as changes:
                 assert [it.value for it in changes.initial()] == [b"v"]
+
+    async def watch() -> None:
+        async with Cluster(sockets(trio_of_daemons)) as node, node.watch("begun") as changes:
+            assert [it.value for it in await changes.initial()] == [b"v"]
+
+    for _ in range(3):
+        anyio.run(watch)
     trio_of_daemons[1].start()
 
 

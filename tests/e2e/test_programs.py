@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import json
+import signal
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -141,3 +144,141 @@ def test_a_tunnel_serves_programs_in_any_language(daemons: Daemons, elsewhere: P
         assert daemons.command("set", "k", "v", "--socket", str(path)).returncode == 0
         tunnel.terminate()
     assert not path.exists()
+
+
+def test_a_program_starts_while_the_maker_of_its_ticket_is_down(daemons: Daemons, elsewhere: Path) -> None:
+    """Also for the first time. Its use is counted there, and one that was revoked is taken nowhere."""
+    a, b = daemons.start("ab")
+    ticket, revoked = (json.loads(daemons.command("invite", "--client", "--json").stdout) for _ in range(2))
+    assert daemons.command("ticket", "revoke", revoked["id"], "--node", "a").returncode == 0
+    with a.connect() as node:
+        node.put("spread", "", acks=1)
+    a.kill()
+    with peernode.connect_sync(ticket=ticket["ticket"]) as node:
+        assert node.status()["name"] == "b"
+    with pytest.raises(NotAllowed, match="it was revoked"):
+        peernode.connect_sync(ticket=revoked["ticket"])
+    for refusing in (b, a):
+        assert "the ticket is used up" in run_program(ticket["ticket"], elsewhere / refusing.name).stderr
+        if refusing is b:
+            a.start()
+    tickets = json.loads(daemons.command("ticket", "list", "--json", "--node", "a").stdout)
+    (listed,) = (it for it in tickets if it["client"])
+    assert (listed["uses_left"], len(listed["used_by"])) == (0, 1)
+
+
+def run_program(ticket: str, home: Path, program: str = PROGRAM) -> subprocess.CompletedProcess[str]:
+    command, env = [sys.executable, "-P", "-c", program, ticket], environment(home)
+    home.mkdir(parents=True, exist_ok=True)
+    env["TMPDIR"] = str(home)
+    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
+
+
+def test_a_program_follows_the_members(daemons: Daemons, elsewhere: Path) -> None:
+    """When all that it knew at first are gone it goes on, and starts again; when none is left it is told so."""
+    a = daemons("a").start()
+    ticket = invited(daemons, "--client")
+    with peernode.connect_sync(ticket=ticket) as node:
+        b = daemons("b").start("--seed", a.address)
+        (kept,) = elsewhere.glob(".programs/*/members")
+        wait_until(lambda: b.address in kept.read_text())
+        a.kill()
+        wait_until(lambda: b.state_of("a") == "dead")
+        assert node.status()["name"] == "b"
+        assert run_program(ticket, elsewhere).stdout.startswith("hello from afar")
+        b.kill()
+        with suppress(peernode.NoDaemon):  # it may meet the connection that was
+            node.status()
+        with pytest.raises(peernode.NoDaemon, match=f"no member answers.*{b.address}: connection refused"):
+            node.status()
+
+
+FORKING = """
+import os, signal, sys, peernode
+
+node = peernode.connect_sync(ticket=sys.argv[1])
+node.put("k", "of the parent")
+parent, (gone, lives) = os.getpid(), os.pipe()
+if os.fork():
+    os.kill(parent, signal.SIGKILL)
+os.close(lives)
+os.read(gone, 1)
+print(node.get("k").value.decode(), flush=True)
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
+
+def test_a_program_needs_no_parent_and_leaves_nothing(daemons: Daemons, elsewhere: Path) -> None:
+    """A worker goes on when who has connected is gone. However they end, no temporary file stays."""
+    daemons("a").start()
+    done = run_program(invited(daemons, "--client"), elsewhere, FORKING)
+    assert (done.stdout, done.stderr) == ("of the parent\n", "")
+    assert [it.name for it in elsewhere.iterdir()] == [".programs"]
+
+
+def test_workers_share_one_use_of_a_ticket(daemons: Daemons, elsewhere: Path) -> None:
+    """Also when they start at once. The socket that a client names serves other programs."""
+    daemons("a").start()
+    ticket = invited(daemons, "--client")
+    with ThreadPoolExecutor(8) as threads:
+        nodes = list(threads.map(lambda _: peernode.connect_sync(ticket=ticket), range(8)))
+    assert daemons.command("set", "k", "v", "--socket", str(nodes[0].path)).returncode == 0
+    for node in nodes:
+        with node:
+            assert node.get("k").value == b"v"
+
+
+WATCHING = """
+import sys, peernode
+
+with peernode.connect_sync(ticket=sys.argv[1]) as node, node.watch("news") as changes:
+    node.call("kv.put", key=b"here", value=b"", **{"while": "connection"})
+    print(node.status()["name"], flush=True)
+    print(next(iter(changes)).value.decode(), flush=True)
+"""
+
+
+def test_both_ends_notice_a_machine_that_is_off(daemons: Daemons, tmp_path: Path) -> None:
+    """It says nothing, not even goodbye. A watch goes on with another member; the member lets the program go."""
+    with hosts(3) as (one, two, there):
+        a = daemons("a").start(listen=f"{one.address}:7755", prefix=one.prefix)
+        b = daemons("b").start("--ticket", invited(daemons), listen=f"{two.address}:7755", prefix=two.prefix)
+        wait_until(lambda: a.state_of("b") == "alive")
+        command = [*there.prefix, sys.executable, "-P", "-c", WATCHING, invited(daemons, "--client")]
+        env = environment(tmp_path / "elsewhere")
+        with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, text=True) as program:
+            try:
+                assert program.stdout.readline() == "a\n"
+                one.run("ip link set eth0 down")
+                with a.connect() as on_a, b.connect() as on_b:
+                    on_b.put("news", "heard")
+                    assert program.stdout.readline() == "heard\n"
+                    wait_until(lambda: on_a.get("here") is None, timeout_s=20)
+            finally:
+                program.kill()
+
+
+def test_a_tunnel_outlives_its_terminal_under_nohup(
+    daemons: Daemons, elsewhere: Path, tmp_path: Path
+) -> None:
+    """And a second one at the same place leaves it alone."""
+    daemons("a").start()
+    path = tmp_path / "tunnel.sock"
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "peernode",
+        "tunnel",
+        "--ticket",
+        invited(daemons, "--client"),
+        path,
+    ]
+    with subprocess.Popen(["nohup", *command], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as tunnel:
+        try:
+            wait_until(lambda: b"ready" in tunnel.stderr.readline())
+            tunnel.send_signal(signal.SIGHUP)
+            assert subprocess.run(command, capture_output=True, timeout=30, check=False).returncode == 1
+            assert daemons.command("set", "k", "v", "--socket", str(path)).returncode == 0
+        finally:
+            tunnel.terminate()
