@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from unicodedata import normalize
 
 AROUND = " \t\r\n\"'`<>,;\u2018\u2019\u201c\u201d\u201e\u00ab\u00bb"
@@ -14,3 +15,12 @@ INSIDE = {
 
 def plain(text: str) -> str:
     return normalize("NFKC", text.translate(INSIDE)).strip(AROUND)
+
+
+def as_utf8(content: bytes) -> bytes:
+    """A small text file however an editor has saved it: with a byte order mark, or in another UTF. What is no text
+    stays as it is."""
+    try:
+        return content.decode(json.detect_encoding(content)).encode()
+    except UnicodeError:
+        return content

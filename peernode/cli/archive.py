@@ -25,12 +25,14 @@ from typing import Any, BinaryIO
 from ..client import PeernodeError
 from ..client.answers import Keyspace, Status
 from ..client.bulk import beyond
-from .lines import EXPIRED, LINE_BYTES_MAX, Line, Readable, read_lines, whole_file
+from .input.text import Opened
+from .lines import EXPIRED, LINE_BYTES_MAX, Line, is_definition, read_lines, whole_file
 from .output import document
 
 FORMAT = 1
 GZIP = b"\x1f\x8b"
 PACKED_BADLY = (EOFError, zlib.error, gzip.BadGzipFile)
+UNREADABLE = (*PACKED_BADLY, UnicodeError)
 OWNER_ONLY = 0o600
 """All that a cluster holds is in there."""
 
@@ -114,15 +116,20 @@ def unpacked(file: BinaryIO) -> tuple[BinaryIO, Callable[[], object] | None]:
 
 
 class Summed:
-    """A file whose lines are summed up as they are read, but for the last one."""
+    """A file whose lines are summed up as they are read, but for the last one that is not empty.
 
-    def __init__(self, file: Readable) -> None:
-        self._file, self._digest, self.last = file, sha256(), b""
+    They count as they were written: editors, git and mail change line ends, blanks and the encoding, and no key.
+    """
+
+    def __init__(self, file: BinaryIO) -> None:
+        self._file, self._digest, self.last = Opened(file).lines(), sha256(), b""
 
     def readline(self, size: int, /) -> bytes:
-        self._digest.update(self.last)
-        self.last = self._file.readline(size)
-        return self.last
+        text = self._file.readline(size)
+        if kept := text.strip():
+            self._digest.update(self.last)
+            self.last = kept + b"\n" * text.endswith(b"\n")
+        return text
 
     def sum(self) -> str:
         return self._digest.hexdigest()
@@ -130,21 +137,21 @@ class Summed:
 
 def is_whole(file: BinaryIO) -> bool:
     """Whether the last line has the checksum of all others. That is known much sooner than what is wrong."""
-    digest, last = sha256(), b""
     try:
-        while text := file.readline(LINE_BYTES_MAX):
-            digest.update(last)
-            last = text
-    except PACKED_BADLY:
+        summed = Summed(file)
+        while summed.readline(LINE_BYTES_MAX):
+            pass
+    except UNREADABLE:
         return False
-    return digest.hexdigest().encode() in last
+    return summed.sum().encode() in summed.last
 
 
 def read_archive(name: str, file: BinaryIO, time_ms: Callable[[], float]) -> Iterator[Line]:
     """The lines with keys and keyspaces. Raises PeernodeError that names the first line that is damaged."""
-    summed, number, keys = Summed(file), 0, 0
+    number = keys = 0
     is_backup = is_ended = False
     try:
+        summed = Summed(file)
         for found in read_lines(summed, time_ms):
             number, about = found.number, found.about or {}
             if is_ended:
@@ -163,6 +170,8 @@ def read_archive(name: str, file: BinaryIO, time_ms: Callable[[], float]) -> Ite
                 yield found
     except PACKED_BADLY:
         raise damaged(name, number + 1, "the compressed file is cut off or damaged here") from None
+    except UnicodeError:
+        raise damaged(name, number + 1, "it is cut off or damaged here") from None
     if number == 0:
         raise damaged(name, 1, "it is empty")
     if is_backup and not is_ended:
@@ -172,13 +181,7 @@ def read_archive(name: str, file: BinaryIO, time_ms: Callable[[], float]) -> Ite
 def reason_against(found: Line) -> str:
     """Why a line cannot be restored; empty: it can."""
     if found.about is not None:
-        voters = found.about.get("voters", [])
-        texts = [
-            found.about.get("keyspace"),
-            found.about["policy"],
-            *(voters if isinstance(voters, list) else [0]),
-        ]
-        return "" if all(isinstance(text, str) for text in texts) else "no keyspace with a policy and voters"
+        return "" if is_definition(found.about) else "no keyspace with a policy and voters"
     if found.item is None:
         return "" if found.reason == EXPIRED else found.reason
     refusal = beyond(found.item)

@@ -18,6 +18,7 @@ from .archive import Archive, is_whole, open_archive, open_target, read_archive
 from .bulk import DEFAULT_KEYSPACE, LOCKS, Step, check_store, progress, told_apart, told_as_ours, write_all
 from .common import Context, client_command
 from .conflicts import latest
+from .definitions import create_missing
 from .folder import Skipped
 from .lines import Line, line_of, wall_ms
 from .output import printable
@@ -200,18 +201,10 @@ def make_keyspaces(node: Client, wanted: dict[str, Line], told: Told) -> None:
         if name in there and there[name]["policy"] != policy:
             here = f"the keyspace {printable(name.encode())} is {there[name]['policy']} here"
             text = f"{here}, and {policy} in the file (line {line.number})"
-            raise Conflict(text, hint="restore into another cluster, or kv import FILE: it writes keys alone")
-    members = {member["name"] for member in node.members() if member["state"] == "alive"}
-    for name, line in wanted.items():
-        if name in there or line.about is None:
-            continue
-        voters = line.about.get("voters")
-        if voters and not members.issuperset(voters):
-            lost = f"the voters of {printable(name.encode())} ({', '.join(voters)}) are not all here"
-            told.notes.append(f"{lost}, so others were picked")
-            voters = None
-        node.create_keyspace(name, line.about["policy"], voters=voters)
-        told.created.append(name)
+            raise Conflict(
+                text, hint="restore into another cluster; kv import FILE leaves the policy as it is"
+            )
+    told.created += create_missing(node, wanted.values(), told.notes)
 
 
 COMMANDS = {"backup": backup, "restore": restore}

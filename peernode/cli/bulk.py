@@ -13,15 +13,16 @@ from typing import Any, BinaryIO
 
 import click
 
-from ..client import Client, Item, NewItem, PeernodeError
+from ..client import Client, Conflict, Item, NewItem, PeernodeError
 from ..client.answers import Keyspace
 from ..client.bulk import beyond, put_batches
 from ..client.methods import Request
 from ..client.wire import Wire
 from .common import Context, client_command
 from .conflicts import latest
+from .definitions import create_missing
 from .folder import FolderWriter, Skipped, reason_of
-from .input.formats import ABOUT, FORMATS, Piece, open_source
+from .input.formats import ABOUT, FORMATS, Piece, Source, open_source
 from .input.typed import encoded
 from .keys import KEYSPACE
 from .lines import line_of, whole_file
@@ -72,7 +73,8 @@ def import_keys(
 
     FILE.jsonl, or - for standard input: an object a line, {"key": K, "value": V, "expires_in_ms": T}; for bytes that
     are no UTF-8 key_b64 and value_b64, in base64; expires_in_ms may be left out. This is what export writes. A line
-    that names a keyspace goes there, all others into that of --keyspace.
+    that names a keyspace goes there, all others into that of --keyspace. Keyspaces of a backup are created with
+    their policy.
 
     Files of other tools: exports of Consul (consul kv export) and etcd (etcdctl get --prefix "" -w json), .env files,
     tables with the columns key and value (.csv), and JSON objects, where {"db": {"host": "h"}} is the key db/host.
@@ -104,9 +106,21 @@ def import_keys(
                 if wire is None:
                     report.add(item for _, item in some)
                 else:
+                    define(context, found)
                     write_all(wire, (item for _, item in some), report, within, acks)
     report.tell(context.output, sys.stdout)
     return report.exit_code(strict)
+
+
+def define(context: Context, source: Source) -> None:
+    """Create the keyspaces of which the lines so far have told. One that is in use stays as it is."""
+    while source.definitions:
+        with context.connect() as node:
+            try:
+                created = create_missing(node, [source.definitions.pop(0)], source.notes)
+                source.notes.extend(f"created {printable(name.encode())}" for name in created)
+            except Conflict as in_use:
+                source.notes.append(in_use.message)
 
 
 def write_all(

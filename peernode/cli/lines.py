@@ -5,9 +5,9 @@
     {"keyspace": "bank", "key": "alice", "value": "100"}
     {"keyspace": "default", "key": "session", "value": "7f", "expires_ms": 1767225600000}
 
-Bytes that are no UTF-8 are in base64. Fields that other commands print (version, modified, origin) are allowed and
-ignored. Any other field is an error, so that a misspelt one is noticed. Backups also have lines without a key: see
-archive.py.
+Bytes that are no UTF-8 are in base64; a value that is a number, or other JSON, is its text. Fields that other commands
+print (version, modified, origin) are allowed and ignored. Any other field is an error, so that a misspelt one is
+noticed. Backups also have lines without a key: see archive.py.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from ..client import Item, NewItem
-from .input.text import NO_UTF8
+from .input.text import NO_UTF8, as_text, parse_document
 from .output import as_json, document
 
 LINE_BYTES_MAX = 4 << 20
@@ -94,7 +94,7 @@ def read_line(number: int, text: bytes, time_ms: Callable[[], float]) -> Line:
             and OF_BACKUPS & given.keys()
         ):
             return Line(number, len(text), None, about=given)
-        item = item_of(given, time_ms)
+        item = item_of(with_text(given, text), time_ms)
         return Line(number, len(text), item, "" if item else EXPIRED, given.get("keyspace"))
     except json.JSONDecodeError as error:
         return Line(number, len(text), None, f"no JSON: {error.msg} at character {error.pos + 1}")
@@ -104,6 +104,21 @@ def read_line(number: int, text: bytes, time_ms: Callable[[], float]) -> Line:
         return Line(number, len(text), None, "nested too deeply")
     except ValueError as error:
         return Line(number, len(text), None, str(error))
+
+
+def is_definition(about: dict[str, Any]) -> bool:
+    """Whether a line of a backup tells of a keyspace, with its policy and perhaps its voters."""
+    voters = about.get("voters", [])
+    texts = [about.get("keyspace"), about.get("policy"), *(voters if isinstance(voters, list) else [0])]
+    return all(isinstance(text, str) for text in texts)
+
+
+def with_text(given: object, line: bytes) -> object:
+    """A decoded line whose value is a text. Numbers are as they were written, for which it is read again."""
+    if not isinstance(given, dict) or isinstance(given.get("value"), str | None):
+        return given
+    verbatim: Any = parse_document(line)
+    return given | {"value": as_text(verbatim["value"])}
 
 
 def item_of(given: object, time_ms: Callable[[], float]) -> NewItem | None:

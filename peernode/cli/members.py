@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import stat
 import time
 from contextlib import suppress
@@ -14,6 +13,7 @@ import click
 from .. import registry
 from ..client.answers import Member
 from ..client.errors import NoDaemon, NotAllowed, PeernodeError, TimedOut
+from ..pasted import as_utf8
 from .common import Context, client_command, client_group
 from .completion import MEMBERS
 from .input import typed
@@ -148,10 +148,7 @@ def read_private(file: Path) -> bytes:
         raise NotAllowed(
             f"the key {file} is open to others", hint=f"mend it with: chmod 600 {quote(str(file))}"
         )
-    content = file.read_bytes()
-    with suppress(UnicodeError):  # what is no text is no key, as the daemon will say
-        return content.decode(json.detect_encoding(content)).encode()
-    return content
+    return as_utf8(file.read_bytes())
 
 
 @client_group("members")

@@ -7,10 +7,12 @@ from pathlib import Path
 from ..faces.redis.setup import DEFAULT_PORT, Setup, open_listener
 from ..net.address import join_address, split_address
 from ..options import RunOptions
+from ..pasted import as_utf8
 from .last_words import StartError
 
 LOOPBACK = ("localhost", "::1")
 PASSWORD_BYTES_MAX = 1024
+PASSWORD_FILE_BYTES_MAX = 16 * PASSWORD_BYTES_MAX
 
 
 def open_redis(options: RunOptions) -> Setup | None:
@@ -41,7 +43,7 @@ def read_password(path: Path) -> bytes:
     """The first line of a file. Raises StartError."""
     try:
         with path.open("rb") as file:
-            password = file.readline(PASSWORD_BYTES_MAX + 2).rstrip(b"\r\n")
+            password, *_ = as_utf8(file.read(PASSWORD_FILE_BYTES_MAX)).splitlines() or [b""]
     except OSError as error:
         raise StartError(f"--redis-password-file {path}: {error.strerror}", code=2) from None
     if not 0 < len(password) <= PASSWORD_BYTES_MAX:

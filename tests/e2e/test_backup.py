@@ -248,3 +248,20 @@ def test_a_pipe_is_written_and_not_replaced(
 
     assert (tmp_path / "pipe").is_fifo()
     assert b'"key": "k"' in read[0]
+
+
+def test_an_import_keeps_the_policies_of_a_backup(
+    two: Daemons, clients: tuple[Client, Client], tmp_path: Path
+) -> None:
+    """It is the way out that restore names for a damaged one."""
+    source, target = clients
+    source.create_keyspace("ledger", "coordinated")
+    source.put("alice", "100", keyspace="ledger")
+    done(two, "backup", tmp_path / "all.jsonl", "--node", "from")
+    *lines, _ = (tmp_path / "all.jsonl").read_text().splitlines(keepends=True)
+    (tmp_path / "cut.jsonl").write_text("".join(line for line in lines if '"ledger"' in line))
+    done(two, "kv", "import", tmp_path / "cut.jsonl", "--node", "to")
+    assert (target.keyspace("ledger")["policy"], held(target, "ledger")) == (
+        "coordinated",
+        {b"alice": b"100"},
+    )

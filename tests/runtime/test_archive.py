@@ -11,7 +11,7 @@ from typing import cast
 
 import pytest
 
-from peernode.cli.archive import Archive, read_archive
+from peernode.cli.archive import Archive, is_whole, read_archive
 from peernode.cli.lines import line_of
 from peernode.client import Item, NewItem, PeernodeError
 from peernode.client.answers import Status
@@ -32,6 +32,15 @@ def items_in(content: bytes) -> list[NewItem | None]:
 def test_a_whole_backup_is_read() -> None:
     """All of its keys, and nothing else."""
     assert items_in(whole_backup()) == [NewItem(b"k0", b"\xffv"), NewItem(b"k1", b"\xffv")]
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("end", ["\r\n", "\r", " \n", "\n\n"])
+def test_a_backup_that_was_saved_again_is_whole(encoding: str, end: str) -> None:
+    """With other line ends, or in another encoding."""
+    saved = whole_backup().decode().replace("\n", end).encode(encoding)
+    assert is_whole(io.BytesIO(saved))
+    assert items_in(saved) == items_in(whole_backup())
 
 
 def test_a_backup_that_is_cut_off_anywhere_is_noticed() -> None:

@@ -12,6 +12,7 @@ import pytest
 from peernode.cli.input import text
 from peernode.cli.input.formats import open_source
 from peernode.client import NewItem, PeernodeError
+from peernode.daemon.redis_port import read_password
 
 CONSUL = """[
 	{
@@ -268,3 +269,32 @@ def test_a_list_of_items_keeps_what_lines_say(tmp_path: Path) -> None:
         (piece,) = source.pieces
 
     assert (piece.keyspace, piece.found) == ("bank", NewItem(b"a", b"1", 2500))
+
+
+def test_a_comment_is_no_value(tmp_path: Path) -> None:
+    """Behind a blank, as in a shell, also where nothing stands before it."""
+    content = "TOKEN=  # ask for one\nCOLOUR=#fff\nQUOTED='' # none\n"
+    assert read(tmp_path, ".env", content) == ("env", {"TOKEN": "", "COLOUR": "#fff", "QUOTED": ""}, [])
+
+
+def test_keys_without_their_values_are_refused(tmp_path: Path) -> None:
+    """etcdctl get --keys-only writes them. An export that has reached its limit is said to be a part."""
+    with pytest.raises(PeernodeError, match="no key has a value, as after --keys-only"):
+        read(tmp_path, "etcd.json", ETCD.replace(',"value":"YmFy"', ""))
+    _, keys, told = read(tmp_path, "etcd.json", ETCD.replace('"count"', '"more":true,"count"'))
+    assert (keys["foo"], told[-1]) == ("bar", "etcd has more keys than this export: see its --limit")
+
+
+@pytest.mark.parametrize("value", ["8080", "1.10", "true", '[1.10, "ü"]'])
+def test_a_value_is_the_same_in_lines_and_objects(tmp_path: Path, value: str) -> None:
+    """Whatever JSON it is."""
+    assert read(tmp_path, "a.jsonl", f'{{"key": "port", "value": {value}}}')[1:] == ({"port": value}, [])
+    assert read(tmp_path, "a.json", f'{{"port": {value}}}')[1:] == ({"port": value}, [])
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("end", ["", "\n", "\r\n", "\r"])
+def test_a_password_is_what_was_typed(tmp_path: Path, encoding: str, end: str) -> None:
+    """Whichever editor has saved it."""
+    (tmp_path / "password").write_bytes(f"sésame ouvre{end}".encode(encoding))
+    assert read_password(tmp_path / "password") == "sésame ouvre".encode()

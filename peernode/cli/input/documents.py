@@ -5,7 +5,6 @@ The names of objects in objects are joined by `/`, as the parts of a path are.
 
 from __future__ import annotations
 
-import json
 from base64 import b64decode
 from binascii import Error
 from collections.abc import Iterator
@@ -13,7 +12,7 @@ from typing import Any
 
 from ...client import NewItem
 from ..folder import Skipped
-from .text import parse_json
+from .text import as_text
 
 LARGE = {
     "consul": "jq -c '.[] | {key, value_b64: .value}'",
@@ -22,12 +21,6 @@ LARGE = {
 """What makes JSON lines of a document that is too large to be read as a whole."""
 
 Found = Iterator[NewItem | Skipped]
-
-
-class Verbatim(str):
-    """A number as it was written: 1.10 is not 1.1."""
-
-    __slots__ = ()
 
 
 def kind_of(document: object) -> str:
@@ -47,19 +40,21 @@ def kind_of(document: object) -> str:
     raise ValueError("neither an object nor a list of objects")
 
 
-def parse_document(text: str) -> object:
-    """Decode JSON, with numbers as they were written. Raises ValueError."""
-    return parse_json(text, parse_float=Verbatim, parse_int=Verbatim, parse_constant=Verbatim)
-
-
 def entries_of(document: object, kind: str) -> tuple[Found, list[str]]:
     """What is in a document of this kind, and what of it no key can hold. Raises ValueError."""
     match kind, document:
         case "json", dict():
             return settings(document), []
-        case "etcd", {"kvs": [*rows]}:
+        case "etcd", {"kvs": [*rows], **rest}:
+            if rows and not any("value" in row for row in rows if isinstance(row, dict)):
+                raise ValueError(
+                    "no key has a value, as after --keys-only, and none is written over with nothing"
+                )
             leased = sum("lease" in row for row in rows if isinstance(row, dict))
-            return exported(rows), [f"leases are left out, so what had one stays: {leased}"] if leased else []
+            notes = [f"leases are left out, so what had one stays: {leased}"] if leased else []
+            return exported(rows), notes + ["etcd has more keys than this export: see its --limit"] * (
+                "more" in rest
+            )
         case "etcd", {"header": _}:  # an empty range has no kvs
             return iter(()), []
         case "consul", [*rows]:
@@ -100,17 +95,3 @@ def settings(document: dict[str, object], above: str = "") -> Found:
                 yield NewItem(path.encode(), (value if isinstance(value, str) else as_text(value)).encode())
             except UnicodeEncodeError:
                 yield Skipped(path.encode(errors="replace"), "half of a surrogate pair", is_failure=True)
-
-
-def as_text(value: object) -> str:
-    """JSON, with numbers as they were."""
-    match value:
-        case Verbatim():
-            return str(value)
-        case list():
-            return f"[{', '.join(map(as_text, value))}]"
-        case dict():
-            return (
-                f"{{{', '.join(f'{json.dumps(name)}: {as_text(field)}' for name, field in value.items())}}}"
-            )
-    return json.dumps(value, ensure_ascii=False)

@@ -1,4 +1,7 @@
-"""`.env` files, by the rules of python-dotenv: `export`, quotes, escapes, comments. `${NAME}` stays as it is."""
+"""`.env` files, by the rules of python-dotenv: `export`, quotes, escapes, comments. `${NAME}` stays as it is.
+
+As in a shell, a `#` behind a blank begins a comment also where there is no value before it.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +17,7 @@ BINDING = re.compile(
     (?:(?:export[^\S\r\n]++)?
        (?:'(?P<quoted>[^']+)'|(?P<name>[^=\#\s'][^=\#\s]*))[^\S\r\n]*+
        (?P<value>=[^\S\r\n]*+
-          (?:'(?P<single>(?:\\'|[^'])*)'|"(?P<double>(?:\\"|[^"])*)"|(?P<bare>[^\r\n'"][^\r\n]*)?))?
+          (?:'(?P<single>(?:\\'|[^'])*)'|"(?P<double>(?:\\"|[^"])*)"|(?<=\s)(?=\#)|(?P<bare>[^\r\n'"][^\r\n]*)?))?
     )?
     (?:[^\S\r\n]*+\#[^\r\n]*)?[^\S\r\n]*+(?:\r\n|\n|\r|\Z)""",
     re.VERBOSE,

@@ -17,11 +17,11 @@ from typing import BinaryIO, NamedTuple
 
 from ...client import NewItem, PeernodeError
 from ..folder import Skipped, paths_below, read_folder
-from ..lines import EXPIRED, KNOWN, OF_BACKUPS, read_lines
-from .documents import LARGE, as_text, entries_of, kind_of, parse_document
+from ..lines import EXPIRED, KNOWN, OF_BACKUPS, Line, is_definition, read_lines
+from .documents import LARGE, entries_of, kind_of
 from .env import read_env
 from .table import header_of, read_table
-from .text import Opened, TooLarge, parse_json
+from .text import Opened, TooLarge, as_text, parse_document, parse_json
 
 ABOUT = {
     "folder": "a folder",
@@ -41,7 +41,7 @@ PACKED = {
     "PK": "if it is a spreadsheet, save it as CSV; an archive has to be unpacked",
     "\x1f": "it is compressed: gunzip -c FILE | peernode kv import -",
 }
-A_BACKUP = "this is a backup: peernode restore makes its keyspaces, too, and spares what is newer"
+A_BACKUP = "this is a backup: peernode restore checks that it is whole, and spares what is newer"
 UNKNOWN = f"--format {'|'.join(FORMATS)} says it; to store it as one value: peernode set KEY - < FILE"
 KEY_FIRST = re.compile(r'\s*\{\s*"key(?:_b64)?"\s*:')
 
@@ -63,6 +63,8 @@ class Source(NamedTuple):
     notes: list[str]
     length: Callable[[], int | None] = lambda: None
     """Counts the steps of the progress bar."""
+    definitions: list[Line] | None = None
+    """The lines about keyspaces that were read so far."""
 
 
 @contextmanager
@@ -98,7 +100,9 @@ def open_file(name: str, file: BinaryIO, given: str | None) -> Source:
         )
     notes: list[str] = []
     if kind == "jsonl":
-        return Source(kind, to_the_end(name, from_lines(name, opened.lines(), notes)), notes)
+        definitions: list[Line] = []
+        pieces = from_lines(name, opened.lines(), notes, definitions)
+        return Source(kind, to_the_end(name, pieces), notes, definitions=definitions)
     if kind == "csv":
         return Source(kind, to_the_end(name, from_table(name, opened.rows(), notes)), notes)
     try:
@@ -108,7 +112,7 @@ def open_file(name: str, file: BinaryIO, given: str | None) -> Source:
         kind = kind_of(document) if kind == "document" else kind
         if kind == "items" and isinstance(document, list):
             lines = BytesIO("\n".join(map(as_text, document)).encode(errors="surrogatepass"))
-            return Source(kind, from_lines(name, lines, notes), notes)
+            return Source(kind, from_lines(name, lines, notes, []), notes)
         found, notes = entries_of(document, kind)
         return Source(kind, to_the_end(name, pieces_of(found)), notes)
     except RecursionError:
@@ -166,10 +170,11 @@ def pieces_of(found: Iterator[NewItem | Skipped]) -> Iterator[Piece]:
         yield Piece(one.key if isinstance(one, NewItem) else one.path, 1, one)
 
 
-def from_lines(name: str, file: BinaryIO, notes: list[str]) -> Iterator[Piece]:
+def from_lines(name: str, file: BinaryIO, notes: list[str], definitions: list[Line]) -> Iterator[Piece]:
     for line in read_lines(file):
         if line.about is not None:
             notes += [] if A_BACKUP in notes else [A_BACKUP]
+            definitions += [line] * is_definition(line.about)
             continue
         at = place(name, line.number)
         found = line.item or Skipped(at, line.reason, is_failure=line.reason != EXPIRED)

@@ -22,7 +22,7 @@ class TooLarge(ValueError):
 class Resumed(io.RawIOBase):
     """A stream of which the first bytes have been read already."""
 
-    def __init__(self, head: bytes, rest: io.BufferedReader) -> None:
+    def __init__(self, head: bytes, rest: io.BufferedIOBase) -> None:
         self._head, self._rest = head, rest
 
     def readable(self) -> bool:
@@ -57,7 +57,7 @@ class Opened:
     """A file with its first lines, as text: `head` says what it is, then it is read by lines or whole."""
 
     def __init__(self, file: BinaryIO) -> None:
-        assert isinstance(file, io.BufferedReader), "files and standard input are"
+        assert isinstance(file, io.BufferedIOBase), "files and standard input are"
         head = b""
         while len(head) < HEAD_BYTES and not has_telling_line(head) and (more := file.read1(HEAD_BYTES)):
             head += more
@@ -109,3 +109,28 @@ def parse_json(text: str | bytes, **options: Any) -> object:
         raise ValueError(NO_UTF8) from None
     except RecursionError:
         raise ValueError("nested too deeply") from None
+
+
+class Verbatim(str):
+    """A number as it was written: 1.10 is not 1.1."""
+
+    __slots__ = ()
+
+
+def parse_document(text: str | bytes) -> object:
+    """Decode JSON, with numbers as they were written. Raises ValueError."""
+    return parse_json(text, parse_float=Verbatim, parse_int=Verbatim, parse_constant=Verbatim)
+
+
+def as_text(value: object) -> str:
+    """JSON, with numbers as they were."""
+    match value:
+        case Verbatim():
+            return str(value)
+        case list():
+            return f"[{', '.join(map(as_text, value))}]"
+        case dict():
+            return (
+                f"{{{', '.join(f'{json.dumps(name)}: {as_text(field)}' for name, field in value.items())}}}"
+            )
+    return json.dumps(value, ensure_ascii=False)
