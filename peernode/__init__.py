@@ -26,8 +26,8 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from .async_client.client import AsyncClient as AsyncClient
-    from .async_client.client import connect as connect
-    from .async_client.client import connect as connect_asyncio  # noqa: F401
+    from .async_client.connect import connect as connect
+    from .async_client.connect import connect as connect_asyncio  # noqa: F401
     from .async_client.subscription import AsyncChanges as AsyncChanges
     from .async_client.subscription import AsyncEvents as AsyncEvents
     from .async_client.subscription import AsyncNotices as AsyncNotices
@@ -64,6 +64,7 @@ if TYPE_CHECKING:
     from .client.answers import Status as Status
     from .client.answers import SyncStatus as SyncStatus
     from .client.answers import TransactionStatus as TransactionStatus
+    from .client.presence import Presence as Presence
     from .pool.cluster import Cluster as Cluster
     from .services.balance import LeastInFlight as LeastInFlight
     from .services.balance import NoNode as NoNode
@@ -105,6 +106,7 @@ MODULES = {
     "Reply": "client",
     "Notice": "client",
     "Lease": "client",
+    "Presence": "client.presence",
     "PeernodeError": "client",
     "NoDaemon": "client",
     "Closed": "client",
@@ -113,7 +115,7 @@ MODULES = {
     "Conflict": "client",
     "UnknownOutcome": "client",
     "NotAllowed": "client",
-    "connect": "async_client.client",
+    "connect": "async_client.connect",
     "AsyncClient": "async_client.client",
     "AsyncTransaction": "async_client.transaction",
     "AsyncChanges": "async_client.subscription",

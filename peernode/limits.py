@@ -202,3 +202,12 @@ MEMBERS_AGAIN_S = 1.0
 
 PROGRAM_SILENCE_S = 4.0
 """How long the machine of a program, or of its member, may leave questions unanswered. A lost packet or two pass."""
+
+DISK_SLOW_S = 0.25
+"""Syncs that take longer are told of. A disk that spins needs a tenth of that."""
+
+DISK_ROOM_BYTES_MIN = 1 << 20
+"""With less room a disk counts as full, unless it is tiny: one group of writes may be as large."""
+
+DISK_TROUBLE_S = 60.0
+"""How long a disk counts as slow or full when nothing says any more whether it is."""

@@ -22,6 +22,17 @@ KIND_LINES_MAX = 1000
 """Lines of one kind that may come at once. Strangers can cause hundreds a second, and must not fill the disk."""
 KIND_LINES_PER_S = 1
 """How many of them may follow in the long run."""
+WARNINGS = frozenset(
+    (
+        "clock.jumped",
+        "content.differs",
+        "handover.incomplete",
+        "node.isolated",
+        "store.altered",
+        "sync.damaged_rows",
+    )
+)
+"""Events at which somebody should look."""
 PLAIN = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.:/[]")
 
 
@@ -45,7 +56,11 @@ class Log:
             self._budgets[kind] = (now_ms, left, lacked + 1)
             return
         self._budgets[kind] = (now_ms, left - 1, 0)
-        self._write("info", name, fields | ({"times": str(lacked + 1)} if lacked else {}))
+        self._write(
+            "warning" if name in WARNINGS else "info",
+            name,
+            fields | ({"times": str(lacked + 1)} if lacked else {}),
+        )
 
     def warning(self, name: str, **fields: str) -> None:
         self._write("warning", name, fields)

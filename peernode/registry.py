@@ -111,11 +111,16 @@ def mark_of(path: Path | str, size: int) -> str:
 
 
 def make_private(folder: Path) -> None:
-    """Make a 0700 folder of our own. Raises PermissionError when it is somebody else's or open."""
+    """Make a 0700 folder of our own. Raises PermissionError when it is somebody else's, or open to all.
+
+    One that is open to its group is closed again: orchestrators do that to all files of a volume.
+    """
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     found = folder.stat()
     owners = {found.st_uid, folder.lstat().st_uid}  # whoever owns a link can let it lead elsewhere later
-    if owners != {os.getuid()} or found.st_mode & 0o077:
+    if owners == {os.getuid()} and found.st_mode & 0o077 == 0o070:
+        folder.chmod(0o700)
+    elif owners != {os.getuid()} or found.st_mode & 0o077:
         raise PermissionError(
             f"{folder} must belong to you alone; mend it with: chmod 700 {quote(str(folder))}"
         )
@@ -153,6 +158,10 @@ def _write(folder: Path, registration: Registration) -> None:
         make_private(link.parent)
         link.unlink(missing_ok=True)
         link.symlink_to(home())
+
+
+def is_registered(registration: Registration) -> bool:
+    return any(os.path.lexists(_file_in(it, registration)) for it in (home() / "run", _second_folder()))
 
 
 def unregister(registration: Registration) -> None:
@@ -198,6 +207,14 @@ def beginning() -> list[str]:
         for lock in sorted(home().glob("*/*/lock"))
         if str(lock.parent) not in answering and _is_held(lock)
     ]
+
+
+def has_nodes(name: str | None = None) -> bool:
+    """Whether a daemon, of this name, has run here before: for this user, or as the machine's service."""
+    homes = [home(), *([] if os.environ.get("PEERNODE_HOME") else [SYSTEM_HOME])]
+    with suppress(OSError):
+        return any(name in (None, lock.parent.name) for it in homes for lock in it.glob("*/*/lock"))
+    return False
 
 
 def _is_held(lock: Path) -> bool:

@@ -7,14 +7,20 @@ from __future__ import annotations
 
 import grp
 import os
+import pwd
 import socket
 import stat
+from contextlib import suppress
 from pathlib import Path
 
 from .registry import NAME, Registration
 
 FOLDER = Path("/run/peernode")
 """Where users look for the sockets of others."""
+PROCESSES = Path("/proc")
+LISTENING = "0A"
+"""The state of such a socket in /proc/net/tcp."""
+ACCESS = "to use it, ask {owner} to start it with --socket-group GROUP, and to put you into that group"
 
 
 def group_number(group: str) -> int:
@@ -72,3 +78,40 @@ def is_trusted(path: Path, owner: int) -> bool:
     is_for_us = file.st_gid in (os.getegid(), *os.getgroups()) and file.st_mode & stat.S_IWGRP
     is_safe = folder.st_uid in (0, owner) and not folder.st_mode & (stat.S_IWGRP | stat.S_IWOTH)
     return bool(file.st_uid == owner and is_for_us and is_safe)
+
+
+def foreign_owner() -> str | None:
+    """Another user whose daemon runs on this machine, as far as Linux tells."""
+    for process in PROCESSES.glob("[0-9]*"):
+        with suppress(OSError):  # it has ended
+            if (user := process.stat().st_uid) != os.getuid() and is_daemon(
+                (process / "cmdline").read_bytes()
+            ):
+                return name_of(user)
+    return None
+
+
+def is_daemon(command: bytes) -> bool:
+    """Whether this is Python with `peernode run`: who has started that, such as sudo, has the same words."""
+    first, *words = [word.rpartition(b"/")[2] for word in command.split(b"\0")]
+    behind = words[words.index(b"peernode") + 1 :] if b"peernode" in words else []
+    return first.startswith(b"python") and next((it for it in behind if it[:1] != b"-"), b"") == b"run"
+
+
+def user_at_port(port: int) -> str | None:
+    """Another user who listens at this TCP port. This is told also where the processes of others are hidden."""
+    for table in ("tcp", "tcp6"):
+        with suppress(OSError):
+            for _, local, _, state, _, _, _, user, *_ in map(
+                str.split, (PROCESSES / "net" / table).read_text().splitlines()[1:]
+            ):
+                if state == LISTENING and local.endswith(f":{port:04X}") and int(user) != os.getuid():
+                    return name_of(int(user))
+    return None
+
+
+def name_of(user: int) -> str:
+    try:
+        return pwd.getpwuid(user).pw_name
+    except KeyError:
+        return str(user)

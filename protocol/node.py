@@ -185,16 +185,12 @@ class Node(Queries):
             part.tick(turn)
 
     def _stored(self, turn: Turn, event: Durable) -> None:
-        if self.store_failed:
-            turn.log("store.works")
-            self.store_failed = ""
+        self.store_failed = ""
         for part in self._on_stored:
             part.stored(turn, event.number)
         turn.effects += self._after_commit.stored(event.number)
 
     def _failed(self, turn: Turn, event: PersistFailed) -> None:
-        if not self.store_failed:  # not once for each write: the log may lie on the same disk
-            turn.log("store.failed", why=event.why)
         self.store_failed = event.why
         self._staging.failed()
         refusal = storage_full(event.why)

@@ -12,6 +12,7 @@ from itertools import islice
 
 import msgspec
 
+from .clock import SUSPECT_MS
 from .commit.transaction import Shard, TxnId
 from .config import Config
 from .effects import Dial, Entry
@@ -54,6 +55,12 @@ class Skew(msgspec.Struct, frozen=True):
     jump_ms: int
     is_suspect: bool
     offsets_ms: Mapping[NodeId, float]
+
+    @property
+    def is_disputed(self) -> bool:
+        """Whether the cluster's time is that of no majority of the clocks: then this one may be right after all."""
+        near = [abs(ms - self.correction_ms) <= SUSPECT_MS for ms in (0.0, *self.offsets_ms.values())]
+        return 2 * sum(near) <= len(near)
 
 
 class Queries(Parts):

@@ -134,8 +134,11 @@ def lost_in(
             return items, items[-1]["key"]
         current = api.node.get(keyspace.name, key, api.now())
         shown = [current] if isinstance(current, Entry) else []
-        size += sum(map(row_bytes, [*lost[key], *shown]))
-        views = [sibling_view(api, entry) for entry in [*lost[key], *shown]]
+        others = [entry for entry in lost[key] if not shown or entry.value != shown[0].value]
+        if not others:
+            continue
+        size += sum(map(row_bytes, [*others, *shown]))
+        views = [sibling_view(api, entry) for entry in [*others, *shown]]
         if shown:
             views[-1]["current"] = True
         items.append({"keyspace": keyspace.name, "key": key, "policy": LWW, "siblings": views})

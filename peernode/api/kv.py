@@ -201,7 +201,7 @@ def put(api: Api, params: KvPut, answer: Answer[Stored], outlet: Outlet) -> None
             case Conflicted() if params.if_absent and params.if_version is None:
                 answer(msgspec.structs.replace(conflict(api, outcome), code="exists"))
             case _:
-                answer(refusal_of(api, outcome))
+                answer(refusal_of(api, outcome, params.keyspace))
 
     api.dispatch(
         Put(
@@ -277,7 +277,7 @@ def delete(api: Api, params: KvDelete, answer: Answer[Deleted]) -> None:
             case Nothing() | Conflicted() if params.if_version is None:
                 answer({"deleted": False})
             case _:
-                answer(refusal_of(api, outcome))
+                answer(refusal_of(api, outcome, params.keyspace))
 
     api.dispatch(
         Delete(
@@ -304,7 +304,7 @@ def mput(api: Api, params: KvMput, answer: Answer[StoredMany]) -> None:
         elif isinstance(outcome, Conflicted) and params.if_absent:
             answer(msgspec.structs.replace(conflict(api, outcome), code="exists"))
         else:
-            answer(refusal_of(api, outcome))
+            answer(refusal_of(api, outcome, params.keyspace))
 
     items = tuple((item.key, item.value, item.ttl_ms) for item in params.items)
     api.dispatch(
@@ -390,7 +390,7 @@ def get_voted(api: Api, params: KvGet, answer: Answer[Item]) -> None:
 
     def reply(outcome: Outcome) -> None:
         if not isinstance(outcome, Snapshot):
-            answer(outcome)
+            answer(refusal_of(api, outcome, params.keyspace))
             return
         (found,) = outcome.found.values()
         answer(lambda: voted_view(api, params, found))
@@ -403,7 +403,7 @@ def mget_voted(api: Api, params: KvMget, answer: Answer[Found]) -> None:
 
     def reply(outcome: Outcome) -> None:
         if not isinstance(outcome, Snapshot):
-            answer(outcome)
+            answer(refusal_of(api, outcome, params.keyspace))
             return
         found = {key: value for (_, key), value in outcome.found.items()}
         size = sum(len(key) + len(value.value or b"") for key, value in found.items())

@@ -243,7 +243,7 @@ def read(api: Api, name: bytes, then: Then, answer: Answer[T]) -> None:
 
     def reply(outcome: Outcome) -> None:
         if not isinstance(outcome, Snapshot):
-            answer(outcome)
+            answer(refusal_of(api, outcome, KEYSPACE))
             return
         (found,) = outcome.found.values()
         lease = lease_of(found.value)
@@ -276,7 +276,7 @@ def write(
         elif isinstance(outcome, Conflicted):
             overtaken()
         else:
-            answer(refusal_of(api, outcome))
+            answer(refusal_of(api, outcome, KEYSPACE))
 
     unchanged = (
         Expect(KEYSPACE, name, "absent")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from typing import TYPE_CHECKING
 
-from peernode.protocol.commit.transaction import majority
+from peernode.protocol.clock import SUSPECT_MS
 from peernode.protocol.membership.table import State
 from peernode.protocol.queries import Skew
 from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
@@ -17,6 +17,7 @@ from .members import live_names
 from .names import name_of
 from .params import Answer, NoParams
 from .store import troubles
+from .vacancies import vacancies
 
 if TYPE_CHECKING:
     from ..client.answers import Clock, Health, Status
@@ -48,7 +49,8 @@ def status(api: Api, _: NoParams, answer: Answer[Status]) -> None:
             "received_bytes": api.runtime.traffic.received,
             "sent_bytes": api.runtime.traffic.sent,
             "clock": clock_view(api),
-            "store": "full" if node.store_failed else "ok",
+            "store": "full" if why_full(api) else "ok",
+            "sync_ms": round(api.runtime.disk.sync_s * 1000, 3),
             "disk_bytes": disk_bytes,
             "used_bytes": used_bytes,
             "refused": {fault.value: count for fault, count in node.refused.items()},
@@ -64,6 +66,7 @@ def clock_view(api: Api) -> Clock:
         "correction_ms": round(skew.correction_ms),
         "jump_ms": skew.jump_ms,
         "suspect": skew.is_suspect,
+        "disputed": skew.is_disputed,
         "offsets_ms": {name_of(api, node): round(offset) for node, offset in skew.offsets_ms.items()},
         "held_back": sorted({name_of(api, node) for node in api.node.held_back}),
     }
@@ -81,27 +84,42 @@ def health(api: Api, _: NoParams, answer: Answer[Health]) -> None:
     if api.node.is_isolated:
         reasons.insert(0, ISOLATED)
     if (skew := api.node.skew).is_suspect:
-        reasons.append(f"this machine's clock is off: {skew_text(skew)}")
+        reasons.append(skew_text(api, skew))
     doubts = [OUT_OF_TOUCH] if api.node.awaits_first_sync else []
     doubts += filter(None, [api.node.why_no_origin])
     reasons += [f"{refusal.message}; {refusal.hint}" for refusal in (*doubts, *api.node.keyspaces_refused())]
-    reasons += vacancies(api)
+    reasons += [f"{it.told}; {it.hint}" for it in vacancies(api)]
     differing = api.node.differing.items()
     reasons += [
         (MENDED if is_mended else DIFFERS).format(name=name_of(api, it)) for it, is_mended in differing
     ]
-    if api.node.store_failed:
-        reasons.append(f"the store takes no writes: {api.node.store_failed}")
+    if why := why_full(api):
+        reasons.append(f"the store takes no writes, or small ones only: {why}")
+    if api.runtime.disk.is_slow:
+        reasons.append(
+            f"the disk is slow: each write waits {api.runtime.disk.sync_s:.1f} s for it, in {api.data_dir}"
+        )
     reasons += [f"{trouble}; when that is known: peernode health --seen" for trouble in troubles(api)]
     answer({"healthy": not reasons, "reasons": reasons})
 
 
-def skew_text(skew: Skew) -> str:
+def why_full(api: Api) -> str:
+    return api.node.store_failed or api.runtime.disk.why_full()
+
+
+def skew_text(api: Api, skew: Skew) -> str:
     if skew.jump_ms:
-        return f"it was set by {skew.jump_ms / 1000:+.1f} s while this node ran"
-    return f"the cluster's time differs by {skew.correction_ms / 1000:+.1f} s"
+        return f"this machine's clock is off: it was set by {skew.jump_ms / 1000:+.1f} s while this node ran"
+    if skew.is_disputed:
+        others = sorted(
+            (name_of(api, node), ms) for node, ms in skew.offsets_ms.items() if abs(ms) > SUSPECT_MS
+        )
+        offsets = ", ".join(f"{name} {ms / 1000:+.1f} s" for name, ms in others[:CLOCKS_NAMED_MAX])
+        return f"clocks differ from this machine's ({offsets}), and no majority says which is right: compare `date`"
+    return f"this machine's clock is off: the cluster's time differs by {skew.correction_ms / 1000:+.1f} s"
 
 
+CLOCKS_NAMED_MAX = 5
 RENAME = "restart all but one with their old folder: peernode run --name OTHER --data-dir FOLDER"
 ISOLATED = (
     "this node is isolated, no other member answers: look at this machine's network; "
@@ -113,38 +131,4 @@ DIFFERS = (
 MENDED = (
     "{name} and this node held different entries until a moment ago; now both have the same. "
     "If that happens again, look at their disks"
-)
-
-
-def vacancies(api: Api) -> list[str]:
-    """Coordinated keyspaces with voters that cannot vote any more: they are no members, or have another store.
-
-    The remaining voters decide, until one of them fails, too. Nothing else warns of that.
-    """
-    members, me = api.node.members, api.node.node_id
-    found: list[str] = []
-    for keyspace in api.node.keyspaces():
-        voters = api.node.voters(keyspace.id)
-        gone = [
-            name_of(api, voter.node)
-            for voter in voters
-            if api.node.store_of(voter.node) not in (None, voter.store)
-            or (voter.node != me and (voter.node not in members or members[voter.node].state is State.LEFT))
-        ]
-        if gone:
-            here = [voter for voter in voters if api.node.store_of(voter.node) == voter.store]
-            alive = [it for it in here if it.node not in members or members[it.node].state is State.ALIVE]
-            hint = NAMED_AGAIN if len(alive) >= majority(len(voters)) else MAJORITY_GONE
-            told = f"{' and '.join(gone)} cannot vote on the keyspace {keyspace.name}"
-            found.append(f"{told}; {hint.format(name=keyspace.name)}")
-    return found
-
-
-NAMED_AGAIN = (
-    "with its new store a member is named again in a moment; "
-    "if it stays away, name others: peernode keyspace voters {name} A,B,C"
-)
-MAJORITY_GONE = (
-    "start the others: a majority of the voters names it again. If there is none any more, and this folder was only "
-    "moved: peernode keyspace vouch; if it is lost or an old copy: peernode keyspace voters {name} A,B,C --force"
 )

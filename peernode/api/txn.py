@@ -22,6 +22,7 @@ from .api import Api
 from .names import keyspace_name, name_of
 from .params import Answer, NoParams, Params
 from .session import keeping
+from .vacancies import with_cause
 
 if TYPE_CHECKING:
     from ..client.answers import Participant, Seen, TransactionStatus
@@ -85,6 +86,7 @@ def commit(api: Api, params: TxnCommit, answer: Answer[Decided]) -> None:
     """Carry out all writes if all checks hold, else none. `versions` has one for each write, in their order."""
     checks = [check.expect() for check in params.checks]
     writes = [write.assign() for write in params.writes]
+    keyspaces = [check.keyspace for check in params.checks] + [write.keyspace for write in params.writes]
     for one in (*checks, *writes):
         if isinstance(one, Refused):
             answer(one)
@@ -95,7 +97,7 @@ def commit(api: Api, params: TxnCommit, answer: Answer[Decided]) -> None:
             versions = [stamp_text(outcome.stamp)] * len(writes)
             answer({"txid": str(outcome.txid), "versions": versions})
         else:
-            answer(refusal_of(api, outcome))
+            answer(refusal_of(api, outcome, *keyspaces))
 
     api.dispatch(
         Transact(
@@ -142,19 +144,22 @@ def list_doubtful(api: Api, _: NoParams, answer: Answer[list[TransactionStatus]]
     api.dispatch(Inquire(reply, None))
 
 
-def refusal_of(api: Api, outcome: Outcome) -> Outcome:
-    """What a client is told of an outcome that is not a commit."""
+def refusal_of(api: Api, outcome: Outcome, *keyspaces: str) -> Outcome:
+    """What a client is told of an outcome that is not a commit, or not what it wanted to read, in these keyspaces."""
     match outcome:
         case Conflicted():
             return conflict(api, outcome)
         case Undecided():
-            return Refused(
+            unknown = Refused(
                 "unknown_outcome",
                 "nobody can say yet whether this was committed: too few voters answered in time",
                 f"ask later: peernode txn show {outcome.txid}; a retry with the same request_id is safe",
                 retryable=True,
                 details=(("txid", str(outcome.txid)),),
             )
+            return with_cause(api, unknown, keyspaces)
+        case Refused():
+            return with_cause(api, outcome, keyspaces)
         case _:
             return outcome
 

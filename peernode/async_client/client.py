@@ -8,7 +8,7 @@ Tasks that it started in the background end with the block.
 
 import time
 from collections.abc import AsyncIterator, Iterable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, closing, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -30,50 +30,19 @@ from ..client.answers import (
     Undecided,
 )
 from ..client.bulk import Pairs
-from ..client.discovery import find_socket
 from ..client.errors import NotFound, PeernodeError
 from ..client.heard import HeardChanges, HeardEvents, HeardKeys
 from ..client.lock import Lease, extend, lease_time_s, retry_s
-from ..client.methods import TIMEOUT_S, Bytes, Durability, Level, Request
-from ..client.near import Near
-from ..client.patience import Patience
-from ..client.tunnels import file_of, path_for
+from ..client.methods import Bytes, Durability, Level, Request
+from ..client.tunnels import file_of
 from .cluster import AsyncClusterCalls, AsyncKeyspaceCalls
-from .connection import Connection, open_socket
+from .connection import Connection
 from .handlers import Handler, Handlers
 from .lock import kept
 from .near import get_near
 from .subscription import AsyncChanges, AsyncEvents, AsyncNotices, open_changes, open_events, open_notices
-from .tasks import Start, tasks_beside
+from .tasks import Start
 from .transaction import AsyncTransaction
-
-
-@asynccontextmanager
-async def connect(
-    socket: str | Path | None = None,
-    *,
-    node: str | None = None,
-    cluster: str | None = None,
-    timeout_s: float = TIMEOUT_S,
-    reconnect_s: float | None = None,
-    ticket: str | None = None,
-    near: int | None = None,
-    near_old: bool = False,
-) -> AsyncIterator["AsyncClient"]:
-    """Connect to a daemon on this machine for the length of an `async with` block, with asyncio or trio.
-
-    The arguments are those of `connect_sync`. Handlers that were given to `on` and `reply` are called until the block
-    is left. Raises NoDaemon when there is no such daemon.
-    """
-    keeps = Near(near, near_old) if near else None
-    if ticket is None:
-        path = find_socket(socket, node=node, cluster=cluster)
-    else:
-        path = await anyio.to_thread.run_sync(path_for, ticket)
-    sock = await open_socket(path, timeout_s)
-    with closing(Connection(sock, path, timeout_s, Patience(reconnect_s), keeps)) as wire:
-        async with tasks_beside() as tasks:
-            yield AsyncClient(wire, tasks)
 
 
 class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):

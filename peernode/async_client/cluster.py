@@ -1,11 +1,15 @@
 """The part of the client for tasks that is about the cluster: its members, this node, and the keyspaces."""
 
-from collections.abc import Iterable, Mapping
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
+
+import anyio
 
 from ..client import methods
 from ..client.answers import Health, Info, Keyspace, Member, Primary, Status, SyncStatus
 from ..client.heard import HeardMembers
+from ..client.methods import Bytes
+from ..client.presence import Presence
 from .connection import Connection
 from .subscription import AsyncNotices, open_notices
 
@@ -18,6 +22,21 @@ class AsyncClusterCalls:
     async def members(self) -> list[Member]:
         """Return all known members, this node first."""
         return await self._wire.result_of(methods.members())
+
+    @asynccontextmanager
+    async def register(
+        self, key: Bytes, value: Bytes = b"", *, keyspace: str | None = None, silence: float | None = None
+    ) -> AsyncIterator[Presence]:
+        """Have a key in the store for the length of an `async with` block: see `Client.register`."""
+        wire = self._wire
+        wire.check()
+        how = wire.timeout_s, key, value, keyspace, silence
+        presence = await anyio.to_thread.run_sync(lambda: Presence(lambda: wire.path, *how))
+        try:
+            yield presence
+        finally:
+            with anyio.CancelScope(shield=True):
+                await anyio.to_thread.run_sync(presence.close)
 
     def members_subscribe(self) -> AbstractAsyncContextManager[AsyncNotices]:
         """Subscribe to changes of the member list for the length of an `async with` block: see

@@ -138,7 +138,7 @@ def ending_first(offspring: Offspring) -> Iterator[list[int]]:
             signal.signal(number, before[number])
 
 
-# For a lock
+# For a lock, and a registration
 
 
 @contextmanager
@@ -175,3 +175,46 @@ def stand_guard(reader: int, offspring: Offspring) -> None:
     while told := os.read(reader, 20):
         offspring.pid = int(told)
     offspring.end(0)
+
+
+class Forwarding:
+    """Forwards signals to the command, which decides when to end. Until then the lock is held."""
+
+    def __init__(self) -> None:
+        self._child: subprocess.Popen[bytes] | None = None
+        self.came: list[int] = []
+        self._before: dict[int, object] = {}
+
+    def __enter__(self) -> Forwarding:
+        for number in ENDING_SIGNALS:
+            if signal.getsignal(number) is not signal.SIG_IGN:  # under nohup the command ignores it, too
+                self._before[number] = signal.signal(number, self._forward)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for number, handler in self._before.items():
+            signal.signal(number, handler)  # type: ignore[arg-type]
+
+    def forward_to(self, child: subprocess.Popen[bytes]) -> None:
+        """Forward signals to this process, also those that came while it started."""
+        self._child = child
+        for number in self.came:
+            child.send_signal(number)
+
+    def _forward(self, number: int, _: FrameType | None) -> None:
+        self.came.append(number)
+        if self._child is not None and (number != signal.SIGINT or not hears_the_terminal()):
+            self._child.send_signal(number)
+
+
+def hears_the_terminal() -> bool:
+    """Whether ^C on the terminal reaches this process, and so the child, too."""
+    try:
+        with Path("/dev/tty").open() as terminal:
+            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    except OSError:
+        return False
+
+
+def shell_code(code: int) -> int:
+    return 128 - code if code < 0 else code

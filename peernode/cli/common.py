@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import math
+import os
 import re
 import time
 from collections.abc import Callable, Iterator
@@ -21,8 +22,9 @@ from click.core import ParameterSource
 
 from .. import registry
 from ..client import Client, find_socket
+from ..client.connect import when_up
 from ..client.errors import NoDaemon, TimedOut
-from ..client.patience import Patience
+from ..client.patience import Arrival, Patience
 from .completion import running
 from .duration import AMBIGUOUS, parse_ms
 from .input import typed
@@ -32,6 +34,8 @@ from .words import also, command_for, meant_by
 T = TypeVar("T")
 ANSWER_S = 5.0
 """How long a daemon may take to answer when --timeout is not given."""
+FIRST_START_S = 10.0
+"""How long a daemon is waited for where none has ever run."""
 
 NEGATIVE = re.compile(r"-\d+(\.\d+)?")
 
@@ -79,10 +83,25 @@ class Context:
     def connect(self) -> Client:
         return Client(self.find(), timeout_s=self.timeout_s)
 
-    def connect_to_listen(self) -> Client:
-        """The same for who subscribes: that waits for a daemon that is restarted, as long as the user lets it."""
+    def connect_to_listen(self, wait_s: float = math.inf) -> Client:
+        """The same for who stays: that waits for a daemon that is restarted or not up yet, as long as it may."""
+        at_most_s = self.timeout_s if self.has_end else self._arrival_s()
         patience = Patience(math.inf, self.output.say)
-        return Client(self.find(), timeout_s=self.timeout_s, patience=patience)
+        return when_up(
+            lambda: Client(self.find(), timeout_s=self.timeout_s, patience=patience),
+            Arrival(min(wait_s, at_most_s), self.note),
+        )
+
+    def _arrival_s(self) -> float:
+        """A daemon that has run before will come. A name that none of those has that run is misspelt."""
+        if self.socket is not None:
+            path = Path(self.socket)
+            return (
+                math.inf if os.path.lexists(path) or os.path.lexists(path.parent / "lock") else FIRST_START_S
+            )
+        if registry.has_nodes(self.node):
+            return math.inf
+        return 0 if registry.within_reach() else FIRST_START_S
 
     def find(self) -> Path:
         """The socket of the daemon that is meant."""

@@ -5,9 +5,9 @@
     {"keyspace": "bank", "key": "alice", "value": "100"}
     {"keyspace": "default", "key": "session", "value": "7f", "expires_ms": 1767225600000}
 
-Bytes that are no UTF-8 are in base64; a value that is a number, or other JSON, is its text. Fields that other commands
-print (version, modified, origin) are allowed and ignored. Any other field is an error, so that a misspelt one is
-noticed. Backups also have lines without a key: see archive.py.
+Bytes that are no UTF-8 are in base64; a value that is a number, or other JSON, is its text. Fields that other
+commands print (version, modified, origin) are allowed and ignored. Any other field is an error, so that a misspelt
+one is noticed. Backups also have lines without a key: see archive.py.
 """
 
 from __future__ import annotations

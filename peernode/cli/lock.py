@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import math
 import os
-import signal
 import subprocess
 import time
-from pathlib import Path
-from types import FrameType
 
 import click
 
-from ..client import Client, Conflict, Lease, PeernodeError
-from .children import ENDING_SIGNALS, GRACE_S, Offspring, guarded
+from .. import registry
+from ..client import Client, Conflict, Lease, NoDaemon, PeernodeError
+from ..client.lock import retry_s
+from .children import GRACE_S, Forwarding, Offspring, guarded, shell_code
 from .common import Context, Duration, client_command
+from .register import register
 
 FENCE_VARIABLE, NAME_VARIABLE = "PEERNODE_FENCE", "PEERNODE_LOCK"
 PAUSE_S = 0.05
@@ -47,8 +47,9 @@ def lock(context: Context, name: str, command: tuple[str, ...], ttl: int, wait: 
     peernode lock nightly-backup -- ./backup.sh
     peernode lock leader --ttl 3s -- sh -c 'serve --fence $PEERNODE_FENCE'
     """
-    with context.connect() as node:
-        lease = acquire(context, node, name, ttl / 1000, math.inf if wait is None else wait / 1000)
+    until_s = math.inf if wait is None else time.monotonic() + wait / 1000
+    with context.connect_to_listen(until_s - time.monotonic()) as node:
+        lease = acquire(context, node, name, ttl / 1000, until_s)
         try:
             code = run(node, lease, list(command), context.timeout_s)
         finally:
@@ -61,16 +62,21 @@ def lock(context: Context, name: str, command: tuple[str, ...], ttl: int, wait: 
     return code
 
 
-def acquire(context: Context, node: Client, name: str, ttl_s: float, wait_s: float) -> Lease:
-    """Take the lock. Prints a message if that has to wait."""
-    until_s = time.monotonic() + wait_s
-    try:
-        return node.acquire(name, ttl=ttl_s)
-    except PeernodeError as refused:
-        if not refused.retryable or time.monotonic() >= until_s:
-            raise
-        context.note(f"waiting: {refused.message}")
-    return node.acquire(name, ttl=ttl_s, wait=until_s - time.monotonic())
+def acquire(context: Context, node: Client, name: str, ttl_s: float, until_s: float) -> Lease:
+    """Take the lock, also if the daemon is restarted meanwhile. Prints a message if that has to wait."""
+    is_told = False
+    while True:
+        try:
+            return node.acquire(name, ttl=ttl_s)
+        except PeernodeError as refused:
+            refused.retryable |= isinstance(refused, NoDaemon) and registry.has_nodes()
+            pause_s = retry_s(refused, ttl_s, until_s)
+            if not is_told:
+                context.note(f"waiting: {refused.message}")
+                if refused.hint and not isinstance(refused, Conflict):
+                    context.note(f"hint: {refused.hint}")
+            is_told = True
+        time.sleep(pause_s)
 
 
 def run(node: Client, lease: Lease, command: list[str], timeout_s: float) -> int | None:
@@ -129,47 +135,4 @@ def give_back(context: Context, node: Client, lease: Lease) -> None:
         context.output.say(f"not released, it is free in {lease.left_s:.1f} s: {error.message}")
 
 
-class Forwarding:
-    """Forwards signals to the command, which decides when to end. Until then the lock is held."""
-
-    def __init__(self) -> None:
-        self._child: subprocess.Popen[bytes] | None = None
-        self.came: list[int] = []
-        self._before: dict[int, object] = {}
-
-    def __enter__(self) -> Forwarding:
-        for number in ENDING_SIGNALS:
-            if signal.getsignal(number) is not signal.SIG_IGN:  # under nohup the command ignores it, too
-                self._before[number] = signal.signal(number, self._forward)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        for number, handler in self._before.items():
-            signal.signal(number, handler)  # type: ignore[arg-type]
-
-    def forward_to(self, child: subprocess.Popen[bytes]) -> None:
-        """Forward signals to this process, also those that came while it started."""
-        self._child = child
-        for number in self.came:
-            child.send_signal(number)
-
-    def _forward(self, number: int, _: FrameType | None) -> None:
-        self.came.append(number)
-        if self._child is not None and (number != signal.SIGINT or not hears_the_terminal()):
-            self._child.send_signal(number)
-
-
-def hears_the_terminal() -> bool:
-    """Whether ^C on the terminal reaches this process, and so the child, too."""
-    try:
-        with Path("/dev/tty").open() as terminal:
-            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
-    except OSError:
-        return False
-
-
-def shell_code(code: int) -> int:
-    return 128 - code if code < 0 else code
-
-
-COMMANDS = {"lock": lock}
+COMMANDS = {"lock": lock, "register": register}

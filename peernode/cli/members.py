@@ -172,7 +172,11 @@ def members(context: Context, state: str | None, tags: tuple[str, ...]) -> None:
     else:
         now_ms = int(time.time() * 1000)
         rows = [member_row(member, now_ms) for member in found]
-        output.table(("NAME", "STATE", "FOR", "ADDRESS", "ID", "RTT", "TAGS", "WHY"), rows)
+        head: tuple[str, ...] = ("NAME", "STATE", "FOR", "ADDRESS", "ID", "RTT", "TAGS", "WHY")
+        if len({member["version"] for member in found if member["state"] != "left"}) > 1:
+            head = (*head[:-1], "VERSION", head[-1])
+            rows = [(*row[:-1], member["version"], row[-1]) for row, member in zip(rows, found, strict=True)]
+        output.table(head, rows)
 
 
 def matches(member: Member, state: str | None, tags: tuple[str, ...]) -> bool:

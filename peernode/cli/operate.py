@@ -35,6 +35,7 @@ def status(context: Context) -> None:
         "keys": found["keys"],
         "digest": found["digest"],
         "store": f"{found['store']}, {found['disk_bytes'] >> 20} MiB, {found['used_bytes'] >> 20} MiB in use",
+        "disk sync": f"{found['sync_ms']:.1f} ms" if found.get("sync_ms") else "",
         "cluster": found["cluster_id"],
         "up": ago(found["uptime_ms"]),
         "clock": clock_text(found["clock"]),
@@ -55,6 +56,8 @@ def clock_text(clock: Clock) -> str:
     if clock["jump_ms"]:
         return f"suspect: it was set by {clock['jump_ms'] / 1000:+.1f} s while this node ran"
     offsets = ", ".join(f"{name} {ms / 1000:+.1f} s" for name, ms in sorted(clock["offsets_ms"].items()))
+    if clock.get("disputed"):
+        return f"suspect: it differs from others, and no majority says which is right (others: {offsets})"
     return (
         f"suspect: the cluster's time is {clock['correction_ms'] / 1000:+.1f} s from it (others: {offsets})"
     )

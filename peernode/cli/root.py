@@ -33,7 +33,7 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "keyspace": ("keyspace", "namespaces with a policy: create, ls, show, voters, drop"),
         "cache": ("cache", "this node's local TTL cache; invalidate reaches all nodes"),
         "txn": ("txn", "several coordinated keys at once, all or nothing; list, show"),
-        "lock": ("lock", "run a command while this node holds a lock"),
+        "lock register": ("lock", "hold a lock, or keep a key, while a command runs"),
     },
     "cluster": {
         "invite ticket": ("ticket", "the command that lets a machine join; list, revoke"),

@@ -131,6 +131,8 @@ class Clock(TypedDict):
     correction_ms: int
     jump_ms: int
     suspect: bool
+    disputed: bool
+    """No majority of the clocks agrees, as where two differ: this one may be right."""
     offsets_ms: dict[str, int]
     held_back: list[str]
     """Members whose writes wait here, as they come from the future."""
@@ -161,6 +163,8 @@ class Status(TypedDict):
     sent_bytes: int
     clock: Clock
     store: Literal["ok", "full"]
+    sync_ms: float
+    """How long the disk takes to make a write durable: the quickest of the last three."""
     disk_bytes: int
     """The size of the database; `used_bytes` of it hold something, the rest is taken for what comes."""
     used_bytes: int

@@ -5,8 +5,9 @@ from collections.abc import Iterable, Mapping
 from . import methods
 from .answers import Health, Info, Keyspace, Member, Primary, Status, SyncStatus
 from .heard import HeardMembers
-from .methods import Request, T
+from .methods import Bytes, Request, T
 from .notices import Notices
+from .presence import Presence
 from .wires import Wires
 
 
@@ -28,6 +29,17 @@ class ClusterCalls(Calls):
         `state` is `alive`, `stalled`, `suspect`, `dead` or `left`.
         """
         return self._result_of(methods.members())
+
+    def register(
+        self, key: Bytes, value: Bytes = b"", *, keyspace: str | None = None, silence: float | None = None
+    ) -> Presence:
+        """Write a key that lives as long as this program, or until the result is closed or its `with` block ends.
+
+        It is gone on all nodes when the program crashes, and while its node is dead. When the daemon was restarted it
+        is written again. `silence` is as for `put`.
+        """
+        self._wires.check()
+        return Presence(lambda: self._wires.path, self._wires.timeout_s, key, value, keyspace, silence)
 
     def members_subscribe(self) -> Notices:
         """Subscribe to changes of the member list; iterate over the result.

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import time
+from collections.abc import Callable
+from contextlib import ExitStack
 from pathlib import Path
 
 from .discovery import find_socket
+from .errors import PeernodeError
 from .methods import TIMEOUT_S
-from .patience import Patience
+from .patience import AGAIN_S, FIRST_LOOK, Arrival, Patience, is_early
 from .sync import Client
 from .tunnels import path_for
 
@@ -33,7 +37,8 @@ def connect_sync(
     each call waits for its answer.
 
     `reconnect_s` is how long subscriptions wait for a daemon that has ended, until they raise NoDaemon; without it as
-    long as a call, and with float("inf") for ever. When it is back they go on with what came meanwhile.
+    long as a call, and with float("inf") for ever. When it is back they go on with what came meanwhile. If it is
+    given, this call waits as long for a daemon that is not up yet.
 
     `near` is how many bytes of what `get` reads are kept in this program's own memory, for example 64 << 20. The
     daemon tells when a key changes. When it does not answer, what is kept is served for 2 s; after that `get` asks,
@@ -41,5 +46,26 @@ def connect_sync(
 
     Raises NoDaemon when there is none.
     """
-    path = find_socket(socket, node=node, cluster=cluster) if ticket is None else path_for(ticket)
-    return Client(path, timeout_s=timeout_s, patience=Patience(reconnect_s), near=near, near_old=near_old)
+
+    def attempt() -> Client:
+        path = find_socket(socket, node=node, cluster=cluster) if ticket is None else path_for(ticket)
+        return Client(path, timeout_s=timeout_s, patience=Patience(reconnect_s), near=near, near_old=near_old)
+
+    return when_up(attempt, Arrival(reconnect_s))
+
+
+def when_up(attempt: Callable[[], Client], arrival: Arrival) -> Client:
+    """The client of the first attempt that reaches a daemon. Raises PeernodeError."""
+    while True:
+        try:
+            with ExitStack() as opened:
+                client = opened.enter_context(attempt())
+                if arrival.was_awaited:
+                    (answer,) = client.call_many([(FIRST_LOOK.method, FIRST_LOOK.params)])
+                    if is_early(answer):
+                        raise answer
+                opened.pop_all()
+                return client
+        except PeernodeError as failure:
+            arrival.go_on(failure)
+        time.sleep(AGAIN_S)

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from .. import registry
-from ..sharing import shared_daemons
+from ..sharing import ACCESS, foreign_owner, shared_daemons
 from .errors import NoDaemon
 
 
@@ -39,7 +39,7 @@ def find_socket(
         raise NoDaemon(text, hint="its log says what it waits for")
     if not found:
         where = f" in cluster {cluster}" if cluster else ""
-        raise NoDaemon(f"no daemon runs here{where}", hint="start one with: peernode run")
+        raise none_here(f"no daemon runs here{where}")
     if len(found) > 1:
         here = found[0].cluster
         names = [one.name if one.cluster == here else f"{one.name} of {one.cluster}" for one in found[1:]]
@@ -58,6 +58,18 @@ def _by_name(
                 f"using node {node} of cluster {first} (others: {', '.join(rest)}); choose with --cluster or --socket"
             )
         return Path(named[0].socket)
-    others = ", ".join(daemon.name for daemon in found)
-    hint = f"running here: {others}" if others else "start one with: peernode run"
-    raise NoDaemon(f"no daemon named {node} runs here{named_by}", hint=hint)
+    text, others = f"no daemon named {node} runs here{named_by}", ", ".join(daemon.name for daemon in found)
+    raise NoDaemon(text, hint=f"running here: {others}") if others else none_here(text)
+
+
+def none_here(text: str) -> NoDaemon:
+    """Who starts a daemon beside that of another user writes into a cluster of his own."""
+    is_own_world = os.getuid() == 0 and "PEERNODE_HOME" in os.environ
+    if is_own_world or (owner := foreign_owner()) is None:
+        return NoDaemon(text, hint="start one with: peernode run")
+    way = (
+        f"run commands as that user: sudo -u {owner} peernode ..."
+        if os.getuid() == 0
+        else ACCESS.format(owner=owner)
+    )
+    return NoDaemon(f"{text} for this user, but one of the user {owner} does", hint=way)

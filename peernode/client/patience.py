@@ -1,15 +1,16 @@
-"""How long subscriptions wait for a daemon that has ended: it may be restarted, or replaced by a new version."""
+"""How long programs wait for a daemon: it may be restarted, replaced by a new version, or not be up yet."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 from ..registry import socket_path
 from .answers import Member
 from .errors import NoDaemon, PeernodeError
+from .methods import Request
 
 AGAIN_S = 0.1
 """The pause between two attempts to reach it."""
@@ -67,3 +68,29 @@ class Absence:
     def end(self) -> None:
         if self._was_told:
             self._say(f"the daemon at {self._path} is back")
+
+
+class Arrival:
+    """A daemon that may not be up yet, as when a machine starts everything at once. It is waited for `wait_s`."""
+
+    def __init__(self, wait_s: float | None, say: Callable[[str], None] = log) -> None:
+        self._until_s, self._say = time.monotonic() + (wait_s or 0), say
+        self.was_awaited = False
+        """Then it has only just begun, and is also asked whether it knows yet what there is: see `FIRST_LOOK`."""
+
+    def go_on(self, failure: PeernodeError) -> None:
+        """An attempt has failed. Raises the failure when there is no use in another one, or no time."""
+        may_pass = isinstance(failure, NoDaemon) or failure.retryable
+        if not may_pass or time.monotonic() >= self._until_s:
+            raise failure
+        if not self.was_awaited:
+            self.was_awaited = True
+            self._say(f"{failure.message}; waiting for it")
+
+
+FIRST_LOOK = Request[object]("kv.scan", {"prefix": b"", "limit": 1})
+"""It is refused, for a while, by a node that has still to hear from the others."""
+
+
+def is_early(answer: object) -> TypeGuard[PeernodeError]:
+    return isinstance(answer, PeernodeError) and "unsynced" in answer.details

@@ -40,12 +40,12 @@ class Wires:
 
     def for_calls(self) -> Wire:
         """The connection of this process. Raises Closed, and NoDaemon when a new one cannot be made."""
-        self._check()
+        self.check()
         process = this_process()
         return self._for_calls.get(process) or self._open(process)
 
     def subscribe(self, heard: Heard) -> Subscription:
-        self._check()
+        self.check()
         subscription = Subscription(self.path, heard, self.timeout_s, self._patience, self._session)
         self._subscriptions.add(ref(subscription, self._subscriptions.discard))
         self._end_if_closed(subscription)
@@ -76,7 +76,8 @@ class Wires:
         self._end_if_closed(wire)
         return wire
 
-    def _check(self) -> None:
+    def check(self) -> None:
+        """Raise Closed if it is."""
         if self._closed is not None:
             raise copy(self._closed)
 

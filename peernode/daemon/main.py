@@ -18,7 +18,6 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import TextIO
 
 import trio
 
@@ -40,13 +39,15 @@ from ..net.interfaces import ANY_HOST, reaches
 from ..net.listener import open_listener
 from ..options import RunOptions
 from ..sharing import group_number, make_folder, share, shared_path
-from ..text import one_line
 from .enrol import NotAllowed, change_cluster, found_cluster, join_cluster, read_ticket, ticket_for
 from .last_words import StartError, is_damage, last_words
 from .mending import mend
+from .neighbours import ask_beside_foreign, hint_at_others
 from .own_address import LOOPBACK, own_host
 from .redis_port import open_redis
 from .serve import Setup, serve
+from .supervisor import notify, notify_pause
+from .telling import say, tell
 
 DEFAULT_PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 100)
 FILES_WANTED = 4096
@@ -72,12 +73,14 @@ def run_daemon(options: RunOptions) -> int:
     try:
         options = with_name(options)
         if trio.run(run, options, RealWorld(), clock=MachineClock()):
+            notify_pause("starting again")
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
     except BaseException as raised:
         error = first_of(raised)
         if isinstance(error, KeyboardInterrupt):
             return 0 if terminated else 130
         if is_damage(error):
+            notify_pause("mending its store")
             try:
                 with opened(folder_path(options)) as folder:
                     done = mend(folder, error, time.time_ns() // 1_000_000)
@@ -89,6 +92,7 @@ def run_daemon(options: RunOptions) -> int:
         if (told := last_words(error, partial(folder_path, options))) is None:
             raise
         code, message, hint = told
+        notify(STATUS=message)
         if options.is_json:
             named = {"code": ERROR_CODES.get(code, "internal"), "message": message, "hint": hint}
             tell(sys.stderr, json.dumps({"error": named}, ensure_ascii=False))
@@ -134,6 +138,7 @@ async def run(options: RunOptions, world: World) -> bool:
             say(
                 f"{folder.database} is gone: this node has lost its keys, and gets those that other members hold"
             )
+        notify(STATUS="joining" if options.seeds or options.ticket else "starting")
         seeds, is_new = await enrol(options, folder, listens_at, world, log)
         follows = advertised is None and host in ANY_HOST
         if follows:
@@ -160,6 +165,7 @@ async def run(options: RunOptions, world: World) -> bool:
             data_dir=str(path),
         )
         register(registration)
+        setup.restore = partial(restore, registration, group)
         if follows:
             setup.on_moved = partial(register_moved, registration)
         try:
@@ -177,6 +183,18 @@ def register(registration: registry.Registration) -> None:
         say(
             f"clients find this node by --socket {registration.socket} alone, as it cannot be registered: {why}"
         )
+
+
+def restore(registration: registry.Registration, group: int | None) -> socket.socket | None:
+    """Make again what was cleaned away, as it is in /tmp and /run. Returns the new socket, if it took one."""
+    path = Path(registration.socket)
+    with suppress(OSError, StartError):  # it is tried again
+        if Path(registration.data_dir, "lock").exists():  # else somebody removes all of it
+            if not registry.is_registered(registration):
+                registry.register(registration)
+            if not os.path.lexists(path):
+                return open_socket(path, group)
+    return None
 
 
 def register_moved(registration: registry.Registration, address: str) -> None:
@@ -225,6 +243,7 @@ async def stop_on_signal(signals: AsyncIterator[int], stop: trio.Event) -> None:
     async for _ in signals:
         if stop.is_set():
             raise KeyboardInterrupt
+        notify(STOPPING=1)
         stop.set()
 
 
@@ -242,6 +261,7 @@ async def enrol(
             hint = "run it again with --ticket or --seed; to make a cluster of its own: peernode init"
             raise StartError(why, hint, code=7)
         if is_new:
+            ask_beside_foreign(options)
             found_cluster(folder, world)
             tell_cluster_key(folder)
             hint_at_others(options, folder.path, registry.running())
@@ -266,19 +286,6 @@ def tell_cluster_key(folder: Folder) -> None:
         f"new cluster: its key is {folder.cluster_key_file}",
         "keep a copy of that file elsewhere: it alone can expel members for good",
     )
-
-
-def hint_at_others(options: RunOptions, path: Path, others: list[registry.Registration]) -> None:
-    """Tell how to join another daemon that runs here, or to start one that has a folder: mostly that was meant."""
-    for other in others:
-        if other.cluster == options.cluster:
-            say(f"hint: {other.name} runs here too; to join it instead: peernode run --seed {other.address}")
-            return
-    stopped = [name for name in members_in(path.parent) if name != path.name]
-    if stopped and options.name is None and options.data_dir is None:
-        say(
-            f"hint: {', '.join(stopped)} ran here before; to start it instead: peernode run --name {stopped[0]}"
-        )
 
 
 async def listen(options: RunOptions, folder: Folder) -> trio.socket.SocketType:
@@ -371,6 +378,8 @@ def opened(path: Path) -> Iterator[Folder]:
         raise StartError(f"cannot use the folder {path}: {error.strerror}", hint) from None
     finally:
         os.umask(mask)
+    if folder.was_open:
+        say(f"{path} was open to its group, as some orchestrators make volumes: it is closed again")
     try:
         yield folder
     except FolderError as error:
@@ -448,15 +457,3 @@ def first_of(error: BaseException) -> BaseException:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return error
-
-
-def say(*lines: str) -> None:
-    for line in lines:
-        if line:
-            tell(sys.stderr, f"peernode: {one_line(line)}")
-
-
-def tell(out: TextIO, line: str) -> None:
-    """Print a line. Failing to (a full disk, a closed pipe) is no reason to stop serving."""
-    with suppress(OSError):
-        print(line, file=out, flush=True)

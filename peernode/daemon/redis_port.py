@@ -9,6 +9,7 @@ from ..net.address import join_address, split_address
 from ..options import RunOptions
 from ..pasted import as_utf8
 from .last_words import StartError
+from .telling import say
 
 LOOPBACK = ("localhost", "::1")
 PASSWORD_BYTES_MAX = 1024
@@ -50,4 +51,6 @@ def read_password(path: Path) -> bytes:
         raise StartError(
             f"{path} has no password in its first line, of at most {PASSWORD_BYTES_MAX} bytes", code=2
         )
+    if password != password.strip():
+        say(f"hint: the password in {path} begins or ends with a blank, which clients have to send, too")
     return password

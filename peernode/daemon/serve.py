@@ -44,6 +44,7 @@ from ..version import VERSION
 from .begin import Beginning, SilentRuntime, await_room
 from .own_address import follow_own_address
 from .store_thread import start_thread
+from .supervisor import keep_notified, notify
 
 
 @dataclass
@@ -69,6 +70,8 @@ class Setup:
     is_shared: bool = False
     """Whether a group may use the local socket, too."""
     redis: RedisSetup | None = None
+    restore: Callable[[], sockets.socket | None] | None = None
+    """Returns a new local socket if the file of the old one is gone."""
 
 
 async def serve(
@@ -103,6 +106,7 @@ async def serve(
         except StorageFull as full:
             hint = f"free space on the disk of {setup.folder.path}; until then only reads are answered"
             log.warning("store.full", why=str(full), hint=hint)
+            notify(STATUS=hint)
             node = await await_room(beginning, str(full), serve_reads, stop)
         if node is None:
             return False
@@ -146,7 +150,7 @@ def start_tasks(
     if setup.local is not None:
         api = open_api(runtime, setup)
         nursery.start_soon(cache.clean_up, api)
-        nursery.start_soon(serve_clients, setup.local, api, runtime.log, setup.is_shared)
+        nursery.start_soon(serve_clients, setup.local, api, runtime.log, setup.is_shared, setup.restore)
         if setup.redis is not None:
             nursery.start_soon(serve_redis, setup.redis, api, runtime.log)
     runtime.dispatch(Start(setup.seeds, setup.has_lost_store, setup.folder.others()))
@@ -186,6 +190,7 @@ async def tell_when_ready(
     if node.awaits_first_sync:
         runtime.log.warning("node.out_of_touch", why=OUT_OF_TOUCH.message, hint=OUT_OF_TOUCH.hint)
     on_ready(runtime, runtime.first_sync_from)
+    await keep_notified(runtime)
 
 
 async def first_sync(runtime: Runtime, seeds: tuple[str, ...]) -> None:
@@ -205,6 +210,7 @@ async def first_sync(runtime: Runtime, seeds: tuple[str, ...]) -> None:
             why = refusing or f"no member answers at {', '.join(seeds)}"
             hint = "start one of them, or name one that runs: peernode join H:P"
         runtime.log.warning("node.not_ready", why=why, hint=hint)
+        notify(STATUS=why)
         pause_s = min(NOT_READY_MAX_S, 2 * pause_s)
 
 

@@ -12,8 +12,8 @@
     lock            held while a daemon runs on the folder
     commits.N       empty: the database has seen N commits
 
-Files appear complete or not at all (written aside, synced, renamed); keys wider than 0600 are refused, as ssh
-does. `chain.pem` is written last: a folder with it is enrolled.
+Files appear complete or not at all (written aside, synced, renamed); keys that everybody may read are refused.
+`chain.pem` is written last: a folder with it is enrolled.
 """
 
 from __future__ import annotations
@@ -53,6 +53,8 @@ class Folder:
     def __init__(self, path: Path) -> None:
         self.path = path
         path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        self.was_open = path.stat().st_uid == os.getuid() and self.key_file.exists() and _close_to_group(path)
+        """Whether its group could get at it."""
         _refuse_others(path, "folder", "chmod 700")
         self._lock = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
@@ -293,6 +295,21 @@ def read_key(path: Path) -> NodeKey:
     """Read a key. Raises FileNotFoundError, ValueError when it is no key, FolderError when others may read it."""
     _refuse_others(path, "key", "chmod 600")
     return NodeKey.from_pem(path.read_bytes())
+
+
+def _close_to_group(folder: Path) -> bool:
+    """Undo what Kubernetes does for `fsGroup` at each start of a pod. Returns whether there was anything to undo.
+
+    What is open to everybody stays so, and is refused, as is a key that was opened alone: a person has done that.
+    """
+    modes = [path.stat().st_mode for path in (folder, *folder.glob("*.key"))]
+    if not modes[0] & 0o070 or any(mode & 0o007 for mode in modes):
+        return False
+    for path in (folder, *folder.iterdir()):
+        with suppress(FileNotFoundError, PermissionError):  # it is gone again, or another user's
+            if not path.is_symlink():
+                path.chmod(path.stat().st_mode & 0o700)
+    return True
 
 
 def _refuse_others(path: Path, what: str, mend: str) -> None:

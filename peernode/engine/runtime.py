@@ -60,6 +60,7 @@ from ..store.reader import Reader
 from .certificates import certify
 from .checks import Checks, Found
 from .dials import dial
+from .disk import Disk
 from .faults import FaultPoint
 from .folder import Folder
 from .losses import Losses
@@ -111,6 +112,7 @@ class Runtime:
         self.committer: Committer | None = None
         self.checks: Checks | None = None
         self.losses = Losses(folder, log)
+        self.disk = Disk(folder.path, log, trio.current_time)
         self.damaged, self.damage_seen = reader.damaged, set[Slot]()
         """Keys whose rows are damaged, and those of which a person knows that."""
         self.refusing_seeds: dict[str, str] = {}
@@ -235,12 +237,14 @@ class Runtime:
         if self.committer is None:
             return  # closed: nobody is left to be told
         match outcome:
-            case Stored(stages):
+            case Stored(stages, size, sync_s):
+                self.disk.stored(size, sync_s)
                 self._reader.committed(stages)
                 for hear in self.on_stored:
                     hear(stages)
                 self.dispatch(Durable(stages[-1].number))
-            case NotStored(why):
+            case NotStored(why, size):
+                self.disk.refused(size, why)
                 self.committer.acknowledge_failure()
                 self.dispatch(PersistFailed(why))
             case Broken(error):

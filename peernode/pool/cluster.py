@@ -39,7 +39,7 @@ class Several(Wires):
 
     def of(self, node: str) -> Wires:
         """Those to one node. Raises PeernodeError."""
-        self._check()
+        self.check()
         known = self._each.get(node)
         return known or self._each.setdefault(
             node, Wires(self._cluster.path_of(node), self._timeout_s, PATIENCE, self._cluster.route.session)

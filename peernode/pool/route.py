@@ -131,10 +131,10 @@ class Call(Generic[T]):
         had happened. An error that a node answers is no failure."""
         node = self._route.choose(self._request.method, self._tried)
         self._tried, self._is_sent = (*self._tried, node), False
-        breaker = self._route.breaker(node)
+        breaker, under_way = self._route.breaker(node), self._route.balancer.under_way
         is_last_resort = breaker.state != "closed" and self._route.well() <= {node}
         try:
-            self._route.balancer.under_way[self] = node
+            under_way[self] = node
             with nullcontext() if is_last_resort else breaker:
                 yield node
             if is_last_resort:
@@ -148,7 +148,7 @@ class Call(Generic[T]):
             self._route.broke_off(node)
             raise
         finally:
-            self._route.balancer.under_way.pop(self, None)
+            under_way.pop(self, None)  # no signal comes before a single step
 
     def sent(self) -> None:
         """The node of this attempt may have got it."""

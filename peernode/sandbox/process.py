@@ -65,7 +65,7 @@ def _handle(pid: int) -> Iterator[int | None]:
     try:
         handle = os.pidfd_open(pid) if hasattr(os, "pidfd_open") else None
     except OSError as error:
-        if error.errno != errno.ENOSYS:
+        if error.errno not in (errno.ENOSYS, errno.EPERM):  # older containers forbid what they do not know
             raise
         handle = None
     try:

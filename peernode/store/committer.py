@@ -26,15 +26,18 @@ from .writer import StorageFull, Writer
 
 
 class Stored(msgspec.Struct, frozen=True):
-    """These commits are durable."""
+    """These commits are durable. `size`: the bytes of their values. `sync_s`: how long the disk took, if known."""
 
     stages: tuple[Stage, ...]
+    size: int = 0
+    sync_s: float = 0.0
 
 
 class NotStored(msgspec.Struct, frozen=True):
     """Commits failed, and with them all that were staged until the core hears of it."""
 
     why: str
+    size: int = 0
 
 
 class Broken(msgspec.Struct, frozen=True):
@@ -64,14 +67,15 @@ class Group:
             self.stages.append(stage)
             rows += len(stage.rows)
             size += _size(stage)
+        self._size = size
 
     def apply(self, writer: Writer) -> Stored | NotStored:
         """Any other error is raised."""
         try:
             writer.apply(self.stages)
         except StorageFull as full:
-            return NotStored(str(full))
-        return Stored(tuple(self.stages))
+            return NotStored(str(full), self._size)
+        return Stored(tuple(self.stages), self._size)
 
 
 class ThreadCommitter:
@@ -135,6 +139,8 @@ class ThreadCommitter:
             outcome = Group(item[1], take).apply(self._writer)
             if isinstance(outcome, NotStored):
                 failures += 1
+            else:
+                outcome = Stored(outcome.stages, outcome.size, self._writer.sync_s)
             self._deliver(outcome)
             self._writer.wal.shorten()
 

@@ -167,7 +167,10 @@ def _migrate(connection: sqlite3.Connection, path: Path, say: Say) -> None:
         (version,) = connection.execute("SELECT value FROM mark WHERE name = 'software'").fetchone()
         written = f"{path} was written by peernode {version.decode()} in schema {found}"
         reads = f"this is {VERSION} and reads up to schema {SCHEMA}"
-        raise WrongSchema(f"{written}; {reads}", "start it with that version, or a later one")
+        hint = "start it with that version, or a later one"
+        if (copy := path.with_name(f"{path.name}.v{SCHEMA}")).exists():
+            hint += f"; or remove its -wal and -shm, and put {copy.name} in its place: it is from before the upgrade"
+        raise WrongSchema(f"{written}; {reads}", hint)
     if found > 0:
         copy = _keep_copy(connection, path, found)
         say(f"schema {found} becomes {SCHEMA}; the file as it was is {copy}: delete it when all is well")

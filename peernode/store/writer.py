@@ -9,6 +9,7 @@ last successful sync left. That holds for checkpoints, too: see wal.py.
 from __future__ import annotations
 
 import sqlite3
+import time
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -49,6 +50,8 @@ class Writer:
         """The inode numbers of these files, as of the first commit."""
         self._size = 0
         """That of the database, after the last commit."""
+        self.sync_s = 0.0
+        """How long the last commit has waited for the disk."""
         self._count = Count(path.parent)
         marks = dict(self._connection.execute("SELECT name, value FROM mark"))
         stored = marks.get(COMMITS_MARK, b"")
@@ -92,7 +95,9 @@ class Writer:
         try:
             self._connection.execute("BEGIN IMMEDIATE")
             self._write(stages)
+            began_s = time.monotonic()
             self._connection.execute("COMMIT")
+            self.sync_s = time.monotonic() - began_s
             self._commits += 1
             self._count.set(self._commits)
         except sqlite3.OperationalError as error:

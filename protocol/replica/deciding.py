@@ -160,8 +160,8 @@ class Deciding(Part):
                 return seen
             left = [it for it in living if it.number > seen.get(it.name, 0)]
             return undecided(write.keyspace, key, len(living)) if len(left) >= SIBLINGS_MAX else None
-        if keyspace.policy == MANUAL and len(living) > 1:
-            return undecided(write.keyspace, key, len(living))
+        if keyspace.policy == MANUAL and len(known.distinct) > 1:
+            return undecided(write.keyspace, key, len(known.distinct))
         if not living:
             return check_conditions(None, *conditions(write), 0)
         first = living[0].entry

@@ -92,6 +92,14 @@ class Versions:
         self.living = [it for it in self.siblings if it.entry.value is not None]
         """The siblings that have a value."""
 
+    @property
+    def distinct(self) -> list[Version]:
+        """The first of those with each value: who have written the same have nothing to decide."""
+        first: dict[bytes | None, Version] = {}
+        for version in self.living:
+            first.setdefault(version.entry.value, version)
+        return list(first.values())
+
     def seen_by(self, versions: Iterable[Version]) -> Seen:
         """What somebody has seen who knows these versions: also what they had seen.
 
@@ -121,7 +129,7 @@ class Versions:
 
     def shown(self, mark: int) -> Shown | None:
         """What readers see by the rule of this mark: the first value, or one that is alone; None: there is none."""
-        living = self.living
+        living = self.distinct
         if not living:
             return None
         is_decided = len(living) == 1 or mark == MARKS[FWW]
@@ -237,7 +245,9 @@ def seen_in(context: str, slot: Slot, versions: Versions) -> Seen | Refused:
     A version that is not here any more was covered by another one. Who has seen it has not seen that.
     """
     if _VERSION.fullmatch(context):
-        return versions.seen_by(it for it in versions.all if version_text(it.entry) == context)
+        named = [it for it in versions.all if version_text(it.entry) == context]
+        values = {it.entry.value for it in named if it in versions.living}
+        return versions.seen_by([*named, *(it for it in versions.living if it.entry.value in values)])
     try:
         padded = context + "=" * (-len(context) % 4)
         digest, pairs = _context.decode(urlsafe_b64decode(padded))

@@ -92,6 +92,11 @@ async def hear_later(node: peernode.AsyncClient, kind: str) -> None:
             assert text in (await anext(notices)).params.values()
 
 
+def register(node: peernode.Client) -> None:
+    with node.register(text := own_text(), text):
+        assert node.get(text).value == text
+
+
 def choose(balancer: peernode.Weighted[str]) -> None:
     with balancer.use() as node:
         assert node in balancer.nodes
@@ -155,6 +160,7 @@ def things(daemons: Daemons) -> Iterator[dict[str, Use]]:
                 for kind in ("AsyncChanges", "AsyncEvents", "AsyncNotices")
             },
             "Transaction": partial(transact, node),
+            "Presence": partial(register, node),
             "Lease": partial(node.renew, lease),
             "CircuitBreaker": partial(guard, peernode.CircuitBreaker(counts=LookupError)),
             "HealthCheck": lambda: wait_until(lambda: check.state == "healthy", STUCK_S),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import signal
 import time
@@ -181,6 +182,10 @@ def test_two_alone_ten_minutes_apart_agree(daemons: Daemons, tmp_path: Path) -> 
     wait_until(lambda: equal_digests(nodes))
     assert clock_of(a)["suspect"]
     assert clock_of(b)["suspect"]
+    for node, other in ((a, r"b -\d+"), (b, r"a \+\d+")):
+        with node.connect() as client:
+            (reason,) = (it for it in client.health()["reasons"] if "clock" in it)
+        assert re.search(rf"\({other}\.\d s\), and no majority says which is right", reason)
 
 
 @pytest.fixture

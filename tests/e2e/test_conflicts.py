@@ -285,3 +285,24 @@ def test_what_lost_in_an_ordinary_keyspace_can_be_had_back(daemons: Daemons) -> 
             wait_until(lambda n=node: value(n, "motd") == b"a" and undecided(n) == {}, 20)
         with pytest.raises(NotFound, match="nothing has lost"):
             one.resolve("motd", "again")
+
+
+def test_equal_values_are_no_conflict(daemons: Daemons) -> None:
+    """Nobody has to decide, and who writes over the one that was read has replaced both."""
+    a, b = daemons.all
+    with a.connect() as one, b.connect() as other:
+        split(daemons)
+        for node in (one, other):
+            for keyspace in ("notes", "claims", "default"):
+                node.put("same", "v", keyspace=keyspace)
+            node.put("read", "v", **NOTES)
+        one.put("again", "v")
+        other.put("again", "w")
+        put_apart(daemons, "differs")
+        one.get("same", after=other.token())
+        other.put("again", "v")
+        wait_until(lambda: undecided(one).keys() == {"differs"})
+        assert one.get("same", **NOTES).value == b"v"
+        one.put("same", "next", **NOTES)
+        one.put("read", "next", context=one.get("read", **NOTES).version, **NOTES)
+        assert [one.get(key, **NOTES).value for key in ("same", "read")] == [b"next", b"next"]

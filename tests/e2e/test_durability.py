@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import sqlite3
@@ -168,6 +169,39 @@ def test_a_start_on_a_full_disk_serves_reads(end: Callable[[Daemon], object], da
                 assert accepted(node, "color", "red")
         finally:
             a.kill()
+
+
+def test_a_slow_disk_is_told(daemons: Daemons) -> None:
+    """In the log, by `health`, and with its figure in `status`."""
+    a = daemons("a")
+    slow = ("-e", "inject=fdatasync,fsync:delay_exit=300ms", "-P", f"{a.folder}/store.sqlite-wal")
+    with traced(a, "fdatasync,fsync", prefix=slow), a.connect(timeout_s=30) as node:
+        for _ in range(3):
+            node.put("k", "v")
+        (reason,) = node.health()["reasons"]
+        assert reason.startswith("the disk is slow: each write waits")
+        assert node.status()["sync_ms"] >= 300
+    assert " warning store.slow " in a.log.read_text()
+
+
+def test_a_disk_is_full_until_it_has_room(daemons: Daemons) -> None:
+    """A small write that finds a gap does not end that. It is a warning, and logged once."""
+    a = daemons("a")
+    with small_disk(a.folder):
+        try:
+            (a.folder / "ballast").write_bytes(bytes(1400 << 10))
+            with a.start().connect() as node:
+                wait_until(lambda: not accepted(node, "large", "x" * 250_000 + os.urandom(8).hex()))
+                wait_until(lambda: accepted(node, "small", "v"))
+                assert (node.status()["store"], node.health()["healthy"]) == ("full", False)
+                (a.folder / "ballast").unlink()
+                assert (node.status()["store"], node.health()["healthy"]) == ("ok", True)
+        finally:
+            a.kill()
+    assert re.findall(r"\w+ store\.(?:failed|works)", a.log.read_text()) == [
+        "warning store.failed",
+        "info store.works",
+    ]
 
 
 @contextmanager

@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import subprocess
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -116,6 +117,11 @@ def test_a_person_vouches_for_folders_that_were_only_moved(cluster: Daemons) -> 
     with a.connect() as client:
         wait_until(lambda: client.status()["links"] == 2)
         assert voting(client) == set()
+        with ThreadPoolExecutor() as threads:
+            calls = [("set", "y", "1"), ("get", "x", "--level", "quorum")]
+            for done in threads.map(lambda it: cluster.command(*it, "--keyspace", "bank"), calls):
+                assert "cannot vote on the keyspace bank" in done.stderr
+                assert "only moved: peernode keyspace vouch" in done.stderr
         for daemon in (a, b):
             done = cluster.command("keyspace", "vouch", "--node", daemon.name)
             assert (done.returncode, done.stderr) == (0, "this node votes again\n")

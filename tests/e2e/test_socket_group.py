@@ -5,6 +5,8 @@ from __future__ import annotations
 import multiprocessing
 import os
 import socket
+import subprocess
+import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -15,7 +17,8 @@ from peernode.client import Client, PeernodeError, find_socket
 from peernode.faces.socket.methods import METHODS
 from peernode.sharing import FOLDER, group_number, is_trusted, share
 
-from .daemons import Daemon, Daemons, daemons_in
+from .daemons import Daemon, Daemons, daemons_in, environment
+from .hosts import hosts
 
 pytestmark = [
     pytest.mark.skipif(os.getuid() != 0, reason="only root can be another user"),
@@ -155,3 +158,39 @@ def test_only_a_place_that_is_safe_is_trusted(monkeypatch: pytest.MonkeyPatch) -
             found.append(is_trusted(path, os.getuid()))
         assert found == [True, False, False]
         assert not is_trusted(path, USER)
+
+
+def test_another_user_hears_whose_daemon_runs_here(daemons: Daemons) -> None:
+    """And how to get at it. He founds no second cluster beside it, unless he says so."""
+    reading = (
+        "--inh-caps=+dac_read_search",
+        "--ambient-caps=+dac_read_search",
+    )  # Python may lie in root's home
+    with hosts(1) as (host,), TemporaryDirectory() as home:
+        os.chown(home, USER, USER)
+        daemons("a").start(listen=None, prefix=host.prefix)
+        become = ("setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", *reading)
+        command = [*host.prefix, *become, sys.executable, "-P", "-m", "peernode"]
+        env = environment(Path(home))
+
+        done = subprocess.run(
+            [*command, "set", "k", "v"], env=env, capture_output=True, text=True, timeout=30
+        )
+        assert (done.returncode, "but one of the user root does" in done.stderr) == (4, True)
+        assert "ask root to start it with --socket-group GROUP" in done.stderr
+        done = subprocess.run([*command, "run"], env=env, capture_output=True, text=True, timeout=30)
+        assert (done.returncode, "this would found a second cluster" in done.stderr) == (7, True)
+
+        terminal, its_side = os.openpty()
+        streams = {"stdin": its_side, "stderr": its_side, "stdout": subprocess.PIPE}
+        with subprocess.Popen(["setsid", "--ctty", *command, "run"], env=env, **streams) as second:
+            try:
+                said = b""
+                while b"[y/N]" not in said:
+                    said += os.read(terminal, 4096)
+                os.write(terminal, b"y\n")
+                assert second.stdout.readline().startswith(b"ready ")
+            finally:
+                second.kill()
+                os.close(terminal)
+                os.close(its_side)

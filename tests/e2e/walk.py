@@ -88,6 +88,7 @@ WAYS: dict[str, Ways] = {
     "txn list": Ways(),
     "txn show": Ways("{txid}", "{other_txid}", "nonsense"),
     "lock": Ways("{word} -- true", None, "{held} --wait 0s -- true"),
+    "register": Ways("{word} up -- true", None, "{word} -- nosuch"),
     "invite": Ways("", None, "--uses 0"),
     "join": Ways("127.0.0.1:1", None, ""),
     "members": Ways("", None, "--state daed"),

@@ -8,7 +8,7 @@ from hashlib import sha256
 import msgspec
 import pytest
 
-from peernode.protocol.effects import Disconnect, LogLine, Reply, Send, Stage
+from peernode.protocol.effects import Disconnect, Reply, Send, Stage
 from peernode.protocol.errors import Fault, Refused
 from peernode.protocol.identity.tickets import JoinChallenge, Ticket, challenge_answer
 from peernode.protocol.inputs import Barrier, Delete, Put, Tick
@@ -168,18 +168,6 @@ def test_a_full_disk_is_an_answer() -> None:
     assert isinstance(batch, Batch)
     assert (batch.first, batch.last, [row.seq for row in batch.rows]) == (2, 4, [4])
     assert rig.node.store_failed == ""
-
-
-def test_a_full_disk_is_logged_once() -> None:
-    """Not for each write that is refused: the log may lie on the same disk. Its end is logged, too."""
-    rig, logged = linked(), list[LogLine]()
-    for _ in range(3):
-        rig.handle(put())
-        logged += of(rig.fail(), LogLine)
-    rig.handle(put())
-    logged += of(rig.commit(), LogLine)
-
-    assert logged == [LogLine("store.failed", (("why", "disk full"),)), LogLine("store.works", ())]
 
 
 def test_a_write_judged_by_a_lost_one_is_lost_with_it() -> None:

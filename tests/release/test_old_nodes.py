@@ -15,6 +15,7 @@ from msgpack import unpackb
 
 from peernode.client import Client, Conflict, PeernodeError
 from peernode.protocol.replica.folds import FOLD
+from peernode.version import VERSION
 
 from ..e2e.clusters import value
 from ..e2e.daemons import Daemon, Daemons
@@ -303,3 +304,18 @@ def restart(node: Daemon, others: tuple[Daemon, Daemon]) -> None:
         wait_until(lambda: missed.keys() <= everything(client).keys())
         wait_until(lambda: missed.keys() <= everything(client, "bank").keys())
     wait_until(lambda: all(reaches_all(each) for each in (node, *others)))
+
+
+def test_members_shows_who_is_left_to_upgrade(daemons: Daemons, then: str) -> None:
+    """Only while there is one. Such a node passes on tickets for programs, and counts them as no keys."""
+    new = daemons("new").start()
+    assert "VERSION" not in daemons.command("members", "--node", "new").stdout
+    with released(then):
+        old = daemons("old").start("--seed", new.address)
+    head, *rows = (line.split() for line in daemons.command("members", "--node", "new").stdout.splitlines())
+    assert [row[head.index("VERSION")] for row in rows] == [VERSION, "0.1.0"]
+    assert daemons.command("invite", "--client", "--node", "new").returncode == 0
+    with new.connect() as node, old.connect() as there:
+        node.put("k", "v", acks=1)
+        assert (there.status()["keys"], there.health()["healthy"]) == (1, True)
+    assert digest(new) == digest(old)

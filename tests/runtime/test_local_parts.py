@@ -25,7 +25,7 @@ from peernode.api.members import change_view
 from peernode.api.names import name_of
 from peernode.api.notices import Subscription
 from peernode.api.params import NoParams
-from peernode.api.status import vacancies
+from peernode.api.vacancies import vacancies
 from peernode.faces.socket.connection import Client
 from peernode.faces.socket.methods import METHODS, Answer, Method
 from peernode.faces.socket.params import read
@@ -358,8 +358,8 @@ def test_a_voter_that_cannot_vote_any_more_is_no_health(change: dict[str, object
 
     rig.receive(c, c.announces(1, **change))
     expected = ["c cannot vote on the keyspace bank"] if change else []
-    assert [why.split(";")[0] for why in vacancies(api)] == expected
+    assert [it.told for it in vacancies(api)] == expected
 
     rig.lose(c)
     rig.receive(b, b.says(Forgotten([(c.node_id, c.run, 1)])))
-    assert [why.split(";")[0] for why in vacancies(api)] == ["c cannot vote on the keyspace bank"]
+    assert [it.told for it in vacancies(api)] == ["c cannot vote on the keyspace bank"]

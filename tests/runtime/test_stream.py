@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import socket
 import struct
+import subprocess
+import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import nullcontext
 from pathlib import Path
@@ -292,3 +294,17 @@ async def test_a_peer_that_reads_nothing_is_stuck_and_still_told_why(
         far.socket.close()
     assert frames[-1] == (Kind.CLOSE, b"stuck")
     assert {payload for _, payload in frames[:-1]} == {bytes(10_000)}
+
+
+def test_little_waits_in_the_kernel_whatever_python_was_built_with() -> None:
+    """Those of conda have no name for the option, and heartbeats would wait behind all bulk."""
+    program = """if True:
+        import socket, ssl, trio
+        vars(socket).pop("TCP_NOTSENT_LOWAT", None)
+        vars(trio.socket).pop("TCP_NOTSENT_LOWAT", None)
+        from peernode.net.stream import Stream
+        sock = trio.socket.from_stdlib_socket(socket.socket())
+        Stream(sock, ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), server_side=True)
+        print(sock.getsockopt(socket.IPPROTO_TCP, 25))
+    """
+    assert subprocess.check_output([sys.executable, "-P", "-c", program]) == b"16384\n"

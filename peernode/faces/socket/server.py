@@ -33,6 +33,10 @@ from .rpc import complaint, encode
 ACCEPT_AGAIN_S = 0.1
 ACCEPTS_MAX = 64
 """How many new clients are accepted in one round."""
+RESTORE_S = 1.0
+
+Restore = Callable[[], socket.socket | None]
+"""Returns a new listener if the file of the old one is gone."""
 
 
 def open_listener(path: Path) -> socket.socket:
@@ -52,11 +56,15 @@ def open_listener(path: Path) -> socket.socket:
     return listener
 
 
-async def serve(listener: socket.socket, api: Api, log: Log, is_shared: bool = False) -> None:
+async def serve(
+    listener: socket.socket, api: Api, log: Log, is_shared: bool = False, restore: Restore | None = None
+) -> None:
     """Accept and serve clients until cancelled. `is_shared`: also those of users whom the socket file lets in."""
     async with trio.open_nursery() as nursery:
         clients = Clients(listener, api, log, nursery, is_shared)
         nursery.start_soon(clients.serve_waiting)
+        if restore is not None:
+            nursery.start_soon(clients.stay_reachable, restore)
         await clients.serve()
 
 
@@ -111,6 +119,17 @@ class Clients:
                     client.resume()
             self.flush()
             await trio.lowlevel.checkpoint()
+
+    async def stay_reachable(self, restore: Restore) -> None:
+        """Those who are connected stay so."""
+        while True:
+            await trio.sleep(RESTORE_S)
+            if self._listener.fileno() in self._ready and (listener := restore()) is not None:
+                self.log.warning("socket.restored", why="its file was removed", socket=self.api.socket)
+                self.watch(self._listener, READ, 0, self._accept)
+                self._listener.close()
+                self._listener = listener
+                self.watch(listener, 0, READ, self._accept)
 
     def flush(self) -> None:
         """Send the answers that were gathered in this round.

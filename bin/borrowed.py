@@ -1,0 +1,24 @@
+"""For bin/bootstrap: prints the folders in which this Python has all that peernode needs, or exits with 1.
+
+With --names it prints what that is.
+"""
+
+import re
+import sys
+import tomllib
+from importlib.metadata import distribution
+from pathlib import Path
+
+
+def numbers(version: str) -> list[int]:
+    return [int(number) for number in re.findall(r"\d+", version)]
+
+
+needs = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]["dependencies"]
+if "--names" in sys.argv:
+    print(*needs)
+    sys.exit()
+for name, least in (need.split(">=") for need in needs):
+    if numbers(distribution(name).version) < numbers(least):
+        sys.exit(1)
+print(*(folder for folder in sys.path if folder.endswith("-packages")), sep="\n")

@@ -1,0 +1,57 @@
+"""register: a key that is there while a command runs."""
+
+from __future__ import annotations
+
+import os
+import time
+
+import click
+
+from .children import GRACE_S, Forwarding, Offspring, guarded, shell_code
+from .common import Context, Duration, client_command
+from .input.typed import encoded
+from .keys import KEYSPACE
+from .watch import BeforeCommand
+
+
+@client_command("register", BeforeCommand)
+@KEYSPACE
+@click.option(
+    "--silence",
+    type=Duration(),
+    metavar="10s",
+    help="Also hide it where this node was not heard for so long.",
+)
+@click.argument("key")
+@click.argument("value", default="", metavar="[VALUE] [-- CMD...]")
+def register(
+    context: Context, command: list[str], key: str, value: str, keyspace: str | None, silence: int | None
+) -> int:
+    """Keep KEY in the store while CMD runs, and exit with CMD's code; without CMD until ^C.
+
+    The key is gone on all nodes when CMD ends or crashes, when this is killed, and while this node is dead. It waits
+    for a daemon that is not up yet, and writes the key again when that was restarted.
+
+    \b
+    peernode register backends/10.0.0.4:80 v7 -- ./serve --port 80
+    """
+    silence_s = None if silence is None else silence / 1000
+    offspring = Offspring()
+    with (
+        guarded(offspring) as guard,  # it forks, so before there is a thread
+        context.connect_to_listen() as node,
+        node.register(encoded(key), encoded(value), keyspace=keyspace, silence=silence_s),
+    ):
+        if not command:
+            context.output.say("registered; ^C ends it")
+            for _ in context.stream(lambda left_s: time.sleep(min(left_s or 60, 60))):
+                pass
+        with Forwarding() as signals:
+            child = offspring.start(command, {})
+            os.write(guard, str(child.pid).encode())
+            signals.forward_to(child)
+            code = child.wait()
+            offspring.pid = None  # another process may have it now
+            if signals.came:
+                offspring.end(GRACE_S)
+    return shell_code(code)

@@ -1,0 +1,51 @@
+"""Other daemons of this machine. Who is about to found a cluster has mostly meant one of them."""
+
+from __future__ import annotations
+
+import os
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from .. import registry
+from ..engine.folder import members_in
+from ..net.address import DEFAULT_PORT
+from ..options import RunOptions
+from ..sharing import ACCESS, user_at_port
+from .last_words import StartError
+from .telling import say
+
+
+def ask_beside_foreign(options: RunOptions) -> None:
+    """Raise StartError where another user's daemon has the usual port, unless a second cluster is wanted."""
+    is_meant = options.listen is not None or options.data_dir is not None or options.cluster != "dev"
+    if is_meant or (owner := user_at_port(DEFAULT_PORT)) is None:
+        return
+    why = f"a daemon of the user {owner} runs here, at port {DEFAULT_PORT}; this would found a second cluster"
+    if has_terminal():
+        say(why, f"hint: {ACCESS.format(owner=owner)}", "found a second cluster all the same? [y/N]")
+        if sys.stdin.readline().strip().lower() in ("y", "yes"):
+            return
+    raise StartError(
+        why, f"{ACCESS.format(owner=owner)}; for a cluster of your own first: peernode init", code=7
+    )
+
+
+def has_terminal() -> bool:
+    """Whether somebody sees a question, and can answer it: a job in the background would be stopped."""
+    with suppress(OSError):
+        return sys.stderr.isatty() and os.tcgetpgrp(sys.stdin.fileno()) == os.getpgrp()
+    return False
+
+
+def hint_at_others(options: RunOptions, path: Path, others: list[registry.Registration]) -> None:
+    """Tell how to join another daemon that runs here, or to start one that has a folder."""
+    for other in others:
+        if other.cluster == options.cluster:
+            say(f"hint: {other.name} runs here too; to join it instead: peernode run --seed {other.address}")
+            return
+    stopped = [name for name in members_in(path.parent) if name != path.name]
+    if stopped and options.name is None and options.data_dir is None:
+        say(
+            f"hint: {', '.join(stopped)} ran here before; to start it instead: peernode run --name {stopped[0]}"
+        )

@@ -1,0 +1,71 @@
+"""How the disk of the store is: slow, or full. It is logged when either begins and ends, and `health` tells it.
+
+A disk is still full when a small write has found a gap. That is over when there is room where there was none; and
+where the file system never knew of it, as with a quota, when as much was stored as was refused, or after a while.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections import deque
+from collections.abc import Callable
+from math import inf
+from pathlib import Path
+
+from ..limits import DISK_ROOM_BYTES_MIN, DISK_SLOW_S, DISK_TROUBLE_S
+from ..log import Log
+
+SYNCS = 3
+"""So many in a row have to be slow: any disk is, once."""
+
+
+class Disk:
+    """`now_s` is the monotonic clock."""
+
+    def __init__(self, folder: Path, log: Log, now_s: Callable[[], float]) -> None:
+        self._folder, self._log, self._now_s = folder, log, now_s
+        self._syncs_s: deque[float] = deque([0.0], maxlen=SYNCS)
+        self._synced_s = self._refused_s = -inf
+        self._why_full, self._had_room, self._refused_bytes = "", False, 0
+
+    @property
+    def sync_s(self) -> float:
+        """How long the quickest of the last syncs took."""
+        return min(self._syncs_s)
+
+    @property
+    def is_slow(self) -> bool:
+        return self.sync_s > DISK_SLOW_S and self._now_s() < self._synced_s + DISK_TROUBLE_S
+
+    def why_full(self) -> str:
+        """Empty: it is not."""
+        is_long_ago = self._now_s() > self._refused_s + DISK_TROUBLE_S
+        if self._why_full and (is_long_ago or not self._had_room) and self._has_room():
+            self._works()
+        return self._why_full
+
+    def stored(self, size: int, sync_s: float) -> None:
+        was_slow = self.sync_s > DISK_SLOW_S
+        self._syncs_s.append(sync_s)
+        self._synced_s = self._now_s()
+        if self.is_slow and not was_slow:
+            self._log.repeated("store.slow", sync_ms=f"{self.sync_s * 1000:.0f}", folder=str(self._folder))
+        if self.why_full() and self._had_room and size >= self._refused_bytes:
+            self._works()
+
+    def refused(self, size: int, why: str) -> None:
+        if not self._why_full:  # not once for each write: the log may lie on the same disk
+            self._log.warning("store.failed", why=why, hint=f"free space on the disk of {self._folder}")
+        self._why_full, self._had_room, self._refused_s = why, self._has_room(), self._now_s()
+        self._refused_bytes = max(self._refused_bytes, size)
+
+    def _works(self) -> None:
+        self._why_full, self._refused_bytes = "", 0
+        self._log.event("store.works")
+
+    def _has_room(self) -> bool:
+        try:
+            total, _, free = shutil.disk_usage(self._folder)
+        except OSError:
+            return False
+        return free >= min(DISK_ROOM_BYTES_MIN, total // 8)
