@@ -93,3 +93,7 @@ with nodes(3) as home, ExitStack() as stack:
     until(lambda: answering() == ALL, "the backend gets requests again")
     check(len(failed()) == len(errors), "no request fails when haproxy is reloaded")
     print("n3 and its backend are back, and get requests again. None has failed since.")
+
+    backends["n2"].kill()
+    until(lambda: answering() == ALL - {"n2"}, "haproxy asks the others alone")
+    print("The backend beside n2 crashes alone, and haproxy asks it no more.")
