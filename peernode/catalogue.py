@@ -1,4 +1,4 @@
-"""What is known of each method of the local socket, but for how it works. Faces and clients take it from here."""
+"""All methods, a row for each. Faces, clients and the documents take from here what they have to know of one."""
 
 from __future__ import annotations
 
@@ -13,12 +13,17 @@ class Kind(NamedTuple):
     of_node: it speaks of what one node has by itself.
     is_shared: other users may call it, whom `run --socket-group` lets in. That is all that uses the cluster, and
         nothing that changes who belongs to it, how it decides, or whether this node runs.
+    function: the one in `api/` that answers it, where that is not called like the method.
     """
 
     reads: bool = False
     after: str | None = None
     of_node: bool = False
     is_shared: bool = False
+    function: str = ""
+
+    def by(self, function: str) -> Kind:
+        return self._replace(function=function)
 
 
 ASK = Kind(reads=True, is_shared=True)
@@ -30,26 +35,26 @@ OWN = USE._replace(of_node=True)
 OPERATE = Kind()
 
 CATALOGUE = {
-    "api.info": ASK,
-    "node.status": ASK,
-    "node.health": ASK,
-    "node.tags": Kind(of_node=True),
-    "members.list": ASK,
+    "api.info": ASK.by("status.info"),
+    "node.status": ASK.by("status.status"),
+    "node.health": ASK.by("status.health"),
+    "node.tags": Kind(of_node=True).by("tags.tags"),
+    "members.list": ASK.by("members.list_all"),
     "members.subscribe": ASK,
     "kv.put": WRITE,
-    "kv.get": READ,
+    "kv.get": READ.by("tracking.get_for"),
     "kv.delete": WRITE,
-    "kv.incr": WRITE,
-    "kv.touch": WRITE,
+    "kv.incr": WRITE.by("amend.incr"),
+    "kv.touch": WRITE.by("amend.touch"),
     "kv.mput": WRITE,
     "kv.mget": READ,
     "kv.scan": PAGE,
-    "kv.conflicts": PAGE,
-    "kv.resolve": WRITE,
+    "kv.conflicts": PAGE.by("conflicts.conflicts"),
+    "kv.resolve": WRITE.by("conflicts.resolve"),
     "kv.token": READ,
-    "kv.watch": READ,
+    "kv.watch": READ.by("watch.watch"),
     "keyspace.create": Kind(after="after"),
-    "keyspace.list": READ,
+    "keyspace.list": READ.by("keyspace.list_all"),
     "keyspace.show": READ,
     "keyspace.voters": OPERATE,
     "keyspace.primary": OPERATE,
@@ -58,7 +63,7 @@ CATALOGUE = {
     "keyspace.vouch": OPERATE,
     "txn.commit": WRITE,
     "txn.status": ASK,
-    "txn.list": ASK,
+    "txn.list": ASK.by("txn.list_doubtful"),
     "lock.acquire": OWN,
     "lock.renew": OWN,
     "lock.release": OWN,
@@ -79,7 +84,7 @@ CATALOGUE = {
     "cache.stats": OWN,
     "cache.subscribe": OWN,
     "ticket.create": OPERATE,
-    "ticket.list": OPERATE,
+    "ticket.list": OPERATE.by("ticket.list_all"),
     "ticket.revoke": OPERATE,
     "cluster.join": OPERATE,
     "cluster.leave": OPERATE,
@@ -87,3 +92,5 @@ CATALOGUE = {
     "cluster.revoke": OPERATE,
     "faults.reload": OPERATE,
 }
+FOR_TESTS = {"faults.reload"}
+"""Only a daemon with a fault point has them: see engine/faults.py."""

@@ -17,6 +17,7 @@ import click
 import pytest
 
 import peernode
+from peernode.catalogue import CATALOGUE
 from peernode.cli.root import MODULES, root
 from peernode.client import errors
 from peernode.protocol.node import Node
@@ -290,7 +291,10 @@ def test_no_module_is_dead() -> None:
     commands = {
         f"peernode.cli.{module}" for module in MODULES.values()
     }  # loaded by name when they are called
-    waiting = ["peernode.__main__", "peernode.client", "peernode.tunnel.beside", *commands]
+    methods = {
+        f"peernode.api.{(kind.function or name).partition('.')[0]}" for name, kind in CATALOGUE.items()
+    }
+    waiting = ["peernode.__main__", "peernode.client", "peernode.tunnel.beside", *commands, *methods]
     reached: set[str] = set()
     while waiting:
         name = waiting.pop()

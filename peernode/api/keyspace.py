@@ -105,7 +105,7 @@ def create(api: Api, params: KeyspaceCreate, answer: Answer[Keyspace]) -> None:
     api.dispatch(CreateKeyspace(reply, params.name, params.policy, params.voters))
 
 
-def list_all(api: Api, _: Params, answer: Answer[list[Keyspace]]) -> None:
+def list_all(api: Api, _: KeyspaceList, answer: Answer[list[Keyspace]]) -> None:
     """Answer with all keyspaces that were created or hold keys. Two with the same name are in conflict."""
 
     def read() -> None:

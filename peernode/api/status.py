@@ -11,6 +11,7 @@ from peernode.protocol.queries import Skew
 from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
 from peernode.protocol.types import node_text
 
+from ..catalogue import CATALOGUE, FOR_TESTS
 from ..version import VERSION
 from .api import Api
 from .members import live_names
@@ -20,7 +21,13 @@ from .store import troubles
 from .vacancies import vacancies
 
 if TYPE_CHECKING:
-    from ..client.answers import Clock, Health, Status
+    from ..client.answers import Clock, Health, Info, Status
+
+
+def info(api: Api, _: NoParams, answer: Answer[Info]) -> None:
+    protocol = [api.node.config.protocol_min, api.node.config.protocol_max]
+    methods = CATALOGUE.keys() - (FOR_TESTS if api.runtime.faults is None else ())
+    answer({"version": VERSION, "protocol": protocol, "methods": sorted(methods)})
 
 
 def status(api: Api, _: NoParams, answer: Answer[Status]) -> None:

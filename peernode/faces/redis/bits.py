@@ -67,6 +67,6 @@ def bitcount(session: Session, arguments: list[bytes]) -> bytes:
 
 COMMANDS = (
     Command("getbit", 3, getbit, (1, 1, 1)),
-    Command("setbit", 4, setbit, (1, 1, 1)),
+    Command("setbit", 4, setbit, (1, 1, 1), writes=True, events=("$ setbit",)),
     Command("bitcount", -2, bitcount, (1, 1, 1)),
 )

@@ -13,7 +13,6 @@ from peernode.protocol.keyspaces.names import Definition
 
 from .command import Command
 from .keyspace_events import KeyspaceEvents
-from .requests import whole
 from .tracking import Tracking
 
 if TYPE_CHECKING:
@@ -22,44 +21,6 @@ if TYPE_CHECKING:
 
 Slot = tuple[int, bytes]
 """(keyspace, key)."""
-WRITES = frozenset(
-    [
-        "set",
-        "setnx",
-        "setex",
-        "psetex",
-        "getset",
-        "getdel",
-        "getex",
-        "mset",
-        "msetnx",
-        "append",
-        "setrange",
-        "incr",
-        "decr",
-        "incrby",
-        "decrby",
-        "incrbyfloat",
-        "del",
-        "unlink",
-        "expire",
-        "pexpire",
-        "expireat",
-        "pexpireat",
-        "persist",
-        "rename",
-        "renamenx",
-        "copy",
-        "move",
-        "hset",
-        "hmset",
-        "hsetnx",
-        "hdel",
-        "hincrby",
-        "hincrbyfloat",
-    ]
-)
-FLUSHES = ("flushdb", "flushall")
 
 
 class Changed:
@@ -94,12 +55,12 @@ class Changed:
 
     def ran(self, session: Session, command: Command, arguments: list[bytes]) -> None:
         """A client has read these keys, or may have written them."""
-        keys = keys_of(command, arguments)
-        if command.name in FLUSHES:
+        keys = command.keys_in(arguments)
+        if command.writes and not keys:  # all of them
             self.tracking.forget_all()
-        elif keys and command.name in WRITES:
+        elif command.writes:
             self._wrote(session, command, keys)
-        self.tracking.ran(session, command, keys if command.name not in WRITES else [])
+        self.tracking.ran(session, command, [] if command.writes else keys)
 
     def _wrote(self, session: Session, command: Command, keys: list[bytes]) -> None:
         node, keyspace = self._face.api.node, session.database.id
@@ -107,7 +68,7 @@ class Changed:
             newest = node.newest(keyspace, key) if node.is_staged_at((keyspace, key)) else None
             if newest is not None:
                 self.tracking.wrote(session, newest)
-                self.events.wrote(command.name, place, newest)
+                self.events.wrote(command, place, newest)
 
     def _hear(self) -> None:
         if not self.is_open:
@@ -135,12 +96,3 @@ class Changed:
         resolve = self._face.api.node.resolve_here
         meant = [(resolve(database.name), number) for number, database in enumerate(self._face.databases)]
         return {it.id: number for it, number in reversed(meant) if isinstance(it, Definition)}
-
-
-def keys_of(command: Command, arguments: list[bytes]) -> list[bytes]:
-    first, last, step = command.keys
-    if command.name.startswith("eval"):
-        return arguments[3 : 3 + max(0, whole(arguments[2]) or 0)]
-    if not first:
-        return []
-    return arguments[first : (last if last >= 0 else len(arguments) + last) + 1 : step]

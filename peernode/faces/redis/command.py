@@ -6,6 +6,8 @@ from collections.abc import Callable, Generator, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
+from .requests import whole
+
 if TYPE_CHECKING:
     from .session import Session
 
@@ -29,21 +31,27 @@ class Later:
 
 @dataclass(frozen=True, slots=True)
 class Command:
-    """`arity`: how many arguments with the name; negative: at least so many.
-
-    `keys` (first, last, step): which of them are keys, as COMMAND INFO tells it. `is_free`: allowed before the
-    password. `is_direct`: not put off inside MULTI. `waits`: it may return `Later`, so it is refused inside MULTI.
-    """
+    """All that is known of a command. `arity`: how many arguments with the name; negative: at least so many."""
 
     name: str
     arity: int
     run: Run | None = None
     keys: tuple[int, int, int] = (0, 0, 0)
-    flags: tuple[str, ...] = ()
+    """(first, last, step): which arguments are keys, as COMMAND INFO tells it."""
+    key_count_at: int = 0
+    """Or the argument that says how many follow."""
+    writes: bool = False
+    events: tuple[str, ...] = ()
+    """The keyspace event of each key, behind the letter of its class, where what is written does not tell it."""
     about: str = ""
     is_free: bool = False
+    """Allowed before the password."""
+    is_for_subscribers: bool = False
+    """Allowed in RESP2 for a client that has subscribed."""
     is_direct: bool = False
+    """Not put off inside MULTI."""
     waits: bool = False
+    """It may return `Later`, so it is refused inside MULTI."""
     refusal: str = ""
     """Why it is not carried out at all."""
     parts: Mapping[bytes, Command] = field(default_factory=dict)
@@ -52,6 +60,12 @@ class Command:
     def takes(self, count: int) -> bool:
         """Whether it may have so many arguments."""
         return count == self.arity if self.arity > 0 else count >= -self.arity
+
+    def keys_in(self, arguments: list[bytes]) -> list[bytes]:
+        if at := self.key_count_at:
+            return arguments[at + 1 : at + 1 + max(0, whole(arguments[at]) or 0)]
+        first, last, step = self.keys
+        return arguments[first : (last if last >= 0 else len(arguments) + last) + 1 : step] if first else []
 
 
 def container(name: str, *parts: Command, about: str = "") -> Command:

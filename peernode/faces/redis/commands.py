@@ -13,12 +13,6 @@ if TYPE_CHECKING:
 
     from .session import Session
 
-WRITING = (
-    "set setnx setex psetex getset getdel getex mset msetnx append setrange incr decr incrby decrby incrbyfloat "
-    "del unlink expire pexpire expireat pexpireat persist rename renamenx copy move flushdb flushall "
-    "setbit hset hmset hsetnx hdel hincrby hincrbyfloat"
-)
-
 
 def command_command(table: Mapping[bytes, Command]) -> Command:
     """The command COMMAND about this table."""
@@ -73,14 +67,11 @@ def command_command(table: Mapping[bytes, Command]) -> Command:
             command = command.parts.get(asked[1].lower())
         if command is None:
             raise Failure("ERR Invalid command specified")
-        first, last, step = command.keys
-        if not first:
+        if not (command.keys[0] or command.key_count_at):
             raise Failure("ERR The command has no key arguments")
         if not command.takes(len(asked)):
             raise Failure("ERR Invalid number of arguments specified for command")
-        return array(
-            [bulk(key) for key in asked[first : (last if last >= 0 else len(asked) + last) + 1 : step]]
-        )
+        return array([bulk(key) for key in command.keys_in(asked)])
 
     return Command(
         "command",
@@ -99,7 +90,7 @@ def command_command(table: Mapping[bytes, Command]) -> Command:
 
 def about(session: Session, command: Command) -> bytes:
     """Name, arity, flags, first and last key, step; the rest is left empty."""
-    flags = [simple("write" if command.name in WRITING.split() else "readonly")] if command.keys[0] else []
+    flags = [simple("write")] if command.writes else [simple("readonly")] if command.keys[0] else []
     parts = [about(session, part) for part in command.parts.values()]
     places = [number(place) for place in command.keys]
     return array(

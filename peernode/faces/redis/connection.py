@@ -274,13 +274,13 @@ def client_unblock(session: Session, arguments: list[bytes]) -> bytes:
 
 
 COMMANDS = (
-    Command("ping", -1, ping),
+    Command("ping", -1, ping, is_for_subscribers=True),
     Command("echo", 2, echo),
     Command("auth", -2, auth, is_free=True),
     Command("hello", -1, hello, is_free=True),
     Command("select", 2, select),
-    Command("quit", -1, quit_, is_free=True, is_direct=True),
-    Command("reset", 1, reset, is_free=True, is_direct=True),
+    Command("quit", -1, quit_, is_free=True, is_for_subscribers=True, is_direct=True),
+    Command("reset", 1, reset, is_free=True, is_for_subscribers=True, is_direct=True),
 )
 
 CLIENT = (

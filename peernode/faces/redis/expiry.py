@@ -62,7 +62,7 @@ def expiring(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
             session.database.renew(found, min(ends_ms, LAST_MS))
         return ONE
 
-    return Command(name, -3, run, (1, 1, 1))
+    return Command(name, -3, run, (1, 1, 1), writes=True)
 
 
 def conditions_of(arguments: list[bytes]) -> set[bytes]:
@@ -113,7 +113,7 @@ COMMANDS = (
     expiring("pexpire", 1, is_absolute=False),
     expiring("expireat", 1000, is_absolute=True),
     expiring("pexpireat", 1, is_absolute=True),
-    Command("persist", 2, persist, (1, 1, 1)),
+    Command("persist", 2, persist, (1, 1, 1), writes=True),
     telling("ttl", 1000, is_absolute=False),
     telling("pttl", 1, is_absolute=False),
     telling("expiretime", 1000, is_absolute=True),

@@ -274,20 +274,20 @@ def hscan(session: Session, arguments: list[bytes]) -> bytes:
 
 
 COMMANDS = (
-    Command("hset", -4, hset, (1, 1, 1)),
-    Command("hmset", -4, hmset, (1, 1, 1)),
-    Command("hsetnx", 4, hsetnx, (1, 1, 1)),
+    Command("hset", -4, hset, (1, 1, 1), writes=True),
+    Command("hmset", -4, hmset, (1, 1, 1), writes=True),
+    Command("hsetnx", 4, hsetnx, (1, 1, 1), writes=True),
     Command("hget", 3, hget, (1, 1, 1)),
     Command("hmget", -3, hmget, (1, 1, 1)),
-    Command("hdel", -3, hdel, (1, 1, 1)),
+    Command("hdel", -3, hdel, (1, 1, 1), writes=True, events=("h hdel",)),
     Command("hgetall", 2, hgetall, (1, 1, 1)),
     Command("hkeys", 2, hkeys, (1, 1, 1)),
     Command("hvals", 2, hvals, (1, 1, 1)),
     Command("hlen", 2, hlen, (1, 1, 1)),
     Command("hexists", 3, hexists, (1, 1, 1)),
     Command("hstrlen", 3, hstrlen, (1, 1, 1)),
-    Command("hincrby", 4, hincrby, (1, 1, 1)),
-    Command("hincrbyfloat", 4, hincrbyfloat, (1, 1, 1)),
+    Command("hincrby", 4, hincrby, (1, 1, 1), writes=True, events=("h hincrby",)),
+    Command("hincrbyfloat", 4, hincrbyfloat, (1, 1, 1), writes=True, events=("h hincrbyfloat",)),
     Command("hrandfield", -2, hrandfield, (1, 1, 1)),
     Command("hscan", -3, hscan, (1, 1, 1)),
 )

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from peernode.protocol.effects import Entry
 
+from .command import Command
 from .database import kind_of
 from .reply import Failure
 from .topics import CHANNEL
@@ -25,26 +26,10 @@ OTHERS = "KEmn"
 NOTED_MAX = 10_000
 """Writes that are on their way to the disk, of which it is remembered what they are called."""
 
-Event = tuple[str, str]
-"""(class, name)."""
+Event = str
+"""The letter of its class, a blank, and its name."""
 
-SET, DELETED, EXPIRES, PERSISTS = ("$", "set"), ("g", "del"), ("g", "expire"), ("g", "persist")
-NAMES: dict[str, list[Event]] = {
-    "append": [("$", "append")],
-    "setrange": [("$", "setrange")],
-    "incrbyfloat": [("$", "incrbyfloat")],
-    "rename": [("g", "rename_from"), ("g", "rename_to")],
-    "renamenx": [("g", "rename_from"), ("g", "rename_to")],
-    "copy": [("g", "copy_to"), ("g", "copy_to")],
-    "hincrby": [("h", "hincrby")],
-    "hincrbyfloat": [("h", "hincrbyfloat")],
-    "hdel": [("h", "hdel")],
-    "incr": [("$", "incrby")],
-    "decr": [("$", "incrby")],
-    "incrby": [("$", "incrby")],
-    "decrby": [("$", "incrby")],
-}
-"""What a command does to each of its keys, where the entry does not tell it."""
+SET, DELETED, EXPIRES, PERSISTS = "$ set", "g del", "g expire", "g persist"
 
 
 def flags_of(text: str) -> str:
@@ -72,18 +57,16 @@ class KeyspaceEvents:
     def is_wanted(self) -> bool:
         return "K" in self._flags or "E" in self._flags
 
-    def wrote(self, command: str, place: int, entry: Entry) -> None:
+    def wrote(self, command: Command, place: int, entry: Entry) -> None:
         """A client has written this, with the key at that place of its command."""
         if not self.is_wanted:
             return
         slot = entry.keyspace, entry.key
         version, events = self._noted.pop(slot, (None, []))
         if version != entry.version:
-            named = NAMES.get(command, [])
-            if command == "hdel" and entry.value is None:
-                events = [*events, *named, DELETED]
-            else:
-                events = [*events, *([named[place]] if named else events_of(entry))]
+            named = command.events[place:][:1] or command.events[-1:]
+            is_emptied = entry.value is None and any(event[0] == "h" for event in named)
+            events = [*events, *(named or events_of(entry)), *([DELETED] if is_emptied else [])]
         self._noted[slot] = (entry.version, events)
         if len(self._noted) > NOTED_MAX:
             self._noted.popitem(last=False)
@@ -95,8 +78,8 @@ class KeyspaceEvents:
         version, events = self._noted.pop((entry.keyspace, entry.key), (None, []))
         if version != entry.version or not events:
             events = events_of(entry, swept_ms)
-        for kind, event in events:
-            self._tell(number, entry.key, kind, event.encode())
+        for event in events:
+            self._tell(number, entry.key, event[0], event[2:].encode())
 
     def _tell(self, number: int, key: bytes, kind: str, event: bytes) -> None:
         flags, tell = self._flags, self._face.messages.tell
@@ -111,12 +94,12 @@ class KeyspaceEvents:
 def events_of(entry: Entry, swept_ms: int = 0) -> list[Event]:
     """What became of a key by this entry."""
     if entry.is_counter:
-        return [("$", "incrby")]
+        return ["$ incrby"]
     if entry.is_timed and (entry.value is None or entry.expires_ms <= swept_ms):
-        return [("x", "expired")]
+        return ["x expired"]
     if entry.value is None:
         return [DELETED]
     if entry.renews:
         return [EXPIRES if entry.expires_ms else PERSISTS]
-    events = [("h", "hset") if kind_of(entry) == "hash" else SET]
+    events = ["h hset" if kind_of(entry) == "hash" else SET]
     return [*events, EXPIRES] if entry.is_timed else events

@@ -22,7 +22,6 @@ from ...api import lock
 from ...api.lock import Lease
 from ...limits import LOCK_TTL_MS_MAX, LOCK_TTL_MS_MIN
 from . import scripts
-from .changed import keys_of
 from .command import Command, Later, container
 from .database import failure
 from .expiry import end_ms
@@ -201,7 +200,7 @@ class Locks:
 
     def run(self, session: Session, command: Command, arguments: list[bytes]) -> Later | None:
         """Answer a command about a lock; None: it is about other keys. Raises Failure."""
-        keys = keys_of(command, arguments)
+        keys = command.keys_in(arguments)
         if not any(matches(key) for key in keys for matches in self._matches):
             return None
         run = RUNS.get(command.name)

@@ -238,7 +238,7 @@ def subscribing(kind: str) -> Command:
             told.append(confirmed(session, name, kind, wanted))
         return b"".join(told)
 
-    return Command(name, -2, run)
+    return Command(name, -2, run, is_for_subscribers=True)
 
 
 def unsubscribing(kind: str) -> Command:
@@ -253,7 +253,7 @@ def unsubscribing(kind: str) -> Command:
             told.append(confirmed(session, name, kind, unwanted))
         return b"".join(told) or confirmed(session, name, kind, None)
 
-    return Command(name, -1, run)
+    return Command(name, -1, run, is_for_subscribers=True)
 
 
 def confirmed(session: Session, word: str, kind: str, name: bytes | None) -> bytes:

@@ -374,10 +374,10 @@ def function(_: Session, __: list[bytes]) -> bytes:
 
 
 COMMANDS = (
-    Command("eval", -3, evaluate),
-    Command("evalsha", -3, evalsha),
-    Command("eval_ro", -3, evaluate),
-    Command("evalsha_ro", -3, evalsha),
+    Command("eval", -3, evaluate, key_count_at=2),
+    Command("evalsha", -3, evalsha, key_count_at=2),
+    Command("eval_ro", -3, evaluate, key_count_at=2),
+    Command("evalsha_ro", -3, evalsha, key_count_at=2),
     Command("fcall", -3, function),
     Command("fcall_ro", -3, function),
     container(

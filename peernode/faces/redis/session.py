@@ -17,20 +17,6 @@ if TYPE_CHECKING:
 
 QUEUED_MAX = 100_000
 """Commands of one transaction."""
-WHILE_SUBSCRIBED = frozenset(
-    [
-        "subscribe",
-        "unsubscribe",
-        "psubscribe",
-        "punsubscribe",
-        "ssubscribe",
-        "sunsubscribe",
-        "ping",
-        "quit",
-        "reset",
-    ]
-)
-"""What a client may send in RESP2 that has subscribed to something."""
 NO_AUTH = "NOAUTH Authentication required."
 
 
@@ -118,7 +104,7 @@ class Session:
             return self._refuse(f"ERR {why}")
         if not self.is_trusted and not command.is_free:
             return self._refuse(NO_AUTH)
-        if self.subscribed and self.protocol == 2 and command.name not in WHILE_SUBSCRIBED:
+        if self.subscribed and self.protocol == 2 and not command.is_for_subscribers:
             allowed = (
                 "only (P|S)SUBSCRIBE / (P|S)UNSUBSCRIBE / PING / QUIT / RESET are allowed in this context"
             )

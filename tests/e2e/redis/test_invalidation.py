@@ -153,3 +153,22 @@ def test_clients_hear_of_what_other_nodes_change(daemons: Daemons) -> None:
         for _ in range(5):
             heard.append(listener.answer().split(b"\r\n")[6].decode().partition(":")[2])
         assert heard == ["set", "del", "set", "expire", "expired"]
+
+
+BITS: list[Step] = [
+    (0, ("CLIENT", "TRACKING", "ON", "NOLOOP"), 1),
+    (0, ("GET", "b"), 1),
+    (0, ("SETBIT", "b", "1", "1"), 1),
+    (0, ("CONFIG", "SET", "notify-keyspace-events", "EA"), 1),
+    (0, ("SUBSCRIBE", "__keyevent@0__:setbit"), 1),
+    (1, ("SETBIT", "c", "1", "1"), 1),
+    (0, ("PING",), 2),
+]
+
+
+def test_setbit_is_a_write(daemons: Daemons, tmp_path: Path) -> None:
+    """Who wrote is not told to forget it, and its event has its name."""
+    port = free_port()
+    daemons("n1").start("--redis", f"127.0.0.1:{port}")
+    with real_redis(tmp_path) as theirs:
+        assert play(port, 3, BITS) == play(theirs, 3, BITS)
