@@ -211,3 +211,6 @@ DISK_ROOM_BYTES_MIN = 1 << 20
 
 DISK_TROUBLE_S = 60.0
 """How long a disk counts as slow or full when nothing says any more whether it is."""
+
+STANDSTILL_S = 0.5
+"""A process that has read no request for so long stood still: a client that hung up meanwhile has given up."""

@@ -11,6 +11,8 @@ import selectors
 READ, WRITE = select.POLLIN, select.POLLOUT
 HANG_UP = select.POLLHUP
 """The other side has closed its socket. Told without being asked for, and only by `select.epoll`."""
+ENDED = getattr(select, "EPOLLRDHUP", 0)
+"""It has closed at least its sending side."""
 
 
 class Selected:

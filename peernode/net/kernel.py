@@ -38,6 +38,19 @@ def acks_of(sock: trio.socket.SocketType) -> Acks | None:
     return Acks(ago_ms / 1000, unacked + max(0, probes - 1))
 
 
+LAST_RECEIVED = struct.Struct("=52xI")
+"""last_data_recv in ms."""
+
+
+def received_ago_s(sock: socket.socket) -> float | None:
+    """When the last bytes came on a connection, read or not; None: the kernel does not say."""
+    with suppress(OSError):
+        if sys.platform == "linux":
+            found = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, LAST_RECEIVED.size)
+            return float(LAST_RECEIVED.unpack(found)[0] / 1000)
+    return None
+
+
 ASK_S = 1
 """How often our kernel asks the other one whether an idle connection is still there: see TCP_KEEPIDLE in tcp(7)."""
 KEEP_IDLE, KEEP_INTERVAL = (

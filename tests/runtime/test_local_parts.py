@@ -153,7 +153,7 @@ async def subscribed(
     pair: tuple[socket.socket, socket.socket], nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> AsyncIterator[tuple[Clients, Client, Subscription]]:
     """A client that has subscribed, and heard that it has, where every request takes the time of a round."""
-    monkeypatch.setattr("peernode.faces.socket.server.CLIENTS_BURST_S", 0)
+    monkeypatch.setattr("peernode.faces.rounds.CLIENTS_BURST_S", 0)
     ours, theirs = pair
     theirs.settimeout(10)
     subscriptions: dict[Subscription, None] = {}

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from peernode.protocol.errors import Outcome, Refused
 
 from ...limits import CLIENT_BYTES_MAX, CLIENTS_BYTES_MAX, RECEIVE_BYTES_MAX
-from ...readiness import READ, WRITE
+from ...readiness import HANG_UP, READ, WRITE
 from .command import Later, Work
 from .database import failure
 from .reply import Failure, error
@@ -131,7 +131,7 @@ class Connection:
                 next(work)
             except StopIteration as done:
                 return bytes(done.value)
-            if not self._face.has_time:
+            if self._face.is_round_over():
                 self._work = work
                 self._later = Later(self.say)
                 self._face.resume_later(self)
@@ -153,6 +153,8 @@ class Connection:
         self._is_ending = True
 
     def ready(self, events: int) -> None:
+        if events & HANG_UP:
+            self.end()
         if events & ~READ and self._out:
             self._send()
         if events & ~WRITE and self._watched & READ:
@@ -168,7 +170,7 @@ class Connection:
             return
         if chunk:
             self.requests.feed(chunk)
-            self.handle()
+            self.resume()
             if not self._is_closed:
                 self._keep(self.requests.kept_bytes)
         else:
@@ -183,7 +185,10 @@ class Connection:
             self.say(error("ERR too many large requests are under way"))
             self.end()
 
-    def handle(self) -> None:
+    def can_resume(self) -> bool:
+        return True
+
+    def resume(self) -> None:
         """Answer the requests that have come, until one has to wait or too much is unsent."""
         face, session, requests = self._face, self.session, self.requests
         if self._work is not None:
@@ -216,9 +221,10 @@ class Connection:
             self.end()
         face.flush_later(self)
 
-    def flush(self, commit: Commit) -> None:
+    def flush(self) -> None:
         """Send what was said in this round, or let it wait for its commit, and for what was said before."""
         if self._said:
+            commit = self._face.commit
             said, self._said = self._said, []
             unsure, self._unsure = self._unsure, []
             if unsure or self._waiting:

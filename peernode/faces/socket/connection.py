@@ -70,11 +70,7 @@ class Client:
         self._watch()
 
     def ready(self, events: int) -> None:
-        """The socket can be read or written, or is broken: then reading or writing will tell.
-
-        What a client has sent before it hung up is not begun: while this process stood still the client may have
-        asked another node, and got its answer.
-        """
+        """The socket can be read or written, or is broken: then reading or writing will tell."""
         if events & HANG_UP and not self._is_cut:
             self._has_ended = True
             self.flush()
@@ -98,6 +94,8 @@ class Client:
             return True
         has_own = self._in_flight < CLIENT_REQUESTS_MAX and self._held_bytes < CLIENT_BYTES_MAX
         return has_own and self._clients.held_bytes < CLIENTS_BYTES_MAX
+
+    can_resume = has_room
 
     def flush(self) -> None:
         """Send the gathered answers, as much as the kernel takes."""
