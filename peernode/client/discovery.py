@@ -45,6 +45,8 @@ def find_socket(
         names = [one.name if one.cluster == here else f"{one.name} of {one.cluster}" for one in found[1:]]
         others = ", ".join(names)
         note(f"using node {found[0].name} (others: {others}); choose with --node")
+    if os.getuid() != 0 and (shared := {it.socket for it in shared_daemons()} - {it.socket for it in found}):
+        note(f"using your own node {found[0].name}; for that of another user: --socket {min(shared)}")
     return Path(found[0].socket)
 
 

@@ -11,7 +11,7 @@ from .. import registry
 from ..engine.folder import members_in
 from ..net.address import DEFAULT_PORT
 from ..options import RunOptions
-from ..sharing import ACCESS, user_at_port
+from ..sharing import ACCESS, shared_daemons, user_at_port
 from .last_words import StartError
 from .telling import say
 
@@ -22,13 +22,13 @@ def ask_beside_foreign(options: RunOptions) -> None:
     if is_meant or (owner := user_at_port(DEFAULT_PORT)) is None:
         return
     why = f"a daemon of the user {owner} runs here, at port {DEFAULT_PORT}; this would found a second cluster"
+    way = "you may use it: all commands find it" if shared_daemons() else ACCESS.format(owner=owner)
     if has_terminal():
-        say(why, f"hint: {ACCESS.format(owner=owner)}", "found a second cluster all the same? [y/N]")
+        say(why, f"hint: {way}", "found a second cluster all the same? [y/N]")
         if sys.stdin.readline().strip().lower() in ("y", "yes"):
             return
-    raise StartError(
-        why, f"{ACCESS.format(owner=owner)}; for a cluster of your own first: peernode init", code=7
-    )
+    name = "" if options.name is None else f" --name {options.name}"
+    raise StartError(why, f"{way}; for a cluster of your own first: peernode init{name}", code=7)
 
 
 def has_terminal() -> bool:

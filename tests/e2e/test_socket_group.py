@@ -178,8 +178,11 @@ def test_another_user_hears_whose_daemon_runs_here(daemons: Daemons) -> None:
         )
         assert (done.returncode, "but one of the user root does" in done.stderr) == (4, True)
         assert "ask root to start it with --socket-group GROUP" in done.stderr
-        done = subprocess.run([*command, "run"], env=env, capture_output=True, text=True, timeout=30)
+        done = subprocess.run(
+            [*command, "run", "--name", "b"], env=env, capture_output=True, text=True, timeout=30
+        )
         assert (done.returncode, "this would found a second cluster" in done.stderr) == (7, True)
+        assert done.stderr.endswith("peernode init --name b\n")
 
         terminal, its_side = os.openpty()
         streams = {"stdin": its_side, "stderr": its_side, "stdout": subprocess.PIPE}

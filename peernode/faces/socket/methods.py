@@ -54,7 +54,9 @@ def call(
     if not (is_owner or CATALOGUE[name].is_shared):
         answer(
             Refused(
-                "not_allowed", f"{name} is for the daemon's own user and root", "ask who runs this daemon"
+                "not_allowed",
+                f"this ({name}) is for the daemon's own user and root",
+                "ask one of them to do it",
             )
         )
         return
