@@ -11,31 +11,28 @@ from collections.abc import AsyncIterator, Iterable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from itertools import islice
 from pathlib import Path
-from typing import Any
 
 import anyio
 from anyio.lowlevel import checkpoint
 
 from ..client import bulk, methods
 from ..client.answers import (
-    Cached,
-    CacheStats,
-    Committed,
     Conflicts,
     Item,
     NearStats,
     Place,
-    Reply,
-    TransactionStatus,
     Undecided,
 )
 from ..client.bulk import Pairs
+from ..client.call import Awaiting, with_calls
+from ..client.calls import DataCalls
+from ..client.cluster import ClusterCalls
 from ..client.errors import NotFound, PeernodeError
-from ..client.heard import HeardChanges, HeardEvents, HeardKeys
+from ..client.heard import HeardChanges, HeardEvents, HeardKeys, HeardMembers
 from ..client.lock import Lease, extend, lease_time_s, retry_s
-from ..client.methods import Bytes, Durability, Level, Request
+from ..client.methods import Bytes, Level, Request
+from ..client.presence import Presence
 from ..client.tunnels import file_of
-from .cluster import AsyncClusterCalls, AsyncKeyspaceCalls
 from .connection import Connection
 from .handlers import Handler, Handlers
 from .lock import kept
@@ -45,7 +42,8 @@ from .tasks import Start
 from .transaction import AsyncTransaction
 
 
-class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
+@with_calls
+class AsyncClient(DataCalls, ClusterCalls, Awaiting):
     """A connection to a daemon, made by `connect`. The tasks of one program may share it.
 
     Keys, values and event data are bytes; a string stands for its UTF-8. Durations are seconds. Methods that `Client`
@@ -86,44 +84,6 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
 
     # The store
 
-    async def put(
-        self,
-        key: Bytes,
-        value: Bytes,
-        *,
-        ttl: float | None = None,
-        keyspace: str | None = None,
-        if_version: str | None = None,
-        if_absent: bool = False,
-        acks: int | None = None,
-        durability: Durability | None = None,
-        request_id: bytes | None = None,
-        while_alive: bool = False,
-        silence: float | None = None,
-        context: str | None = None,
-        after: str | None = None,
-    ) -> str:
-        """Write `value` under `key`, and return the version of the new entry. The options are as for `Client.put`."""
-        wire = self._wire
-        how = acks, durability, request_id, while_alive, silence, context, after
-        request = methods.put(wire.timeout_s, key, value, ttl, keyspace, if_version, if_absent, *how)
-        return await wire.result_of(request)
-
-    async def incr(
-        self, key: Bytes, by: int = 1, *, keyspace: str | None = None, after: str | None = None
-    ) -> int:
-        """Add to the number under `key`, and return what it is now: see `Client.incr`."""
-        return await self._wire.result_of(methods.incr(key, by, keyspace, after))
-
-    async def touch(
-        self, key: Bytes, ttl: float, *, keyspace: str | None = None, after: str | None = None
-    ) -> bool:
-        """Let `key` live for `ttl` seconds from now on; returns whether it existed: see `Client.touch`."""
-        with suppress(NotFound):
-            await self._wire.result_of(methods.touch(key, ttl, keyspace, after))
-            return True
-        return False
-
     async def conflicts(
         self, prefix: Bytes = "", *, keyspace: str | None = None, after: str | None = None
     ) -> AsyncIterator[Undecided]:
@@ -134,19 +94,6 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
             page = await self._wire.result_of(request)
             for item in page["items"]:
                 yield item
-
-    async def resolve(
-        self,
-        key: Bytes,
-        value: Bytes | None = None,
-        *,
-        take: str | None = None,
-        keyspace: str | None = None,
-        context: str | None = None,
-        after: str | None = None,
-    ) -> str:
-        """Settle a conflict with a new `value`, or `take` one of the versions: see `Client.resolve`."""
-        return await self._wire.result_of(methods.resolve(key, value, take, keyspace, context, after))
 
     async def put_many(
         self,
@@ -196,10 +143,6 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
         except NotFound:
             return None
 
-    async def token(self, *, after: str | None = None) -> str:
-        """Return a text that names all that was written and read here so far: see `Client.token`."""
-        return await self._wire.result_of(methods.token(after))
-
     async def get_many(
         self, keys: Iterable[Bytes], *, keyspace: str | None = None, after: str | None = None
     ) -> AsyncIterator[Item | None]:
@@ -212,26 +155,6 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
                 yield item
                 self._wire.check()
             wanted = [] if found.next is None else wanted[found.next :]
-
-    async def snapshot(
-        self, keys: Iterable[Bytes], *, keyspace: str | None = None, after: str | None = None
-    ) -> list[Item | None]:
-        """Read several keys of a coordinated keyspace as they were at one moment; None for one that does not exist.
-
-        The voters are asked, so nothing that was committed before is missed.
-        """
-        return await self._wire.result_of(methods.snapshot(keys, keyspace, after))
-
-    async def delete(
-        self,
-        key: Bytes,
-        *,
-        keyspace: str | None = None,
-        if_version: str | None = None,
-        after: str | None = None,
-    ) -> bool:
-        """Delete `key`; returns False when it did not exist. `if_version`: only if it still has this version."""
-        return await self._wire.result_of(methods.delete(self.timeout_s, key, keyspace, if_version, after))
 
     async def scan(
         self,
@@ -294,18 +217,6 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
         """
         return AsyncTransaction(self._wire, keyspace, after)
 
-    async def commit(self, params: dict[str, Any]) -> Committed:
-        """Send a whole transaction in one call: see `Client.commit`. `transaction` is easier to use."""
-        return await self._wire.result_of(methods.commit(params))
-
-    async def transactions(self) -> list[TransactionStatus]:
-        """Return the transactions whose outcome is not decided yet."""
-        return await self._wire.result_of(methods.transactions())
-
-    async def transaction_status(self, txid: str) -> TransactionStatus:
-        """Return the state of one transaction and what each of its voters has said. Raises NotFound."""
-        return await self._wire.result_of(methods.transaction_status(txid))
-
     # Locks
 
     @asynccontextmanager
@@ -347,18 +258,7 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
         await self._wire.result_of(methods.renew(lease))
         extend(lease, asked_s)
 
-    async def release(self, lease: Lease) -> None:
-        """Give a lock back, so that others can take it at once. Raises Conflict when it was lost."""
-        await self._wire.result_of(methods.release(lease))
-
     # Events
-
-    async def publish(self, topic: str, data: Bytes = b"", *, acks: int | None = None) -> str:
-        """Send an event to every subscriber in the cluster, and return its id.
-
-        It returns when one other member has the event, too; with `acks=0`, or when no other is linked, at once.
-        """
-        return await self._wire.result_of(methods.publish(topic, data, acks))
 
     def subscribe(
         self,
@@ -390,13 +290,6 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
         """
         self._handlers.begin(pattern, handler, answers=False)
 
-    async def request(self, topic: str, data: Bytes = b"", *, want: int | None = None) -> list[Reply]:
-        """Publish a request, and return the answers of all programs that `reply` to its topic, on any node.
-
-        It returns when `want` answers have come, or all, or when `timeout_s` is nearly over.
-        """
-        return await self._wire.result_of(methods.request(self.timeout_s, topic, data, want))
-
     def reply(self, pattern: str, handler: Handler) -> None:
         """Answer each request whose topic matches the glob `pattern` with what `handler` returns: bytes or a string.
 
@@ -406,47 +299,28 @@ class AsyncClient(AsyncClusterCalls, AsyncKeyspaceCalls):
 
     # The local TTL cache of this daemon
 
-    async def cache_put(self, key: Bytes, value: Bytes, *, ttl: float | None = None) -> None:
-        """Cache `value` in the memory of this daemon, and of no other, for `ttl` seconds; None: five minutes."""
-        await self._wire.result_of(methods.cache_put(key, value, ttl))
-
-    async def cache_get(self, key: Bytes) -> Cached | None:
-        """Return the cached entry, or None when there is none."""
-        try:
-            return await self._wire.result_of(methods.cache_get(key))
-        except NotFound:
-            return None
-
-    async def cache_delete(self, key: Bytes) -> bool:
-        """Drop `key` from this daemon's cache only; returns False when it was not there."""
-        return await self._wire.result_of(methods.cache_delete(key))
-
-    async def cache_invalidate(
-        self, key: Bytes | None = None, *, pattern: Bytes | None = None, local: bool = False
-    ) -> int:
-        """Drop `key`, or all that match the glob `pattern`, from the caches of all nodes; with `local` only here.
-
-        Returns how many entries were dropped here. Write to the store first, then invalidate: see `Client`.
-        """
-        return await self._wire.result_of(methods.cache_invalidate(key, pattern, local))
-
-    async def cache_clear(self) -> int:
-        """Drop everything from this daemon's cache; returns how many entries that were."""
-        return await self._wire.result_of(methods.cache_clear())
-
-    async def cache_stats(self) -> CacheStats:
-        """Return size, hits, misses and so on."""
-        return await self._wire.result_of(methods.cache_stats())
-
     def cache_subscribe(self, pattern: Bytes | None = None) -> AbstractAsyncContextManager[AsyncNotices]:
         """Subscribe to invalidations for the length of an `async with` block: see `Client.cache_subscribe`."""
         return open_notices(self._wire, HeardKeys(pattern))
 
-    # All else
+    # Members
 
-    async def call(self, method: str, /, **params: Any) -> Any:
-        """Call a method of the daemon's socket, and return its answer as it is; docs/socket.md lists them.
+    @asynccontextmanager
+    async def register(
+        self, key: Bytes, value: Bytes = b"", *, keyspace: str | None = None, silence: float | None = None
+    ) -> AsyncIterator[Presence]:
+        """Have a key in the store for the length of an `async with` block: see `Client.register`."""
+        wire = self._wire
+        wire.check()
+        how = wire.timeout_s, key, value, keyspace, silence
+        presence = await anyio.to_thread.run_sync(lambda: Presence(lambda: wire.path, *how))
+        try:
+            yield presence
+        finally:
+            with anyio.CancelScope(shield=True):
+                await anyio.to_thread.run_sync(presence.close)
 
-        Parameters that are None are left out.
-        """
-        return await self._wire.result_of(Request(method, params))
+    def members_subscribe(self) -> AbstractAsyncContextManager[AsyncNotices]:
+        """Subscribe to changes of the member list for the length of an `async with` block: see
+        `Client.members_subscribe`."""
+        return open_notices(self._wire, HeardMembers())

@@ -1,140 +1,137 @@
-"""The part of the blocking client that is about the cluster: its members, this node, and the keyspaces."""
+"""The calls of both clients that are about the cluster: its members, this node, and the keyspaces."""
 
 from collections.abc import Iterable, Mapping
+from operator import itemgetter
+from typing import cast
 
 from . import methods
 from .answers import Health, Info, Keyspace, Member, Primary, Status, SyncStatus
-from .heard import HeardMembers
-from .methods import Bytes, Request, T
-from .notices import Notices
-from .presence import Presence
-from .wires import Wires
+from .call import Call
+from .methods import Request, nothing, patience_ms
 
 
-class Calls:
-    """What all parts of `Client` stand on."""
+class ClusterCalls:
+    """Methods of `Client` and `AsyncClient`."""
 
-    _wires: Wires
+    timeout_s: float
 
-    def _result_of(self, request: Request[T]) -> T:
-        return self._wires.for_calls().result_of(request)
-
-
-class ClusterCalls(Calls):
-    """Methods of `Client`."""
-
-    def members(self) -> list[Member]:
+    @Call
+    def members(self) -> Request[list[Member]]:
         """Return all known members, this node first: `name`, `id`, `address`, `state`, `why` and so on.
 
         `state` is `alive`, `stalled`, `suspect`, `dead` or `left`.
         """
-        return self._result_of(methods.members())
+        return methods.members()
 
-    def register(
-        self, key: Bytes, value: Bytes = b"", *, keyspace: str | None = None, silence: float | None = None
-    ) -> Presence:
-        """Write a key that lives as long as this program, or until the result is closed or its `with` block ends.
-
-        It is gone on all nodes when the program crashes, and while its node is dead. When the daemon was restarted it
-        is written again. `silence` is as for `put`.
-        """
-        self._wires.check()
-        return Presence(lambda: self._wires.path, self._wires.timeout_s, key, value, keyspace, silence)
-
-    def members_subscribe(self) -> Notices:
-        """Subscribe to changes of the member list; iterate over the result.
-
-        A notice `members.changed` comes for each member that is new or has changed its `state`: with `name`, `id`,
-        `address`, `run`, `state`, `why`, and `at_ms`, the time of the change. After a notice `lagged` some were lost:
-        call `members` again.
-        """
-        heard = HeardMembers()
-        return Notices(self._wires.subscribe(heard), heard)
-
-    def tags(self) -> dict[str, str]:
+    @Call
+    def tags(self) -> Request[dict[str, str]]:
         """Return the tags of this node, which all members see."""
-        return self._result_of(methods.tags())
+        return Request("node.tags", {}, itemgetter("tags"))
 
+    @Call
     def set_tags(
         self, tags: Mapping[str, str] | None = None, *, remove: Iterable[str] | None = None
-    ) -> dict[str, str]:
+    ) -> Request[dict[str, str]]:
         """Set tags of this node and `remove` others; returns all that it has then. They outlast restarts."""
-        return self._result_of(methods.tags(tags, remove))
+        names = [remove] if isinstance(remove, str) else None if remove is None else list(remove)
+        given = None if tags is None else dict(tags)
+        return Request("node.tags", {"set": given, "remove": names}, itemgetter("tags"))
 
-    def status(self) -> Status:
+    @Call
+    def status(self) -> Request[Status]:
         """Return the state of this node, as in `peernode status --json`."""
-        return self._result_of(methods.status())
+        return Request("node.status", {})
 
-    def health(self) -> Health:
+    @Call
+    def health(self) -> Request[Health]:
         """Return whether writes work and every member is well (`healthy`); if not, `reasons` says why."""
-        return self._result_of(methods.health())
+        return Request("node.health", {})
 
-    def sync_status(self) -> SyncStatus:
+    @Call
+    def sync_status(self) -> Request[SyncStatus]:
         """Return whether all nodes hold the same writes (`in_sync`), and how each of the `peers` differs.
 
         `behind` counts its writes that are missing here, `ahead` those of this node that are missing there.
         """
-        return self._result_of(methods.sync_status())
+        return Request("sync.status", {})
 
-    def skip_first_sync(self) -> None:
+    @Call
+    def skip_first_sync(self) -> Request[None]:
         """Let a node that has lost its store go on, though no other member is left to tell what there was."""
-        self._result_of(methods.skip_first_sync())
+        return Request("sync.skip", {}, nothing)
 
-    def info(self) -> Info:
+    @Call
+    def info(self) -> Request[Info]:
         """Return the daemon's `version`, its range of `protocol` versions, and the `methods` of its socket."""
-        return self._result_of(methods.info())
+        return methods.info()
 
-
-class KeyspaceCalls(Calls):
-    """Methods of `Client`."""
-
+    @Call
     def create_keyspace(
         self, name: str, policy: str | None = None, *, voters: Iterable[str] | None = None
-    ) -> Keyspace:
-        """Create a keyspace with the policy "lww" (last write wins, the default), "coordinated" or "primary".
+    ) -> Request[Keyspace]:
+        """Create a keyspace with a policy: "lww" (last write wins, the default), "fww", "manual", "coordinated" or
+        "primary".
 
         `voters` are the names or ids of the 1, 3, 5 or 7 members that decide in a coordinated one; None: some are
         picked. Returns the keyspace as `keyspace` does; `created` in it is False when it existed already.
         """
-        return self._result_of(methods.create_keyspace(name, policy, voters))
+        named = None if voters is None else list(voters)
+        return Request("keyspace.create", {"name": name, "policy": policy, "voters": named}, without_token)
 
-    def keyspaces(self) -> list[Keyspace]:
+    @Call
+    def keyspaces(self) -> Request[list[Keyspace]]:
         """Return all keyspaces that were created or hold keys, as in `peernode keyspace ls --json`.
 
         Two with one name were created differently on two nodes; the name is refused until `keep_keyspace` has chosen.
         """
-        return self._result_of(methods.keyspaces())
+        return Request("keyspace.list", {})
 
-    def keyspace(self, name: str) -> Keyspace:
+    @Call
+    def keyspace(self, name: str) -> Request[Keyspace]:
         """Return one keyspace: its `id`, `policy`, `voters` and so on. One that nobody created has the policy "lww".
 
         Raises Conflict when it was created differently on two nodes.
         """
-        return self._result_of(methods.keyspace(name))
+        return Request("keyspace.show", {"name": name}, without_token)
 
-    def set_voters(self, name: str, voters: Iterable[str], *, force: bool = False) -> Keyspace:
+    @Call
+    def set_voters(self, name: str, voters: Iterable[str], *, force: bool = False) -> Request[Keyspace]:
         """Replace the voters of a coordinated keyspace by these members, given by name or id.
 
         It returns the keyspace when a majority of the new voters has caught up. `force` is for when a majority of the
         old ones is lost for good: writes that only the lost ones had are lost, too.
         """
-        return self._result_of(methods.set_voters(self._wires.timeout_s, name, voters, force))
+        wait_ms = max(1, round(self.timeout_s * 400))  # twice: for those before, and for these
+        params = {"name": name, "voters": list(voters), "force": force or None, "timeout_ms": wait_ms}
+        return Request("keyspace.voters", params)
 
-    def primary(self, name: str, node: str | None = None) -> Primary:
+    @Call
+    def primary(self, name: str, node: str | None = None) -> Request[Primary]:
         """Show which node takes the writes of a keyspace with a primary; with `node` hand it over to that member.
 
         Writes go on meanwhile: they wait for a moment, and then go to the new one.
         """
-        return self._result_of(methods.primary(self._wires.timeout_s, name, node))
+        return Request(
+            "keyspace.primary", {"name": name, "node": node, "timeout_ms": patience_ms(self.timeout_s)}
+        )
 
-    def keep_keyspace(self, name: str, keyspace_id: str) -> Keyspace:
+    @Call
+    def keep_keyspace(self, name: str, keyspace_id: str) -> Request[Keyspace]:
         """Of several keyspaces with this name keep this one; `get` and `scan` still read the others by their ids."""
-        return self._result_of(methods.keep_keyspace(name, keyspace_id))
+        return Request("keyspace.keep", {"name": name, "id": keyspace_id})
 
-    def vouch(self) -> None:
+    @Call
+    def vouch(self) -> Request[None]:
         """Say that this node's folder was only moved, and is the latest that there is: then it votes again."""
-        self._result_of(methods.vouch())
+        return Request("keyspace.vouch", {}, nothing)
 
-    def drop_keyspace(self, name: str, keyspace_id: str) -> None:
+    @Call
+    def drop_keyspace(self, name: str, keyspace_id: str) -> Request[None]:
         """Drop the keyspace with this name and id. Its keys become unreachable until it is created again."""
-        self._result_of(methods.drop_keyspace(name, keyspace_id))
+        return Request("keyspace.drop", {"name": name, "id": keyspace_id}, nothing)
+
+
+def without_token(answer: Keyspace) -> Keyspace:
+    """That is no part of it: programs compare what different calls say of one keyspace."""
+    cast("dict[str, object]", answer).pop("token", None)
+    return answer

@@ -1,33 +1,23 @@
-"""What the clients ask of a daemon: for each of their methods the request that is sent, and what the answer means.
+"""Requests, and those that the clients need in several places. The others stand in calls.py and cluster.py.
 
-The blocking client and the one for trio both take their requests from here, and only send them in their own way.
 `timeout_s` is how long the client waits for the answer: a daemon that has to ask other members gives up a little
 earlier, so that it can still say why.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from operator import itemgetter
-from typing import Any, Generic, Literal, NamedTuple, TypeVar, cast
+from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from .answers import (
-    Cached,
-    CacheStats,
     Committed,
     Conflicts,
     Event,
-    Health,
     Info,
     Item,
-    Keyspace,
     Member,
     Place,
-    Primary,
-    Reply,
-    Status,
-    SyncStatus,
-    TransactionStatus,
 )
 from .lock import Lease
 
@@ -44,61 +34,21 @@ def unchanged(answer: Any) -> Any:
     return answer
 
 
+def nothing(*_: object) -> None:
+    """The result of a call that has none."""
+
+
 class Request(NamedTuple, Generic[T]):
     """A request, and what its result is made of. Parameters that are None are not sent."""
 
     method: str
     params: dict[str, Any]
     result: Callable[[Any], T] = unchanged
+    if_missing: Callable[[], T] | None = None
+    """Makes the result of a `Call` that is answered with NotFound."""
 
 
 # The store
-
-
-def put(
-    timeout_s: float,
-    key: Bytes,
-    value: Bytes,
-    ttl: float | None,
-    keyspace: str | None,
-    if_version: str | None,
-    if_absent: bool,
-    acks: int | None,
-    durability: Durability | None,
-    request_id: bytes | None,
-    while_alive: bool = False,
-    silence: float | None = None,
-    context: str | None = None,
-    after: str | None = None,
-) -> Request[str]:
-    params = {
-        "while": "node" if while_alive else None,
-        "silence_ms": milliseconds(silence),
-        "context": context,
-        "key": key,
-        "value": value,
-        "ttl_ms": milliseconds(ttl),
-        "keyspace": keyspace,
-        "if_version": if_version,
-        "if_absent": if_absent or None,
-        "acks": acks,
-        "acks_wait_ms": acks_wait_ms(timeout_s, acks),
-        "durability": durability,
-        "request_id": request_id,
-        "after": after,
-    }
-    return Request("kv.put", params, VERSION)
-
-
-def incr(key: Bytes, by: int, keyspace: str | None, after: str | None = None) -> Request[int]:
-    params = {"key": key, "by": by, "keyspace": keyspace, "after": after}
-    return Request("kv.incr", params, itemgetter("value"))
-
-
-def touch(key: Bytes, ttl: float, keyspace: str | None, after: str | None = None) -> Request[str]:
-    """It is answered with NotFound when there is no such key."""
-    params = {"key": key, "ttl_ms": milliseconds(ttl), "keyspace": keyspace, "after": after}
-    return Request("kv.touch", params, VERSION)
 
 
 def conflicts(
@@ -107,18 +57,6 @@ def conflicts(
     """The page at `begin`. `after` is a token, as everywhere here."""
     params = {"prefix": prefix, "keyspace": keyspace, "after": begin, "after_token": after}
     return Request("kv.conflicts", params)
-
-
-def resolve(
-    key: Bytes,
-    value: Bytes | None,
-    take: str | None,
-    keyspace: str | None,
-    context: str | None,
-    after: str | None = None,
-) -> Request[str]:
-    params = {"key": key, "value": value, "take": take, "keyspace": keyspace, "context": context}
-    return Request("kv.resolve", params | {"after": after}, VERSION)
 
 
 def put_batch(
@@ -156,21 +94,6 @@ def get(
 
 def get_batch(keys: Iterable[bytes], keyspace: str | None, after: str | None = None) -> Request[Found]:
     return Request("kv.mget", {"keys": keys, "keyspace": keyspace, "after": after}, Found.read)
-
-
-def snapshot(
-    keys: Iterable[Bytes], keyspace: str | None, after: str | None = None
-) -> Request[list[Item | None]]:
-    wanted = [encoded(key) for key in keys]
-    params = {"keys": wanted, "keyspace": keyspace, "level": "quorum", "after": after}
-    return Request("kv.mget", params, lambda answer: Found.read(answer).items)
-
-
-def delete(
-    timeout_s: float, key: Bytes, keyspace: str | None, if_version: str | None, after: str | None = None
-) -> Request[bool]:
-    params = {"key": key, "keyspace": keyspace, "if_version": if_version, "after": after}
-    return Request("kv.delete", params | {"acks_wait_ms": acks_wait_ms(timeout_s)}, itemgetter("deleted"))
 
 
 def scan(
@@ -233,14 +156,6 @@ def commit(params: dict[str, Any]) -> Request[Committed]:
     return Request("txn.commit", params)
 
 
-def transactions() -> Request[list[TransactionStatus]]:
-    return Request("txn.list", {})
-
-
-def transaction_status(txid: str) -> Request[TransactionStatus]:
-    return Request("txn.status", {"txid": txid})
-
-
 def acquire(name: str, ttl: float) -> Request[int]:
     return Request("lock.acquire", {"name": name, "ttl_ms": milliseconds(ttl)}, itemgetter("fence"))
 
@@ -251,60 +166,12 @@ def renew(lease: Lease) -> Request[object]:
     return Request("lock.renew", params)
 
 
-def release(lease: Lease) -> Request[object]:
+def release(lease: Lease) -> Request[None]:
     lease.check()
-    return Request("lock.release", {"name": lease.name, "fence": lease.fence})
-
-
-# Keyspaces
-
-
-def create_keyspace(name: str, policy: str | None, voters: Iterable[str] | None) -> Request[Keyspace]:
-    named = None if voters is None else list(voters)
-    return Request("keyspace.create", {"name": name, "policy": policy, "voters": named}, _keyspace)
-
-
-def keyspaces() -> Request[list[Keyspace]]:
-    return Request("keyspace.list", {})
-
-
-def keyspace(name: str) -> Request[Keyspace]:
-    return Request("keyspace.show", {"name": name}, _keyspace)
-
-
-def _keyspace(answer: Keyspace) -> Keyspace:
-    """Without the token, which is no part of it: programs compare what different calls say of one keyspace."""
-    cast("dict[str, object]", answer).pop("token", None)
-    return answer
-
-
-def set_voters(timeout_s: float, name: str, voters: Iterable[str], force: bool) -> Request[Keyspace]:
-    wait_ms = max(1, round(timeout_s * 400))  # twice: for those before, and for these
-    params = {"name": name, "voters": list(voters), "force": force or None, "timeout_ms": wait_ms}
-    return Request("keyspace.voters", params)
-
-
-def primary(timeout_s: float, name: str, node: str | None) -> Request[Primary]:
-    return Request("keyspace.primary", {"name": name, "node": node, "timeout_ms": patience_ms(timeout_s)})
-
-
-def keep_keyspace(name: str, keyspace_id: str) -> Request[Keyspace]:
-    return Request("keyspace.keep", {"name": name, "id": keyspace_id})
-
-
-def vouch() -> Request[object]:
-    return Request("keyspace.vouch", {})
-
-
-def drop_keyspace(name: str, keyspace_id: str) -> Request[object]:
-    return Request("keyspace.drop", {"name": name, "id": keyspace_id})
+    return Request("lock.release", {"name": lease.name, "fence": lease.fence}, nothing)
 
 
 # Events
-
-
-def publish(topic: str, data: Bytes, acks: int | None) -> Request[str]:
-    return Request("event.publish", {"topic": topic, "data": data, "acks": acks}, itemgetter("id"))
 
 
 def subscribe(
@@ -314,42 +181,11 @@ def subscribe(
     return Request("event.subscribe", params)
 
 
-def request(timeout_s: float, topic: str, data: Bytes, want: int | None) -> Request[list[Reply]]:
-    params = {"topic": topic, "data": data, "want": want, "timeout_ms": patience_ms(timeout_s)}
-    return Request("event.request", params, lambda answer: [Reply(**reply) for reply in answer["replies"]])
-
-
 def reply(request: Event, data: Bytes | None, error: str | None) -> Request[object]:
     return Request("event.reply", {"request": request.request, "data": data, "error": error})
 
 
 # The local cache
-
-
-def cache_put(key: Bytes, value: Bytes, ttl: float | None) -> Request[object]:
-    return Request("cache.put", {"key": key, "value": value, "ttl_ms": milliseconds(ttl)})
-
-
-def cache_get(key: Bytes) -> Request[Cached]:
-    """It is answered with NotFound when there is no such entry."""
-    return Request("cache.get", {"key": key}, lambda found: Cached(**found))
-
-
-def cache_delete(key: Bytes) -> Request[bool]:
-    return Request("cache.delete", {"key": key}, itemgetter("deleted"))
-
-
-def cache_invalidate(key: Bytes | None, pattern: Bytes | None, local: bool) -> Request[int]:
-    params = {"key": key, "pattern": pattern, "local": local or None}
-    return Request("cache.invalidate", params, itemgetter("removed"))
-
-
-def cache_clear() -> Request[int]:
-    return Request("cache.clear", {}, itemgetter("removed"))
-
-
-def cache_stats() -> Request[CacheStats]:
-    return Request("cache.stats", {})
 
 
 def cache_subscribe(pattern: Bytes | None, resume: bool = False) -> Request[dict[str, Any]]:
@@ -365,30 +201,6 @@ def members() -> Request[list[Member]]:
 
 def members_subscribe(resume: list[tuple[str, int, str]] | None = None) -> Request[dict[str, Any]]:
     return Request("members.subscribe", {"resume": resume})
-
-
-def tags(
-    tags: Mapping[str, str] | None = None, remove: Iterable[str] | None = None
-) -> Request[dict[str, str]]:
-    names = [remove] if isinstance(remove, str) else None if remove is None else list(remove)
-    given = None if tags is None else dict(tags)
-    return Request("node.tags", {"set": given, "remove": names}, itemgetter("tags"))
-
-
-def status() -> Request[Status]:
-    return Request("node.status", {})
-
-
-def health() -> Request[Health]:
-    return Request("node.health", {})
-
-
-def sync_status() -> Request[SyncStatus]:
-    return Request("sync.status", {})
-
-
-def skip_first_sync() -> Request[object]:
-    return Request("sync.skip", {})
 
 
 def info() -> Request[Info]:

@@ -7,34 +7,32 @@ with peernode.connect_sync() as node:
 
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 from . import bulk, methods
 from .answers import (
-    Cached,
-    CacheStats,
-    Committed,
     Conflicts,
     Item,
     NearStats,
     Place,
-    Reply,
-    TransactionStatus,
     Undecided,
 )
 from .bulk import Pairs
+from .call import Blocking, with_calls
+from .calls import DataCalls
 from .changes import Changes
-from .cluster import ClusterCalls, KeyspaceCalls
+from .cluster import ClusterCalls
 from .errors import NotFound, PeernodeError
 from .events import Events
-from .heard import HeardChanges, HeardEvents, HeardKeys
+from .heard import HeardChanges, HeardEvents, HeardKeys, HeardMembers
 from .keeper import kept
 from .lock import Lease, extend, lease_time_s, retry_s
-from .methods import TIMEOUT_S, Bytes, Durability, Level, Request
+from .methods import TIMEOUT_S, Bytes, Level, Request, T
 from .notices import Notices
 from .patience import PATIENCE, Patience
+from .presence import Presence
 from .transaction import Transaction
 from .tunnels import file_of
 from .wires import Wires
@@ -43,7 +41,8 @@ if TYPE_CHECKING:
     from .near_wires import NearWires
 
 
-class Client(ClusterCalls, KeyspaceCalls):
+@with_calls
+class Client(DataCalls, ClusterCalls, Blocking):
     """A connection to a daemon, made by `connect_sync`. Threads may share it: their calls take turns.
 
     Keys, values and event data are bytes; a string stands for its UTF-8. Durations are seconds. Without `keyspace` a
@@ -60,6 +59,7 @@ class Client(ClusterCalls, KeyspaceCalls):
     """
 
     _near: "NearWires | None" = None
+    _wires: Wires
 
     def __init__(
         self,
@@ -110,62 +110,6 @@ class Client(ClusterCalls, KeyspaceCalls):
 
     # The store
 
-    def put(
-        self,
-        key: Bytes,
-        value: Bytes,
-        *,
-        ttl: float | None = None,
-        keyspace: str | None = None,
-        if_version: str | None = None,
-        if_absent: bool = False,
-        acks: int | None = None,
-        durability: Durability | None = None,
-        request_id: bytes | None = None,
-        while_alive: bool = False,
-        silence: float | None = None,
-        context: str | None = None,
-        after: str | None = None,
-    ) -> str:
-        """Write `value` under `key`, and return the version of the new entry.
-
-        It returns when the write is on this node's disk.
-
-        ttl: the key expires after so many seconds; None: never.
-        if_version: write only if the key still has this version, else raise Conflict.
-        if_absent: write only if the key does not exist, else raise Conflict.
-        acks: wait until so many other members have it on their disks, too. TimedOut then means that it is written
-            here and still on its way to them. If fewer are linked, nothing is written, and PeernodeError is raised.
-        durability: with "memory" it returns before the write is on disk, and a crash may lose it.
-        request_id: 16 random bytes or more. A second call with the same id within ten minutes returns the same
-            version and writes nothing, so a call that timed out can be repeated safely.
-
-        while_alive: the key lives as long as this run of the node, and nobody sees it any more once that is dead.
-        silence: with `while_alive`, the key is also hidden where the node was not heard for so many seconds. Of two
-            nodes neither ever calls the other one dead for its silence alone.
-        context: in a `manual` keyspace, replace only what you have seen: the `context` of a Conflict that `get` has
-            raised, or the `version` of an Item. What came meanwhile stays, too.
-
-        Conditions are judged by this node alone, except in a coordinated keyspace.
-        """
-        how = acks, durability, request_id, while_alive, silence, context, after
-        request = methods.put(self.timeout_s, key, value, ttl, keyspace, if_version, if_absent, *how)
-        return self._result_of(request)
-
-    def incr(self, key: Bytes, by: int = 1, *, keyspace: str | None = None, after: str | None = None) -> int:
-        """Add to the number under `key`, and return what it is now. Nothing is lost, wherever else it is counted."""
-        return self._result_of(methods.incr(key, by, keyspace, after))
-
-    def touch(self, key: Bytes, ttl: float, *, keyspace: str | None = None, after: str | None = None) -> bool:
-        """Let `key` live for `ttl` seconds from now on, as a session that is used. Returns whether it existed.
-
-        It never brings back what was deleted or written anew meanwhile, on whichever node.
-        """
-        with suppress(NotFound):
-            self._result_of(methods.touch(key, ttl, keyspace, after))
-            return True
-        return False
-
     def conflicts(
         self, prefix: Bytes = "", *, keyspace: str | None = None, after: str | None = None
     ) -> Iterator[Undecided]:
@@ -174,22 +118,6 @@ class Client(ClusterCalls, KeyspaceCalls):
         while page["next"] is not None:
             page = self._result_of(methods.conflicts(prefix, keyspace, page["next"] or None, after))
             yield from page["items"]
-
-    def resolve(
-        self,
-        key: Bytes,
-        value: Bytes | None = None,
-        *,
-        take: str | None = None,
-        keyspace: str | None = None,
-        context: str | None = None,
-        after: str | None = None,
-    ) -> str:
-        """Settle a conflict with a new `value`, or `take` one of the versions; returns the version of the result.
-
-        context: only between the versions that you have seen, as for `put`.
-        """
-        return self._result_of(methods.resolve(key, value, take, keyspace, context, after))
 
     def put_many(
         self,
@@ -233,10 +161,6 @@ class Client(ClusterCalls, KeyspaceCalls):
         except NotFound:
             return None
 
-    def token(self, *, after: str | None = None) -> str:
-        """Return a text that names all that was written and read here so far. It is for `after`, on other nodes."""
-        return self._result_of(methods.token(after))
-
     def get_many(
         self, keys: Iterable[Bytes], *, keyspace: str | None = None, after: str | None = None
     ) -> Iterator[Item | None]:
@@ -249,26 +173,6 @@ class Client(ClusterCalls, KeyspaceCalls):
             for item in items:
                 yield item
                 wire.check()
-
-    def snapshot(
-        self, keys: Iterable[Bytes], *, keyspace: str | None = None, after: str | None = None
-    ) -> list[Item | None]:
-        """Read several keys of a coordinated keyspace as they were at one moment; None for one that does not exist.
-
-        The voters are asked, so nothing that was committed before is missed.
-        """
-        return self._result_of(methods.snapshot(keys, keyspace, after))
-
-    def delete(
-        self,
-        key: Bytes,
-        *,
-        keyspace: str | None = None,
-        if_version: str | None = None,
-        after: str | None = None,
-    ) -> bool:
-        """Delete `key`; returns False when it did not exist. `if_version`: as for `put`."""
-        return self._result_of(methods.delete(self.timeout_s, key, keyspace, if_version, after))
 
     def scan(
         self,
@@ -329,24 +233,6 @@ class Client(ClusterCalls, KeyspaceCalls):
         """
         return Transaction(self._wires.for_calls(), keyspace, after)
 
-    def commit(self, params: dict[str, Any]) -> Committed:
-        """Send a whole transaction in one call; `params` and the result are those of the method `txn.commit`.
-
-        `transaction` is easier to use.
-        """
-        return self._result_of(methods.commit(params))
-
-    def transactions(self) -> list[TransactionStatus]:
-        """Return the transactions whose outcome is not decided yet, as in `peernode txn list --json`."""
-        return self._result_of(methods.transactions())
-
-    def transaction_status(self, txid: str) -> TransactionStatus:
-        """Return the state of one transaction and what each of its voters has said, as in `peernode txn show --json`.
-
-        Raises NotFound when no member knows it: there was none, or it was forgotten some time after its end.
-        """
-        return self._result_of(methods.transaction_status(txid))
-
     # Locks
 
     @contextmanager
@@ -386,18 +272,7 @@ class Client(ClusterCalls, KeyspaceCalls):
         self._result_of(methods.renew(lease))
         extend(lease, asked_s)
 
-    def release(self, lease: Lease) -> None:
-        """Give a lock back, so that others can take it at once. Raises Conflict when it was lost."""
-        self._result_of(methods.release(lease))
-
     # Events
-
-    def publish(self, topic: str, data: Bytes = b"", *, acks: int | None = None) -> str:
-        """Send an event to every subscriber in the cluster, and return its id.
-
-        It returns when one other member has the event, too; with `acks=0`, or when no other is linked, at once.
-        """
-        return self._result_of(methods.publish(topic, data, acks))
 
     def subscribe(
         self,
@@ -418,50 +293,7 @@ class Client(ClusterCalls, KeyspaceCalls):
         heard = HeardEvents(pattern, replay, resume, answers)
         return Events(self._wires.subscribe(heard), heard)
 
-    def request(self, topic: str, data: Bytes = b"", *, want: int | None = None) -> list[Reply]:
-        """Publish a request, and return the answers of all programs that answer to its topic, on any node.
-
-        It returns when `want` answers have come, or all, or when `timeout_s` is nearly over.
-        """
-        return self._result_of(methods.request(self.timeout_s, topic, data, want))
-
     # The local TTL cache of this daemon
-
-    def cache_put(self, key: Bytes, value: Bytes, *, ttl: float | None = None) -> None:
-        """Cache `value` in the memory of this daemon, and of no other, for `ttl` seconds; None: five minutes.
-
-        It is dropped sooner when the cache is full.
-        """
-        self._result_of(methods.cache_put(key, value, ttl))
-
-    def cache_get(self, key: Bytes) -> Cached | None:
-        """Return the cached entry, or None when there is none."""
-        try:
-            return self._result_of(methods.cache_get(key))
-        except NotFound:
-            return None
-
-    def cache_delete(self, key: Bytes) -> bool:
-        """Drop `key` from this daemon's cache only; returns False when it was not there."""
-        return self._result_of(methods.cache_delete(key))
-
-    def cache_invalidate(
-        self, key: Bytes | None = None, *, pattern: Bytes | None = None, local: bool = False
-    ) -> int:
-        """Drop `key`, or all that match the glob `pattern`, from the caches of all nodes; with `local` only here.
-
-        Returns how many entries were dropped here. When the cache holds copies of something in the store, write to
-        the store first: whoever reads again after the invalidation then gets the new value.
-        """
-        return self._result_of(methods.cache_invalidate(key, pattern, local))
-
-    def cache_clear(self) -> int:
-        """Drop everything from this daemon's cache; returns how many entries that were."""
-        return self._result_of(methods.cache_clear())
-
-    def cache_stats(self) -> CacheStats:
-        """Return size, hits, misses and so on, as in `peernode cache stats --json`."""
-        return self._result_of(methods.cache_stats())
 
     def cache_subscribe(self, pattern: Bytes | None = None) -> Notices:
         """Subscribe to invalidations, also those of other nodes: for programs that have a cache of their own.
@@ -473,15 +305,34 @@ class Client(ClusterCalls, KeyspaceCalls):
         heard = HeardKeys(pattern)
         return Notices(self._wires.subscribe(heard), heard)
 
-    # All else
+    # Members
 
-    def call(self, method: str, /, **params: Any) -> Any:
-        """Call a method of the daemon's socket, and return its answer as it is; docs/socket.md lists them.
+    def register(
+        self, key: Bytes, value: Bytes = b"", *, keyspace: str | None = None, silence: float | None = None
+    ) -> Presence:
+        """Write a key that lives as long as this program, or until the result is closed or its `with` block ends.
 
-        Parameters that are None are left out.
+        It is gone on all nodes when the program crashes, and while its node is dead. When the daemon was restarted it
+        is written again. `silence` is as for `put`.
         """
-        return self._result_of(Request(method, params))
+        self._wires.check()
+        return Presence(lambda: self._wires.path, self._wires.timeout_s, key, value, keyspace, silence)
+
+    def members_subscribe(self) -> Notices:
+        """Subscribe to changes of the member list; iterate over the result.
+
+        A notice `members.changed` comes for each member that is new or has changed its `state`: with `name`, `id`,
+        `address`, `run`, `state`, `why`, and `at_ms`, the time of the change. After a notice `lagged` some were lost:
+        call `members` again.
+        """
+        heard = HeardMembers()
+        return Notices(self._wires.subscribe(heard), heard)
+
+    # All else
 
     def call_many(self, requests: Iterable[tuple[str, dict[str, Any]]]) -> list[Any]:
         """Send many (method, params) at once; returns the answers in order, errors among them as PeernodeError."""
         return self._wires.for_calls().call_many(requests)
+
+    def _result_of(self, request: Request[T]) -> T:
+        return self._wires.for_calls().result_of(request)

@@ -13,7 +13,7 @@ import anyio
 import pytest
 
 from peernode import Cluster, NoDaemon, NoNode, NotFound, PeernodeError
-from peernode.client.methods import Request, get, put
+from peernode.client.methods import Request, get
 from peernode.pool.route import Balance, Call, Route
 
 from ..waiting import wait_until
@@ -189,7 +189,7 @@ def test_a_program_stays_on_its_side_of_a_cut(daemons: Daemons) -> None:
         wait_until(lambda: node.get("k").value == b"20")
 
 
-WRITE = put(5, "k", "v", None, None, None, False, None, None, None)
+WRITE = Request("kv.put", {"key": "k", "value": "v"})
 READ = get("k", None, None)
 
 

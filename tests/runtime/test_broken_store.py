@@ -100,7 +100,7 @@ def test_a_write_that_fails_while_the_daemon_stops_is_not_acknowledged(
     a = daemons("a").start(prefix=patched(FAILS_LAST.format(error=error)))
     with Wire(a.folder / "sock") as wire:
         number = wire.ask(Request("kv.put", {"key": "last", "value": ""}))
-        assert wire.result_of(methods.status())["state"] == "alive"
+        assert wire.result_of(methods.Request("node.status", {}))["state"] == "alive"
         assert a.terminate() == exit_code, a.log.read_text()
         with pytest.raises(PeernodeError):
             wire.answer_to(number)

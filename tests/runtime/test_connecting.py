@@ -102,7 +102,7 @@ def gone(path: Path) -> Iterator[None]:
 
 def test_a_client_finds_a_daemon_that_was_started_again(fickle: Path) -> None:
     """What was under way is told to have failed, each of it; later calls are answered."""
-    status = methods.status()
+    status = methods.Request("node.status", {})
     with Wire(fickle) as wire:
         for number in [wire.ask(status) for _ in range(3)]:
             with pytest.raises(NoDaemon):
@@ -121,7 +121,7 @@ def test_a_client_finds_a_daemon_that_was_started_again(fickle: Path) -> None:
 def test_tasks_find_a_daemon_that_was_started_again(fickle: Path) -> None:
     """The same for all who wait on one connection."""
     told: list[str] = []
-    status = methods.status()
+    status = methods.Request("node.status", {})
 
     async def fail(wire: Connection) -> None:
         try:
