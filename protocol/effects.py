@@ -20,13 +20,13 @@ SILENCE_BITS = 48
 """Above the run stands after how many seconds of silence the entry is hidden, too; 0: never."""
 
 COUNTED = 1 << 61
-"""An `expires_ms` of COUNTED + up to 60 bits: the entry is a counter of this generation (see replica/counting.py)."""
+"""An `expires_ms` of COUNTED + up to 60 bits: the entry is a counter of this generation (see requests/counting.py)."""
 
 ENDING = 1 << 61
 """`renews` is this + a stamp: the entry is a counter that ends at a time, and names its generation in the value."""
 
 VERSIONED = 1 << 60
-"""An `expires_ms` of this and a little more: what the key shows stands in hidden rows (see replica/versions.py)."""
+"""An `expires_ms` of this and a little more: what the key shows stands in hidden rows (see requests/versions.py)."""
 
 
 class Entry(msgspec.Struct, frozen=True, gc=False):

@@ -33,7 +33,7 @@ from .membership.revocation import Revocation, Revoked, Statement
 from .membership.table import GONE, Member, State, candidate
 from .outcomes import Done, MemberForgotten
 from .part import Hear, Part, Take
-from .replica.defining import ID_CHARS_MIN, find_all
+from .requests.defining import ID_CHARS_MIN, find_all
 from .turn import Turn
 from .types import LinkId, NodeId, Payload, Tie, node_of, node_text
 

@@ -36,10 +36,10 @@ from .links.signing import Signer
 from .outcomes import Done, Passed
 from .part import Part, Take, those_with
 from .queries import Queries
-from .replica.admission import ADMITTED
 from .replica.settling import Identity
 from .replica.store import Origin, Store
-from .replica.writing import storage_full
+from .requests.admission import ADMITTED
+from .requests.writing import storage_full
 from .staging import Staging
 from .turn import AfterCommit, Turn
 from .types import CommitNumber, Instant, Keys

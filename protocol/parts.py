@@ -35,28 +35,28 @@ from .others import Others
 from .primary import messages as primary_messages
 from .primary.part import Primaries
 from .replica import messages as replication
-from .replica.admission import Admission
 from .replica.broadcast import Broadcast
-from .replica.changes import Changes
 from .replica.comparing import Comparing
-from .replica.counting import Counting
-from .replica.deciding import Deciding, writer_of
-from .replica.defining import Defining
 from .replica.erasing import Erasing
 from .replica.first_sync import FirstSync
 from .replica.folding import Folding
-from .replica.losers import Losers
 from .replica.mending import Mending, Voided
 from .replica.messages import MARKERS_SINCE
-from .replica.reading import Reading
 from .replica.reissuing import Reissuing
 from .replica.replica import HLC_MARK, Replica
 from .replica.serving import Serving
 from .replica.settling import Identity, Settling, fresh_lineage
 from .replica.store import Store
 from .replica.sync import Sync
-from .replica.ties import Ties
-from .replica.writing import Writing
+from .requests.admission import Admission
+from .requests.changes import Changes
+from .requests.counting import Counting
+from .requests.deciding import Deciding, writer_of
+from .requests.defining import Defining
+from .requests.losers import Losers
+from .requests.reading import Reading
+from .requests.ties import Ties
+from .requests.writing import Writing
 from .shared_tickets import SharedTickets
 from .turn import Turn
 from .types import Instant, Keys, LinkId, NodeId, node_text
@@ -223,7 +223,9 @@ class Parts:
         )
         self.invalidations = Invalidations(links)
         self.changes = Changes(self.replica, store, self.owners.living, self.owners.between)
-        self.broadcast = Broadcast(config, self.replica, self.sync, self.writing, links)
+        self.broadcast = Broadcast(
+            config, self.replica, self.sync, lambda: self.writing.wants_confirmation, links
+        )
         self.handover = Handover(self.replica, self.sync, self.membership)
         self.acquaintances = Others(identity, store, self.replica, self.first_sync, self.membership)
         self.links: dict[LinkId, PeerLink] = {}

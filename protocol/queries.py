@@ -29,13 +29,13 @@ from .membership.record import MemberRecord
 from .membership.table import Member
 from .parts import Parts
 from .primary.leases import Held
-from .replica.changes import Changes
-from .replica.reading import Page
 from .replica.settling import Identity
 from .replica.store import Slot
 from .replica.sync import Lag
 from .replica.tally import Change
-from .replica.watcher import Place, Watcher
+from .requests.changes import Changes
+from .requests.reading import Page
+from .requests.watcher import Place, Watcher
 from .types import Instant, LinkId, NodeId
 from .wire.fields import Head
 from .wire.registry import Registry

@@ -10,8 +10,8 @@ from peernode.protocol.errors import Outcome
 from peernode.protocol.inputs import Count, Touch
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 from peernode.protocol.outcomes import Counted, Nothing, Written
-from peernode.protocol.replica.counting import COUNT_MAX
 from peernode.protocol.replica.entry import version_text
+from peernode.protocol.requests.counting import COUNT_MAX
 
 from .api import Api
 from .kv import Stored, not_found

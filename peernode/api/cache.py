@@ -10,7 +10,7 @@ from peernode.protocol.effects import Invalidated
 from peernode.protocol.errors import Refused
 from peernode.protocol.invalidation import Glob, Invalidate
 from peernode.protocol.limits import KEY_BYTES_MAX
-from peernode.protocol.replica.writing import check_item
+from peernode.protocol.requests.writing import check_item
 from peernode.protocol.types import NodeId
 
 from ..limits import TTL_CACHE_DEFAULT_TTL_MS, TTL_CACHE_SWEEP_S

@@ -13,9 +13,9 @@ from peernode.protocol.inputs import Resolve
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, LWW, Definition, define
 from peernode.protocol.limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX
 from peernode.protocol.outcomes import Written
-from peernode.protocol.replica.deciding import undecided as must_decide
 from peernode.protocol.replica.entry import row_bytes, version_text
-from peernode.protocol.replica.versions import MARKS, Shown
+from peernode.protocol.requests.deciding import undecided as must_decide
+from peernode.protocol.requests.versions import MARKS, Shown
 
 from .api import Api
 from .names import name_of

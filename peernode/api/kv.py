@@ -18,9 +18,9 @@ from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 from peernode.protocol.limits import BATCH_ITEMS_MAX, SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SILENCE_S_MAX
 from peernode.protocol.outcomes import Nothing, Written
 from peernode.protocol.replica.entry import row_bytes, version_text
-from peernode.protocol.replica.reading import Page
 from peernode.protocol.replica.store import damaged_row
-from peernode.protocol.replica.versions import Shown
+from peernode.protocol.requests.reading import Page
+from peernode.protocol.requests.versions import Shown
 
 from .api import Api
 from .conflicts import undecided

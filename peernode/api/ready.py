@@ -14,7 +14,7 @@ from peernode.protocol.effects import Entry, Stage
 from peernode.protocol.keyspaces.names import SYSTEM_KEYSPACE
 from peernode.protocol.limits import KEYSPACE_CHARS_MAX, KEYSPACES_MAX
 from peernode.protocol.replica.store import Slot
-from peernode.protocol.replica.versions import Shown
+from peernode.protocol.requests.versions import Shown
 from peernode.protocol.types import NodeId
 
 from ..limits import ANSWER_OVERHEAD_BYTES, ANSWERS_BYTES_MAX

@@ -12,9 +12,9 @@ from peernode.protocol.inputs import SkipFirstSync
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 from peernode.protocol.limits import SCAN_ITEMS_MAX
 from peernode.protocol.membership.table import Member, State
-from peernode.protocol.replica.reading import Page
 from peernode.protocol.replica.store import damaged_row
-from peernode.protocol.replica.versions import Shown
+from peernode.protocol.requests.reading import Page
+from peernode.protocol.requests.versions import Shown
 
 from .api import Api
 from .names import version_of

@@ -19,8 +19,8 @@ from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.messages import as_heads, as_vector
 from peernode.protocol.replica.store import Origin, damaged_row
-from peernode.protocol.replica.versions import Shown
-from peernode.protocol.replica.watcher import News, Place, Watcher
+from peernode.protocol.requests.versions import Shown
+from peernode.protocol.requests.watcher import News, Place, Watcher
 from peernode.protocol.types import NodeId
 from peernode.protocol.wire.fields import Heads
 

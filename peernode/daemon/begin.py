@@ -18,7 +18,7 @@ from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Event
 from peernode.protocol.node import Node
 from peernode.protocol.replica.settling import next_identity
-from peernode.protocol.replica.writing import storage_full
+from peernode.protocol.requests.writing import storage_full
 from peernode.protocol.types import CommitNumber
 
 from ..engine.runtime import Runtime

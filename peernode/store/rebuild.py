@@ -16,9 +16,9 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-from peernode.protocol.replica.results import REQUEST_RECORD
 from peernode.protocol.replica.settling import PLACE_MARK
 from peernode.protocol.replica.store import DamagedRow
+from peernode.protocol.requests.results import REQUEST_RECORD
 
 from .check import check_structure
 from .schema import (

@@ -19,8 +19,8 @@ from ..keyspaces.names import COORDINATED, SYSTEM_KEYSPACE, Candidate
 from ..keyspaces.voters import Voter, check_voters
 from ..membership.membership import Membership
 from ..outcomes import Elected
-from ..replica.defining import find_all
 from ..replica.replica import Replica
+from ..requests.defining import find_all
 from ..turn import Turn
 from .commit import Commit
 from .reading import Answer

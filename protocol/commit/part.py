@@ -36,7 +36,7 @@ from ..part import Hear, Part, Take, by_peer
 from ..replica.replica import Replica
 from ..replica.settling import Identity, Settling
 from ..replica.store import Slot, Store
-from ..replica.writing import Write, check_item, check_request_id
+from ..requests.writing import Write, check_item, check_request_id
 from ..turn import Turn
 from ..types import CommitNumber, NodeId, Payload
 from ..wire.fields import Stamp

@@ -21,7 +21,7 @@ from ..keyspaces.names import OWN_NAMES, SYSTEM_KEYSPACE, Candidate, Definition,
 from ..keyspaces.voters import FIRST_EPOCH, Voter
 from ..membership.membership import Membership
 from ..membership.table import GONE
-from ..replica.defining import VOTERS_PICKED
+from ..requests.defining import VOTERS_PICKED
 from ..turn import Turn
 from ..types import NodeId
 from .seats import Seats

@@ -3,7 +3,7 @@
 A *definition* consists of a name, a policy and its parameters. It never changes, and its hash is the keyspace's id.
 So when two sides of a split create a keyspace with one name, they have made the same one, or two whose data never
 mix. In the second case the name is refused until somebody has chosen one. Only where peernode itself creates them
-nobody has to: the definition that was stored first counts, and the others are dropped (see replica/defining.py).
+nobody has to: the definition that was stored first counts, and the others are dropped (see requests/defining.py).
 
 Definitions are entries of a hidden keyspace, each under its name and id; one that does not hash to its key is
 ignored. A name without a definition is a keyspace with the policy `lww`, so most need not be created. Its first write

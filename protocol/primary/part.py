@@ -23,10 +23,10 @@ from ..membership.membership import Membership
 from ..membership.table import State
 from ..outcomes import Done
 from ..part import Hear, Part, Take, by_peer
-from ..replica.defining import find_all
 from ..replica.replica import Replica
 from ..replica.settling import Identity, Settling
-from ..replica.writing import check_item
+from ..requests.defining import find_all
+from ..requests.writing import check_item
 from ..turn import Turn
 from ..types import CommitNumber, Instant, NodeId, Payload
 from .confirming import Confirming

@@ -1,1 +1,1 @@
-"""The replicated store: entries, last-write-wins merge, batches of new entries, delta sync."""
+"""How entries spread: last-write-wins merge, batches of new entries, delta sync. What clients ask is in requests/."""

@@ -17,7 +17,6 @@ from ..wire.fields import Head
 from .messages import Batch, Holding
 from .replica import Replica
 from .sync import Sync
-from .writing import Writing
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
@@ -32,10 +31,12 @@ class Broadcast(Part):
         config: Config,
         replica: Replica,
         sync: Sync,
-        writing: Writing,
+        wants_confirmation: Callable[[], bool],
         links: Callable[[], list[LinkId]],
     ) -> None:
-        self._replica, self._sync, self._writing, self._links = replica, sync, writing, links
+        self._replica, self._sync, self._links = replica, sync, links
+        self._wants_confirmation = wants_confirmation
+        """Whether somebody waits until peers hold what is sent now."""
         self._moved = Announcements(config.head_announce_s, HEARTBEAT_HEADS_MAX)
         """Origins of which there is more here than was told."""
 
@@ -44,7 +45,7 @@ class Broadcast(Part):
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
         own, heads = self._replica.fresh
-        for batch in self._replica.batches(own, confirm=self._writing.wants_confirmation):
+        for batch in self._replica.batches(own, confirm=self._wants_confirmation()):
             turn.say(self._links(), batch)
         for origin, head in heads.items():
             if head:

@@ -14,7 +14,7 @@ from peernode.protocol.replica.entry import item_hash, row_hash
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.store import Origin, Slot
 from peernode.protocol.replica.tally import Change
-from peernode.protocol.replica.writing import storage_full
+from peernode.protocol.requests.writing import storage_full
 from peernode.protocol.turn import Turn
 from peernode.protocol.types import CommitNumber, Instant, NodeId
 

@@ -22,7 +22,7 @@ from peernode.faces.socket.params import read
 from peernode.limits import MESSAGE_BYTES_MAX
 from peernode.protocol import limits
 from peernode.protocol.inputs import PutMany
-from peernode.protocol.replica.writing import check_write
+from peernode.protocol.requests.writing import check_write
 
 # Bounds
 

@@ -14,7 +14,7 @@ from peernode.protocol.limits import BATCH_BYTES_MAX, KEY_BYTES_MAX, SEEN_MAX, S
 from peernode.protocol.limits import VERSION_BYTES_MAX as LARGEST
 from peernode.protocol.outcomes import Written
 from peernode.protocol.replica.entry import version_text
-from peernode.protocol.replica.versions import MARKS, Shown, Versions, encode
+from peernode.protocol.requests.versions import MARKS, Shown, Versions, encode
 
 from ...sim.swarm.fakes import Disk
 from ..rig import Peer, Rig, outcomes

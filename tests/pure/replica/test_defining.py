@@ -23,7 +23,7 @@ from peernode.protocol.replica.entry import Row
 from peernode.protocol.replica.first_sync import OUT_OF_TOUCH, TOO_EARLY
 from peernode.protocol.replica.messages import Batch, Chunk, Group, Holding, Pull
 from peernode.protocol.replica.settling import Identity
-from peernode.protocol.replica.writing import SPREAD_WAIT_S
+from peernode.protocol.requests.writing import SPREAD_WAIT_S
 from peernode.protocol.types import NodeId, node_text
 
 from ..rig import EPOCH_MS, Peer, Rig, outcomes, payloads, store_id

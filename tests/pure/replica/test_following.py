@@ -7,7 +7,7 @@ from peernode.protocol.inputs import Await, Count, CreateKeyspace, Event, Put
 from peernode.protocol.keyspaces.names import FWW, LWW, MANUAL
 from peernode.protocol.outcomes import Counted, Done
 from peernode.protocol.replica.messages import batches_of
-from peernode.protocol.replica.versions import Shown
+from peernode.protocol.requests.versions import Shown
 
 from ..rig import Peer, Rig, outcomes
 

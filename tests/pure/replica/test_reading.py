@@ -12,7 +12,7 @@ from peernode.protocol.limits import READS_WAITING_MAX, SCAN_ITEMS_MAX, SCAN_LOO
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.entry import Row
 from peernode.protocol.replica.messages import Batch
-from peernode.protocol.replica.reading import Page, read_page
+from peernode.protocol.requests.reading import Page, read_page
 
 from ..copies import KEYSPACE, Copy, winners
 from ..rig import Peer, Rig, of

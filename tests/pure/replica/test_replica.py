@@ -20,7 +20,7 @@ from peernode.protocol.replica.coverage import Coverage
 from peernode.protocol.replica.entry import Row, from_rows, to_row, version_text
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.replica.replica import RESERVED_MARK, Block
-from peernode.protocol.replica.writing import check_conditions
+from peernode.protocol.requests.writing import check_conditions
 from peernode.protocol.types import Instant, NodeId
 
 from ...sim.swarm.fakes import Disk

@@ -16,7 +16,7 @@ from peernode.protocol.limits import (
 )
 from peernode.protocol.outcomes import Nothing
 from peernode.protocol.replica.messages import Holding
-from peernode.protocol.replica.results import REQUEST_RECORD, Result
+from peernode.protocol.requests.results import REQUEST_RECORD, Result
 
 from ..rig import Peer, Rig, of, outcomes
 from .test_writing import REQUEST, codes, head, linked, many, put, staged, versions

@@ -7,7 +7,7 @@ from peernode.protocol.keyspaces.names import define
 from peernode.protocol.outcomes import Done, Written
 from peernode.protocol.replica.entry import Row
 from peernode.protocol.replica.messages import Batch, Chunk
-from peernode.protocol.replica.reading import GIVEN_IN
+from peernode.protocol.requests.reading import GIVEN_IN
 from peernode.protocol.wire.fields import Head
 
 from ..rig import EPOCH_MS, Peer, Rig, outcomes

@@ -11,7 +11,7 @@ import pytest
 from peernode.protocol.inputs import Count, Overwrite
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import Counted
-from peernode.protocol.replica.counter import number_under
+from peernode.protocol.requests.counter import number_under
 
 from .catching import assert_one_trips
 from .checks import require

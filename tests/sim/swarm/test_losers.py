@@ -14,8 +14,8 @@ from peernode.protocol.effects import Entry
 from peernode.protocol.inputs import Put
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import Written
-from peernode.protocol.replica import losers
 from peernode.protocol.replica.replica import Replica
+from peernode.protocol.requests import losers
 from peernode.protocol.turn import Turn
 
 from .catching import assert_one_trips

@@ -7,8 +7,8 @@ from collections.abc import Callable
 import pytest
 
 from peernode.protocol.node import Node
-from peernode.protocol.replica.defining import Defining
 from peernode.protocol.replica.first_sync import FirstSync
+from peernode.protocol.requests.defining import Defining
 
 from . import naming
 from .catching import Patch, assert_drill_catches

@@ -19,10 +19,10 @@ from peernode.protocol.effects import Entry
 from peernode.protocol.inputs import CreateKeyspace, Delete, Put, Resolve
 from peernode.protocol.keyspaces.names import FWW, MANUAL, VERSIONS, Definition
 from peernode.protocol.outcomes import Created, Written
-from peernode.protocol.replica.deciding import Deciding
-from peernode.protocol.replica.reading import Page
-from peernode.protocol.replica.versions import Seen, Shown, Version, Versions, rows_of
-from peernode.protocol.replica.watcher import Place, Watcher
+from peernode.protocol.requests.deciding import Deciding
+from peernode.protocol.requests.reading import Page
+from peernode.protocol.requests.versions import Seen, Shown, Version, Versions, rows_of
+from peernode.protocol.requests.watcher import Place, Watcher
 
 from .catching import Patch, assert_one_trips
 from .checks import require

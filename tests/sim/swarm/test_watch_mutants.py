@@ -12,7 +12,7 @@ import pytest
 from peernode.protocol.effects import BY_RUN
 from peernode.protocol.membership.table import GONE
 from peernode.protocol.node import Node
-from peernode.protocol.replica.watcher import News, Place, Watcher
+from peernode.protocol.requests.watcher import News, Place, Watcher
 
 from .catching import assert_caught
 from .hosts import Plan, plan_of

@@ -15,7 +15,7 @@ from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, SYSTEM_KEYSPACE,
 from peernode.protocol.replica.coverage import NOTHING
 from peernode.protocol.replica.folds import KEY_BEGIN, Folds
 from peernode.protocol.replica.replica import RESERVED_MARK, Block
-from peernode.protocol.replica.watcher import Place, Watcher
+from peernode.protocol.requests.watcher import Place, Watcher
 from peernode.protocol.wire.fields import COUNTER_MAX
 
 from .checks import require

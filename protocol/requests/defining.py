@@ -39,11 +39,11 @@ from ..keyspaces.voters import Voter, check_voters
 from ..limits import KEYSPACES_MAX
 from ..outcomes import Created, Dropped, Kept
 from ..part import Part, Take
+from ..replica.replica import Replica
+from ..replica.settling import Settling
+from ..replica.store import Store
 from ..turn import Turn
 from ..types import node_text
-from .replica import Replica
-from .settling import Settling
-from .store import Store
 from .writing import DISK_IS_BEHIND
 
 VOTERS_PICKED = 3

@@ -30,15 +30,15 @@ from ..limits import (
 )
 from ..outcomes import Counted, Nothing, Written
 from ..part import Hear, Part, Take
+from ..replica.entry import version_text
+from ..replica.messages import MARKERS_SINCE, RENEWING_SINCE, SILENCE_SINCE, Holding
+from ..replica.replica import Replica
+from ..replica.store import Slot, Store
+from ..replica.sync import Sync
 from ..turn import Turn
 from ..types import CommitNumber, Payload
 from .counter import renewed
-from .entry import version_text
-from .messages import MARKERS_SINCE, RENEWING_SINCE, SILENCE_SINCE, Holding
-from .replica import Replica
 from .results import REQUEST_RECORD, Results
-from .store import Slot, Store
-from .sync import Sync
 from .ties import Ties
 
 if TYPE_CHECKING:

@@ -14,13 +14,13 @@ import msgspec
 from ..effects import Entry, NewChanges
 from ..limits import CHANGES_KEPT_BYTES_MAX
 from ..part import Part
+from ..replica.entry import row_bytes
+from ..replica.replica import Replica
+from ..replica.store import Origin, Store
+from ..replica.tally import is_hidden
 from ..turn import Turn
 from ..types import CommitNumber, NodeId
-from .entry import row_bytes
 from .meant import meant_by
-from .replica import Replica
-from .store import Origin, Store
-from .tally import is_hidden
 
 Living = dict[NodeId, int]
 """The run of each node that lives, and for how long it was silent: see membership/owners.py."""

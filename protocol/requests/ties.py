@@ -14,11 +14,11 @@ from ..errors import Refused
 from ..inputs import HangUp
 from ..limits import CLIENT_TIED_MAX
 from ..part import Part, Take
+from ..replica.messages import RENEWING_SINCE
+from ..replica.replica import Replica
+from ..replica.store import Slot
 from ..turn import Turn
 from ..types import CommitNumber
-from .messages import RENEWING_SINCE
-from .replica import Replica
-from .store import Slot
 
 AGAIN_S = 1.0
 """After so long keys are ended again whose end a full disk did not take."""

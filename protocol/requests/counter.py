@@ -8,7 +8,7 @@ import msgspec
 
 from ..effects import COUNTED, ENDING, Entry
 from ..keyspaces.names import COUNTERS
-from .store import Store
+from ..replica.store import Store
 
 ROWS_BYTES = 16
 """How much of the keys of its rows tells which counter they are for."""

@@ -24,13 +24,13 @@ from ..inputs import Resolve
 from ..keyspaces.names import HIDDEN, LOSERS, LWW, Keyspaces
 from ..limits import LOSERS_BYTES_MAX, LOSERS_MAX, LOSERS_PER_S, VERSION_BYTES_MAX, WRITTEN_BY_TURNS_MAX
 from ..part import Hear, Part, by_peer
+from ..replica.entry import row_bytes, version_text
+from ..replica.messages import Pull, as_vector
+from ..replica.replica import Replica
+from ..replica.store import Origin, Slot, Store
 from ..turn import Turn
 from ..types import NodeId, Payload
 from ..wire.fields import COUNTER_MAX, Counter, Id32, KeyBytes, Stamp, ValueBytes
-from .entry import row_bytes, version_text
-from .messages import Pull, as_vector
-from .replica import Replica
-from .store import Origin, Slot, Store
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink

@@ -20,12 +20,12 @@ from ..keyspaces.names import FWW, LWW, MANUAL, POLICIES, VERSIONS, Definition
 from ..limits import SIBLINGS_MAX, VERSION_BYTES_MAX
 from ..outcomes import Nothing, Written
 from ..part import Part, Take
+from ..replica.entry import version_text
+from ..replica.replica import Replica
+from ..replica.store import DamagedRow, Slot, Store
 from ..turn import Turn
 from ..types import Instant, NodeId
-from .entry import version_text
 from .losers import Losers
-from .replica import Replica
-from .store import DamagedRow, Slot, Store
 from .versions import MARKS, WRITER_BYTES, Seen, Versions, encode, rows_of, seen_in
 from .writing import DISK_IS_BEHIND, Prepared, Write, check_conditions, check_item, existing, keys_of
 

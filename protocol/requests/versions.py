@@ -24,9 +24,9 @@ from ..effects import COUNTED, VERSIONED, Entry
 from ..errors import DECODE_ERRORS, Refused
 from ..keyspaces.names import FWW, MANUAL, VERSIONS
 from ..limits import SEEN_ENDED_MAX, SEEN_MAX, SIBLINGS_MAX
+from ..replica.entry import version_text
+from ..replica.store import DamagedRow, Slot, Store
 from ..wire.fields import Counter, Stamp
-from .entry import version_text
-from .store import DamagedRow, Slot, Store
 
 MARKS = {MANUAL: VERSIONED, FWW: VERSIONED + 1}
 """The `expires_ms` of entries in keyspaces of these policies."""

@@ -35,9 +35,9 @@ from ..inputs import (
 from ..keyspaces.names import FWW, Keyspaces
 from ..limits import WRITES_WAITING_MAX
 from ..part import Part, Take
+from ..replica.first_sync import FirstSync
+from ..replica.settling import Settling
 from ..turn import Turn
-from .first_sync import FirstSync
-from .settling import Settling
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink

@@ -21,13 +21,13 @@ import msgspec
 
 from ..effects import Entry
 from ..limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SCAN_LOOKS_MAX
+from ..replica.entry import row_bytes
+from ..replica.folds import is_fold
+from ..replica.store import DamagedRow, Origin
 from .changes import Changes, Living
 from .counter import summed
-from .entry import row_bytes
-from .folds import is_fold
 from .meant import meant_by
 from .reading import read_page
-from .store import DamagedRow, Origin
 from .versions import Shown, newest_of
 
 Kind = Literal["put", "delete", "expire"]

@@ -23,14 +23,14 @@ from ..keyspaces.names import Definition
 from ..limits import READS_WAITING_MAX, SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SCAN_LOOKS_MAX
 from ..outcomes import Done
 from ..part import Part, Take
+from ..replica.entry import row_bytes
+from ..replica.messages import as_many_as_fit, as_vector
+from ..replica.replica import Replica
+from ..replica.store import DamagedRow, Origin, Store, damaged_row
 from ..turn import Turn
 from ..types import CommitNumber, NodeId
 from ..wire.fields import Head
 from .counter import summed
-from .entry import row_bytes
-from .messages import as_many_as_fit, as_vector
-from .replica import Replica
-from .store import DamagedRow, Origin, Store, damaged_row
 from .versions import Shown, shown
 
 LOOKS_OF_VERSIONS = 10
