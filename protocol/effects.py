@@ -11,25 +11,11 @@ from enum import StrEnum
 import msgspec
 
 from .errors import Fault, Outcome
+from .life import Life
 from .types import CommitNumber, LinkId, NodeId
 
-BY_RUN = 1 << 62
-"""An `expires_ms` of BY_RUN + run: the entry lives as long as that run of its author (see membership/owners.py)."""
 
-SILENCE_BITS = 48
-"""Above the run stands after how many seconds of silence the entry is hidden, too; 0: never."""
-
-COUNTED = 1 << 61
-"""An `expires_ms` of COUNTED + up to 60 bits: the entry is a counter of this generation (see requests/counting.py)."""
-
-ENDING = 1 << 61
-"""`renews` is this + a stamp: the entry is a counter that ends at a time, and names its generation in the value."""
-
-VERSIONED = 1 << 60
-"""An `expires_ms` of this and a little more: what the key shows stands in hidden rows (see requests/versions.py)."""
-
-
-class Entry(msgspec.Struct, frozen=True, gc=False):
+class Entry(msgspec.Struct, Life, frozen=True, gc=False):
     """One version of one key: the unit that is stored, sent and compared.
 
     `(node, lineage, seq)` is its *dot*, which names this entry for ever. The garbage collector does not look at
@@ -43,8 +29,8 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
     lineage: int
     seq: int
     value: bytes | None  # None: a delete
-    expires_ms: int = 0  # absolute, 0: never
-    renews: int = 0  # the stamp of the write whose value it only keeps for longer, 0: it is a write itself
+    expires_ms: int = 0  # see life.py for both
+    renews: int = 0
 
     @property
     def version(self) -> tuple[int, bytes, int, int]:
@@ -58,32 +44,9 @@ class Entry(msgspec.Struct, frozen=True, gc=False):
         return (self.renewed or self.hlc, *self.version)
 
     @property
-    def renewed(self) -> int:
-        """The stamp of the write whose value it keeps, 0: it is a write itself."""
-        return self.renews & ENDING - 1
-
-    @property
     def origin(self) -> tuple[NodeId, int]:
         """(node, lineage): who wrote it. `seq` counts within that."""
         return (self.node, self.lineage)
-
-    @property
-    def is_timed(self) -> bool:
-        """Whether it ends at a time, and not with a run, nor never."""
-        return 0 < self.expires_ms < VERSIONED
-
-    @property
-    def is_by_run(self) -> bool:
-        """Whether it ends with a run of its author."""
-        return self.expires_ms >= BY_RUN
-
-    @property
-    def is_counter(self) -> bool:
-        return COUNTED <= self.expires_ms < BY_RUN or self.renews >= ENDING
-
-    @property
-    def is_versioned(self) -> bool:
-        return VERSIONED <= self.expires_ms < COUNTED
 
     @property
     def is_lease(self) -> bool:

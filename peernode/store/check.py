@@ -12,8 +12,8 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from peernode.protocol.effects import VERSIONED
 from peernode.protocol.keyspaces.names import HIDDEN
+from peernode.protocol.life import TIME_MS_MAX
 from peernode.protocol.replica.replica import TALLY_MARK
 from peernode.protocol.replica.store import DamagedRow
 from peernode.protocol.replica.tally import Tally
@@ -24,8 +24,8 @@ CACHE_KIB = 65_536
 STEPS_BETWEEN_LOOKS = 1_000_000
 
 KEYS = f"""SELECT count(*) FROM entry NOT INDEXED WHERE keyspace NOT IN ({",".join(map(str, sorted(HIDDEN)))})
-AND length(key) > 0 AND (expires BETWEEN :swept + 1 AND {VERSIONED - 1}
-                         OR (value IS NOT NULL AND (expires = 0 OR expires >= {VERSIONED})))"""
+AND length(key) > 0 AND (expires BETWEEN :swept + 1 AND {TIME_MS_MAX}
+                         OR (value IS NOT NULL AND (expires = 0 OR expires > {TIME_MS_MAX})))"""
 """Counts no fewer than the tally: a value may have been erased since that was stored."""
 
 

@@ -12,7 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from peernode.protocol.effects import VERSIONED, Entry, Stage
+from peernode.protocol.effects import Entry, Stage
+from peernode.protocol.life import TIME_MS_MAX
 from peernode.protocol.replica.coverage import Coverage, decode_ranges
 from peernode.protocol.replica.store import DamagedRow, Origin, Slot
 from peernode.protocol.types import NodeId
@@ -108,7 +109,7 @@ class Reader:
             "SELECT count(*), total(expires BETWEEN 1 AND ?) FROM entry "
             "WHERE keyspace = ? AND value IS NOT NULL AND (expires = 0 OR expires > ?)"
         )
-        arguments = (VERSIONED - 1, keyspace, time_ms)
+        arguments = (TIME_MS_MAX, keyspace, time_ms)
         with self.snapshot():
             keys, ends = self._connection.execute(query, arguments).fetchone()
             for key in besides:

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from ..effects import BY_RUN, SILENCE_BITS, Entry
+from ..effects import Entry
+from ..life import by_run, run_and_silence, with_silence
 from ..limits import SILENCE_S_MAX
 from ..part import Part
 from ..turn import Turn
@@ -43,7 +44,7 @@ class Owners(Part):
         self._now_s = turn.now.steady_s
 
     def hides(self, entry: Entry) -> bool:
-        return entry.expires_ms >= BY_RUN and not _lives(entry, self._known(entry.node))
+        return entry.is_by_run and not _lives(entry, self._known(entry.node))
 
     def living(self) -> dict[NodeId, int]:
         others = {node: _known_of(it, self._silence_s(it)) for node, it in self._members().items()}
@@ -52,14 +53,14 @@ class Owners(Part):
     def between(self, before: Living, living: Living) -> list[Entry]:
         """The entries that only live in one of these states."""
         changed = {node for node, _ in before.items() ^ living.items()}
-        known = [(before.get(node, 0), living.get(node, 0)) for node in changed]
+        known = [[run_and_silence(it.get(node, 0)) for it in (before, living)] for node in changed]
         if not known:
             return []
-        first, last = 0, COUNTER_MAX + 1 - BY_RUN
-        if all(_run_of(one) == _run_of(other) for one, other in known):  # only some seconds have passed
-            silences = [each >> SILENCE_BITS for pair in known for each in pair]
-            first, last = ((each + 1) << SILENCE_BITS for each in (min(silences), max(silences)))
-        tied = self._tied(BY_RUN + first - 1, BY_RUN + last - 1)
+        above, last = by_run(0, 0) - 1, COUNTER_MAX
+        if all(one[0] == other[0] for one, other in known):  # only some seconds have passed
+            silences = [silence_s for pair in known for _, silence_s in pair]
+            above, last = (by_run(0, each + 1) - 1 for each in (min(silences), max(silences)))
+        tied = self._tied(above, last)
         return [
             entry
             for entry in tied
@@ -80,17 +81,11 @@ class Owners(Part):
         return max(0, min(SILENCE_S_MAX, int(self._now_s - since_s)))
 
 
-def _run_of(known: int) -> int:
-    return known & ((1 << SILENCE_BITS) - 1)
-
-
 def _known_of(member: Member, silence_s: int) -> int:
     """What is known of a member; 0: it does not live."""
-    return 0 if member.state in GONE else (silence_s << SILENCE_BITS) + member.run
+    return 0 if member.state in GONE else with_silence(member.run, silence_s)
 
 
 def _lives(entry: Entry, known: int) -> bool:
-    wanted = entry.expires_ms - BY_RUN
-    patience_s = wanted >> SILENCE_BITS
-    is_heard = patience_s == 0 or known >> SILENCE_BITS < patience_s
-    return is_heard and _run_of(known) == _run_of(wanted)
+    (wanted, patience_s), (run, silence_s) = entry.tie, run_and_silence(known)
+    return run == wanted and (patience_s == 0 or silence_s < patience_s)

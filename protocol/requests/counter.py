@@ -6,8 +6,9 @@ from hashlib import blake2b
 
 import msgspec
 
-from ..effects import COUNTED, ENDING, Entry
+from ..effects import Entry
 from ..keyspaces.names import COUNTERS
+from ..life import GENERATION_BITS, counted, ending, generation_in
 from ..replica.store import Store
 
 ROWS_BYTES = 16
@@ -46,7 +47,7 @@ def generation_of(counter: Entry) -> int:
     if not counter.is_timed:
         return counter.expires_ms
     _, _, generation = (counter.value or b"").partition(b" ")
-    return COUNTED + (number_in(generation) or 0)
+    return counted(number_in(generation) or 0)
 
 
 def number_in(value: bytes) -> int | None:
@@ -68,14 +69,14 @@ def until(entry: Entry, ends_ms: int, number: int, generation: int) -> tuple[byt
     if ends_ms and entry.is_counter and not entry.is_timed:
         stamp += 1  # who begins the same counter later, and has not heard of this end, must not take it away
     if ends_ms:
-        return b"%d %d" % (number, generation - COUNTED), ends_ms, ENDING + stamp
+        return b"%d %d" % (number, generation_in(generation)), ends_ms, ending(stamp)
     return b"%d" % number, generation, stamp
 
 
 def generation_after(entry: Entry) -> int:
-    """The generation that begins when this entry is replaced by a counter: 60 bits."""
+    """The generation that begins when this entry is replaced by a counter."""
     hashed = blake2b(msgspec.msgpack.encode(entry.version), digest_size=8, person=b"pn/count").digest()
-    return int.from_bytes(hashed, "big") >> 4
+    return int.from_bytes(hashed, "big") >> 64 - GENERATION_BITS
 
 
 def rows_of(entry: Entry) -> bytes:

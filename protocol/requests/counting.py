@@ -20,10 +20,11 @@ from collections.abc import Callable, Mapping
 import msgspec
 
 from ..clock import COUNTER_BITS
-from ..effects import COUNTED, Entry
+from ..effects import Entry
 from ..errors import Refused
 from ..inputs import Count
 from ..keyspaces.names import COUNTERS, LWW, Definition
+from ..life import counted
 from ..outcomes import Counted
 from ..part import Part, Take
 from ..replica.messages import MARKERS_SINCE, RENEWING_SINCE
@@ -106,7 +107,7 @@ class Counting(Part):
             if (number := number_in(base or b"")) is None:
                 return Refused("invalid", "the value is no whole number", "set it to one, or delete the key")
             keep_name(turn, self._replica, meant)
-            generation = COUNTED + (generation_after(newest) if newest is not None else 0)
+            generation = counted(generation_after(newest) if newest is not None else 0)
             if lives and newest is not None and newest.is_timed and not self._older(RENEWING_SINCE):
                 newest = self._replica.put(turn, slot, *until(newest, newest.expires_ms, number, generation))
             else:

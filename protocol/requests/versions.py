@@ -20,15 +20,16 @@ from typing import Annotated
 
 import msgspec
 
-from ..effects import COUNTED, VERSIONED, Entry
+from ..effects import Entry
 from ..errors import DECODE_ERRORS, Refused
 from ..keyspaces.names import FWW, MANUAL, VERSIONS
+from ..life import is_of_versions, versioned
 from ..limits import SEEN_ENDED_MAX, SEEN_MAX, SIBLINGS_MAX
 from ..replica.entry import version_text
 from ..replica.store import DamagedRow, Slot, Store
 from ..wire.fields import Counter, Stamp
 
-MARKS = {MANUAL: VERSIONED, FWW: VERSIONED + 1}
+MARKS = {MANUAL: versioned(0), FWW: versioned(1)}
 """The `expires_ms` of entries in keyspaces of these policies."""
 
 KEY_BYTES = 24
@@ -219,7 +220,7 @@ def _decoded(row: Entry) -> _Body | None:
         body = _body.decode(row.value)
     except DECODE_ERRORS:
         return None
-    return body if VERSIONED <= body.mark < COUNTED else None
+    return body if is_of_versions(body.mark) else None
 
 
 def rows_by(writer: bytes) -> Iterable[bytes]:

@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..clock import ClusterTime
-from ..effects import BY_RUN, SILENCE_BITS, Entry, Reply
+from ..effects import Entry, Reply
 from ..errors import Outcome, Refused
 from ..inputs import Delete, Overwrite, Put, PutMany, Spread, Touch
 from ..keyspaces.names import LWW, MANUAL, POLICIES, SYSTEM_KEYSPACE, Definition, used_key
+from ..life import by_run
 from ..limits import (
     KEY_BYTES_MAX,
     REQUEST_ID_BYTES_MAX,
@@ -324,7 +325,7 @@ class Writing(Part):
         if isinstance(write, Put):
             ends = time_ms + write.ttl_ms if write.ttl_ms else 0
             if write.while_alive:
-                ends = BY_RUN + (write.silence_s << SILENCE_BITS) + self._run
+                ends = by_run(self._run, write.silence_s)
                 self._ties.tie(turn, slots[0], write.holder)
             return [self._replica.put(turn, slots[0], write.value, ends)]
         if isinstance(write, Delete):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from peernode.protocol.effects import VERSIONED
+from peernode.protocol.life import TIME_MS_MAX
 
 from .command import Command
 from .numbers import LEAST, MOST, integer
@@ -17,8 +17,6 @@ from .reply import ONE, ZERO, Failure, number, shown
 if TYPE_CHECKING:
     from .session import Session
 
-LAST_MS = VERSIONED - 1
-"""The last moment that can be told, in 36 million years."""
 CONDITIONS = frozenset((b"NX", b"XX", b"GT", b"LT"))
 
 
@@ -32,7 +30,7 @@ def end_ms(session: Session, name: str, text: bytes, unit_ms: int, is_absolute: 
     ends_ms = value if is_absolute else value + session.face.time_ms
     if value <= 0 or ends_ms > MOST:
         raise invalid_time(name)
-    return min(ends_ms, LAST_MS)
+    return min(ends_ms, TIME_MS_MAX)
 
 
 def live_until(session: Session, key: bytes, value: bytes, ends_ms: int) -> None:
@@ -59,7 +57,7 @@ def expiring(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
         if ends_ms <= session.face.time_ms:
             session.database.delete(arguments[1])
         else:
-            session.database.renew(found, min(ends_ms, LAST_MS))
+            session.database.renew(found, min(ends_ms, TIME_MS_MAX))
         return ONE
 
     return Command(name, -3, run, (1, 1, 1), writes=True)

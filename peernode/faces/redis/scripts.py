@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterator
 from hashlib import sha1
 from typing import TYPE_CHECKING
 
-from peernode.protocol.effects import VERSIONED
+from peernode.protocol.life import TIME_MS_MAX
 
 from .command import Command, Later, container
 from .expiry import invalid_time
@@ -59,7 +59,7 @@ def left_ms(session: Session, key: bytes) -> int:
 def end_of(session: Session, ttl_ms: int) -> int:
     """Raises Failure if no key can end then."""
     ends_ms = session.face.time_ms + ttl_ms
-    if ttl_ms <= 0 or ends_ms >= VERSIONED:
+    if ttl_ms <= 0 or ends_ms > TIME_MS_MAX:
         raise invalid_time("set")
     return ends_ms
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from peernode.protocol.effects import VERSIONED, Entry
+from peernode.protocol.effects import Entry
 from peernode.protocol.keyspaces.names import HIDDEN, VERSIONS
 from peernode.protocol.membership.table import State
 from peernode.protocol.replica.coverage import NOTHING
@@ -230,7 +230,7 @@ class Checks:
 
 def is_marker(entry: Entry) -> bool:
     """Whether this has expired, and its value was dropped."""
-    return entry.value is None and 0 < entry.expires_ms < VERSIONED
+    return entry.value is None and entry.is_timed
 
 
 def is_same_write(one: Entry, other: Entry) -> bool:

@@ -9,7 +9,6 @@ from typing import Any
 import msgspec
 import pytest
 
-from peernode.protocol.effects import BY_RUN
 from peernode.protocol.membership.table import GONE
 from peernode.protocol.node import Node
 from peernode.protocol.requests.watcher import News, Place, Watcher
@@ -104,7 +103,7 @@ class ShowsUnknownRuns(Node):
         super().__init__(*args)
         members = self.membership.table.members
         self.replica.hides = lambda entry: (
-            entry.expires_ms >= BY_RUN and entry.node in members and members[entry.node].state in GONE
+            entry.is_by_run and entry.node in members and members[entry.node].state in GONE
         )
 
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
-from peernode.protocol.effects import BY_RUN, SILENCE_BITS
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, SYSTEM_KEYSPACE, define
+from peernode.protocol.life import by_run
 from peernode.protocol.replica.coverage import NOTHING
 from peernode.protocol.replica.folds import KEY_BEGIN, Folds
 from peernode.protocol.replica.replica import RESERVED_MARK, Block
@@ -107,12 +107,11 @@ class Watchers:
     def _check_tied(self, host: Host) -> None:
         """Of the keys that live as long as a run, those of the runs that live are there, and no others."""
         assert host.node is not None
-        for entry in host.disk.ended(BY_RUN - 1, COUNTER_MAX):
+        for entry in host.disk.ended(by_run(0, 0) - 1, COUNTER_MAX):
             run = self._swarm.by_id[entry.node].run
             is_there = host.node.replica.lives(entry, 0)
             require(
-                is_there
-                == (entry.value is not None and run == (entry.expires_ms - BY_RUN) % (1 << SILENCE_BITS)),
+                is_there == (entry.value is not None and run == entry.tie[0]),
                 f"W3: {host.name} {'shows' if is_there else 'hides'} {entry.key!r} of {entry.node.hex()[:4]}",
             )
 
