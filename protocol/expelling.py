@@ -173,7 +173,7 @@ class Expelling(Part):
         self._insist(turn)
         if now_s < self._looked_s + LOOK_S:
             return
-        voters = {voter.node for it in self._parts.replica.keyspaces.all() for voter in it.voters}
+        voters = {voter.node for it in self._parts.keyspaces.all() for voter in it.voters}
         members = self._parts.membership.table.members.values()
         gone = [it for it in members if it.state in GONE and it.node not in voters]
         gone.sort(key=lambda member: (-member.since_ms, member.node))

@@ -35,6 +35,7 @@ from .links.links import Links
 from .links.signing import Signer
 from .outcomes import Done, Passed
 from .part import Part, Take, those_with
+from .parts import Parts
 from .queries import Queries
 from .replica.settling import Identity
 from .replica.store import Origin, Store
@@ -48,62 +49,26 @@ if TYPE_CHECKING:
     from random import Random
 
 
-class Node(Queries):
+class Node:
     """Everything that this peer decides. It has no I/O, clock or randomness of its own: they are arguments."""
 
     def __init__(
         self, config: Config, keys: Keys, store: Store, random: Random, identity: Identity, now: Instant
     ) -> None:
-        super().__init__(config, keys, store, random, identity, now)
-        parts = (
-            self.owners,
-            self.replica,
-            self.changes,
-            self.losers,
-            self.counting,
-            self.erasing,
-            self.expelling,
-            self.revocations,
-            self.invitations,
-            self.gossip,
-            self.invalidations,
-            self.settling,
-            self.mending,
-            self.broadcast,
-            self.folding,
-            self.first_sync,
-            self.sync,
-            self.comparing,
-            self.serving,
-            self.defining,
-            self.deciding,
-            self.admission,
-            self.ties,
-            self.writing,
-            self.reading,
-            self.transactions,
-            self.primaries,
-            self.events,
-            self.renewal,
-            self.tags,
-            self.handover,
-            self.acquaintances,
-            self.membership,
-        )
-        """All parts, in the order in which they hear of things. When a turn ends it is the other way round: who may
-        still write goes before those who store it, and tell others."""
-        self.is_staged_at = self.replica.is_staged
-        self._links = Links(self, parts)
+        self.parts = parts = Parts(config, keys, store, random, identity, now)
+        self.queries = Queries(parts)
+        order = parts.in_order()
+        self._links = Links(parts, order)
         self._signer = Signer(
-            keys, self.registry, identity.run, self.clock, self.gossip, self._links.version_of
+            keys, parts.registry, identity.run, parts.clock, parts.gossip, self._links.version_of
         )
         self._after_commit: DiskQueue[AfterCommit] = DiskQueue()
         self._staging = Staging(config.along_s)
-        self._waiting = tuple(part for part in parts if type(part).deadline_s is not Part.deadline_s)
-        self._on_tick = those_with(parts, Part.tick)
-        self._on_stored = those_with(parts, Part.stored)
-        self._on_failed = those_with(parts, Part.failed)
-        self._on_seal = those_with(reversed(parts), Part.seal)
+        self._waiting = tuple(part for part in order if type(part).deadline_s is not Part.deadline_s)
+        self._on_tick = those_with(order, Part.tick)
+        self._on_stored = those_with(order, Part.stored)
+        self._on_failed = those_with(order, Part.failed)
+        self._on_seal = those_with(reversed(order), Part.seal)
         self._handlers: dict[type, Take] = {
             Start: self._start,
             Tick: self._tick,
@@ -114,16 +79,16 @@ class Node(Queries):
             PersistFailed: self._failed,
             Barrier: lambda turn, barrier: turn.reply_after_commit(barrier.ref, Passed()),
             Confirm: lambda turn, confirm: turn.reply_after_commit(confirm.ref, Done()),
-            Settle: self.admission.when_settled(lambda turn, settle: turn.do(Reply(settle.ref, Done()))),
+            Settle: parts.admission.when_settled(lambda turn, settle: turn.do(Reply(settle.ref, Done()))),
         }
-        for part in parts:
+        for part in order:
             for kind, take in part.events().items():
-                self._handlers[kind] = self.admission.when_settled(take) if kind in ADMITTED else take
+                self._handlers[kind] = parts.admission.when_settled(take) if kind in ADMITTED else take
 
     @property
     def origin(self) -> Origin:
         """(node, lineage): new entries of this node are numbered within this."""
-        return self.replica.origin
+        return self.parts.replica.origin
 
     @property
     def deadline_s(self) -> float:
@@ -141,7 +106,7 @@ class Node(Queries):
 
         A `PersistFailed` must be the first event of its turn, as everything that was staged before it is void.
         """
-        self.membership.wake(now.mono_s)
+        self.parts.membership.wake(now.mono_s)
         return Turn(now, CommitNumber(self._after_commit.staged + 1))
 
     def take(self, turn: Turn, event: Event) -> None:
@@ -149,13 +114,13 @@ class Node(Queries):
 
     def finish(self, turn: Turn) -> list[Effect]:
         """End a turn, and return its effects. Nothing else may be decided between `begin` and this."""
-        self.handover.settle(turn)
-        self.expelling.settle(turn)
-        self.membership.judge(turn)
+        self.parts.handover.settle(turn)
+        self.parts.expelling.settle(turn)
+        self.parts.membership.judge(turn)
         while turn.cut_links:
             link, why = turn.cut_links.popitem()
             self._links.forget(turn, link, why)
-            self.membership.judge(turn)
+            self.parts.membership.judge(turn)
         for part in self._on_seal:
             part.seal(turn)
         return self._effects_of(turn)
@@ -171,27 +136,29 @@ class Node(Queries):
     # Time and commits
 
     def _start(self, turn: Turn, event: Start) -> None:
-        self.expelling.enforce(turn)
-        self.membership.start(turn.now)
-        self.acquaintances.find(turn, event)
-        is_alone = not self.membership.contacts.has_seeds and self.membership.table.is_alone()
-        self.settling.start(turn, alone=is_alone and not self.first_sync.is_awaited)
+        self.parts.expelling.enforce(turn)
+        self.parts.membership.start(turn.now)
+        self.parts.acquaintances.find(turn, event)
+        is_alone = not self.parts.membership.contacts.has_seeds and self.parts.membership.table.is_alone()
+        self.parts.settling.start(turn, alone=is_alone and not self.parts.first_sync.is_awaited)
         self._tick(turn, Tick())
 
     def _tick(self, turn: Turn, _: Tick) -> None:
-        if self.time.watch(turn.now):
-            turn.log("clock.jumped", by_ms=str(self.time.jump_ms), note="stamps follow the cluster's time")
+        if self.parts.time.watch(turn.now):
+            turn.log(
+                "clock.jumped", by_ms=str(self.parts.time.jump_ms), note="stamps follow the cluster's time"
+            )
         for part in self._on_tick:
             part.tick(turn)
 
     def _stored(self, turn: Turn, event: Durable) -> None:
-        self.store_failed = ""
+        self.parts.store_failed = ""
         for part in self._on_stored:
             part.stored(turn, event.number)
         turn.effects += self._after_commit.stored(event.number)
 
     def _failed(self, turn: Turn, event: PersistFailed) -> None:
-        self.store_failed = event.why
+        self.parts.store_failed = event.why
         self._staging.failed()
         refusal = storage_full(event.why)
         for part in self._on_failed:

@@ -21,6 +21,7 @@ from .expelling import Expelling
 from .gossip import Gossip
 from .handover import Handover
 from .invalidation import Invalidations
+from .keyspaces.names import Keyspaces
 from .links.opening import Opener
 from .membership import forgetting, record, renewal, revocation, words
 from .membership.invitations import Invitations
@@ -32,6 +33,7 @@ from .membership.revocation import REVOCATION_RECORD, Revocations
 from .membership.table import GONE, Member, State, decode_member
 from .membership.tags import TAGS_MARK, Tags
 from .others import Others
+from .part import Part
 from .primary import messages as primary_messages
 from .primary.part import Primaries
 from .replica import messages as replication
@@ -46,7 +48,7 @@ from .replica.reissuing import Reissuing
 from .replica.replica import HLC_MARK, Replica
 from .replica.serving import Serving
 from .replica.settling import Identity, Settling, fresh_lineage
-from .replica.store import Store
+from .replica.store import Store, holds_keys
 from .replica.sync import Sync
 from .requests.admission import Admission
 from .requests.changes import Changes
@@ -103,12 +105,14 @@ class Parts:
         high_water = int.from_bytes(store.mark(HLC_MARK) or b"", "big")
         self.time = ClusterTime(now, stamp_ms(high_water))
         self.clock = HybridClock(self.time, high_water)
-        self.replica = Replica((keys.node_id, identity.lineage), store, self.clock)
+        self.keyspaces = Keyspaces(lambda keyspace: holds_keys(store, keyspace))
+        self.replica = Replica((keys.node_id, identity.lineage), store, self.clock, self.keyspaces)
         known = [decode_member(stored) for stored in store.records(MEMBER_RECORD).values()]
         for member in known:
             self.replica.voids.declare(member.node, member.record.voided)
         self.mending = Mending(
             self.replica,
+            self.keyspaces,
             self.time,
             self.clock,
             store,
@@ -142,25 +146,24 @@ class Parts:
             random,
             self._declare_store,
         )
-        self.first_sync = FirstSync(config, self.replica, store)
+        self.first_sync = FirstSync(config, self.replica, self.keyspaces, store)
         table = self.membership.table
         self.folding = Folding(
             config, self.replica, random, table.expects, table.expected, self._older, self._is_informed
         )
-        self.admission = Admission(
-            self.settling, self.first_sync, self.replica.keyspaces, self.folding.why_not
-        )
+        self.admission = Admission(self.settling, self.first_sync, self.keyspaces, self.folding.why_not)
         self.sync = Sync(config, self.replica, store, self.settling, self.first_sync)
         self.serving = Serving(config, self.replica, store, lambda: self.first_sync.is_ignorant)
         self.comparing = Comparing(config, self.replica, self.sync, self._older)
         self.erasing = Erasing(
             self.replica, store, self.time, now, self.membership.table.expected, self._older
         )
-        self.reading = Reading(self.replica, store, identity.run, self._has_rest_of)
+        self.reading = Reading(self.replica, self.keyspaces, store, identity.run, self._has_rest_of)
         self.transactions = Transactions(
             config,
             identity,
             self.replica,
+            self.keyspaces,
             self.settling,
             self.membership,
             self.clock,
@@ -169,23 +172,32 @@ class Parts:
             lambda turn, task: self.primaries.write(turn, task),
         )
         self.primaries = Primaries(
-            config, identity, self.replica, self.settling, self.membership, self.transactions
+            config, identity, self.replica, self.keyspaces, self.settling, self.membership, self.transactions
         )
         writer = writer_of(keys.node_id, identity.run, now)
-        self.counting = Counting(self.replica, store, writer, self.time.time_ms, self._older)
+        self.counting = Counting(self.replica, self.keyspaces, store, writer, self.time.time_ms, self._older)
         self.losers = Losers(
             self.replica,
+            self.keyspaces,
             store,
             self.settling.settle,
             self.sync.head_at,
             self._older,
         )
         self.deciding = Deciding(
-            self.replica, store, writer, self._older, self._name_of, self.losers, self.time.time_ms
+            self.replica,
+            self.keyspaces,
+            store,
+            writer,
+            self._older,
+            self._name_of,
+            self.losers,
+            self.time.time_ms,
         )
         self.ties = Ties(self.replica, self._older)
         self.writing = Writing(
             self.replica,
+            self.keyspaces,
             self.sync,
             self.ties,
             self.time,
@@ -201,6 +213,7 @@ class Parts:
         self.replica.hides = self.owners.hides
         self.defining = Defining(
             self.replica,
+            self.keyspaces,
             self.settling,
             self.time,
             store,
@@ -237,6 +250,45 @@ class Parts:
         """Why the last commit has failed; empty: it has not."""
         self.lag_ms = 0
         """How late the event loop was lately; the runtime sets it, and heartbeats tell it."""
+
+    def in_order(self) -> tuple[Part, ...]:
+        """All parts, as they hear of things. When a turn ends it is the other way round: a part that may still write
+        goes before the replica that stores it."""
+        return (
+            self.owners,  # knows by the time of a tick whose entries are hidden, which the others ask
+            self.replica,  # has taken in a commit before the others read what that has brought
+            self.changes,
+            self.losers,
+            self.counting,
+            self.erasing,
+            self.expelling,
+            self.revocations,
+            self.invitations,
+            self.gossip,
+            self.invalidations,
+            self.settling,
+            self.mending,
+            self.broadcast,
+            self.folding,
+            self.first_sync,
+            self.sync,
+            self.comparing,
+            self.serving,
+            self.defining,
+            self.deciding,
+            self.admission,  # lets requests through as soon as settling and the first sync allow it
+            self.ties,
+            self.writing,
+            self.reading,
+            self.transactions,
+            self.primaries,
+            self.events,
+            self.renewal,
+            self.tags,
+            self.handover,
+            self.acquaintances,
+            self.membership,
+        )
 
     def _declare_voided(self, turn: Turn, voided: Voided) -> None:
         self.membership.declare(turn, voided=voided)

@@ -1,12 +1,11 @@
 """All that the world may read of a node, in the words of the field. What is to happen is an event, see inputs.py.
 
 A query decides nothing. What it returns belongs to the node: it is not copied, must not be changed, and holds until
-the next event. Outside of protocol/ nobody reads anything else of a node; tests/test_tidy.py sees to it.
+the next event. Outside of protocol/ only the runtime has the node itself.
 """
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import islice
 
@@ -14,9 +13,8 @@ import msgspec
 
 from .clock import SUSPECT_MS
 from .commit.transaction import Shard, TxnId
-from .config import Config
 from .effects import Dial, Entry
-from .errors import Fault, Refused
+from .errors import Refused
 from .events.window import StreamId, Window
 from .expelling import Prepared
 from .identity.tickets import TicketRow
@@ -29,8 +27,6 @@ from .membership.record import MemberRecord
 from .membership.table import Member
 from .parts import Parts
 from .primary.leases import Held
-from .replica.settling import Identity
-from .replica.store import Slot
 from .replica.sync import Lag
 from .replica.tally import Change
 from .requests.changes import Changes
@@ -38,7 +34,6 @@ from .requests.reading import Page
 from .requests.watcher import Place, Watcher
 from .types import Instant, LinkId, NodeId
 from .wire.fields import Head
-from .wire.registry import Registry
 
 KEYS_COUNTED = 1000
 """Entries that are looked at to tell how many keys a keyspace holds."""
@@ -63,330 +58,336 @@ class Skew(msgspec.Struct, frozen=True):
         return 2 * sum(near) <= len(near)
 
 
-class Queries(Parts):
+class Queries:
     """A node, as the world reads it."""
 
-    config: Config
-    identity: Identity
-    """Its run, and the one before."""
-    registry: Registry
-    """How messages are read."""
-    store_failed: str
-    refused: Counter[Fault]
-    """Whoever refuses a peer outside of the node counts that here."""
-    lag_ms: int
-    is_staged_at: Callable[[Slot], bool]
-    """As `is_staged`, where the keyspace is known by its id."""
+    def __init__(self, parts: Parts) -> None:
+        self._parts, self.config = parts, parts.config
+        self.identity = parts.identity
+        """Its run, and the one before."""
+        self.registry = parts.registry
+        """How messages are read."""
+        self.refused = parts.refused
+        """Whoever refuses a peer outside of the node counts that here."""
+        self.is_staged_at = parts.replica.is_staged
+        """As `is_staged`, where the keyspace is known by its id."""
 
     # Itself
 
     @property
     def node_id(self) -> NodeId:
-        return self.keys.node_id
+        return self._parts.keys.node_id
 
     @property
     def record(self) -> MemberRecord:
         """What it says of itself to all members."""
-        return self.membership.record
+        return self._parts.membership.record
 
     @property
     def is_leaving(self) -> bool:
-        return self.handover.has_begun
+        return self._parts.handover.has_begun
 
     @property
     def is_isolated(self) -> bool:
         """Whether it is cut off: no other member answers, though at least two should."""
-        return self.membership.is_isolated
+        return self._parts.membership.is_isolated
+
+    @property
+    def store_failed(self) -> str:
+        """Why the last commit has failed; empty: it has not."""
+        return self._parts.store_failed
 
     # Members
 
     @property
     def members(self) -> Mapping[NodeId, Member]:
         """All others, also those that are gone and not forgotten yet."""
-        return self.membership.table.members
+        return self._parts.membership.table.members
 
     @property
     def forgotten(self) -> Collection[NodeId]:
         """Those that were dropped from the list, and are still known."""
-        return self.membership.table.forgotten
+        return self._parts.membership.table.forgotten
 
     def member(self, node: NodeId) -> Member | None:
         """One of the others, forgotten or not."""
-        return self.membership.table.find(node)
+        return self._parts.membership.table.find(node)
 
     def rtt_ms(self, node: NodeId) -> float | None:
         """How long a peer takes to answer; None: there is no link to it, or it was not measured yet."""
-        up = self.membership.contacts.up(node)
+        up = self._parts.membership.contacts.up(node)
         return up.rtt_ms if up is not None else None
 
     def has_reached(self, member: Member) -> bool:
         """Whether this node has heard from a member itself, if it is one that it has to observe."""
-        return member.reached is not None or not self.membership.contacts.overlay.observes(member.node)
+        return member.reached is not None or not self._parts.membership.contacts.overlay.observes(member.node)
 
     def store_of(self, node: NodeId) -> bytes | None:
         """The id of the store that a node has, by its own record; None: unknown."""
-        return self.membership.store_of(node)
+        return self._parts.membership.store_of(node)
 
     @property
     def others(self) -> tuple[str, ...] | None:
         """Addresses of the other members, to be kept outside the store. None: it does not know all of them yet."""
-        return self.acquaintances.addresses
+        return self._parts.acquaintances.addresses
 
     def is_overtaken(self, dial: Dial, now: Instant) -> bool:
         """Whether the peer has linked with this node since it was to be dialled."""
-        return self.membership.contacts.is_overtaken(dial, now.mono_s)
+        return self._parts.membership.contacts.is_overtaken(dial, now.mono_s)
 
     def use_kernel(self, ask: Callable[[LinkId], Acks | None]) -> None:
         """`ask` tells what the kernel knows of a link."""
-        self.membership.contacts.ask_kernel = ask
+        self._parts.membership.contacts.ask_kernel = ask
 
     # Who may come, and who must go
 
     @property
     def tickets(self) -> Iterable[TicketRow]:
         """Those that this node has given out."""
-        return self.invitations.given()
+        return self._parts.invitations.given()
 
     def has_live_ticket(self, now: Instant) -> bool:
-        return self.invitations.has_live(now.wall_ms)
+        return self._parts.invitations.has_live(now.wall_ms)
 
     def expulsion(self, name: str, now: Instant, *, with_invited: bool = False) -> Prepared | Refused:
         """What the cluster key has to sign to expel the member with this name or id."""
-        return self.expelling.prepare(name, now.wall_ms, with_invited=with_invited)
+        return self._parts.expelling.prepare(name, now.wall_ms, with_invited=with_invited)
 
     @property
     def revocation_count(self) -> int:
         """It grows whenever somebody is expelled."""
-        return self.revocations.count
+        return self._parts.revocations.count
 
     def objection(self, node: NodeId, credential: tuple[bytes, ...]) -> str:
         """Why a node or a program is expelled, though its certificates are good; empty: it is not."""
-        return self.revocations.objection(node, credential)
+        return self._parts.revocations.objection(node, credential)
 
     # Time
 
     def time_ms(self, now: Instant) -> int:
         """The time of the cluster, by which entries expire."""
-        return self.time.time_ms(now)
+        return self._parts.time.time_ms(now)
 
     @property
     def skew(self) -> Skew:
-        known = self.time
+        known = self._parts.time
         return Skew(known.correction_ms, known.jump_ms, known.is_suspect, known.offsets_ms())
 
     # Keys
 
     def get(self, keyspace: str, key: bytes, now: Instant) -> Entry | Refused | None:
         """Read a key from committed rows. If it `is_staged`, wait for a `Barrier` first to get the newest value."""
-        return self.reading.get(keyspace, key, self.time.time_ms(now))
+        return self._parts.reading.get(keyspace, key, self._parts.time.time_ms(now))
 
     def is_staged(self, keyspace: str, key: bytes) -> bool:
-        return self.reading.is_staged(keyspace, key)
+        return self._parts.reading.is_staged(keyspace, key)
 
     @property
     def owes_writes(self) -> bool:
         """Whether clients were told of writes that a `scan` might not find yet. Wait for a `Barrier` first."""
-        return self.reading.owes_writes
+        return self._parts.reading.owes_writes
 
     def scan(
         self, keyspace: str, prefix: bytes, after: bytes | None, limit: int, now: Instant
     ) -> Page | Refused:
         """Read a page of committed entries, in the order of their keys. `after` is the `next` of the page before."""
-        return self.reading.scan(keyspace, prefix, after, limit, self.time.time_ms(now))
+        return self._parts.reading.scan(keyspace, prefix, after, limit, self._parts.time.time_ms(now))
 
     def undecided(
         self, keyspace: Definition, prefix: bytes, after: bytes | None, limit: int, now: Instant
     ) -> Page:
         """Read a page of those keys of which several versions are kept."""
-        return self.reading.undecided(keyspace, prefix, after, limit, self.time.time_ms(now))
+        return self._parts.reading.undecided(keyspace, prefix, after, limit, self._parts.time.time_ms(now))
 
     def lost(self, prefix: bytes, now: Instant) -> dict[int, dict[bytes, list[Entry]]]:
         """The values that lost against concurrent writes in lww keyspaces, by keyspace and key."""
-        return self.losers.all(prefix, self.time.time_ms(now))
+        return self._parts.losers.all(prefix, self._parts.time.time_ms(now))
 
     def newest(self, keyspace: int, key: bytes) -> Entry | None:
         """What stands under a key, also if it is a marker, or has still to be stored."""
-        return self.replica.newest((keyspace, key))
+        return self._parts.replica.newest((keyspace, key))
 
     def latest(self, keyspace: int, key: bytes, time_ms: int) -> Entry | Refused | None:
         """What clients will see under a key of an lww keyspace when all that is staged is stored.
 
         Who tells it has to `Confirm` first. Nothing comes between this and an event that is dispatched at once.
         """
-        return self.counting.latest((keyspace, key), time_ms)
+        return self._parts.counting.latest((keyspace, key), time_ms)
 
     def staged_in(self, keyspace: int) -> list[Entry]:
         """What is on its way to the disk in a keyspace."""
-        return self.replica.staged_in(keyspace)
+        return self._parts.replica.staged_in(keyspace)
 
     @property
     def became_current(self) -> Changes:
         """What changes in all keyspaces, for those who enter it."""
-        return self.changes
+        return self._parts.changes
 
     @property
     def is_storing(self) -> bool:
         """Whether any key is on its way to the disk."""
-        return self.replica.has_staged
+        return self._parts.replica.has_staged
 
     def why_no_writes(self, since: int = 1) -> Refused | None:
         """Why nothing can be written now that members can only read from this version of the protocol on."""
-        return self.folding.why_not() or self.writing.why_not(since)
+        return self._parts.folding.why_not() or self._parts.writing.why_not(since)
 
     @property
     def why_no_origin(self) -> Refused | None:
         """Why this node, which has not written yet, cannot begin to."""
-        return self.folding.why_not()
+        return self._parts.folding.why_not()
 
     @property
     def why_no_counts(self) -> Refused | None:
-        return self.counting.why_not()
+        return self._parts.counting.why_not()
 
     @property
     def seen(self) -> list[Head]:
         """All that clients of this node may have seen by now. It is another list as soon as that is more."""
-        return self.reading.seen
+        return self._parts.reading.seen
 
     def can_go_on(self, place: Place) -> bool:
         """Whether all is still here that a watcher knew at this place."""
-        return not self.replica.has_lost(place.needed)
+        return not self._parts.replica.has_lost(place.needed)
 
     def watcher(self, keyspace: int, prefix: bytes, place: Place | None, *, lists: bool) -> Watcher:
         """Watch the keys that begin with a prefix, from this place on; None: from now on. Close it in the end."""
-        return Watcher(self.changes, keyspace, prefix, place, lists=lists)
+        return Watcher(self._parts.changes, keyspace, prefix, place, lists=lists)
 
     # How much it has
 
     @property
     def content(self) -> Change:
         """The number of its keys, and a digest that is the same on all nodes that hold the same."""
-        return self.replica.tally.durable
+        return self._parts.replica.tally.durable
 
     @property
     def has_entries(self) -> bool:
         """Whether anybody has ever written anything that is here."""
-        return any(self.replica.vector.values())
+        return any(self._parts.replica.vector.values())
 
     @property
     def awaits_first_sync(self) -> bool:
         """Whether it has still to hear from others what there is."""
-        return self.first_sync.is_awaited
+        return self._parts.first_sync.is_awaited
 
     @property
     def why_blank(self) -> Refused | None:
         """Why it cannot say what is not there, and so lists nothing; None: it can."""
-        return self.replica.blank
+        return self._parts.replica.blank
 
     @property
     def is_catching_up(self) -> bool:
         """Whether a linked peer is still to be asked for what it has, or has not sent all of it."""
-        return self.sync.is_catching_up
+        return self._parts.sync.is_catching_up
 
     def has_told_to_hold(self, node: NodeId, entry: Entry) -> bool:
         """Whether a member has said that it holds this entry, or what came after it."""
-        return self.sync.head_at(node, entry.origin) >= entry.seq
+        return self._parts.sync.head_at(node, entry.origin) >= entry.seq
 
     @property
     def holders(self) -> int:
         """How many peers hold all that this node has written, as far as they have told."""
-        return self.sync.holders(self.replica.origin, self.replica.reached_head(self.replica.origin))
+        return self._parts.sync.holders(
+            self._parts.replica.origin, self._parts.replica.reached_head(self._parts.replica.origin)
+        )
 
     def lag(self, node: NodeId) -> Lag:
         """How far apart this node and a member are."""
-        return self.sync.lag(node)
+        return self._parts.sync.lag(node)
 
     @property
     def differing(self) -> Mapping[NodeId, bool]:
         """Peers that hold something else though neither lacks a write, and whether that was mended."""
-        return self.comparing.differing
+        return self._parts.comparing.differing
 
     @property
     def held_back(self) -> set[NodeId]:
         """Those whose entries have to wait, as they are from the future."""
-        return {node for node, _ in self.replica.held_back}
+        return {node for node, _ in self._parts.replica.held_back}
 
     # Keyspaces
 
     def resolve(self, name: str) -> Definition | Refused:
         """The keyspace that a name means, or why it is refused."""
-        return self.replica.keyspaces.resolve(name)
+        return self._parts.keyspaces.resolve(name)
 
     def resolve_here(self, name: str) -> Definition | Refused:
         """The same as far as this node knows, which will do to read its own copy."""
-        return self.replica.keyspaces.resolve_here(name)
+        return self._parts.keyspaces.resolve_here(name)
 
     def keyspace(self, keyspace: int) -> Definition | None:
         """The one with this id, if it was created."""
-        return self.replica.keyspaces.by_id(keyspace)
+        return self._parts.keyspaces.by_id(keyspace)
 
     def keyspaces(self) -> list[Definition]:
         """All that were created, by name."""
-        return self.replica.keyspaces.all()
+        return self._parts.keyspaces.all()
 
     def keyspaces_in_use(self, now: Instant) -> list[Definition]:
         """Those that hold keys though nobody has created them, but for the default one."""
         found: list[Definition] = []
-        slots = iter(self.store.slots_behind((SYSTEM_KEYSPACE + 1, b"")))
+        slots = iter(self._parts.store.slots_behind((SYSTEM_KEYSPACE + 1, b"")))
         while (slot := next(slots, None)) is not None and len(found) < KEYSPACES_MAX:
             keyspace = slot[0]
-            name = self.replica.keyspaces.name_in_use(keyspace)
+            name = self._parts.keyspaces.name_in_use(keyspace)
             if keyspace not in HIDDEN and name is not None and self.count_keys(keyspace, now):
                 found.append(Definition(keyspace, name, LWW))
-            slots = iter(self.store.slots_behind((keyspace, KEY_BEHIND_ALL)))
+            slots = iter(self._parts.store.slots_behind((keyspace, KEY_BEHIND_ALL)))
         return found
 
     def count_keys(self, keyspace: int, now: Instant) -> int:
         """How many of the first entries of a keyspace are keys."""
-        time_ms = self.time.time_ms(now)
-        first = islice(self.store.scan(keyspace, b"", None, []), KEYS_COUNTED)
-        return sum(self.replica.lives(entry, time_ms) for entry in first)
+        time_ms = self._parts.time.time_ms(now)
+        first = islice(self._parts.store.scan(keyspace, b"", None, []), KEYS_COUNTED)
+        return sum(self._parts.replica.lives(entry, time_ms) for entry in first)
 
     def is_in_conflict(self, name: str) -> bool:
         """Whether several keyspaces have this name, and none of them counts."""
-        keyspaces = self.replica.keyspaces
+        keyspaces = self._parts.keyspaces
         return len(keyspaces.named(name)) > 1 and isinstance(keyspaces.resolve_here(name), Refused)
 
     def keyspaces_refused(self) -> list[Refused]:
         """Why names cannot be used here, by name."""
-        return self.replica.keyspaces.refusals()
+        return self._parts.keyspaces.refusals()
 
     def others_named(self, name: str) -> list[int]:
         """The ids of all keyspaces that ever had this name, but for the one that it means now."""
-        return self.replica.keyspaces.others_named(name)
+        return self._parts.keyspaces.others_named(name)
 
     # Who takes the writes
 
     def with_primary(self, name: str) -> int | None:
         """The id of the keyspace with this name, if one node takes its writes."""
-        if not self.primaries.has_any:
+        if not self._parts.primaries.has_any:
             return None
-        meant = self.replica.keyspaces.resolve_here(name)
+        meant = self._parts.keyspaces.resolve_here(name)
         return meant.id if isinstance(meant, Definition) and meant.policy == PRIMARY else None
 
     def primary(self, keyspace: int) -> Held | None:
         """Who takes them, as far as is known here; None: nobody does yet."""
-        return self.primaries.held(keyspace)
+        return self._parts.primaries.held(keyspace)
 
     def lag_of(self, keyspace: int, now: Instant) -> int | None:
         """How many ms ago this node certainly had all that was committed there; None: it cannot tell."""
-        return self.primaries.lag_ms(keyspace, now)
+        return self._parts.primaries.lag_ms(keyspace, now)
 
     # Who decides
 
     def has_voters(self, keyspace: int) -> bool:
         """Whether this is a coordinated keyspace, as far as is known here."""
-        return self.replica.keyspaces.has_voters(keyspace)
+        return self._parts.keyspaces.has_voters(keyspace)
 
     def epoch(self, keyspace: int) -> int:
-        return self.transactions.seats.epoch(keyspace)
+        return self._parts.transactions.seats.epoch(keyspace)
 
     def successor(self, keyspace: int) -> Successor | None:
         """How the present voters came to their seats; None: they are the first."""
-        return self.transactions.seats.successor(keyspace)
+        return self._parts.transactions.seats.successor(keyspace)
 
     def has_picked_voters(self, keyspace: int) -> bool:
         """Whether nobody has named the present voters."""
-        return self.transactions.seats.is_picked((keyspace, self.epoch(keyspace)))
+        return self._parts.transactions.seats.is_picked((keyspace, self.epoch(keyspace)))
 
     def voters(self, keyspace: int) -> tuple[Voter, ...]:
         """The present voters; empty: there are none, or they are not known here."""
@@ -394,24 +395,24 @@ class Queries(Parts):
 
     def voters_of(self, shard: Shard) -> tuple[Voter, ...]:
         """The voters of one epoch."""
-        return self.transactions.seats.named(shard)
+        return self._parts.transactions.seats.named(shard)
 
     def heirs(self) -> dict[str, list[NodeId]]:
         """Keyspaces in which this node votes, as far as nobody has named it, and who should when it is gone."""
-        return self.transactions.upkeep.heirs()
+        return self._parts.transactions.upkeep.heirs()
 
     def outcome_of(self, txid: TxnId) -> bool | None:
         """Whether a transaction has committed; None: that is not known here, or not any more."""
-        return self.transactions.commit.voter.records.outcome_of(txid)
+        return self._parts.transactions.commit.voter.records.outcome_of(txid)
 
     # Events
 
     @property
     def events_heard(self) -> Mapping[StreamId, int]:
         """Up to which number each publisher's events were handed on."""
-        return self.events.hearing.heads
+        return self._parts.events.hearing.heads
 
     @property
     def window(self) -> Window:
         """The events that are remembered. Subscribers are readers of it."""
-        return self.events.window
+        return self._parts.events.window

@@ -20,8 +20,6 @@ import peernode
 from peernode.catalogue import CATALOGUE
 from peernode.cli.root import MODULES, root
 from peernode.client import errors
-from peernode.protocol.node import Node
-from peernode.protocol.queries import Queries
 
 ROOT = Path(__file__).parents[1]
 LINES_MAX = 500
@@ -144,18 +142,11 @@ def test_protocol_calls_no_clock_chance_or_console() -> None:
 
 
 def test_the_world_reads_a_node_by_its_queries() -> None:
-    """Outside of protocol/ nobody reaches past what queries.py and node.py offer, into the parts of a node."""
-    names = {name for kind in (Queries, Node) for name in (*vars(kind), *kind.__annotations__)}
-    offered = {name for name in names if not name.startswith("_")}
-    world = [
-        path for path in python_files("peernode") if path.parent.name not in ("cli", "client", "sandbox")
-    ]
-
-    def is_bad(node: ast.AST) -> bool:
-        is_read = isinstance(node, ast.Attribute) and re.fullmatch(r"(.*\.)?_?node", ast.unparse(node.value))
-        return isinstance(node, ast.Attribute) and bool(is_read) and node.attr not in offered
-
-    nothing(nodes_that(is_bad, world))
+    """Outside of protocol/ only the runtime has the node; others read its queries, as the type checker sees to."""
+    world = [path for path in python_files("peernode") if path != ROOT / "peernode/engine/runtime.py"]
+    nothing(
+        nodes_that(lambda node: isinstance(node, ast.Attribute) and node.attr in ("core", "_parts"), world)
+    )
 
 
 # The code

@@ -73,7 +73,7 @@ async def await_room(
 ) -> Node | None:
     """Answer reads until the run can begin. None: it was told to stop before that."""
     silent = beginning.node(is_silent=True)
-    silent.store_failed = why
+    silent.parts.store_failed = why
     async with trio.open_nursery() as nursery:
         runtime = serve_reads(silent, nursery)
         while not (stop.is_set() or runtime.ended.is_set()):
@@ -82,7 +82,7 @@ async def await_room(
             try:
                 node = beginning.node()
             except StorageFull as full:
-                silent.store_failed = str(full)
+                silent.parts.store_failed = str(full)
             else:
                 nursery.cancel_scope.cancel()
                 return node

@@ -107,7 +107,9 @@ class Runtime:
         log: Log,
         nursery: trio.Nursery,
     ) -> None:
-        self.node, self.keys, self.folder, self.contexts = node, keys, folder, contexts
+        self.keys, self.folder, self.contexts = keys, folder, contexts
+        self.core, self.node = node, node.queries
+        """The node that decides, and what all others may read of it."""
         self.world, self.log, self._reader, self._nursery = world, log, reader, nursery
         self.committer: Committer | None = None
         self.checks: Checks | None = None
@@ -156,7 +158,7 @@ class Runtime:
         self._to_flush: dict[Link, None] = {}
         self._sleep = trio.CancelScope()
         self._link_ids = 0
-        node.use_kernel(self._ask_kernel)
+        self.node.use_kernel(self._ask_kernel)
         self._perform: dict[type, Callable[[Any], None]] = {
             Send: self._send,
             Reply: self._reply,
@@ -182,8 +184,8 @@ class Runtime:
             self._events.append(event)
             return
         self._is_busy = True
-        self._turn = self._turn or self.node.begin(self.world.now())
-        self.node.take(self._turn, event)
+        self._turn = self._turn or self.core.begin(self.world.now())
+        self.core.take(self._turn, event)
         self._is_busy = False
         if not self.burst.is_open:
             self._end_turn()
@@ -194,13 +196,13 @@ class Runtime:
             return
         turn, self._turn = self._turn, None
         self._is_busy = True
-        self._perform_all(self.node.finish(turn))
+        self._perform_all(self.core.finish(turn))
         self._is_busy = False
         assert self.committer is not None
         for stage in self._stages:
             self.committer.submit(stage)
         self._stages.clear()
-        deadline_s = self.node.deadline_s
+        deadline_s = self.core.deadline_s
         if deadline_s < self._sleep.deadline:  # setting it is dear
             self._sleep.deadline = deadline_s
         to_flush, self._to_flush = self._to_flush, {}
@@ -218,18 +220,18 @@ class Runtime:
                 self._perform[type(effect)](effect)
             if not self._events:
                 return
-            effects = self.node.handle(self._events.popleft(), self.world.now())
+            effects = self.core.handle(self._events.popleft(), self.world.now())
 
     async def tick_forever(self) -> None:
         """Call the node when its deadline comes, and measure how late that was."""
         while True:
-            due_s = self.node.deadline_s
+            due_s = self.core.deadline_s
             with trio.CancelScope(deadline=due_s) as self._sleep:
                 await trio.sleep_forever()
             late_ms = max(0.0, trio.current_time() - self._sleep.deadline) * 1000
             self.lag_ms = max(late_ms, self.lag_ms * LAG_DECAY)
-            self.node.lag_ms = round(self.lag_ms)
-            if self.node.deadline_s <= trio.current_time():  # else what it was for is over
+            self.core.parts.lag_ms = round(self.lag_ms)
+            if self.core.deadline_s <= trio.current_time():  # else what it was for is over
                 self.dispatch(Tick())
 
     def on_outcome(self, outcome: Outcome) -> None:

@@ -69,7 +69,7 @@ class HealthCheck:
         self.took_s: float | None = None
         """How long the last answer took; None: there was none."""
         self._bounds = healthy_s, degraded_s
-        self._parts = parts = urlsplit(url)
+        self._url = parts = urlsplit(url)
         has_port = parts.port is not None or parts.scheme in HTTP
         if parts.scheme not in (*HTTP, "tcp") or not parts.hostname or not has_port:
             raise ValueError(f"{url!r} cannot be checked; write http://host:port/path or tcp://host:port")
@@ -124,7 +124,7 @@ class HealthCheck:
 
     def _ask(self, until_s: float) -> bool:
         """Whether it answers well in time, however slowly it writes."""
-        parts = self._parts
+        parts = self._url
         try:
             if parts.scheme == "tcp":
                 socket.create_connection((parts.hostname, parts.port or 0), self.timeout_s).close()

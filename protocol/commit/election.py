@@ -15,7 +15,7 @@ from ..config import Config
 from ..errors import Refused
 from ..inputs import SetVoters
 from ..keyspaces.epochs import Forced, Successor, encode, successor_key
-from ..keyspaces.names import COORDINATED, SYSTEM_KEYSPACE, Candidate
+from ..keyspaces.names import COORDINATED, SYSTEM_KEYSPACE, Candidate, Keyspaces
 from ..keyspaces.voters import Voter, check_voters
 from ..membership.membership import Membership
 from ..outcomes import Elected
@@ -40,17 +40,19 @@ class Election:
         self,
         config: Config,
         replica: Replica,
+        keyspaces: Keyspaces,
         membership: Membership,
         time: ClusterTime,
         seats: Seats,
         commit: Commit,
     ) -> None:
+        self._keyspaces = keyspaces
         self._config, self._replica, self._membership, self._time = config, replica, membership, time
         self._seats, self._commit = seats, commit
 
     def set_voters(self, turn: Turn, wanted: SetVoters) -> None:
         """Replace the voters. Answered by `Elected` or `Refused`, or as any transaction is."""
-        meant = self._replica.keyspaces.resolve(wanted.name)
+        meant = self._keyspaces.resolve(wanted.name)
         if isinstance(meant, Refused):
             turn.reply_after_commit(wanted.ref, meant)
             return

@@ -27,7 +27,7 @@ from ..inputs import (
     Transact,
     Vouch,
 )
-from ..keyspaces.names import COORDINATED, Definition
+from ..keyspaces.names import COORDINATED, Definition, Keyspaces
 from ..limits import READ_KEYS_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, TXN_SHARDS_MAX
 from ..membership.membership import Membership
 from ..membership.table import State
@@ -67,6 +67,7 @@ class Transactions(Part):
         config: Config,
         identity: Identity,
         replica: Replica,
+        keyspaces: Keyspaces,
         settling: Settling,
         membership: Membership,
         clock: HybridClock,
@@ -74,6 +75,7 @@ class Transactions(Part):
         random: Random,
         lead: Callable[[Turn, Task], None],
     ) -> None:
+        self._keyspaces = keyspaces
         self._lead = lead
         me = replica.origin[0]
         self._config, self._identity, self._me = config, identity, me
@@ -81,7 +83,7 @@ class Transactions(Part):
         self._renewals = 0
         self._is_started = False
         self.ledger = Ledger(replica, store)
-        self.seats = Seats(me, replica.keyspaces, settling, store.records(SEAT_RECORD))
+        self.seats = Seats(me, keyspaces, settling, store.records(SEAT_RECORD))
         self.commit = Commit(
             config,
             me,
@@ -96,8 +98,8 @@ class Transactions(Part):
             store.records(TXN_RECORD).values(),
         )
 
-        self.election = Election(config, replica, membership, clock.time, self.seats, self.commit)
-        self.upkeep = Upkeep(config, me, replica.keyspaces, membership, self.seats, self.begin)
+        self.election = Election(config, replica, keyspaces, membership, clock.time, self.seats, self.commit)
+        self.upkeep = Upkeep(config, me, keyspaces, membership, self.seats, self.begin)
 
     def events(self) -> Mapping[type, Take]:
         return {
@@ -248,7 +250,7 @@ class Transactions(Part):
         task = self._task(transact)
         if isinstance(task, Refused):
             turn.reply_after_commit(transact.ref, task)
-        elif any(self._replica.keyspaces.has_primary(keyspace) for keyspace, _ in task.slots):
+        elif any(self._keyspaces.has_primary(keyspace) for keyspace, _ in task.slots):
             self._lead(turn, task)
         else:
             self.begin(turn, task)
@@ -280,7 +282,7 @@ class Transactions(Part):
         )
 
     def _slot(self, name: str, key: bytes) -> Slot | Refused:
-        keyspace = self._replica.keyspaces.resolve(name)
+        keyspace = self._keyspaces.resolve(name)
         if isinstance(keyspace, Refused):
             return keyspace
         if not keyspace.voters:

@@ -18,7 +18,7 @@ from ..config import Config
 from ..errors import Outcome, Refused
 from ..inputs import ReadFresh, SetPrimary
 from ..keyspaces.leases import Lease
-from ..keyspaces.names import PRIMARY, Definition
+from ..keyspaces.names import PRIMARY, Definition, Keyspaces
 from ..membership.membership import Membership
 from ..membership.table import State
 from ..outcomes import Done
@@ -63,10 +63,12 @@ class Primaries(Part):
         config: Config,
         identity: Identity,
         replica: Replica,
+        keyspaces: Keyspaces,
         settling: Settling,
         membership: Membership,
         transactions: Transactions,
     ) -> None:
+        self._definitions = keyspaces
         self._config, self._replica, self._settling = config, replica, settling
         self._membership, self._transactions = membership, transactions
         self._timers = Timers()
@@ -81,7 +83,7 @@ class Primaries(Part):
             transactions,
             self._post,
             self._timers,
-            replica.keyspaces.has_primary,
+            keyspaces.has_primary,
         )
         self._fetching = Fetching(
             self._leases,
@@ -171,7 +173,7 @@ class Primaries(Part):
             self._fetching.read(turn, read.ref, (meant.id, read.key), read.max_lag_ms, timeout_s)
 
     def _resolve(self, name: str) -> Definition | Refused:
-        meant = self._replica.keyspaces.resolve(name)
+        meant = self._definitions.resolve(name)
         if isinstance(meant, Definition) and meant.policy != PRIMARY:
             return without_primary(name, meant.policy)
         return meant
@@ -204,7 +206,7 @@ class Primaries(Part):
             self._look(turn)
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
-        if len(self._replica.keyspaces) != self._known:
+        if len(self._definitions) != self._known:
             self._look(turn)
         elif self._keyspaces:
             self._lags.settle()
@@ -224,8 +226,8 @@ class Primaries(Part):
 
     def _look(self, turn: Turn) -> None:
         """Look after all these keyspaces: often while something is missing."""
-        self._known = len(self._replica.keyspaces)
-        self._keyspaces = [it.id for it in self._replica.keyspaces.all() if it.policy == PRIMARY]
+        self._known = len(self._definitions)
+        self._keyspaces = [it.id for it in self._definitions.all() if it.policy == PRIMARY]
         if self._keyspaces and self._settling.is_confirmed and self._settling.settle(turn):
             for keyspace in self._keyspaces:
                 self.reign.look(turn, keyspace)

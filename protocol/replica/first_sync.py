@@ -19,6 +19,7 @@ from ..config import Config
 from ..effects import MarkRow
 from ..errors import Refused
 from ..inputs import SkipFirstSync
+from ..keyspaces.names import Keyspaces
 from ..outcomes import Done
 from ..part import Part, Take
 from ..turn import Turn
@@ -62,7 +63,8 @@ OUT_OF_TOUCH = _unsynced(
 class FirstSync(Part):
     """Knows whether it is over, and tells the replica what is in doubt until then."""
 
-    def __init__(self, config: Config, replica: Replica, store: Store) -> None:
+    def __init__(self, config: Config, replica: Replica, keyspaces: Keyspaces, store: Store) -> None:
+        self._keyspaces = keyspaces
         self._config, self._replica = config, replica
         self._stored = First(store.mark(FIRST_MARK) or First.OVER.value)
         self._links: set[LinkId] = set()
@@ -152,5 +154,5 @@ class FirstSync(Part):
 
     def _tell_doubts(self) -> None:
         is_early = self._links and not self._is_over_in_this_run
-        self._replica.keyspaces.doubt = OUT_OF_TOUCH if self.is_awaited else TOO_EARLY if is_early else None
+        self._keyspaces.doubt = OUT_OF_TOUCH if self.is_awaited else TOO_EARLY if is_early else None
         self._replica.blank = OUT_OF_TOUCH if self._stored in (First.AWAITED, First.FORGOTTEN) else None

@@ -22,6 +22,7 @@ import msgspec
 from ..clock import COUNTER_BITS, ClusterTime, HybridClock, stamp_ms
 from ..effects import Entry, MarkRow
 from ..errors import Refused
+from ..keyspaces.names import Keyspaces
 from ..limits import VOIDED_MAX
 from ..part import Part
 from ..turn import Turn
@@ -45,6 +46,7 @@ class Mending(Part):
     def __init__(
         self,
         replica: Replica,
+        keyspaces: Keyspaces,
         time: ClusterTime,
         clock: HybridClock,
         store: Store,
@@ -52,6 +54,7 @@ class Mending(Part):
         new_lineage: Callable[[], int],
         declare: Callable[[Turn, Voided], None],
     ) -> None:
+        self._keyspaces = keyspaces
         self._replica, self._time, self._clock = replica, time, clock
         self._store, self._expected, self._new_lineage = store, expected, new_lineage
         self._declare = declare
@@ -114,9 +117,7 @@ class Mending(Part):
         """Whether it is ours, later than this, and can still be taken back. What voters have decided on cannot."""
         if entry.node != self._node or entry.hlc <= hlc:
             return False
-        return not self._replica.keyspaces.has_voters(entry.keyspace) and not self._replica.voids.is_void(
-            entry
-        )
+        return not self._keyspaces.has_voters(entry.keyspace) and not self._replica.voids.is_void(entry)
 
     def _write_again(self, turn: Turn, entries: list[Entry], bound: int) -> None:
         self._clock.last = bound

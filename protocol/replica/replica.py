@@ -17,7 +17,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
-from itertools import islice
 from typing import TypeGuard
 
 import msgspec
@@ -48,8 +47,6 @@ LINEAGE_MARK = "lineage"
 RESERVED_MARK = "reserved"
 ERASED_MARK = "erased"
 
-KEYS_LOOKED_AT = 100
-"""Entries that are looked at to see whether a keyspace holds keys. It is only for advice, and asked often."""
 
 STEP_BACK_MS = 1000
 """When cluster time goes back by less than this, it is noise of the measurement."""
@@ -61,7 +58,7 @@ CENSUS_AGAIN_S = 24 * 3600.0
 class Replica(Origins, Part):
     """The entries of all keys, as this node has them. `origin` is the one under which it writes now."""
 
-    def __init__(self, origin: Origin, store: Store, clock: HybridClock) -> None:
+    def __init__(self, origin: Origin, store: Store, clock: HybridClock, keyspaces: Keyspaces) -> None:
         super().__init__(store)
         self.origin, self._store, self._clock = origin, store, clock
         self._reserved = self._durable_block = Block.decode(store.mark(RESERVED_MARK))
@@ -101,10 +98,11 @@ class Replica(Origins, Part):
         self.held_back: dict[Origin, Entry] = {}
         """For each origin the first entry that lies too far in the future to be merged, without its value. Neither it
         nor any later one is covered."""
-        self.keyspaces = Keyspaces(self._holds_keys)
-        self.voids = Voids(self.keyspaces.has_voters)
+        self._keyspaces = keyspaces
+        """They are told of each entry that defines one."""
+        self.voids = Voids(self._keyspaces.has_voters)
         for entry in store.scan(SYSTEM_KEYSPACE, b"", None):
-            self.keyspaces.note(entry.key, entry.value, entry.hlc)
+            self._keyspaces.note(entry.key, entry.value, entry.hlc)
             self.folds.note(entry.key, entry.value, is_durable=True)
         self.folds.moved({})
         self.walks: dict[LinkId, Walk] = {}
@@ -398,7 +396,7 @@ class Replica(Origins, Part):
         """Whether an entry may be merged now. One from the future must wait, unless voters have decided on it: they
         give the next value of that key a later stamp."""
         is_harmless = self.voids.is_void(entry) or self._clock.follow(entry.hlc, now)
-        return is_harmless or self.keyspaces.has_voters(entry.keyspace)
+        return is_harmless or self._keyspaces.has_voters(entry.keyspace)
 
     def _hold_back(self, turn: Turn, origin: Origin, entry: Entry) -> None:
         """Leave out an entry from the future. It is not covered, so it comes again later."""
@@ -473,13 +471,8 @@ class Replica(Origins, Part):
         if slot[0] == SYSTEM_KEYSPACE:
             entry = self._stored(slot)
             value, stamp = (entry.value, entry.hlc) if entry is not None else (None, 0)
-            self.keyspaces.note(slot[1], value, stamp)
+            self._keyspaces.note(slot[1], value, stamp)
             self.folds.note(slot[1], value, is_durable=True)
-
-    def _holds_keys(self, keyspace: int) -> bool:
-        """Whether there is a value among the first entries of a keyspace."""
-        first = islice(self._store.scan(keyspace, b"", None, []), KEYS_LOOKED_AT)
-        return any(entry.value is not None and not entry.is_lease for entry in first)
 
     def _beats(self, entry: Entry, other: Entry) -> bool:
         """Whether an entry replaces another one: the later version wins, but a void entry loses against any other."""

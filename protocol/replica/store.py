@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import AbstractContextManager
+from itertools import islice
 from typing import Protocol
 
 from ..effects import Entry
@@ -85,3 +86,13 @@ class Store(Protocol):
     def coverage(self) -> dict[Origin, Coverage]: ...
     def mark(self, name: str) -> bytes | None: ...
     def records(self, kind: str) -> dict[bytes, bytes]: ...
+
+
+KEYS_LOOKED_AT = 100
+"""Entries that are looked at to see whether a keyspace holds keys. It is only for advice, and asked often."""
+
+
+def holds_keys(store: Store, keyspace: int) -> bool:
+    """Whether there is a value among the first entries of a keyspace."""
+    first = islice(store.scan(keyspace, b"", None, []), KEYS_LOOKED_AT)
+    return any(entry.value is not None and not entry.is_lease for entry in first)

@@ -23,7 +23,7 @@ from ..clock import COUNTER_BITS
 from ..effects import Entry
 from ..errors import Refused
 from ..inputs import Count
-from ..keyspaces.names import COUNTERS, LWW, Definition
+from ..keyspaces.names import COUNTERS, LWW, Definition, Keyspaces
 from ..life import counted
 from ..outcomes import Counted
 from ..part import Part, Take
@@ -63,11 +63,13 @@ class Counting(Part):
     def __init__(
         self,
         replica: Replica,
+        keyspaces: Keyspaces,
         store: Store,
         writer: bytes,
         time_ms: Callable[[Instant], int],
         older: Callable[[int], list[str]],
     ) -> None:
+        self._keyspaces = keyspaces
         self._replica, self._store, self._time_ms, self._older = replica, store, time_ms, older
         self._mine = replica.origin[0] + writer
         """Names the rows of this run of this node."""
@@ -93,7 +95,7 @@ class Counting(Part):
         turn.reply_after_commit(count.ref, Counted(outcome) if isinstance(outcome, int) else outcome)
 
     def _count(self, turn: Turn, count: Count) -> int | Refused:
-        meant = self._replica.keyspaces.resolve(count.keyspace)
+        meant = self._keyspaces.resolve(count.keyspace)
         if (refusal := self._refuse(count, meant)) is not None:
             return refusal
         assert isinstance(meant, Definition)
@@ -106,7 +108,7 @@ class Counting(Part):
             base = newest.value if newest is not None and lives else b"0"
             if (number := number_in(base or b"")) is None:
                 return Refused("invalid", "the value is no whole number", "set it to one, or delete the key")
-            keep_name(turn, self._replica, meant)
+            keep_name(turn, self._replica, self._keyspaces, meant)
             generation = counted(generation_after(newest) if newest is not None else 0)
             if lives and newest is not None and newest.is_timed and not self._older(RENEWING_SINCE):
                 newest = self._replica.put(turn, slot, *until(newest, newest.expires_ms, number, generation))
@@ -137,7 +139,7 @@ class Counting(Part):
         """Why nothing can be counted now. Before the first sync the counter that is here may be over."""
         if names := self._older(MARKERS_SINCE):
             return too_old(names, "would never see what is counted")
-        return DISK_IS_BEHIND if self._replica.is_behind else self._replica.keyspaces.doubt
+        return DISK_IS_BEHIND if self._replica.is_behind else self._keyspaces.doubt
 
     def latest(self, slot: Slot, time_ms: int) -> Entry | Refused | None:
         """What clients would see under a key of an lww keyspace if all that is staged were stored."""

@@ -16,7 +16,7 @@ from ..clock import stamp_ms
 from ..effects import Entry
 from ..errors import Refused
 from ..inputs import Delete, Put, PutMany, Resolve
-from ..keyspaces.names import FWW, LWW, MANUAL, POLICIES, VERSIONS, Definition
+from ..keyspaces.names import FWW, LWW, MANUAL, POLICIES, VERSIONS, Definition, Keyspaces
 from ..limits import SIBLINGS_MAX, VERSION_BYTES_MAX
 from ..outcomes import Nothing, Written
 from ..part import Part, Take
@@ -44,6 +44,7 @@ class Deciding(Part):
     def __init__(
         self,
         replica: Replica,
+        keyspaces: Keyspaces,
         store: Store,
         writer: bytes,
         older: Callable[[int], list[str]],
@@ -51,6 +52,7 @@ class Deciding(Part):
         losers: Losers,
         time_ms: Callable[[Instant], int],
     ) -> None:
+        self._keyspaces = keyspaces
         self._losers, self._time_ms = losers, time_ms
         self._replica, self._store, self._older, self._name_of = replica, store, older, name_of
         self._mine = writer
@@ -86,7 +88,7 @@ class Deciding(Part):
         turn.reply_after_commit(resolve.ref, Written((outcome,)) if isinstance(outcome, Entry) else outcome)
 
     def _resolve(self, turn: Turn, resolve: Resolve) -> Entry | Refused:
-        meant = self._replica.keyspaces.resolve(resolve.keyspace)
+        meant = self._keyspaces.resolve(resolve.keyspace)
         if isinstance(meant, Refused):
             return meant
         if meant.policy == LWW:
@@ -148,7 +150,7 @@ class Deciding(Part):
             text = f"{', '.join(names)} cannot use the policy {keyspace.policy}: an older peernode runs there"
             return Refused("unavailable", text, "upgrade all members first")
         # The first write may have been made while this node was away, and the next one would be taken in vain.
-        doubt = self._replica.keyspaces.doubt if keyspace.policy == FWW else self._replica.blank
+        doubt = self._keyspaces.doubt if keyspace.policy == FWW else self._replica.blank
         return DISK_IS_BEHIND if self._replica.is_behind else doubt
 
     def _refuse(self, write: Write, keyspace: Definition, key: bytes, known: Versions) -> Refused | None:

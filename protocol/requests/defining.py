@@ -28,6 +28,7 @@ from ..keyspaces.names import (
     SYSTEM_KEYSPACE,
     Candidate,
     Definition,
+    Keyspaces,
     check_name,
     decode,
     define,
@@ -68,6 +69,7 @@ class Defining(Part):
     def __init__(
         self,
         replica: Replica,
+        keyspaces: Keyspaces,
         settling: Settling,
         time: ClusterTime,
         store: Store,
@@ -75,6 +77,7 @@ class Defining(Part):
         reply_when_spread: Callable[[Turn, object, Outcome, Entry], None],
         older: Callable[[int], list[str]] = lambda _: [],
     ) -> None:
+        self._keyspaces = keyspaces
         self._older = older
         self._replica, self._settling, self._time, self._store = replica, settling, time, store
         self._members, self._reply_when_spread = members, reply_when_spread
@@ -85,7 +88,7 @@ class Defining(Part):
         return {CreateKeyspace: self.create, DropKeyspace: self.drop, KeepKeyspace: self.keep}
 
     def create(self, turn: Turn, create: CreateKeyspace) -> None:
-        create = msgspec.structs.replace(create, name=self._replica.keyspaces.spelt(create.name))
+        create = msgspec.structs.replace(create, name=self._keyspaces.spelt(create.name))
         outcome = self._create(turn, create)
         if isinstance(outcome, Created) and outcome.is_new:
             if outcome.definition.voters and not create.voters:
@@ -140,7 +143,7 @@ class Defining(Part):
 
     def tick(self, turn: Turn) -> None:
         """Drop the definitions that do not count, once all have had time to learn of the one that does."""
-        outdone = self._replica.keyspaces.outdone()
+        outdone = self._keyspaces.outdone()
         now_s = turn.now.mono_s
         if not outdone:
             self._drop_s = inf
@@ -164,7 +167,7 @@ class Defining(Part):
         known = self._known(create.name)
         if known:
             return same(known, create.policy, named)
-        if (doubt := self._replica.keyspaces.doubt) is not None:
+        if (doubt := self._keyspaces.doubt) is not None:
             return doubt
         if create.name in OWN_NAMES:  # who creates it at the same time picks the same, even a single one
             candidates.sort(key=lambda candidate: candidate.voter)
@@ -183,8 +186,8 @@ class Defining(Part):
 
     def _known(self, name: str) -> list[Definition]:
         """All definitions of a name, staged ones too: two requests at once must not create it twice."""
-        name = self._replica.keyspaces.spelt(name)
-        known = {definition.key: definition for definition in self._replica.keyspaces.named(name)}
+        name = self._keyspaces.spelt(name)
+        known = {definition.key: definition for definition in self._keyspaces.named(name)}
         prefix = key_prefix(name)
         for entry in self._replica.staged_in(SYSTEM_KEYSPACE):
             if entry.key.startswith(prefix):
@@ -201,7 +204,7 @@ class Defining(Part):
     def _refuse(self, turn: Turn, definition: Definition) -> Refused | None:
         time_ms = self._time.time_ms(turn.now)
         staged = sum(entry.value is not None for entry in self._replica.staged_in(SYSTEM_KEYSPACE))
-        if len(self._replica.keyspaces) + staged >= KEYSPACES_MAX:
+        if len(self._keyspaces) + staged >= KEYSPACES_MAX:
             return Refused("overloaded", f"there are {KEYSPACES_MAX} keyspaces already", "drop one")
         before = define(definition.name).id
         if before != definition.id and self._holds_keys(before, time_ms):

@@ -75,11 +75,13 @@ class Losers(Part):
     def __init__(
         self,
         replica: Replica,
+        keyspaces: Keyspaces,
         store: Store,
         may_write: Callable[[Turn], bool],
         head_at: Callable[[NodeId, Origin], int],
         older: Callable[[int], list[str]],
     ) -> None:
+        self._keyspaces = keyspaces
         self._replica, self._store, self._may_write = replica, store, may_write
         self._head_at, self._older = head_at, older
         self._me = replica.origin[0]
@@ -181,7 +183,7 @@ class Losers(Part):
     def _is_kept(self, entry: Entry) -> bool:
         if 0 < entry.expires_ms <= self._replica.tally.swept_ms:
             return False
-        policy = policy_of(self._replica.keyspaces, entry.keyspace)
+        policy = policy_of(self._keyspaces, entry.keyspace)
         return entry.keyspace not in HIDDEN and policy == LWW and len(entry.value or b"") <= VERSION_BYTES_MAX
 
     def _keep(self, turn: Turn, entry: Entry) -> None:

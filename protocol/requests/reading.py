@@ -19,7 +19,7 @@ import msgspec
 from ..effects import Entry, Reply
 from ..errors import Refused
 from ..inputs import ACKS_WAIT_MS, Await
-from ..keyspaces.names import Definition
+from ..keyspaces.names import Definition, Keyspaces
 from ..limits import READS_WAITING_MAX, SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SCAN_LOOKS_MAX
 from ..outcomes import Done
 from ..part import Part, Take
@@ -69,8 +69,14 @@ class Reading(Part):
     """
 
     def __init__(
-        self, replica: Replica, store: Store, run: int, has_rest_of: Callable[[NodeId, int], bool]
+        self,
+        replica: Replica,
+        keyspaces: Keyspaces,
+        store: Store,
+        run: int,
+        has_rest_of: Callable[[NodeId, int], bool],
     ) -> None:
+        self._keyspaces = keyspaces
         self._replica, self._store, self._has_rest_of = replica, store, has_rest_of
         self._me: Givers = {replica.origin[0]: run}
         self._waiting: list[Waiting] = []
@@ -175,7 +181,7 @@ class Reading(Part):
 
     def get(self, keyspace: str, key: bytes, time_ms: int) -> Entry | Refused | None:
         """The committed entry of a key, None if there is none or it has expired."""
-        meant = self._replica.keyspaces.resolve_here(keyspace)
+        meant = self._keyspaces.resolve_here(keyspace)
         if isinstance(meant, Refused):
             return meant
         try:
@@ -195,13 +201,13 @@ class Reading(Part):
 
     def is_staged(self, keyspace: str, key: bytes) -> bool:
         """Whether a newer entry of this key is on its way to the disk."""
-        meant = self._replica.keyspaces.resolve_here(keyspace)
+        meant = self._keyspaces.resolve_here(keyspace)
         return isinstance(meant, Definition) and self._replica.is_staged((meant.id, key))
 
     def scan(
         self, keyspace: str, prefix: bytes, after: bytes | None, limit: int, time_ms: int
     ) -> Page | Refused:
-        meant = self._replica.blank or self._replica.keyspaces.resolve_here(keyspace)
+        meant = self._replica.blank or self._keyspaces.resolve_here(keyspace)
         if isinstance(meant, Refused):
             return meant
         self.tell_staged()  # some of it may be on the disk already

@@ -20,7 +20,7 @@ from ..clock import ClusterTime
 from ..effects import Entry, Reply
 from ..errors import Outcome, Refused
 from ..inputs import Delete, Overwrite, Put, PutMany, Spread, Touch
-from ..keyspaces.names import LWW, MANUAL, POLICIES, SYSTEM_KEYSPACE, Definition, used_key
+from ..keyspaces.names import LWW, MANUAL, POLICIES, SYSTEM_KEYSPACE, Definition, Keyspaces, used_key
 from ..life import by_run
 from ..limits import (
     KEY_BYTES_MAX,
@@ -88,6 +88,7 @@ class Writing(Part):
     def __init__(
         self,
         replica: Replica,
+        keyspaces: Keyspaces,
         sync: Sync,
         ties: Ties,
         time: ClusterTime,
@@ -97,6 +98,7 @@ class Writing(Part):
         run: int,
         older: Callable[[int], list[str]],
     ) -> None:
+        self._keyspaces = keyspaces
         self._run, self._older, self._branch, self._ties = run, older, branch, ties
         self._replica, self._sync, self._time, self._coordinate = replica, sync, time, coordinate
         self.results = Results(store.records(REQUEST_RECORD))
@@ -127,7 +129,7 @@ class Writing(Part):
     def write(self, turn: Turn, write: Write) -> None:
         """Carry out a write, or have it coordinated."""
         refusal = check_write(write)
-        keyspace = self._replica.keyspaces.resolve(write.keyspace)
+        keyspace = self._keyspaces.resolve(write.keyspace)
         if refusal is not None:
             turn.reply_after_commit(write.ref, refusal)
         elif isinstance(keyspace, Refused):
@@ -149,7 +151,7 @@ class Writing(Part):
     def touch(self, turn: Turn, touch: Touch) -> None:
         """Write the value again with a later end. It renews what was there, so no other write is undone by it."""
         time_ms = self._time.time_ms(turn.now)
-        keyspace = self._replica.keyspaces.resolve(touch.keyspace)
+        keyspace = self._keyspaces.resolve(touch.keyspace)
         if isinstance(keyspace, Refused):
             turn.reply_after_commit(touch.ref, keyspace)
             return
@@ -167,7 +169,7 @@ class Writing(Part):
 
     def overwrite(self, turn: Turn, write: Overwrite) -> None:
         """Write what was decided outside. `renews` as in `touch`."""
-        keyspace = self._replica.keyspaces.resolve(write.keyspace)
+        keyspace = self._keyspaces.resolve(write.keyspace)
         if isinstance(keyspace, Refused):
             turn.reply_after_commit(write.ref, keyspace)
             return
@@ -180,7 +182,7 @@ class Writing(Part):
         if refusal is not None:
             turn.reply_after_commit(write.ref, refusal)
             return
-        keep_name(turn, self._replica, keyspace)
+        keep_name(turn, self._replica, self._keyspaces, keyspace)
         row = (write.value, write.ends_ms, 0) if newest is None else renewed(newest, write.ends_ms)
         written = self._replica.put(turn, slot, *row)
         turn.reply_after_commit(write.ref, Written((written,)))
@@ -270,7 +272,7 @@ class Writing(Part):
         elif isinstance(prepared, Nothing):
             turn.reply_after_commit(write.ref, prepared)
         else:
-            keep_name(turn, self._replica, keyspace)
+            keep_name(turn, self._replica, self._keyspaces, keyspace)
             staged = self._stage(turn, write, slots, time_ms) if prepared is None else prepared(turn)
             entries = tuple(staged)
             if write.request_id is not None:
@@ -353,9 +355,9 @@ class Writing(Part):
         self._replica.reserve(turn)
 
 
-def keep_name(turn: Turn, replica: Replica, keyspace: Definition) -> None:
+def keep_name(turn: Turn, replica: Replica, keyspaces: Keyspaces, keyspace: Definition) -> None:
     """Before the first write to a keyspace that nobody has created: store what it is called."""
-    if replica.keyspaces.lacks_name(keyspace):
+    if keyspaces.lacks_name(keyspace):
         slot = (SYSTEM_KEYSPACE, used_key(keyspace))
         if replica.newest(slot) is None:  # else it is on its way to the disk
             replica.put(turn, slot, b"", 0)

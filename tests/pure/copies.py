@@ -10,6 +10,7 @@ from operator import attrgetter
 
 from peernode.protocol.clock import ClusterTime, HybridClock
 from peernode.protocol.effects import Entry, StoreRow
+from peernode.protocol.keyspaces.names import Keyspaces
 from peernode.protocol.replica.entry import item_hash, row_hash
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.store import Origin, Slot
@@ -30,7 +31,8 @@ class Copy:
 
     def __init__(self, me: Origin = ME, disk: Disk | None = None) -> None:
         self.disk = disk or Disk()
-        self.replica = Replica(me, self.disk, HybridClock(ClusterTime(NOW)))
+        self.keyspaces = Keyspaces()
+        self.replica = Replica(me, self.disk, HybridClock(ClusterTime(NOW)), self.keyspaces)
         self.staged: deque[tuple[StoreRow, ...]] = deque()
         self._number = 0
         with self.turn() as turn:

@@ -170,7 +170,7 @@ class Rig:
     def measure(self, peer: Peer, ahead_ms: int = 0, round_trip_ms: int = 10) -> list[Effect]:
         """A heartbeat that echoes the node's own, held for 200 ms, from a peer whose clock is so far ahead."""
         echo = (self.keys.node_id[:8], int(self.now_s * 1000) - 200 - round_trip_ms, 200)
-        steady_ms = self.node.time.steady_ms(self.now) + ahead_ms - round_trip_ms // 2
+        steady_ms = self.node.parts.time.steady_ms(self.now) + ahead_ms - round_trip_ms // 2
         return self.receive(peer, peer.says(Heartbeat(0, 1, steady_ms, 0, b"", [], [], [echo], [])))
 
     def catch_up(self, peer: Peer) -> None:
@@ -204,7 +204,7 @@ class Rig:
         return self.handle(DialFailed(address or peer.address, peer.node_id, outcome, "test"))
 
     def member(self, peer: Peer) -> Member:
-        return self.node.membership.table.members[peer.node_id]
+        return self.node.parts.membership.table.members[peer.node_id]
 
     def state(self, peer: Peer) -> tuple[str, str]:
         """A member's state, and the first words of the reason."""

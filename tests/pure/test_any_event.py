@@ -260,7 +260,7 @@ class AnyEvent(RuleBasedStateMachine):
         is_covered = self.rig.disk.coverage().get(entry.origin, NOTHING).has(entry.seq)
         held = self.rig.disk.get(entry.keyspace, entry.key)
         is_held = held is not None and held.version >= entry.version
-        return is_covered and (is_held or self.rig.node.replica.voids.above > 0)
+        return is_covered and (is_held or self.rig.node.parts.replica.voids.above > 0)
 
     def _is_reserved(self, entry: Entry) -> bool:
         block = Block.decode(self.rig.disk.mark(RESERVED_MARK))

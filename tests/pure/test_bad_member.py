@@ -111,7 +111,7 @@ def among_liars(chance: Random) -> Iterator[list[Effect]]:
     peers = [Peer("b"), Peer("c")]
     for peer in peers:
         rig.join(peer)
-    rig.wait(rig.node.config.settle_s)
+    rig.wait(rig.node.parts.config.settle_s)
     voters = chance.choice((("me",), ("me", "b", "c")))
     yield rig.handle(CreateKeyspace(None, "bank", "coordinated", voters)) + rig.commit()
     while True:

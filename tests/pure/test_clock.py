@@ -137,7 +137,7 @@ def test_what_can_be_no_clock_has_no_vote() -> None:
     rig = Rig().start()
     rig.join(Peer("b"))
     rig.measure(Peer("b"), ahead_ms=2**62)
-    assert rig.node.time.correction_ms == 0
+    assert rig.node.parts.time.correction_ms == 0
     rig.handle(Put(None, "default", b"key", b"value"))
     assert len(outcomes(rig.commit())) == 1
 
@@ -309,9 +309,9 @@ def test_a_node_measures_its_peers_and_stamps_by_cluster_time() -> None:
 
     told = [told for told in payloads(rig.wait(0.3), Heartbeat) if isinstance(told, Heartbeat)]
     assert [abs(beat.steady_ms - rig.now.wall_ms) < 300 for beat in told] == [True] * len(told) != []
-    assert rig.node.get("default", b"k", rig.now) == written.entry
+    assert rig.node.queries.get("default", b"k", rig.now) == written.entry
     rig.wait(0.7)
-    assert rig.node.get("default", b"k", rig.now) is None
+    assert rig.node.queries.get("default", b"k", rig.now) is None
 
 
 def test_a_node_says_when_its_wall_clock_was_set() -> None:
@@ -320,4 +320,4 @@ def test_a_node_says_when_its_wall_clock_was_set() -> None:
     set_by_an_hour = Instant(rig.now_s + 1, rig.now.wall_ms + 3_601_000)
     (line,) = [e for e in rig.node.handle(Tick(), set_by_an_hour) if type(e).__name__ == "LogLine"]
     assert line.event == "clock.jumped"  # type: ignore[union-attr]
-    assert rig.node.time.time_ms(set_by_an_hour) == rig.now.wall_ms + 1_000
+    assert rig.node.parts.time.time_ms(set_by_an_hour) == rig.now.wall_ms + 1_000

@@ -85,7 +85,7 @@ def test_who_asks_for_it_is_told_when_the_disk_is_full() -> None:
 def test_everybody_hears_of_it_at_once() -> None:
     """By gossip, which nodes that do not know this message hand on unread."""
     rig = cluster()
-    links = tuple(rig.node.membership.contacts.links())
+    links = tuple(rig.node.parts.membership.contacts.links())
     assert (links, AGAINST_X) in said(rig.handle(revoke()))
 
 
@@ -110,7 +110,7 @@ def test_it_does_not_come_back() -> None:
     for node in (rig, Rig(disk=rig.disk, run=2).start()):
         effects = node.link(Peer("x", run=2_000))
         assert (ends(effects), said(effects)) == ([(node.links["x"], Fault.REVOKED, GONE)], [])
-        assert node.node.refused[Fault.REVOKED] > 0
+        assert node.node.parts.refused[Fault.REVOKED] > 0
 
 
 def test_it_is_not_dialled_any_more() -> None:
@@ -128,10 +128,10 @@ def test_it_is_not_dialled_any_more() -> None:
 def test_its_newer_record_changes_nothing() -> None:
     """Somebody who has not heard of the revocation hands it on; tables must not differ for ever."""
     rig = expelled()
-    digest = rig.node.membership.table.digest
+    digest = rig.node.parts.membership.table.digest
     assert ends(rig.receive(B, Peer("x", run=2_000).announces())) == []
     assert rig.state(X) == ("left", GONE)
-    assert rig.node.membership.table.digest != digest
+    assert rig.node.parts.membership.table.digest != digest
 
 
 def test_what_it_gossips_is_dropped_and_what_it_wrote_stays() -> None:
@@ -200,7 +200,7 @@ def test_keys_that_it_makes_for_itself_cost_no_memory() -> None:
     rig = expelled()
     for number in range(MEMBERS_MAX + 10):
         rig.link(Peer(f"puppet{number}", inviters=(X,)))
-    assert len(rig.node.membership.contacts.barred) == MEMBERS_MAX
+    assert len(rig.node.parts.membership.contacts.barred) == MEMBERS_MAX
 
 
 def test_who_is_let_in_anew_by_another_is_a_member_again() -> None:
@@ -222,7 +222,7 @@ def test_who_was_let_in_anew_before_stays_linked() -> None:
     assert ends(rig.link(friend)) == [
         (rig.links["friend"] - 1, Fault.DUPLICATE, "another link takes its place")
     ]
-    assert rig.node.membership.is_member(friend.node_id)
+    assert rig.node.parts.membership.is_member(friend.node_id)
 
 
 def test_two_revocations_of_one_member_add_up() -> None:
@@ -257,7 +257,7 @@ def test_a_ticket_that_it_has_used_is_worth_nothing_any_more() -> None:
     rig.handle(redeem(rig))
     rig.handle(revoke())
     rig.commit()
-    assert rig.node.invitations.has_live(rig.now.wall_ms)
+    assert rig.node.parts.invitations.has_live(rig.now.wall_ms)
     rig.handle(revoke(signed_against(NodeId(redeem(rig).request.node_id))))
     rig.commit()
     for node in (rig, Rig(disk=rig.disk, run=2).start()):
@@ -288,7 +288,7 @@ def test_what_the_key_is_to_sign_names_whom_the_member_let_in() -> None:
     """As far as it is known here; they stay, and the operator is told."""
     friend = Peer("friend", inviters=(X,))
     rig = cluster(friend, Peer("later", inviters=(friend, X)))
-    prepared = rig.node.expelling.prepare("x", 5)
+    prepared = rig.node.parts.expelling.prepare("x", 5)
     assert isinstance(prepared, Prepared)
     assert prepared.invited == ["friend"]
     (statement,) = (msgspec.msgpack.decode(one, type=Statement) for one in prepared.statements)
@@ -304,7 +304,7 @@ def test_whom_a_bad_member_let_in_can_go_with_it() -> None:
 
 
 def stay(rig: Rig) -> list[bytes]:
-    prepared = rig.node.expelling.prepare("x", 5, with_invited=True)
+    prepared = rig.node.parts.expelling.prepare("x", 5, with_invited=True)
     assert isinstance(prepared, Prepared)
     return msgspec.msgpack.decode(prepared.statements[0], type=Statement).stays
 
@@ -317,7 +317,7 @@ def test_a_renewal_does_not_hide_who_let_a_member_in() -> None:
     assert isinstance(renewed, Certificates)
     spare.keys.credential = tuple(renewed.chain)
     rig.receive(spare, spare.announces(1))
-    prepared = rig.node.expelling.prepare("x", 5)
+    prepared = rig.node.parts.expelling.prepare("x", 5)
     assert isinstance(prepared, Prepared)
     assert prepared.invited == ["spare"]
     assert stay(rig) == []
@@ -330,7 +330,7 @@ def test_more_than_a_revocation_can_name_have_to_go(monkeypatch: pytest.MonkeyPa
     """A bad member could fill two tables with nodes that it invents, the listed and the forgotten ones."""
     monkeypatch.setattr("peernode.protocol.expelling.MEMBERS_MAX", 1)
     rig = cluster(Peer("one", inviters=(X,)), Peer("other", inviters=(X,)))
-    refusal = rig.node.expelling.prepare("x", 5)
+    refusal = rig.node.parts.expelling.prepare("x", 5)
     assert isinstance(refusal, Refused)
     assert (refusal.code, refusal.hint[-14:]) == ("too_large", "--with-invited")
     assert stay(rig) == []
@@ -343,18 +343,18 @@ def test_whom_a_bad_member_let_in_can_go_later() -> None:
     rig = cluster(one, other, later)
     rig.handle(revoke(revocation(X, one, other)))
     assert [rig.state(peer)[0] for peer in (one, other, later)] == ["alive"] * 3
-    prepared = rig.node.expelling.prepare("x", 5, with_invited=True)
+    prepared = rig.node.parts.expelling.prepare("x", 5, with_invited=True)
     assert isinstance(prepared, Prepared)
     rig.handle(*(revoke(signed(statement)) for statement in prepared.statements))
     assert [rig.state(peer)[0] for peer in (one, other, later)] == ["left"] * 3
-    assert rig.node.expelling.prepare("x", 6, with_invited=True) == Prepared(X.node_id, "x", [], [])
+    assert rig.node.parts.expelling.prepare("x", 6, with_invited=True) == Prepared(X.node_id, "x", [], [])
 
 
 def test_a_bad_member_cannot_take_others_with_it() -> None:
     """x signs for the key of c, and shows that above a node that c has let in. c itself says who let it in."""
     rig = cluster(Peer("invented", inviters=(C, X)))
     rig.handle(revoke(revocation(X, C)))
-    assert rig.node.expelling.prepare("x", 5, with_invited=True) == Prepared(X.node_id, "x", [], [])
+    assert rig.node.parts.expelling.prepare("x", 5, with_invited=True) == Prepared(X.node_id, "x", [], [])
 
 
 def test_a_whole_id_means_nobody_else() -> None:
@@ -363,7 +363,7 @@ def test_a_whole_id_means_nobody_else() -> None:
     for peer, other in ((X, C), (C, X)):
         rig.receive(peer, peer.announces(1, name=node_text(other.node_id)))
     for peer in (X, C):
-        prepared = rig.node.expelling.prepare(node_text(peer.node_id), 0)
+        prepared = rig.node.parts.expelling.prepare(node_text(peer.node_id), 0)
         assert isinstance(prepared, Prepared)
         assert prepared.node == peer.node_id
 
@@ -372,7 +372,7 @@ def test_who_is_in_no_list_can_be_expelled_by_its_id() -> None:
     """A member that never publishes its record is linked, and reads; `ticket list` tells its id."""
     rig, lurker = cluster(), Peer("lurker")
     rig.link(lurker)
-    prepared = rig.node.expelling.prepare(node_text(lurker.node_id), 0)
+    prepared = rig.node.parts.expelling.prepare(node_text(lurker.node_id), 0)
     assert isinstance(prepared, Prepared)
     (statement,) = prepared.statements
     assert ends(rig.handle(revoke(signed(statement)))) == [(rig.links["lurker"], Fault.REVOKED, GONE)]
@@ -381,7 +381,7 @@ def test_who_is_in_no_list_can_be_expelled_by_its_id() -> None:
 @pytest.mark.parametrize(("text", "code"), [("me", "invalid"), ("nobody", "not_found")])
 def test_only_another_member_can_be_expelled(text: str, code: str) -> None:
     """Who is meant must be known here, and another."""
-    refusal = cluster().node.expelling.prepare(text, 0)
+    refusal = cluster().node.parts.expelling.prepare(text, 0)
     assert isinstance(refusal, Refused)
     assert refusal.code == code
 
@@ -390,7 +390,7 @@ def test_who_has_left_can_be_expelled() -> None:
     """A stopped machine may have been stolen."""
     rig = cluster()
     rig.receive(X, X.announces(1, left=True))
-    assert isinstance(rig.node.expelling.prepare("x", 0), Prepared)
+    assert isinstance(rig.node.parts.expelling.prepare("x", 0), Prepared)
 
 
 # The expelled one, and the disk

@@ -68,7 +68,7 @@ def test_what_cannot_be_read_names_no_voters(junk: bytes) -> None:
     rig.receive(mallory, mallory.says(Batch(1, 1, 1, [row])))
     rig.commit()
     assert rig.disk.get(SYSTEM_KEYSPACE, row.key) is not None
-    assert Rig(disk=rig.disk).node.transactions.seats.epoch(7) == 1
+    assert Rig(disk=rig.disk).node.parts.transactions.seats.epoch(7) == 1
 
 
 def test_hundreds_replace_the_same_voters_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -123,4 +123,4 @@ def test_who_hands_on_what_is_nested_deeply_is_not_cut_off() -> None:
     deep = mallory.announces_more(msgspec.Raw(b"\x91" * 5000 + b"\xc0"))
     assert of(rig.receive(ann, deep), Disconnect) == []
     rig.receive(ann, bob.announces())
-    assert [it.record.name for it in rig.node.membership.table.members.values()] == ["ann", "bob"]
+    assert [it.record.name for it in rig.node.parts.membership.table.members.values()] == ["ann", "bob"]

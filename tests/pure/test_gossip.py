@@ -416,7 +416,7 @@ def test_a_message_that_comes_again_is_dropped_before_its_signature_is_looked_at
     message = B.says(SUBJECT, seq=1)
     rig.receive(B, message)
     assert rig.receive(C, message, forged(message)) == []
-    assert rig.node.gossip.duplicates == 2
+    assert rig.node.parts.gossip.duplicates == 2
 
 
 def test_a_forged_message_ends_the_link_that_brought_it() -> None:
@@ -462,7 +462,7 @@ def test_our_own_messages_are_one_stream() -> None:
 def test_a_peer_cannot_make_us_forget_what_we_say() -> None:
     """Whatever later runs of this node it tells of."""
     rig = linked(B)
-    me, run = rig.keys.node_id, rig.node.identity.run
+    me, run = rig.keys.node_id, rig.node.parts.identity.run
     rig.receive(B, B.says(heartbeat(streams=[(me, run + 1, 1), (me, run + 2, 1)])))
     assert payloads(rig.handle(Invalidate(b"key", False)), Invalidation) == [SUBJECT]
 

@@ -33,15 +33,15 @@ def among(*peers: Peer) -> Rig:
 def test_what_is_missing_is_never_more_than_can_be_told() -> None:
     """Clients are told sums of what peers say, in 64 bits."""
     rig = among(ANN, BOB, MALLORY)
-    reader = Reader(rig.node.events.window, lambda _: False)
+    reader = Reader(rig.node.parts.events.window, lambda _: False)
     last = [(peer.node_id, peer.run, COUNTER_MAX, Sent("t", b"")) for peer in (ANN, BOB, MALLORY)]
     heads = [(peer.node_id, 1, COUNTER_MAX) for peer in (ANN, BOB, MALLORY)]
     rig.receive(MALLORY, MALLORY.says(Recalled([], last, 0)), MALLORY.says(Holding(heads)))
-    rig.wait(rig.node.config.event_lost_s + 2)
+    rig.wait(rig.node.parts.config.event_lost_s + 2)
     reader.look()
 
     assert reader.lost == COUNTER_MAX
-    assert rig.node.sync.lag(MALLORY.node_id).behind == COUNTER_MAX
+    assert rig.node.parts.sync.lag(MALLORY.node_id).behind == COUNTER_MAX
 
 
 def test_a_peer_that_asks_a_hundred_times_at_once_is_answered_once() -> None:
@@ -66,7 +66,7 @@ def test_nobody_is_silenced_by_what_others_say_of_it() -> None:
     rig.join(ANN)
     rig.receive(MALLORY, MALLORY.says(heartbeat(streams=far)))
     rig.wait(3.0)
-    reader = Reader(rig.node.events.window, lambda _: True)
+    reader = Reader(rig.node.parts.events.window, lambda _: True)
     for number in (1, 2):
         said = ANN.says(Events(number, [Sent("t", b"")]), seq=number)
         rig.receive(BOB, said)
@@ -76,7 +76,7 @@ def test_nobody_is_silenced_by_what_others_say_of_it() -> None:
         assert event is not None
         assert (event.node, event.number) == (ANN.node_id, number)
         reader.take()
-    assert rig.node.gossip.duplicates == 2
+    assert rig.node.parts.gossip.duplicates == 2
 
 
 def test_nobody_fills_the_queues_between_others_with_news_of_itself() -> None:
@@ -99,13 +99,13 @@ def test_declarations_of_one_member_are_bounded() -> None:
     for first in range(1, 100, VOIDED_MAX):
         voided = [(lineage, 1) for lineage in range(first, first + VOIDED_MAX)]
         rig.receive(MALLORY, MALLORY.announces(first, voided=voided))
-    assert len(rig.node.replica.voids) == VOIDED_MAX
+    assert len(rig.node.parts.replica.voids) == VOIDED_MAX
 
 
 def test_who_is_forgotten_again_and_again_does_not_contradict_each_time() -> None:
     """Its record goes to everybody; the last word is contradicted all the same."""
     rig = among(MALLORY, BOB)
-    ours = (rig.keys.node_id, rig.node.identity.run)
+    ours = (rig.keys.node_id, rig.node.parts.identity.run)
     lies = [MALLORY.says(Forgotten([(*ours, incarnation)]), seq=incarnation) for incarnation in range(1, 100)]
     assert len(payloads(rig.receive(MALLORY, *lies), MemberRecord)) <= 1
     assert len(payloads(rig.wait(1.0), MemberRecord)) == 1

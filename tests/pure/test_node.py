@@ -51,7 +51,7 @@ def put(name: bytes = b"k", value: bytes = b"v", **how: object) -> Put:
 
 
 def value(rig: Rig, name: bytes = b"k") -> object:
-    found = rig.node.get("default", name, rig.now)
+    found = rig.node.queries.get("default", name, rig.now)
     return found if found is None or isinstance(found, Refused) else found.value
 
 
@@ -63,7 +63,7 @@ def test_a_write_is_told_to_nobody_before_it_is_durable() -> None:
     rig = linked(B, C)
     effects = rig.handle(put())
     assert [type(effect) for effect in effects] == [Stage]
-    assert (value(rig), rig.node.replica.own_head) == (None, 0)
+    assert (value(rig), rig.node.parts.replica.own_head) == (None, 0)
 
     effects = rig.commit()
     assert [type(effect) for effect in effects] == [Send, Reply]
@@ -73,7 +73,7 @@ def test_a_write_is_told_to_nobody_before_it_is_durable() -> None:
     assert (batch.lineage, batch.first, batch.last, len(batch.rows)) == (1, 1, 1, 1)
     (written,) = outcomes(effects)
     assert isinstance(written, Written)
-    assert (value(rig), rig.node.replica.own_head) == (b"v", written.entry.seq)
+    assert (value(rig), rig.node.parts.replica.own_head) == (b"v", written.entry.seq)
 
 
 def node_id_of(name: str) -> bytes:
@@ -139,7 +139,7 @@ def test_a_barrier_waits_for_what_is_staged() -> None:
     rig = linked()
     assert outcomes(rig.handle(Barrier("at once"))) == [Passed()]
     rig.handle(put(b"1"))
-    assert rig.node.is_staged("default", b"1")
+    assert rig.node.queries.is_staged("default", b"1")
     assert rig.handle(Barrier("behind 1")) == []
     rig.handle(put(b"2"))
     assert [reply.ref for reply in of(rig.commit(1), Reply)] == [b"1", "behind 1"]
@@ -160,14 +160,18 @@ def test_a_full_disk_is_an_answer() -> None:
     effects = rig.fail()
     assert outcomes(effects) == [FULL, FULL]
     assert of(effects, Send) == []
-    assert (value(rig, b"kept"), value(rig, b"lost"), rig.node.store_failed) == (b"old", None, "disk full")
-    assert not rig.node.is_staged("default", b"lost")
+    assert (value(rig, b"kept"), value(rig, b"lost"), rig.node.parts.store_failed) == (
+        b"old",
+        None,
+        "disk full",
+    )
+    assert not rig.node.queries.is_staged("default", b"lost")
 
     rig.handle(put(b"lost"))
     (batch,) = payloads(rig.commit(), Batch)
     assert isinstance(batch, Batch)
     assert (batch.first, batch.last, [row.seq for row in batch.rows]) == (2, 4, [4])
-    assert rig.node.store_failed == ""
+    assert rig.node.parts.store_failed == ""
 
 
 def test_a_write_judged_by_a_lost_one_is_lost_with_it() -> None:
@@ -188,10 +192,10 @@ def test_rows_of_a_peer_are_lost_with_a_failed_commit() -> None:
     batch = Batch(7, 1, 1, [Row(1, 5, b"k", 5, b"v")])
     rig.receive(B, B.says(batch))
     rig.fail()
-    assert rig.node.replica.vector.get((B.node_id, 7), 0) == 0
+    assert rig.node.parts.replica.vector.get((B.node_id, 7), 0) == 0
     rig.receive(B, B.says(batch))
     rig.commit()
-    assert rig.node.replica.vector[B.node_id, 7] == 1
+    assert rig.node.parts.replica.vector[B.node_id, 7] == 1
 
 
 # Tickets
@@ -237,13 +241,13 @@ def test_tickets_are_what_the_disk_says_after_a_failed_commit() -> None:
     rig = linked()
     rig.handle(MAKE)
     assert outcomes(rig.fail()) == [FULL]
-    assert not rig.node.invitations.has_live(rig.now.wall_ms)
+    assert not rig.node.parts.invitations.has_live(rig.now.wall_ms)
 
     rig.handle(MAKE)
     rig.commit()
     rig.handle(RevokeTicket("revoked", TICKET_ID))
     assert outcomes(rig.fail()) == [FULL]
-    assert rig.node.invitations.has_live(rig.now.wall_ms)
+    assert rig.node.parts.invitations.has_live(rig.now.wall_ms)
     rig.handle(RevokeTicket("revoked", TICKET_ID))
     assert outcomes(rig.commit()) == [Done()]
     (refused,) = outcomes(rig.handle(redeem(rig)))
@@ -286,7 +290,7 @@ def test_a_peer_that_breaks_the_protocol_is_cut_off(case: str) -> None:
     link = rig.links["b"]
     (cut,) = of(rig.receive(B, *envelopes(), B.says(BEAT)), Disconnect)
     assert (cut.link, cut.fault) == (link, fault)
-    assert rig.node.refused == {fault: 1}
+    assert rig.node.parts.refused == {fault: 1}
     assert rig.receive(B, B.says(BEAT)) == []
     assert rig.state(B)[1].startswith("the link broke")
     assert of(rig.receive(C, C.says(BEAT)), Disconnect) == []

@@ -339,7 +339,7 @@ def test_who_was_dropped_keeps_its_name() -> None:
     rig, peer, gone = Rig().start(), Peer("b"), Peer("c")
     rig.join(peer)
     rig.receive(peer, gone.announces(left=True), peer.says(Forgotten([(gone.node_id, gone.run, 0)])))
-    assert gone.node_id in rig.node.membership.table.forgotten
+    assert gone.node_id in rig.node.parts.membership.table.forgotten
     api = cast(Api, SimpleNamespace(node=rig.node))
     assert name_of(api, gone.node_id) == "c"
     assert streams_of(api, [("c", gone.run, 7)]) == {(gone.node_id, gone.run): 7}

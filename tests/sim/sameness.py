@@ -62,7 +62,7 @@ def recorded(tell: Callable[[str], None]) -> Callable[..., object]:
         def finish(self, turn: Turn) -> list[Effect]:
             effects = super().finish(turn)
             tell(
-                f"{turn.now.mono_s:.6f} {self.config.name} until {self.deadline_s:.6f}: {values_of(effects)}"
+                f"{turn.now.mono_s:.6f} {self.parts.config.name} until {self.deadline_s:.6f}: {values_of(effects)}"
             )
             return effects
 

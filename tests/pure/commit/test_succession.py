@@ -94,7 +94,7 @@ def told(effects: list[Effect], kind: type[S]) -> list[tuple[NodeId, S]]:
 
 
 def votes(rig: Rig) -> bool:
-    return rig.node.transactions.seats.is_voter(SECOND)
+    return rig.node.parts.transactions.seats.is_voter(SECOND)
 
 
 def surveyed(
@@ -200,7 +200,7 @@ def test_what_was_in_doubt_has_lapsed_when_others_have_taken_over() -> None:
         header = in_doubt(rig)
         effects = take_over(rig, *([(header, False)] if is_committed else []))
         assert {step.committed for _, step in told(effects, Outcome)} == {is_committed}
-        voter = rig.node.transactions.commit.voter
+        voter = rig.node.parts.transactions.commit.voter
         assert len(voter.locks) == 0
         stored = rig.disk.get(BANK.id, b"k")
         assert (stored.value if stored is not None else None) == (b"v" if is_committed else None)
@@ -237,7 +237,7 @@ def test_a_mere_promise_in_an_old_epoch_is_dropped() -> None:
     for is_named_again in (True, False):
         rig = linked()
         hear(rig, C, Ask(header, 0, 7))
-        assert rig.node.transactions.commit.voter.records
+        assert rig.node.parts.transactions.commit.voter.records
         if is_named_again:
             take_over(rig)
             stay_alive(rig, 3 * OUTCOME_SEEN_S)
@@ -246,7 +246,7 @@ def test_a_mere_promise_in_an_old_epoch_is_dropped() -> None:
             rig.commit()
             assert D.node_id in {to for to, _ in told(stay_alive(rig, 3 * OUTCOME_SEEN_S), Ask)}
             hear(rig, D, Lapsed(header.txid, 0))
-        assert rig.node.transactions.commit.voter.records == {}
+        assert rig.node.parts.transactions.commit.voter.records == {}
 
 
 def test_what_spans_a_dropped_keyspace_is_finished() -> None:
@@ -260,7 +260,7 @@ def test_what_spans_a_dropped_keyspace_is_finished() -> None:
     rig.receive(B, B.says(Batch(LINEAGE, 20, 20, [to_row(drop)])))
     rig.commit()
 
-    assert rig.node.replica.keyspaces.by_id(shop.id) is None
+    assert rig.node.parts.keyspaces.by_id(shop.id) is None
     assert {step.shard for _, step in told(stay_alive(rig, 2.0), Ask)} == {0, 1}
 
 
@@ -367,7 +367,7 @@ def test_voters_that_cannot_take_over_are_replaced_by_force() -> None:
     force(rig, "me")
     assert [Elected(is_new=True)] == outcomes(stay_alive(rig, 4.0))
 
-    seats = rig.node.transactions.seats
+    seats = rig.node.parts.transactions.seats
     latest = seats.successor(BANK.id)
     assert latest is not None and latest.forced is not None
     assert (seats.epoch(BANK.id), latest.voters, latest.forced.lost) == (3, (VOTERS["me"],), (VOTERS["b"],))

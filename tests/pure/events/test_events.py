@@ -45,7 +45,7 @@ def events(first: int, count: int = 1, size: int = 0, topic: str = "t", confirm:
 
 def listen(rig: Rig, topic: str = "", **options: object) -> Reader:
     """A subscriber to this topic, or to all."""
-    return Reader(rig.node.events.window, lambda event: topic in ("", event.sent.topic), **options)  # type: ignore[arg-type]
+    return Reader(rig.node.parts.events.window, lambda event: topic in ("", event.sent.topic), **options)  # type: ignore[arg-type]
 
 
 def heard(reader: Reader, count: int = 1000) -> list[int | str]:
@@ -133,7 +133,7 @@ def test_what_its_author_has_no_more_is_given_up_and_told() -> None:
     rig.receive(ann, ann.says(Recalled([(ann.node_id, ann.run, 3)], [], 0)))
 
     assert (before, heard(reader)) == ([1], ["lost 2", 4])
-    assert rig.node.events.hearing.lost == 2
+    assert rig.node.parts.events.hearing.lost == 2
 
 
 def test_an_answer_says_nothing_of_what_is_missing_since() -> None:
@@ -242,7 +242,7 @@ def test_a_subscriber_that_is_gone_costs_nothing() -> None:
     reader = listen(rig)
     reader.close()
     reader.close()
-    assert rig.node.events.window.readers == {}
+    assert rig.node.parts.events.window.readers == {}
 
 
 # Joining, and healed splits

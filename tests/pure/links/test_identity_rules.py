@@ -104,7 +104,7 @@ def test_a_peer_under_an_older_run_is_told_the_later_one() -> None:
     assert (cut.link, cut.fault) == (rig.links["b"], Fault.STALE_RUN)
     assert cut.parting == rig.member(B).frame
     assert said(effects) == []
-    assert (rig.member(B).run, rig.node.membership.contacts.links()) == (2_000, [])
+    assert (rig.member(B).run, rig.node.parts.membership.contacts.links()) == (2_000, [])
     assert rig.receive(OLD_B, OLD_B.announces()) == []
 
 
@@ -113,7 +113,7 @@ def test_a_peer_that_was_dialled_and_found_under_an_older_run_is_dialled_again()
     rig = linked(B)
     rig.lose(B)
     rig.link(OLD_B, dialled="b:1")
-    assert dialled(rig.wait(rig.node.config.redial_max_s)) == [("b:1", B.node_id)]
+    assert dialled(rig.wait(rig.node.parts.config.redial_max_s)) == [("b:1", B.node_id)]
 
 
 def test_a_run_that_was_only_heard_of_counts_too() -> None:
@@ -129,7 +129,7 @@ def test_a_peer_under_the_same_or_a_later_run_is_welcome() -> None:
         rig = linked(B)
         rig.lose(B)
         assert ends(rig.link(peer)) == []
-        assert rig.node.membership.contacts.links() == [rig.links["b"]]
+        assert rig.node.parts.membership.contacts.links() == [rig.links["b"]]
 
 
 def test_a_peer_that_is_there_twice_is_called_a_copy() -> None:
@@ -140,7 +140,7 @@ def test_a_peer_that_is_there_twice_is_called_a_copy() -> None:
     (cut,) = of(rig.link(OLD_B), Disconnect)
     assert (cut.link, cut.fault) == (rig.links["b"], Fault.CLONED)
     assert cut.proof == rig.member(B).frame[HEADER.size :]
-    assert rig.node.membership.contacts.links() == [link]
+    assert rig.node.parts.membership.contacts.links() == [link]
 
     rig.wait(0.5)
     assert ends(rig.link(OLD_B)) == [(rig.links["b"], Fault.STALE_RUN)]
@@ -171,7 +171,7 @@ def test_its_numbers_begin_anew_too() -> None:
     identity = started(rig.disk, 1)
     assert identity.lineage != LINEAGE
     assert rig.disk.coverage()[rig.keys.node_id, identity.lineage].head == 1
-    entry = rig.node.get("default", b"k", rig.now)
+    entry = rig.node.queries.get("default", b"k", rig.now)
     assert isinstance(entry, Entry) and entry.lineage == identity.lineage
 
 

@@ -133,7 +133,7 @@ def test_a_pause_between_dials_grows_to_its_bound_and_no_further() -> None:
             pass
         pauses.append(rig.now_s - before_s)
     assert pauses[0] < 0.25
-    assert max(pauses) <= rig.node.config.redial_max_s + 0.1
+    assert max(pauses) <= rig.node.parts.config.redial_max_s + 0.1
     assert len({round(pause, 1) for pause in pauses[8:]}) > 6
 
 
@@ -157,7 +157,7 @@ def test_a_member_at_a_seeds_address_is_dialled_once() -> None:
     again = Rig(disk=rig.disk, run=2)
     assert dialled(again.handle(Start())) == [("seed:1", peer.node_id)]
     again.dial_fails(peer, DialOutcome.FAULT, "seed:1")
-    assert ("seed:1", None) in dialled(again.wait(again.node.config.redial_max_s + 0.1))
+    assert ("seed:1", None) in dialled(again.wait(again.node.parts.config.redial_max_s + 0.1))
 
 
 @pytest.mark.parametrize("has_left", [False, True])
@@ -208,7 +208,7 @@ def test_seeds_are_bounded_and_survive_a_crash() -> None:
     rig.start("seed:1")
     assert dialled(Rig(disk=rig.disk).handle(Start())) == [("seed:1", None)]
     rig.handle(Join(tuple(f"{n}:1" for n in range(SEEDS_MAX + 9))))
-    assert len(rig.node.membership.contacts.seeds) == SEEDS_MAX
+    assert len(rig.node.parts.membership.contacts.seeds) == SEEDS_MAX
 
 
 def hearing_of(*newcomers: str) -> Rig:

@@ -98,7 +98,7 @@ def test_who_leaves_with_all_that_it_wrote_alone_says_so() -> None:
     rig.commit()
     again = Rig(disk=rig.disk, run=2).start()
     again.handle(Put("put", "default", b"k", b"v"))
-    again.wait(again.node.config.settle_s)
+    again.wait(again.node.parts.config.settle_s)
     effects = again.handle(Leave(1.0, 1.0)) + again.wait(1.1)
     assert "handover.incomplete" in [event.event for event in of(effects, LogLine)]
 
@@ -109,7 +109,7 @@ def test_a_goodbye_does_not_wait_for_members_that_turn_out_to_be_gone() -> None:
         rig = Rig().start()
         rig.join(B)
         rig.receive(B, C.announces())
-        assert dialled(rig.wait(rig.node.config.yield_dial_s)) == [("c:1", C.node_id)]
+        assert dialled(rig.wait(rig.node.parts.config.yield_dial_s)) == [("c:1", C.node_id)]
         effects = rig.handle(Leave(0, 5)) + rig.receive(B, B.says(Goodbye(1, 1)))
         assert of(effects + rig.wait(0.3), Farewell) == []
 

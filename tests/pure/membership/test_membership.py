@@ -83,8 +83,8 @@ def test_a_node_that_has_another_address_tells_everybody() -> None:
 def test_who_stands_still_right_after_it_joined_is_stalled() -> None:
     """Its record was the last thing that it said: that is no answer to a dial behind which nothing comes."""
     rig = with_b()
-    rig.node.membership.contacts.ask_kernel = lambda link: Acks(ago_s=0.0, owed=0)
-    rig.wait(rig.node.config.stalled_s + 0.1)
+    rig.node.parts.membership.contacts.ask_kernel = lambda link: Acks(ago_s=0.0, owed=0)
+    rig.wait(rig.node.parts.config.stalled_s + 0.1)
     assert rig.state(B)[0] == "stalled"
 
 
@@ -241,7 +241,7 @@ def test_a_record_without_a_certificate_of_the_cluster_is_refused() -> None:
     rig = with_b()
     (cut,) = of(rig.receive(B, C.announces(credential=[b"forged"])), Disconnect)
     assert cut.fault == Fault.NOT_A_MEMBER
-    assert C.node_id not in rig.node.membership.table.members
+    assert C.node_id not in rig.node.parts.membership.table.members
 
 
 def test_a_table_that_differs_for_longer_is_sent_again() -> None:

@@ -25,11 +25,11 @@ def changed(rig: Rig, *remove: str, **tags: str) -> Rig:
 
 def again(rig: Rig, **given: str) -> Rig:
     """The same node, started anew with these tags."""
-    return Rig(disk=rig.disk, run=rig.node.identity.run + 1, tags=tuple(given.items())).start()
+    return Rig(disk=rig.disk, run=rig.node.parts.identity.run + 1, tags=tuple(given.items())).start()
 
 
 def tags(rig: Rig) -> dict[str, str]:
-    return dict(rig.node.record.tags)
+    return dict(rig.node.queries.record.tags)
 
 
 def test_others_hear_of_a_change_when_it_is_on_the_disk() -> None:

@@ -48,7 +48,7 @@ def code(outcome: object) -> str:
 
 
 def values(rig: Rig) -> list[bytes | None]:
-    found = rig.node.get("notes", b"k", rig.now)
+    found = rig.node.queries.get("notes", b"k", rig.now)
     return [it.value for it in found.siblings] if isinstance(found, Shown) else []
 
 
@@ -150,11 +150,11 @@ def test_a_dropped_keyspace_is_read_as_before(policy: str) -> None:
     """By its id, on this node: the entries themselves say how."""
     rig = keeping(policy)
     done(rig, put(b"v"))
-    meant = rig.node.resolve("notes")
+    meant = rig.node.queries.resolve("notes")
     assert isinstance(meant, Definition)
     rig.handle(DropKeyspace(None, "notes", meant.id))
     rig.commit()
-    found = rig.node.get(id_text(meant.id), b"k", rig.now)
+    found = rig.node.queries.get(id_text(meant.id), b"k", rig.now)
     assert isinstance(found, Shown)
     assert found.value == b"v"
 

@@ -24,19 +24,22 @@ def behind() -> tuple[Rig, Peer]:
     rig, peer = Rig().start("a:1"), Peer("a")
     rig.join(peer)
     session(rig, peer, 1)
-    assert rig.node.replica.held_back
+    assert rig.node.parts.replica.held_back
     return rig, peer
 
 
 def test_a_node_whose_clock_is_behind_waits_for_the_rest() -> None:
     """It does not say that the key is not there. When clocks are measured it gets it."""
     rig, peer = behind()
-    assert rig.node.get("default", b"k", rig.now).code == "unavailable"
+    assert rig.node.queries.get("default", b"k", rig.now).code == "unavailable"
     for _ in range(3):
         rig.measure(peer, 2 * AHEAD_MS)  # two clocks meet half way
     rig.handle(Tick())
     session(rig, peer, 2)
-    assert (rig.node.get("default", b"k", rig.now).value, rig.node.awaits_first_sync) == (b"v", False)
+    assert (rig.node.queries.get("default", b"k", rig.now).value, rig.node.queries.awaits_first_sync) == (
+        b"v",
+        False,
+    )
 
 
 def test_what_stays_in_the_future_is_not_waited_for() -> None:
@@ -44,5 +47,5 @@ def test_what_stays_in_the_future_is_not_waited_for() -> None:
     rig, peer = behind()
     for _ in range(12):
         rig.measure(peer)
-        rig.wait(rig.node.config.first_sync_s / 10)
-    assert rig.node.get("default", b"k", rig.now) is None
+        rig.wait(rig.node.parts.config.first_sync_s / 10)
+    assert rig.node.queries.get("default", b"k", rig.now) is None

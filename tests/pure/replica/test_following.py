@@ -25,14 +25,17 @@ class Pair:
     def write(self, request: Event) -> None:
         self.first.handle(request)
         self.first.commit()
-        own, _ = self.first.node.replica.fresh
+        own, _ = self.first.node.parts.replica.fresh
         for batch in batches_of(1, own[0].seq, own, confirm=False):
             self.second.receive(self._peer, self._peer.says(batch))
 
     def follow(self, request: Event) -> object:
         """The answer of the second node to a program that comes from the first one."""
-        token = Await(None, tuple(self.first.node.seen), writes=True)
-        assert (outcomes(self.second.handle(token)), self.second.node.replica.has_staged) == ([Done()], True)
+        token = Await(None, tuple(self.first.node.queries.seen), writes=True)
+        assert (outcomes(self.second.handle(token)), self.second.node.parts.replica.has_staged) == (
+            [Done()],
+            True,
+        )
         (answer,) = outcomes(self.second.handle(request)) + outcomes(self.second.commit())
         return answer
 
@@ -53,7 +56,10 @@ def test_a_count_forgets_what_the_disk_did_not_take() -> None:
     pair.write(count)
     pair.second.handle(count)
     pair.second.fail()
-    assert pair.second.node.counting.latest((pair.second.node.resolve("notes").id, b"k"), 0).value == b"2"
+    assert (
+        pair.second.node.parts.counting.latest((pair.second.node.queries.resolve("notes").id, b"k"), 0).value
+        == b"2"
+    )
 
 
 def test_a_second_first_write_is_refused() -> None:
@@ -69,7 +75,7 @@ def test_a_program_is_not_in_conflict_with_itself() -> None:
     pair = Pair(MANUAL)
     pair.write(Put(None, "notes", b"k", b"1"))
     pair.follow(Put(None, "notes", b"k", b"2"))
-    found = pair.second.node.get("notes", b"k", pair.second.now)
+    found = pair.second.node.queries.get("notes", b"k", pair.second.now)
     assert isinstance(found, Shown) and [it.value for it in found.siblings] == [b"2"]
 
 
@@ -77,5 +83,5 @@ def test_a_write_waits_until_its_keyspace_is_known() -> None:
     """Only what is stored gives a name its meaning: before that the write would go to another keyspace."""
     pair = Pair(LWW)
     pair.write(CreateKeyspace(None, "new", FWW))
-    assert outcomes(pair.second.handle(Await(None, tuple(pair.first.node.seen), writes=True))) == []
-    assert (outcomes(pair.second.commit()), pair.second.node.resolve("new").policy) == ([Done()], FWW)
+    assert outcomes(pair.second.handle(Await(None, tuple(pair.first.node.queries.seen), writes=True))) == []
+    assert (outcomes(pair.second.commit()), pair.second.node.queries.resolve("new").policy) == ([Done()], FWW)

@@ -16,7 +16,7 @@ KEY = b"k"
 
 def value(rig: Rig) -> bytes | None:
     """What is seen under the key before it is stored."""
-    found = rig.node.latest(DEFAULT, KEY, rig.node.time_ms(rig.now))
+    found = rig.node.queries.latest(DEFAULT, KEY, rig.node.queries.time_ms(rig.now))
     assert not isinstance(found, Refused)
     return found.value if found is not None else None
 
@@ -51,7 +51,7 @@ def test_a_counter_keeps_its_number_when_its_end_is_moved() -> None:
     """It gets an end, another one, and none again, and is counted on all the time."""
     rig = Rig().start()
     numbers = []
-    for ends_ms in (rig.node.time_ms(rig.now) + 5000, rig.node.time_ms(rig.now) + 9000, 0):
+    for ends_ms in (rig.node.queries.time_ms(rig.now) + 5000, rig.node.queries.time_ms(rig.now) + 9000, 0):
         rig.handle(Count("", "default", KEY, 2), Overwrite("", "default", KEY, None, ends_ms, renews=True))
         rig.commit()
         numbers.append(value(rig))
@@ -61,7 +61,7 @@ def test_a_counter_keeps_its_number_when_its_end_is_moved() -> None:
 def test_a_number_with_an_end_keeps_it_when_it_is_counted() -> None:
     """Behind that a new count begins at nothing."""
     rig = Rig().start()
-    ends_ms = rig.node.time_ms(rig.now) + 5000
+    ends_ms = rig.node.queries.time_ms(rig.now) + 5000
     rig.handle(Overwrite("", "default", KEY, b"40", ends_ms), Count("", "default", KEY, 2))
     rig.commit()
     assert value(rig) == b"42"
@@ -79,7 +79,7 @@ def test_who_waits_for_others_is_told_how_many_hold_it() -> None:
     rig.handle(Overwrite("", "default", KEY, b"v"))
     rig.commit()
     assert of(rig.handle(Spread("wait", 1, 500)), Reply) == []
-    head = (*rig.node.origin, rig.node.replica.own_head)
+    head = (*rig.node.origin, rig.node.parts.replica.own_head)
     told = of(rig.receive(b, b.says(heartbeat(head))), Reply)
     assert [Counted(1)] == [reply.outcome for reply in told]
     rig.handle(Spread("wait", 2, 500))

@@ -111,7 +111,7 @@ def test_what_voters_decided_is_merged_however_late_its_stamp() -> None:
                 copy.replica.merge(turn, origin, [Entry(bank.id, b"k", LATEST + 1, *origin, 1, b"v")])
                 == merged
             )
-        copy.replica.keyspaces.note(bank.key, encode(bank))
+        copy.keyspaces.note(bank.key, encode(bank))
         assert copy.replica.release(NOW) == (not merged)
     assert copy.put(b"k").hlc < LATEST
 

@@ -157,7 +157,7 @@ def test_an_answer_outlives_a_clock_that_is_set() -> None:
 def test_what_is_kept_of_answers_is_bounded() -> None:
     """In versions, of which an answer may have many: the oldest goes early."""
     rig = linked()
-    results, entry = rig.node.writing.results, Entry(1, b"k", 1, rig.keys.node_id, 1, 1, None)
+    results, entry = rig.node.parts.writing.results, Entry(1, b"k", 1, rig.keys.node_id, 1, 1, None)
     oldest = Result(rig.now.wall_ms, (entry,) * REQUEST_ITEMS_KEPT_MAX)
     results._kept[b"oldest".rjust(16)] = oldest
     results._items = len(oldest.entries)
@@ -189,7 +189,7 @@ def test_what_is_kept_of_answers_is_counted(plan: list[tuple[str, bytes, list[by
                 rig.fail()
             case "later":
                 rig.now_s += REQUESTS_KEPT_MS / 2000
-        results = rig.node.writing.results
+        results = rig.node.parts.writing.results
         kept = results._kept.values()
         assert results._items == sum(len(result.entries) for result in kept)
         assert [result.at_ms for result in kept] == sorted(result.at_ms for result in kept)

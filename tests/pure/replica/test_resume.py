@@ -7,6 +7,7 @@ from random import Random
 from peernode.protocol.clock import ClusterTime, HybridClock
 from peernode.protocol.config import Config
 from peernode.protocol.effects import Entry
+from peernode.protocol.keyspaces.names import Keyspaces
 from peernode.protocol.replica.entry import to_row
 from peernode.protocol.replica.first_sync import FirstSync
 from peernode.protocol.replica.messages import Batch, Chunk, Floor, More, Pull
@@ -32,7 +33,9 @@ class Store:
         self.id = NodeId(name.encode().ljust(32, b"."))
         self.disk = Disk()
         config = Config(name, f"{name}:1", sync_rows_max=1)
-        self.replica = Replica((self.id, 1), self.disk, HybridClock(ClusterTime(Instant(0.0, 0))))
+        self.replica = Replica(
+            (self.id, 1), self.disk, HybridClock(ClusterTime(Instant(0.0, 0))), Keyspaces()
+        )
         self.sync = new_sync(config, self.replica, self.disk)
         self.serving = Serving(config, self.replica, self.disk)
         self.commits = 0
@@ -73,7 +76,7 @@ def new_sync(config: Config, replica: Replica, disk: Disk) -> Sync:
     settling = Settling(
         config, identity, replica, reissuing, time, lambda: 0, set, Random(1), lambda *_: None
     )
-    return Sync(config, replica, disk, settling, FirstSync(config, replica, disk))
+    return Sync(config, replica, disk, settling, FirstSync(config, replica, Keyspaces(), disk))
 
 
 class Session:
@@ -160,7 +163,7 @@ def test_going_on_survives_a_restart_of_the_reader() -> None:
 
     again = Store("r")
     again.disk = reader.disk
-    again.replica = Replica((again.id, 1), again.disk, HybridClock(ClusterTime(Instant(0.0, 0))))
+    again.replica = Replica((again.id, 1), again.disk, HybridClock(ClusterTime(Instant(0.0, 0))), Keyspaces())
     again.sync = new_sync(Config("r", "r:1"), again.replica, again.disk)
     assert Session(again, source).finish().rows == [b"k3", b"k4"]
 
@@ -267,7 +270,9 @@ def test_a_floor_names_the_store_that_it_is_for() -> None:
     first.break_off()
     restored = Store("s")
     restored.disk = source.disk
-    restored.replica = Replica((restored.id, 2), restored.disk, HybridClock(ClusterTime(Instant(0.0, 0))))
+    restored.replica = Replica(
+        (restored.id, 2), restored.disk, HybridClock(ClusterTime(Instant(0.0, 0))), Keyspaces()
+    )
     restored.serving = Serving(Config("s", "s:1", sync_rows_max=1), restored.replica, restored.disk)
 
     assert Session(reader, restored).finish().rows == [b"k0", b"k1", b"k2"]

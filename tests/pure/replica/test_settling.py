@@ -110,7 +110,7 @@ def test_a_new_folder_waits_for_clocks_only() -> None:
 def test_no_write_waits_longer_than_that() -> None:
     """If nobody has confirmed its numbers, they begin anew: that costs little, the other could cost data."""
     rig = started(B)
-    settle_s = rig.node.config.settle_s
+    settle_s = rig.node.parts.config.settle_s
     assert written(rig.wait(settle_s - 0.01)) == []
     assert rig.node.deadline_s <= rig.now_s + 0.01
     (entry,) = written(rig.wait(0.01))
@@ -123,11 +123,11 @@ def test_a_confirmed_node_without_clocks_keeps_its_numbers() -> None:
     """When its patience is over; a new folder too."""
     rig = started(B)
     rig.receive(B, B.says(pull()))
-    assert dots(rig.wait(rig.node.config.settle_s)) == [(LINEAGE, 2)]
+    assert dots(rig.wait(rig.node.parts.config.settle_s)) == [(LINEAGE, 2)]
 
     rig = Rig().start("seed:1")
     rig.handle(put())
-    assert dots(rig.wait(rig.node.config.settle_s)) == [(LINEAGE, 1)]
+    assert dots(rig.wait(rig.node.parts.config.settle_s)) == [(LINEAGE, 1)]
 
 
 # Contradiction
@@ -151,7 +151,7 @@ def test_a_peer_that_knows_more_than_the_folder_begins_a_lineage(case: str, is_l
         rig.receive(B, B.says(pull()))
         rig.measure(B)
         rig.commit()
-        taken = rig.node.replica.own_head
+        taken = rig.node.parts.replica.own_head
         rig.receive(B, B.says(pull(LAST, (LINEAGE, taken + 1))))
     else:
         rig.receive(B, B.says(CONTRADICTIONS[case](rig.keys.node_id)), B.says(pull()))
@@ -159,7 +159,7 @@ def test_a_peer_that_knows_more_than_the_folder_begins_a_lineage(case: str, is_l
     rig.wait(0.3)
     rig.handle(put(b"next"))
     rig.commit()
-    entry = rig.node.get("default", b"next", rig.now)
+    entry = rig.node.queries.get("default", b"next", rig.now)
     assert isinstance(entry, Entry)
     assert entry.lineage == rig.node.origin[1] != LINEAGE
     assert int.from_bytes(rig.disk.mark("lineage") or b"", "big") == entry.lineage
@@ -190,7 +190,7 @@ def test_a_peer_that_did_not_know_us_before_confirms_nothing(known_run: int) -> 
 
     rig = started(B, C)
     rig.receive(B, B.says(pull(known_run)))
-    (entry,) = written(rig.wait(rig.node.config.settle_s))
+    (entry,) = written(rig.wait(rig.node.parts.config.settle_s))
     assert (entry.lineage != LINEAGE, entry.seq) == (True, 1)
 
 
@@ -201,7 +201,7 @@ def test_where_nobody_can_know_more_nobody_is_waited_for(known_run: int) -> None
     rig.receive(B, B.says(pull(known_run)))
     rig.receive(C, C.says(pull(known_run)))
     assert dots([*rig.measure(B), *rig.measure(C)]) == [(LINEAGE, 2)]
-    assert rig.node.settling.is_confirmed
+    assert rig.node.parts.settling.is_confirmed
 
 
 def test_two_lineages_of_one_node_never_meet() -> None:
@@ -209,8 +209,8 @@ def test_two_lineages_of_one_node_never_meet() -> None:
     lineages = set()
     for peer in (B, C, D):
         rig = started(peer)
-        rig.node.settling._random.seed(peer.name)
-        (entry,) = written(rig.wait(rig.node.config.settle_s))
+        rig.node.parts.settling._random.seed(peer.name)
+        (entry,) = written(rig.wait(rig.node.parts.config.settle_s))
         lineages.add(entry.lineage)
     assert len(lineages) == 3
 
@@ -244,7 +244,7 @@ def test_what_is_written_again_replaces_what_others_hold() -> None:
         identity = Identity(NOW, LAST, lineage, b"the store of now", Former(STORE, LINEAGE), is_copy=True)
         rig = Rig(disk=folder(B), identity=identity).start()
         rig.link(B)
-        (first,) = written([*rig.handle(put()), *rig.wait(rig.node.config.settle_s)])
+        (first,) = written([*rig.handle(put()), *rig.wait(rig.node.parts.config.settle_s)])
         rig.commit()
         (again,) = written(rig.receive(B, B.says(pull(LAST, (LINEAGE, 9)))))
         assert (again.key, again.hlc) == (first.key, first.hlc)
@@ -267,7 +267,7 @@ def test_what_waits_is_carried_out_in_order() -> None:
 
     rig = started(B)
     rig.receive(B, B.says(pull()))
-    rig.now_s += rig.node.config.settle_s
+    rig.now_s += rig.node.parts.config.settle_s
     rig.handle(put(b"later"))
     assert [entry.key for entry in written(rig.wait(0.001))] == [b"k", b"later"]
 

@@ -61,11 +61,11 @@ def test_a_session_begins_when_a_link_comes_up() -> None:
 
     assert said(rig.receive(B, first(B, 1, GROUP, cut=[HEAD]))) == []
     assert payloads(rig.commit(), More) == [More(1, 1)]
-    assert rig.node.replica.vector == {(B.node_id, LINEAGE): 0}
+    assert rig.node.parts.replica.vector == {(B.node_id, LINEAGE): 0}
     effects = rig.receive(B, B.says(Chunk(1, 1, LINEAGE, [], None, None, True)))
-    assert (of(effects, Synced), rig.node.replica.vector) == ([], {(B.node_id, LINEAGE): 0})
+    assert (of(effects, Synced), rig.node.parts.replica.vector) == ([], {(B.node_id, LINEAGE): 0})
     assert of(rig.commit(), Synced) == [Synced(B.node_id, 1)]
-    assert rig.node.replica.vector == {(B.node_id, LINEAGE): 1}
+    assert rig.node.parts.replica.vector == {(B.node_id, LINEAGE): 1}
 
 
 def test_a_pull_tells_what_is_known_of_the_peer() -> None:
@@ -124,7 +124,7 @@ def test_a_peer_that_asks_for_late_stamps_gets_them_again() -> None:
         rig.handle(Put(None, "default", key, b""))
     rig.commit()
     me = rig.keys.node_id
-    early = rig.node.get("default", b"early", rig.now)
+    early = rig.node.queries.get("default", b"early", rig.now)
     assert isinstance(early, Entry)
     ask = Pull(9, [(me, 1, 2)], 0, [], None, above=early.hlc)
     (chunk,) = payloads(rig.receive(B, B.says(ask)), Chunk)
@@ -136,22 +136,22 @@ def test_how_far_two_nodes_are_apart_is_known() -> None:
     """In entries of all origins, by what the peer said it holds; of a session that runs, how much has come."""
     rig = linked(B, C)
     synced_ms = rig.now.wall_ms
-    assert rig.node.sync.lag(B.node_id) == Lag(0, 0, synced_ms, None)
+    assert rig.node.parts.sync.lag(B.node_id) == Lag(0, 0, synced_ms, None)
     for number in range(3):
         rig.handle(Put(None, "default", b"%d" % number, b""))
     rig.commit()
     rig.receive(B, beat(B, (rig.keys.node_id, 1, 1), (B.node_id, LINEAGE, 4)))
-    assert rig.node.sync.lag(B.node_id) == Lag(4, 2, synced_ms, None)
+    assert rig.node.parts.sync.lag(B.node_id) == Lag(4, 2, synced_ms, None)
 
     assert pulls(rig.wait(0.6)) != []
     cut, position = [(B.node_id, LINEAGE, 4)], (B.node_id, LINEAGE, 1)
     rig.receive(B, B.says(Chunk(3, 0, LINEAGE, [GROUP], cut, position, False)))
     rig.commit()
-    assert rig.node.sync.lag(B.node_id) == Lag(4, 2, synced_ms, 25)
-    assert rig.node.sync.lag(C.node_id).percent is None
+    assert rig.node.parts.sync.lag(B.node_id) == Lag(4, 2, synced_ms, 25)
+    assert rig.node.parts.sync.lag(C.node_id).percent is None
     rig.receive(B, B.says(Chunk(3, 1, LINEAGE, [], None, None, True)))
     rig.commit()
-    assert rig.node.sync.lag(B.node_id) == Lag(0, 2, rig.now.wall_ms, None)
+    assert rig.node.parts.sync.lag(B.node_id) == Lag(0, 2, rig.now.wall_ms, None)
 
 
 def test_an_announced_head_is_pulled_when_gossip_does_not_bring_it() -> None:
@@ -247,7 +247,7 @@ def test_a_chunk_out_of_order_ends_the_link() -> None:
         rig.link(B)
         (end,) = of(rig.receive(B, B.says(Chunk(1, index, LINEAGE, [GROUP], cut, None, False))), Disconnect)
         assert end.fault == Fault.MALFORMED
-        assert rig.node.replica.reached == {}
+        assert rig.node.parts.replica.reached == {}
 
 
 def test_a_chunk_that_was_not_asked_for_yet_ends_the_link() -> None:
@@ -279,13 +279,13 @@ def test_a_session_that_brings_the_future_covers_nothing() -> None:
     effects = rig.receive(B, last(B, 2, group, cut=cut))
     assert [line.event for line in of(effects, LogLine)] == ["entry.held_back", "sync.held_back"]
     rig.commit()
-    assert rig.node.replica.vector == {(B.node_id, LINEAGE): 0}
+    assert rig.node.parts.replica.vector == {(B.node_id, LINEAGE): 0}
 
     assert pulls(rig.wait(0.8)) == []
     assert pulls(rig.wait(0.4)) == [pull(3, (B.node_id, LINEAGE, 0), known=[(LINEAGE, 0)])]
     rig.receive(B, last(B, 3, group, cut=cut))
     rig.commit()
-    assert rig.node.replica.vector == {(B.node_id, LINEAGE): 2, (C.node_id, 1): 9}
+    assert rig.node.parts.replica.vector == {(B.node_id, LINEAGE): 2, (C.node_id, 1): 9}
 
 
 def test_what_comes_again_in_vain_is_not_asked_for_all_the_time() -> None:

@@ -17,7 +17,7 @@ def tie(holder: object, key: bytes = b"k") -> Put:
 
 def is_there(rig: Rig) -> bool:
     rig.commit()
-    return rig.node.get("default", b"k", rig.now) is not None
+    return rig.node.queries.get("default", b"k", rig.now) is not None
 
 
 def test_a_key_ends_with_its_last_holder() -> None:

@@ -16,7 +16,7 @@ STAMP = EPOCH_MS << 16
 
 
 def token(rig: Rig) -> tuple[Head, ...]:
-    return tuple(rig.node.reading.seen)
+    return tuple(rig.node.parts.reading.seen)
 
 
 def named(rig: Rig) -> list[Head]:

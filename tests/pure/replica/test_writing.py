@@ -149,7 +149,7 @@ def test_a_write_that_too_few_hold_in_time_is_told_so() -> None:
     (refused,) = outcomes(rig.wait(0.01))
     assert isinstance(refused, Refused)
     assert (refused.code, refused.message) == ("timeout", "written here and on 1 other members, not on 2")
-    assert isinstance(rig.node.get("default", b"k", rig.now), Entry)
+    assert isinstance(rig.node.queries.get("default", b"k", rig.now), Entry)
 
 
 @pytest.mark.parametrize(
@@ -193,7 +193,7 @@ def test_a_batch_is_one_commit() -> None:
         (b"2", 2, rig.now.wall_ms + 1_000),
         (b"1", 3, 0),
     ]
-    found = rig.node.get("default", b"1", rig.now)
+    found = rig.node.queries.get("default", b"1", rig.now)
     assert isinstance(found, Entry) and found.value == b"three"
 
 
@@ -219,7 +219,7 @@ def test_a_batch_is_lost_with_its_commit() -> None:
     rig = linked()
     rig.handle(many(b"1", b"2"))
     assert codes(rig.fail()) == ["storage_full"]
-    assert [rig.node.get("default", key, rig.now) for key in (b"1", b"2")] == [None, None]
+    assert [rig.node.queries.get("default", key, rig.now) for key in (b"1", b"2")] == [None, None]
 
 
 @pytest.mark.parametrize(
@@ -307,5 +307,5 @@ def test_the_first_write_to_a_keyspace_stores_its_name() -> None:
     assert [entry.keyspace for entry in (*again, *staged(rig.handle(write)))] == [shop.id, shop.id]
     assert [entry.key for entry in staged(rig.handle(put()))] == [b"k"]
     assert staged(rig.handle(Put("put", "other", b"k", b"v", if_version="1"))) == []
-    assert rig.node.replica.keyspaces.name_in_use(shop.id) == "shop"
-    assert rig.node.replica.keyspaces.all() == []
+    assert rig.node.parts.keyspaces.name_in_use(shop.id) == "shop"
+    assert rig.node.parts.keyspaces.all() == []

@@ -73,10 +73,10 @@ def votes(host: Host) -> bool:
     """Whether it runs, and may vote on the clients' keyspace if it is to."""
     if not (host.is_up and host.is_ready):
         return False
-    node = host.runtime.node
-    (keyspace,) = node.replica.keyspaces.named(KEYSPACE) or (None,)
+    node = host.runtime.core
+    (keyspace,) = node.parts.keyspaces.named(KEYSPACE) or (None,)
     if keyspace is None:
         return False
-    seats = node.transactions.seats
+    seats = node.parts.transactions.seats
     shard = keyspace.id, seats.epoch(keyspace.id)
-    return seats.is_voter(shard) or all(voter.node != node.keys.node_id for voter in seats.named(shard))
+    return seats.is_voter(shard) or all(voter.node != node.queries.node_id for voter in seats.named(shard))

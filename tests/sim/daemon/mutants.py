@@ -17,7 +17,7 @@ on_outcome = Runtime.on_outcome
 def forgive(self: Runtime, outcome: Outcome) -> None:
     """In the place of `on_outcome`: a sync that fails is taken for one that did not."""
     if isinstance(outcome, Broken):
-        self.dispatch(Durable(self.node._after_commit.staged))
+        self.dispatch(Durable(self.core._after_commit.staged))
     else:
         on_outcome(self, outcome)
 

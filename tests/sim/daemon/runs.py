@@ -130,7 +130,7 @@ async def agreed(simulation: Simulation, hosts: list[Host]) -> None:
     """Nothing in doubt, nothing locked, and the same values everywhere."""
 
     def hold() -> bool:
-        voters = [host.runtime.node.transactions.commit.voter for host in hosts]
+        voters = [host.runtime.core.parts.transactions.commit.voter for host in hosts]
         is_decided = all(len(voter.locks) == 0 and not any(voter.records.in_doubt()) for voter in voters)
         return is_decided and len({host.digest for host in hosts}) == 1
 
@@ -142,7 +142,7 @@ def all_alive(hosts: list[Host]) -> bool:
 
 
 def knows(host: Host, keyspace: int) -> bool:
-    return host.runtime.node.replica.keyspaces.by_id(keyspace) is not None
+    return host.runtime.core.parts.keyspaces.by_id(keyspace) is not None
 
 
 def told(error: BaseException) -> str:

@@ -198,16 +198,16 @@ class Host:
 
     @property
     def digest(self) -> int:
-        return self.runtime.node.replica.tally.durable.digest
+        return self.runtime.core.parts.replica.tally.durable.digest
 
     def state_of(self, other: Host) -> str | None:
         """What this daemon says of another."""
-        members = self.runtime.node.membership.table.members.values()
+        members = self.runtime.core.parts.membership.table.members.values()
         return next((m.state.value for m in members if m.record.name == other.name), None)
 
     def has_reached(self, other: Host) -> bool:
         """Whether it has seen the other answer at its address: only then a refusal there means anything."""
-        members = self.runtime.node.membership.table.members.values()
+        members = self.runtime.core.parts.membership.table.members.values()
         return any(m.record.name == other.name and m.reached is not None for m in members)
 
     async def start(self, ticket: Ticket | None = None) -> None:

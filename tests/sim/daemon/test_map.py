@@ -43,7 +43,7 @@ def test_a_set_visits_the_files_of_the_map_in_their_order(tmp_path: Path) -> Non
         await b.start(await a.ticket(uses=1))
         await a.put(b"before", b"v")
         await simulation.until(lambda: a.digest == b.digest, "both to hold the same")
-        await simulation.until(lambda: a.runtime.node.deadline_s - trio.current_time() > QUIET_S, "silence")
+        await simulation.until(lambda: a.runtime.core.deadline_s - trio.current_time() > QUIET_S, "silence")
         ours, theirs = socket.socketpair()
         unused: Any = None
         clients = Clients(unused, Api(a.runtime, "", "", ("", 0)), unused, unused)

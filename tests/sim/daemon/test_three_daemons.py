@@ -77,7 +77,7 @@ async def life_of_a_split(simulation: Simulation) -> None:
         "alive",
         "alive",
     ]
-    assert [host.runtime.node.membership.is_isolated for host in (a, b, c)] == [True, False, False]
+    assert [host.runtime.core.parts.membership.is_isolated for host in (a, b, c)] == [True, False, False]
     await a.put(b"written by one", b"v")
     await b.put(b"written by two", b"v")
     simulation.network.heal()
@@ -91,12 +91,12 @@ async def a_burst(simulation: Simulation) -> None:
     await host.start()
     await host.put(b"first", b"v")
     runtime, answers = host.runtime, list[object]()
-    before = runtime.node._after_commit.staged
+    before = runtime.core._after_commit.staged
     with runtime.burst:
         for key in (b"a", b"b"):
             runtime.dispatch(Put(answers.append, DEFAULT_KEYSPACE, key, b"v"))
     await simulation.until(lambda: len(answers) == 2, "both to be answered")
-    assert runtime.node._after_commit.staged == before + 1
+    assert runtime.core._after_commit.staged == before + 1
 
 
 async def all_alive(simulation: Simulation, *hosts: Host) -> float:
@@ -108,7 +108,7 @@ async def all_alive(simulation: Simulation, *hosts: Host) -> float:
 
 async def equal(simulation: Simulation, keys: int, *hosts: Host) -> None:
     def hold() -> bool:
-        tallies = {(host.digest, host.runtime.node.replica.tally.durable.keys) for host in hosts}
+        tallies = {(host.digest, host.runtime.core.parts.replica.tally.durable.keys) for host in hosts}
         return len(tallies) == 1 and tallies.pop()[1] == keys
 
     await simulation.until(hold, f"{keys} equal keys everywhere")

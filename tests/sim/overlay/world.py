@@ -165,8 +165,8 @@ class World:
         members = []
         for machine in self.machines:
             node = self.new_node(machine)
-            record = node.membership.record
-            frame = Sealer(machine.keys, node.registry, machine.run).seal(record, 0, 0)
+            record = node.parts.membership.record
+            frame = Sealer(machine.keys, node.parts.registry, machine.run).seal(record, 0, 0)
             members.append((machine.keys.node_id, machine.run, 0, record, frame))
         rows = [
             RecordRow(MEMBER_RECORD, member[0], encode_member(Member(*member, State.ALIVE, "", 0)))
@@ -175,7 +175,7 @@ class World:
         for machine in self.machines:
             assert machine.node is not None
             others = [member for member in members if member[0] != machine.keys.node_id]
-            machine.node.membership.add_known(
+            machine.node.parts.membership.add_known(
                 Member(*member, State.ALIVE, "announced", 0) for member in others
             )
             machine.disk.apply(tuple(row for row in rows if row.key != machine.keys.node_id))
@@ -200,12 +200,17 @@ class World:
             machine.config, machine.keys, machine.disk, Random(self.rng.random()), identity, now
         )
         opener = SharedOpener(
-            machine.config, machine.keys, identity.run, node.registry, node.membership, node.gossip
+            machine.config,
+            machine.keys,
+            identity.run,
+            node.parts.registry,
+            node.parts.membership,
+            node.parts.gossip,
         )
         opener.read_before, opener.checked_before = self._read, self._checked
-        node.opener = opener
+        node.parts.opener = opener
         if self.network.tells_acks:
-            node.membership.contacts.ask_kernel = lambda link: self._acks(machine, link)
+            node.parts.membership.contacts.ask_kernel = lambda link: self._acks(machine, link)
         return node
 
     def _acks(self, machine: Machine, link: LinkId) -> Acks | None:

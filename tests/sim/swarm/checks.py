@@ -69,8 +69,10 @@ class Checks:
                 is_same_write(known, entry) and is_same_write(self._told.get(dot, entry), entry),
                 f"S1: the dot {dot[1:]} of {host.name} names two entries",
             )
-            writes_again = host.node is not None and host.node.settling.reissuing.above > 0
-            is_voted = host.node is not None and host.node.has_voters(entry.keyspace)  # they choose the stamp
+            writes_again = host.node is not None and host.node.parts.settling.reissuing.above > 0
+            is_voted = host.node is not None and host.node.queries.has_voters(
+                entry.keyspace
+            )  # they choose the stamp
             drops_old = (
                 entry.keyspace == VERSIONS and entry.value is None
             )  # that has the stamp of what it deletes
@@ -131,9 +133,9 @@ class Checks:
         assert host.node is not None
         if ticked and deadline_s <= now:
             raise Violation(f"L1: {host.name} leaves its deadline in the past")
-        if host.node.comparing.differing and not self.may_differ:
+        if host.node.parts.comparing.differing and not self.may_differ:
             raise Violation(f"C1: {host.name} finds a difference where there is none")
-        vector, life = host.node.replica.vector, (host.name, host.life)
+        vector, life = host.node.parts.replica.vector, (host.name, host.life)
         before = self._vectors.get(life, {})
         if vector == before and host.name not in self._written:
             return
@@ -142,7 +144,7 @@ class Checks:
         for origin, head in vector.items():
             if head > durable.get(origin, NOTHING).head:
                 raise Violation(f"S2: {host.name} speaks of a head that is not durable")
-        folds = host.node.replica.folds
+        folds = host.node.parts.replica.folds
         if folds.covered and Counter(folds.unfolded(folds.heads)) != Counter(vector):
             raise Violation(f"S6: the folds and heads that {host.name} tells are not what it covers")
         if any(vector.get(origin, 0) < head for origin, head in before.items()):
@@ -174,7 +176,7 @@ class Checks:
         self._altered.clear()
         self.in_full()
         hosts = list(self._hosts.values())
-        times = [host.node.time.time_ms(instant_of(host)) for host in hosts if host.node is not None]
+        times = [host.node.parts.time.time_ms(instant_of(host)) for host in hosts if host.node is not None]
         require(max(times) - min(times) <= 250, f"H2: cluster time differs by {max(times) - min(times)} ms")
         first = hosts[0].disk.entries
         for host in hosts:
@@ -198,16 +200,18 @@ class Checks:
         return any(slot == (entry.keyspace, entry.key) for _, slot in self._altered)
 
     def _is_anything_void(self) -> bool:
-        return any(host.node is not None and host.node.replica.voids.above for host in self._hosts.values())
+        return any(
+            host.node is not None and host.node.parts.replica.voids.above for host in self._hosts.values()
+        )
 
     def _is_void(self, entry: Entry) -> bool:
         """Whether its author has taken it back, and written it again."""
         author = self._by_id[entry.node]
-        return author.node is None or author.node.replica.voids.is_void(entry)
+        return author.node is None or author.node.parts.replica.voids.is_void(entry)
 
     def _check_tally(self, host: Host) -> None:
         assert host.node is not None
-        tally = host.node.replica.tally
+        tally = host.node.parts.replica.tally
         records = (entry for entry in host.disk.entries.values() if entry.keyspace not in HIDDEN)
         live = [entry for entry in records if entry.live_at(tally.swept_ms)]
         digest = sum(map(item_hash, live)) % DIGEST_MODULUS
@@ -219,7 +223,7 @@ class Checks:
 
     def _check_members(self, host: Host) -> None:
         assert host.node is not None
-        members = host.node.membership.table.members.values()
+        members = host.node.parts.membership.table.members.values()
         require(len(members) == len(self._hosts) - 1, f"{host.name} knows {len(members)} members")
         for member in members:
             require(

@@ -64,7 +64,7 @@ class Fences:
 
     def _of(self, host: Host, keyspace: int) -> int | None:
         is_awake = host.node is not None and not host.is_paused
-        return host.node.primaries.reign.fence(keyspace) if host.node is not None and is_awake else None
+        return host.node.parts.primaries.reign.fence(keyspace) if host.node is not None and is_awake else None
 
 
 class Writer:
@@ -164,10 +164,10 @@ class Leading:
         for host in self.swarm.hosts.values():
             if host.node is None or host.is_paused:
                 continue
-            lag_ms = host.node.lag_of(self.keyspace.id, self.swarm.instant(host))
+            lag_ms = host.node.queries.lag_of(self.keyspace.id, self.swarm.instant(host))
             if lag_ms is not None:
                 key = self.random.choice(sorted(self.writers))
-                entry = host.node.newest(self.keyspace.id, key)
+                entry = host.node.queries.newest(self.keyspace.id, key)
                 value = entry.value if entry is not None else None
                 self._check_age(host, key, value, self.swarm.now - lag_ms / 1000, f"a copy of {lag_ms} ms")
         if self.random.random() < 0.5:

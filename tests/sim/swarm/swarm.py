@@ -175,8 +175,8 @@ class Swarm:
         """What everybody says of everybody, now and from time to time."""
         self.views.look(self.now)
         for host in self.hosts.values():
-            if host.node is not None and not host.is_paused and host.node.others is not None:
-                host.others = host.node.others
+            if host.node is not None and not host.is_paused and host.node.queries.others is not None:
+                host.others = host.node.queries.others
         self.at(LOOK_S, self._look)
 
     def at(self, delay_s: float, action: Callable[[], None]) -> None:
@@ -253,7 +253,7 @@ class Swarm:
         random = Random(self.rng.random())
         host.node = self._new_node(config, host.keys, host.disk, random, identity, self.instant(host))
         if self.plan.tells_acks:
-            host.node.membership.contacts.ask_kernel = lambda link: host.acks(link, self.now)
+            host.node.parts.membership.contacts.ask_kernel = lambda link: host.acks(link, self.now)
         self.note("boot", host.name, host.run)
         host.seeds = host.seeds or seeds
         self.listeners.subscribe(host)

@@ -64,7 +64,7 @@ class ContinuesItsRow(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.counting._mine = self.node_id[:8]
+        self.parts.counting._mine = self.queries.node_id[:8]
 
 
 def plan(*, restores: bool) -> Plan:

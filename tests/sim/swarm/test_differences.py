@@ -60,7 +60,7 @@ def written(swarm: Swarm) -> Disk:
 
 
 def finds_a_difference(host: Host) -> bool:
-    return host.node is not None and bool(host.node.comparing.differing)
+    return host.node is not None and bool(host.node.parts.comparing.differing)
 
 
 @pytest.mark.parametrize(
@@ -95,4 +95,4 @@ def test_a_difference_is_found_and_mended(
     assert found[0] is not None
     live = found[0].live_at(swarm.wall_ms_of(harmed))
     assert (found[0].value if live else None) == winner
-    assert all(host.node is not None and all(host.node.comparing.differing.values()) for host in hosts)
+    assert all(host.node is not None and all(host.node.parts.comparing.differing.values()) for host in hosts)

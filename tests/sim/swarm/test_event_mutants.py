@@ -39,7 +39,7 @@ class HandsOnWhatComes(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        hearing = self.events.hearing
+        hearing = self.parts.events.hearing
 
         def hand_on(turn: Turn, stream: StreamId, state: Stream) -> None:
             for number, sent in state.early.items():
@@ -54,7 +54,7 @@ class SkipsInSilence(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        hearing = self.events.hearing
+        hearing = self.parts.events.hearing
         hand_on = hearing._hand_on
 
         def skip(turn: Turn, stream: StreamId, state: Stream) -> None:
@@ -70,7 +70,7 @@ class KnowsNoRuns(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        hearing = self.events.hearing
+        hearing = self.parts.events.hearing
         came = hearing.came
 
         def came_of_any_run(turn: Turn, stream: StreamId, events: Any, *, again: bool = False) -> None:
@@ -89,7 +89,7 @@ class AsksNobody(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.events.hearing.link_up = lambda *_: None  # type: ignore[method-assign]
+        self.parts.events.hearing.link_up = lambda *_: None  # type: ignore[method-assign]
 
 
 class AnswersPublishersAtOnce(Node):
@@ -97,7 +97,7 @@ class AnswersPublishersAtOnce(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        publish = self.events.publish
+        publish = self.parts.events.publish
         self._handlers[Publish] = lambda turn, it: publish(turn, Publish(it.ref, it.topic, it.data, acks=0))
 
 

@@ -45,7 +45,7 @@ class Writers:
                 continue
             if self._random.random() < 0.3:
                 key = f"shared{self._random.randrange(KEYS)}".encode()
-                self._note_replaced(host.node.replica)
+                self._note_replaced(host.node.parts.replica)
                 self._swarm.handle(host, Put(self._answered, "default", key, self._random.randbytes(8)))
         self._swarm.at(PAUSE_S, self._write)
 
@@ -100,7 +100,7 @@ def play(new_node: Callable[..., Node], seed: int, *, cuts: bool = True) -> None
     writers = Writers(swarm)
     swarm.run()
     for host in (host for host in swarm.hosts.values() if host.node is not None):
-        found = host.node.losers.all(b"shared", 0)
+        found = host.node.parts.losers.all(b"shared", 0)
         told = {entry.version for keys in found.values() for lost in keys.values() for entry in lost}
         for lost in (entry for keys in found.values() for entries in keys.values() for entry in entries):
             later = {version for version in writers.slots[lost.key] if version > lost.version}
@@ -130,7 +130,7 @@ class TellsOnlyWhatArrives(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.losers._ask = lambda node, entry: None  # type: ignore[method-assign]
+        self.parts.losers._ask = lambda node, entry: None  # type: ignore[method-assign]
 
 
 class AsksNobody(Node):
@@ -138,7 +138,7 @@ class AsksNobody(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.losers._ask = lambda node, entry: self.losers._note(entry)  # type: ignore[method-assign]
+        self.parts.losers._ask = lambda node, entry: self.parts.losers._note(entry)  # type: ignore[method-assign]
 
 
 def test_mutants_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:

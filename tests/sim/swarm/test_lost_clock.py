@@ -34,5 +34,5 @@ def test_of_two_nodes_one_that_lost_the_time_brings_nothing_back() -> None:
     swarm.advance(70.0)
     for host in (n1, n2):
         assert host.node is not None
-        found = [host.node.get("default", key, swarm.instant(host)) for key in KEYS]
+        found = [host.node.queries.get("default", key, swarm.instant(host)) for key in KEYS]
         assert [it.value if isinstance(it, Entry) else it for it in found] == [b"new"] * 5 + [None] * 5

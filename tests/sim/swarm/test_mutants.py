@@ -51,13 +51,13 @@ class SpeaksOfStaged(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        advance = self.replica._cover
+        advance = self.parts.replica._cover
 
         def cover(turn: Turn, origin: Any, first: int, last: int) -> None:
             advance(turn, origin, first, last)
-            self.replica.vector[origin] = self.replica.reached_head(origin)
+            self.parts.replica.vector[origin] = self.parts.replica.reached_head(origin)
 
-        self.replica._cover = cover  # type: ignore[method-assign]
+        self.parts.replica._cover = cover  # type: ignore[method-assign]
 
 
 class CutsAtTheEnd(Node):
@@ -65,13 +65,13 @@ class CutsAtTheEnd(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        complete = self.sync._complete
+        complete = self.parts.sync._complete
 
         def complete_later(turn: Turn, pulling: Pulling) -> None:
-            pulling.cut = pulling.cut | self.sync.peer_heads.get(pulling.node, {})
+            pulling.cut = pulling.cut | self.parts.sync.peer_heads.get(pulling.node, {})
             complete(turn, pulling)
 
-        self.sync._complete = complete_later  # type: ignore[method-assign]
+        self.parts.sync._complete = complete_later  # type: ignore[method-assign]
 
 
 class JumpsGaps(Node):
@@ -79,14 +79,14 @@ class JumpsGaps(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        merge = self.replica.merge_batch
+        merge = self.parts.replica.merge_batch
 
         def merge_batch(turn: Turn, author: NodeId, batch: Batch) -> bool:
             if not merge(turn, author, batch):
-                self.replica.advance(turn, (author, batch.lineage), batch.last)
+                self.parts.replica.advance(turn, (author, batch.lineage), batch.last)
             return True
 
-        self.replica.merge_batch = merge_batch  # type: ignore[method-assign]
+        self.parts.replica.merge_batch = merge_batch  # type: ignore[method-assign]
 
 
 class ReusesNumbers(Node):
@@ -94,7 +94,7 @@ class ReusesNumbers(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.replica.next_seq = 1
+        self.parts.replica.next_seq = 1
 
 
 class ForgetsTheClock(Node):
@@ -103,7 +103,7 @@ class ForgetsTheClock(Node):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         assert HLC_MARK
-        self.clock.last = 0
+        self.parts.clock.last = 0
 
 
 class TakesTheLast(Node):
@@ -111,7 +111,7 @@ class TakesTheLast(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.replica.newest = lambda slot: None  # type: ignore[method-assign]
+        self.parts.replica.newest = lambda slot: None  # type: ignore[method-assign]
 
 
 class LeavesTheDead(Node):
@@ -119,7 +119,7 @@ class LeavesTheDead(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        contacts = self.membership.contacts
+        contacts = self.parts.membership.contacts
         contacts.dial_failed_dead = lambda node, *_: contacts.by_node.pop(node, None)  # type: ignore[method-assign]
         contacts.want_link = lambda *_, **__: None  # type: ignore[method-assign]
 
@@ -129,7 +129,7 @@ class DialsNobody(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.membership.contacts.dial_due = lambda *_: None  # type: ignore[method-assign]
+        self.parts.membership.contacts.dial_due = lambda *_: None  # type: ignore[method-assign]
 
 
 class LowersHeads(Node):
@@ -139,9 +139,11 @@ class LowersHeads(Node):
         super().__init__(*args)
 
         def lower(turn: Turn, origin: Any, head: int) -> None:
-            self.replica._commit_of(turn).covered[origin] = self.replica.reached[origin] = Coverage(head)
+            self.parts.replica._commit_of(turn).covered[origin] = self.parts.replica.reached[origin] = (
+                Coverage(head)
+            )
 
-        self.replica.advance = lower  # type: ignore[method-assign]
+        self.parts.replica.advance = lower  # type: ignore[method-assign]
 
 
 class CountsTheExpired(Node):
@@ -150,7 +152,7 @@ class CountsTheExpired(Node):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         assert TALLY_MARK
-        tally = self.replica.tally
+        tally = self.parts.replica.tally
 
         def move_on(_: Any, time_ms: int) -> None:
             tally.swept_ms = time_ms
@@ -163,7 +165,7 @@ class PullsNothing(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.sync._start_next = lambda turn: None  # type: ignore[method-assign]
+        self.parts.sync._start_next = lambda turn: None  # type: ignore[method-assign]
 
 
 class KeepsItsStamps(Node):
@@ -171,7 +173,7 @@ class KeepsItsStamps(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.mending.tick = lambda turn: None  # type: ignore[method-assign]
+        self.parts.mending.tick = lambda turn: None  # type: ignore[method-assign]
 
 
 class TrustsItsClock(Node):
@@ -179,7 +181,7 @@ class TrustsItsClock(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.time._correct = lambda: None  # type: ignore[method-assign]
+        self.parts.time._correct = lambda: None  # type: ignore[method-assign]
 
 
 class ReusesTheReserved(Node):
@@ -187,7 +189,7 @@ class ReusesTheReserved(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.replica.next_seq = self.replica.own_head + 1
+        self.parts.replica.next_seq = self.parts.replica.own_head + 1
 
 
 class TrustsItsFolder(Node):
@@ -195,7 +197,7 @@ class TrustsItsFolder(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.settling._renew = lambda turn, why: None  # type: ignore[method-assign]
+        self.parts.settling._renew = lambda turn, why: None  # type: ignore[method-assign]
 
 
 class ComparesNothing(Node):
@@ -203,7 +205,7 @@ class ComparesNothing(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.comparing.beat = lambda *_: None  # type: ignore[method-assign]
+        self.parts.comparing.beat = lambda *_: None  # type: ignore[method-assign]
 
 
 class AlarmsAtOnce(Node):
@@ -211,8 +213,8 @@ class AlarmsAtOnce(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.replica.moments.hold = lambda *_: None  # type: ignore[method-assign]
-        self.comparing._is_sure = lambda *_: True  # type: ignore[method-assign]
+        self.parts.replica.moments.hold = lambda *_: None  # type: ignore[method-assign]
+        self.parts.comparing._is_sure = lambda *_: True  # type: ignore[method-assign]
 
 
 class RefusesAll(Node):
@@ -277,8 +279,8 @@ class ErasesByItsClock(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.erasing._confirmed_ms = self.time.steady_ms  # type: ignore[method-assign]
-        self.time.time_ms = self.time.steady_ms  # type: ignore[method-assign]
+        self.parts.erasing._confirmed_ms = self.parts.time.steady_ms  # type: ignore[method-assign]
+        self.parts.time.time_ms = self.parts.time.steady_ms  # type: ignore[method-assign]
 
 
 class ErasesNothing(Node):
@@ -286,7 +288,7 @@ class ErasesNothing(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.erasing._confirmed_ms = lambda _: 0  # type: ignore[method-assign]
+        self.parts.erasing._confirmed_ms = lambda _: 0  # type: ignore[method-assign]
 
 
 MUTANTS: list[Mutant] = [
@@ -334,5 +336,5 @@ def test_broken_sessions_go_on_where_they_stopped() -> None:
     for seed in range(10):
         swarm = Swarm(seed, broken(seed))
         swarm.run()
-        resumed += sum(host.node.serving.resumed for host in swarm.hosts.values() if host.node)
+        resumed += sum(host.node.parts.serving.resumed for host in swarm.hosts.values() if host.node)
     assert resumed > 0

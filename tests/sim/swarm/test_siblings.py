@@ -49,15 +49,18 @@ class Follower:
 
     def read(self, host: Host, keyspace: int) -> None:
         assert host.node is not None
-        if not host.node.changes.has_begun:
+        if not host.node.parts.changes.has_begun:
             return
         if self._watcher is None or self._life != host.life:
             needed = {} if self._place is None else self._place.needed
-            if any(host.node.replica.vector.get(origin, 0) < head for origin, head in needed.items()):
+            if any(host.node.parts.replica.vector.get(origin, 0) < head for origin, head in needed.items()):
                 self._place = None
             if self._place is None:
                 self.known.clear()
-            self._watcher, self._life = host.node.watcher(keyspace, b"", self._place, lists=True), host.life
+            self._watcher, self._life = (
+                host.node.queries.watcher(keyspace, b"", self._place, lists=True),
+                host.life,
+            )
         while (news := self._watcher.look()) is not None:
             self._watcher.take(news)
             for kind, entry in news.told:
@@ -136,15 +139,18 @@ class Writers(Watchers):
     def _ask(self, host: Host, key: bytes) -> None:
         """One request. Plain ones cover what the node knows, also what is on its way to its disk."""
         assert host.node is not None
-        resolved = host.node.resolve(NAME)
+        resolved = host.node.queries.resolve(NAME)
         if not isinstance(resolved, Definition) or resolved.id != self._keyspace:
             return  # it has not heard of the keyspace
-        if not host.node.settling._is_settled or self._swarm.now <= host.node.first_sync.expected_s + PAUSE_S:
+        if (
+            not host.node.parts.settling._is_settled
+            or self._swarm.now <= host.node.parts.first_sync.expected_s + PAUSE_S
+        ):
             return  # by the time that it writes it may know more
         name = b"%d" % next(self._numbers)
-        known = values_of(host.node.deciding._versions((self._keyspace, key)).siblings)
+        known = values_of(host.node.parts.deciding._versions((self._keyspace, key)).siblings)
         answer = partial(self._answer, key, name)
-        found = host.node.get(NAME, key, self._swarm.instant(host))
+        found = host.node.queries.get(NAME, key, self._swarm.instant(host))
         kind = self._random.random()
         if kind < (0.15 if self._policy == MANUAL else 0.4):
             self.covers[b"deleted " + name] = known
@@ -212,7 +218,7 @@ class Writers(Watchers):
         assert host.node is not None
         follower = self._followers[host.name]
         follower.read(host, self._keyspace)
-        page = host.node.scan(NAME, b"", None, 10, self._swarm.instant(host))
+        page = host.node.queries.scan(NAME, b"", None, 10, self._swarm.instant(host))
         assert isinstance(page, Page)
         there = {entry.key: entry for entry in page.items}
         require(

@@ -26,7 +26,7 @@ class Watching(Node):
     kind: type[Watcher]
 
     def watcher(self, *args: Any, **options: Any) -> Watcher:
-        return self.kind(self.changes, *args, **options)
+        return self.kind(self.parts.changes, *args, **options)
 
 
 class TakesAnyPlaceAsExact(Watching):
@@ -93,7 +93,7 @@ class SaysNothingOfDeaths(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.changes.living = dict  # type: ignore[method-assign]
+        self.parts.changes.living = dict  # type: ignore[method-assign]
 
 
 class ShowsUnknownRuns(Node):
@@ -101,8 +101,8 @@ class ShowsUnknownRuns(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        members = self.membership.table.members
-        self.replica.hides = lambda entry: (
+        members = self.parts.membership.table.members
+        self.parts.replica.hides = lambda entry: (
             entry.is_by_run and entry.node in members and members[entry.node].state in GONE
         )
 

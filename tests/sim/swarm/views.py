@@ -50,7 +50,9 @@ class Views:
         """The row of one in the table of the other."""
         node = self._hosts[judge].node
         return (
-            node.membership.table.members.get(self._hosts[accused].keys.node_id) if node is not None else None
+            node.parts.membership.table.members.get(self._hosts[accused].keys.node_id)
+            if node is not None
+            else None
         )
 
     def state(self, judge: str, accused: str) -> State | None:

@@ -109,7 +109,7 @@ class Watchers:
         assert host.node is not None
         for entry in host.disk.ended(by_run(0, 0) - 1, COUNTER_MAX):
             run = self._swarm.by_id[entry.node].run
-            is_there = host.node.replica.lives(entry, 0)
+            is_there = host.node.parts.replica.lives(entry, 0)
             require(
                 is_there == (entry.value is not None and run == entry.tie[0]),
                 f"W3: {host.name} {'shows' if is_there else 'hides'} {entry.key!r} of {entry.node.hex()[:4]}",
@@ -120,11 +120,16 @@ class Watchers:
         if client.watcher is not None:
             client.watcher.close()
         client.host, client.life, client.watcher, client.since_s = host, host.life, None, self._swarm.now
-        host.node.changes.enter(client)  # it waits, and wants to hear of news
+        host.node.parts.changes.enter(client)  # it waits, and wants to hear of news
 
     def _read(self, client: Client, messages: int = 1_000_000) -> None:
         host = client.host
-        if host is None or host.node is None or client.life != host.life or not host.node.changes.has_begun:
+        if (
+            host is None
+            or host.node is None
+            or client.life != host.life
+            or not host.node.parts.changes.has_begun
+        ):
             return
         if client.watcher is None and not self._begin(client, host):
             return
@@ -146,24 +151,24 @@ class Watchers:
     def _begin(self, client: Client, host: Host) -> bool:
         """Whether it could go on where it was, or begin anew."""
         assert host.node is not None
-        head_of, place = host.node.replica.folds.head_of, client.place
+        head_of, place = host.node.parts.replica.folds.head_of, client.place
         if place is not None and any(head_of(origin) < head for origin, head in place.needed.items()):
             if self._swarm.now - client.since_s < PATIENCE_S:
                 return False
             place = None
-        if place is not None and not host.node.can_go_on(place):
+        if place is not None and not host.node.queries.can_go_on(place):
             place = None
         self.resumed += place is not None
         self.resynced += place is None
         if place is None:
             client.known.clear()
-        client.watcher = host.node.watcher(KEYSPACE, b"", place, lists=True)
+        client.watcher = host.node.queries.watcher(KEYSPACE, b"", place, lists=True)
         client.watcher.items_max = self._random.choice((1, 3, 1000))
         return True
 
     def _compare(self, client: Client, host: Host) -> None:
         assert host.node is not None
-        replica = host.node.replica
+        replica = host.node.parts.replica
         there = {
             entry.key: (entry.hlc, entry.origin, entry.seq)
             for entry in host.disk.scan(KEYSPACE, b"", None)

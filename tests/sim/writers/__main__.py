@@ -28,11 +28,11 @@ def play(writers: int) -> int:
         assert isinstance(town.ask(rig, lambda ref, key=key: Put(ref, "default", key, b"", acks=3)), Written)
         assert all(town.has(other, key) for other in town.rigs.values())
     town.advance(10.0)
-    assert {(rig.node.content.keys, rig.node.content.digest) for rig in town.rigs.values()} == {
-        (writers + 2, last.node.content.digest)
-    }
+    assert {
+        (rig.node.queries.content.keys, rig.node.queries.content.digest) for rig in town.rigs.values()
+    } == {(writers + 2, last.node.queries.content.digest)}
     assert town.faults == []
-    return max(len(rig.node.seen) for rig in town.rigs.values())
+    return max(len(rig.node.queries.seen) for rig in town.rigs.values())
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ def folded(writers: int, rows: int = 1, **config: int) -> tuple[Town, Rig]:
     """A node that has been upgraded, and has folded up what it had."""
     town = Town()
     a = town.start("a", written_by(range(writers), rows), **config)
-    town.until(lambda: len(a.node.seen) < SHORT)
+    town.until(lambda: len(a.node.queries.seen) < SHORT)
     return town, a
 
 
@@ -42,15 +42,15 @@ def test_a_cluster_that_was_full_takes_new_writers() -> None:
     b = town.start("b")
     assert isinstance(put(town, b), Written)
     town.until(lambda: town.has(a, b"b"))
-    assert town.ask(a, lambda ref: Await(ref, tuple(b.node.seen))) == Done()
+    assert town.ask(a, lambda ref: Await(ref, tuple(b.node.queries.seen))) == Done()
     for policy in ("coordinated", "primary"):
         town.ask(a, lambda ref, policy=policy: CreateKeyspace(ref, policy, policy))
         town.advance(2.0)
         assert isinstance(put(town, b, policy), Committed)
     town.advance(2.0)
-    assert (b.node.content.keys, town.faults) == (a.node.content.keys, [])
-    assert max(len(b.node.seen), len(a.node.sync.peer_heads[b.keys.node_id])) < SHORT
-    assert (a.node.lag(b.keys.node_id).ahead, b.node.lag(a.keys.node_id).behind) == (0, 0)
+    assert (b.node.queries.content.keys, town.faults) == (a.node.queries.content.keys, [])
+    assert max(len(b.node.queries.seen), len(a.node.parts.sync.peer_heads[b.keys.node_id])) < SHORT
+    assert (a.node.queries.lag(b.keys.node_id).ahead, b.node.queries.lag(a.keys.node_id).behind) == (0, 0)
 
 
 def test_a_token_waits_for_what_a_fold_stands_for() -> None:
@@ -60,10 +60,10 @@ def test_a_token_waits_for_what_a_fold_stands_for() -> None:
     town.cut_off(b)
     for _ in range(40):
         town.visit(a)
-    town.until(lambda: len(a.node.seen) < 10)
-    assert town.ask(b, lambda ref: Await(ref, tuple(a.node.seen))).code == "timeout"
+    town.until(lambda: len(a.node.queries.seen) < 10)
+    assert town.ask(b, lambda ref: Await(ref, tuple(a.node.queries.seen))).code == "timeout"
     town.link(b, a)
-    assert town.ask(b, lambda ref: Await(ref, tuple(a.node.seen))) == Done()
+    assert town.ask(b, lambda ref: Await(ref, tuple(a.node.queries.seen))) == Done()
 
 
 def test_who_was_away_sends_nothing_that_was_folded_meanwhile() -> None:
@@ -73,10 +73,10 @@ def test_who_was_away_sends_nothing_that_was_folded_meanwhile() -> None:
     town.cut_off(b)
     for _ in range(40):
         town.visit(a)
-    town.until(lambda: len(a.node.seen) < 10)
+    town.until(lambda: len(a.node.queries.seen) < 10)
     town.sent_rows = 0
     town.link(b, a)
-    town.until(lambda: b.node.content.keys == a.node.content.keys)
+    town.until(lambda: b.node.queries.content.keys == a.node.queries.content.keys)
     assert town.sent_rows < 100
 
 
@@ -85,9 +85,9 @@ def test_a_broken_first_sync_goes_on_among_what_is_folded() -> None:
     town, a = folded(40, rows=50, sync_rows_max=30)
     town.breaks_at = 1500
     b = town.start("b")
-    assert b.node.awaits_first_sync
+    assert b.node.queries.awaits_first_sync
     town.link(b, a)
-    assert (b.node.content.keys, b.node.replica.vector) == (2000, a.node.replica.vector)
+    assert (b.node.queries.content.keys, b.node.parts.replica.vector) == (2000, a.node.parts.replica.vector)
     assert town.sent_rows < 2100
 
 
@@ -96,7 +96,7 @@ def test_a_watcher_goes_on_over_folds() -> None:
     town, a = folded(1500)
     place, told = None, []
     for _ in range(2):
-        watcher = a.node.watcher(DEFAULT, b"", place, lists=True)
+        watcher = a.node.queries.watcher(DEFAULT, b"", place, lists=True)
         watcher.items_max = 100
         while (news := watcher.look()) is not None:
             watcher.take(news)
@@ -106,7 +106,7 @@ def test_a_watcher_goes_on_over_folds() -> None:
         watcher.close()
         for _ in range(250 * (len(told) == 1500)):
             town.visit(a)
-        town.until(lambda: len(a.node.seen) < 40)
+        town.until(lambda: len(a.node.queries.seen) < 40)
     assert len(told) == len(set(told)) == 1750
 
 
@@ -115,9 +115,11 @@ def test_an_older_member_is_told_every_head() -> None:
     town, a = folded(100)
     old = town.start("old", protocol_max=4)
     town.advance(2.0)
-    assert len(a.node.seen) > 100
-    assert not any(lineage == folding.folds.FOLD for _, lineage in old.node.sync.peer_heads[a.keys.node_id])
-    assert (old.node.content.keys, town.faults) == (100, [])
+    assert len(a.node.queries.seen) > 100
+    assert not any(
+        lineage == folding.folds.FOLD for _, lineage in old.node.parts.sync.peer_heads[a.keys.node_id]
+    )
+    assert (old.node.queries.content.keys, town.faults) == (100, [])
 
 
 def test_a_write_that_an_older_member_could_not_follow_is_refused() -> None:
@@ -126,7 +128,7 @@ def test_a_write_that_an_older_member_could_not_follow_is_refused() -> None:
     a = town.start("a", written_by(range(ORIGINS_MAX)), fold_min=ORIGINS_MAX + 1)
     town.start("old", written_by(range(ORIGINS_MAX)), protocol_max=4, fold_min=ORIGINS_MAX + 1)
     refused = put(town, a)
-    assert isinstance(refused, Refused) and refused == a.node.why_no_origin
+    assert isinstance(refused, Refused) and refused == a.node.queries.why_no_origin
     assert ("old can follow no more" in refused.message, "upgrade" in refused.hint) == (True, True)
     assert (town.has(a, b"a"), town.faults) == (False, [])
 

@@ -62,9 +62,9 @@ class Town:
     def link(self, one: Rig, other: Rig) -> None:
         mine, theirs = LinkId(next(self._ids)), LinkId(next(self._ids))
         self._far[mine], self._far[theirs] = (one, other, theirs), (other, one, mine)
-        version = min(one.node.config.protocol_max, other.node.config.protocol_max)
+        version = min(one.node.parts.config.protocol_max, other.node.parts.config.protocol_max)
         for rig, peer, link in ((one, other, mine), (other, one, theirs)):
-            run = peer.node.identity.run
+            run = peer.node.parts.identity.run
             met = Established(peer.keys.node_id, version, (1, version), run, 0, False, (mine, b""))
             self._due.append((rig, LinkUp(link, met, f"{peer.name}:1" if rig is one else None)))
         self._settle()
