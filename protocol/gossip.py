@@ -127,7 +127,7 @@ class Progress:
             self._beyond.remove(self.head)
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class StreamGap(msgspec.Struct, frozen=True):
     """A peer has a stream up to `top`. If some of it is still missing here at `ask_s`, the peer is asked for it."""
 
     top: int
@@ -159,7 +159,7 @@ class Gossip(Part):
         """For each author, the runs that are followed, in order."""
         self._kept: OrderedDict[tuple[NodeId, int, int], bytes] = OrderedDict()
         self._kept_bytes = 0
-        self._wanted: dict[StreamId, Wanted] = {}
+        self._wanted: dict[StreamId, StreamGap] = {}
         self._announcements = Announcements(config.head_announce_s, HEARTBEAT_STREAMS_MAX)
         self.duplicates = self.lost = 0
         """How many messages came a second time, and how many were given up."""
@@ -291,7 +291,7 @@ class Gossip(Part):
                 turn.say((wanted.link,), Want(*stream, missing))
                 self._pruned.get(wanted.link, set()).discard(stream[0])
                 again_s = now_s + self._config.gossip_retry_s
-                self._wanted[stream] = Wanted(wanted.top, wanted.link, again_s, wanted.asked + 1)
+                self._wanted[stream] = StreamGap(wanted.top, wanted.link, again_s, wanted.asked + 1)
 
     def seal(self, turn: Turn) -> None:
         """End the turn. A message that was given up may have been an invalidation: so drop the cache."""
@@ -310,9 +310,9 @@ class Gossip(Part):
             return  # nobody else says how far we have spoken
         known = self._wanted.get(stream)
         if known is None:
-            self._wanted[stream] = Wanted(top, link, now.mono_s + self._config.gossip_grace_s)
+            self._wanted[stream] = StreamGap(top, link, now.mono_s + self._config.gossip_grace_s)
         elif top >= known.top:
-            self._wanted[stream] = Wanted(top, link, known.ask_s, known.asked if top == known.top else 0)
+            self._wanted[stream] = StreamGap(top, link, known.ask_s, known.asked if top == known.top else 0)
 
     def _begin_as_told(self, stream: StreamId, head: int) -> bool:
         return self._is_known(stream) and self._begin(stream, head)

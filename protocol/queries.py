@@ -28,10 +28,10 @@ from .membership.table import Member
 from .parts import Parts
 from .primary.leases import Held
 from .replica.sync import Lag
-from .replica.tally import Change
+from .replica.tally import TallySum
 from .requests.changes import Changes
 from .requests.reading import Page
-from .requests.watcher import Place, Watcher
+from .requests.watcher import Watcher, WatchPlace
 from .types import Instant, LinkId, NodeId
 from .wire.fields import Head
 
@@ -246,18 +246,18 @@ class Queries:
         """All that clients of this node may have seen by now. It is another list as soon as that is more."""
         return self._parts.reading.seen
 
-    def can_go_on(self, place: Place) -> bool:
+    def can_go_on(self, place: WatchPlace) -> bool:
         """Whether all is still here that a watcher knew at this place."""
         return not self._parts.replica.has_lost(place.needed)
 
-    def watcher(self, keyspace: int, prefix: bytes, place: Place | None, *, lists: bool) -> Watcher:
+    def watcher(self, keyspace: int, prefix: bytes, place: WatchPlace | None, *, lists: bool) -> Watcher:
         """Watch the keys that begin with a prefix, from this place on; None: from now on. Close it in the end."""
         return Watcher(self._parts.changes, keyspace, prefix, place, lists=lists)
 
     # How much it has
 
     @property
-    def content(self) -> Change:
+    def content(self) -> TallySum:
         """The number of its keys, and a digest that is the same on all nodes that hold the same."""
         return self._parts.replica.tally.durable
 

@@ -12,6 +12,9 @@ import msgspec
 NodeId = NewType("NodeId", bytes)  # the 32-byte Ed25519 public key of a node
 ClusterId = NewType("ClusterId", bytes)  # 16 bytes derived from the cluster's public key
 LinkId = NewType("LinkId", int)  # local number of one authenticated connection, never reused within a run
+
+Slot = tuple[int, bytes]
+"""(keyspace, key): it has one current entry."""
 CommitNumber = NewType("CommitNumber", int)  # local number of one staged group of rows, rises by one
 
 Tie = tuple[NodeId, NodeId]  # a member, and one that has let it in

@@ -14,7 +14,7 @@ from peernode.protocol.replica.entry import version_text
 from peernode.protocol.requests.counting import COUNT_MAX
 
 from .api import Api
-from .kv import Stored, not_found
+from .kv import PutAnswer, not_found
 from .params import Answer, Params
 from .session import keeping
 
@@ -37,7 +37,7 @@ class Number(TypedDict):
     value: int
 
 
-def touch(api: Api, params: KvTouch, answer: Answer[Stored]) -> None:
+def touch(api: Api, params: KvTouch, answer: Answer[PutAnswer]) -> None:
     """Let a key live for so long from now on."""
 
     def reply(outcome: Outcome) -> None:

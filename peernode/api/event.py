@@ -30,7 +30,7 @@ from .params import Answer, Empty, Params, Subscribed
 AMONG_NODES = "peernode-"
 """Topics that begin so are for what nodes tell each other. Only who asks for them by that beginning hears them."""
 
-Place = tuple[str, int, int]
+StreamPlace = tuple[str, int, int]
 """(origin, run, seq): all events that the node `origin` published in that run, up to number `seq`."""
 
 
@@ -48,7 +48,7 @@ class EventSubscribe(Params, frozen=True):
 
     pattern: bytes
     replay: bool | Annotated[int, msgspec.Meta(ge=0)] = False
-    resume: list[Place] | None = None
+    resume: list[StreamPlace] | None = None
     answers: bool = False
 
 
@@ -86,7 +86,7 @@ class Replies(TypedDict):
 class Listening(Subscribed):
     """`heard`: the last event of each publisher before this subscription began."""
 
-    heard: list[Place]
+    heard: list[StreamPlace]
 
 
 def publish(api: Api, params: EventPublish, answer: Answer[EventId]) -> None:
@@ -187,7 +187,7 @@ def reply(api: Api, params: EventReply, answer: Answer[Empty], outlet: Outlet) -
     api.dispatch(Respond(answered, reader, request, data, params.error or ""))
 
 
-def streams_of(api: Api, places: list[Place]) -> dict[StreamId, int]:
+def streams_of(api: Api, places: list[StreamPlace]) -> dict[StreamId, int]:
     """Replace the names in places by node ids. Where several nodes have a name, the run tells which one is meant."""
     named: dict[str, list[NodeId]] = {}
     for node in (api.node.node_id, *api.node.members, *api.node.forgotten):

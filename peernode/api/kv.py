@@ -122,7 +122,7 @@ class Told(TypedDict):
     token: str
 
 
-class Stored(TypedDict):
+class PutAnswer(TypedDict):
     """`decided`: by this node alone, so that another one may have decided otherwise."""
 
     version: str
@@ -166,7 +166,7 @@ class Missing(TypedDict):
     missing: bool
 
 
-class Found(Lag):
+class ItemsAnswer(Lag):
     """`next`: how many of the keys that were asked for are in here; None: all."""
 
     items: list[Listed | Missing]
@@ -181,7 +181,7 @@ class Listing(Lag):
     damaged: NotRequired[list[bytes]]
 
 
-def put(api: Api, params: KvPut, answer: Answer[Stored], outlet: Outlet) -> None:
+def put(api: Api, params: KvPut, answer: Answer[PutAnswer], outlet: Outlet) -> None:
     if params.lives is not None and params.ttl_ms is not None:
         answer(Refused("invalid", "a key lives for a time or while its node does, not both"))
         return
@@ -320,14 +320,14 @@ def mput(api: Api, params: KvMput, answer: Answer[StoredMany]) -> None:
     )
 
 
-def mget(api: Api, params: KvMget, answer: Answer[Found]) -> None:
+def mget(api: Api, params: KvMget, answer: Answer[ItemsAnswer]) -> None:
     """Read several keys, as many as fit into one answer. `next` is how many that are, None when it is all of them."""
     if params.level != "local":
         mget_voted(api, params, answer)
         return
     keys = params.keys
 
-    def read() -> Found | Refused:
+    def read() -> ItemsAnswer | Refused:
         items: list[Listed | Missing] = []
         size = 0
         for key in keys:
@@ -398,7 +398,7 @@ def get_voted(api: Api, params: KvGet, answer: Answer[Item]) -> None:
     ask_voters(api, params, (params.key,), reply, answer)
 
 
-def mget_voted(api: Api, params: KvMget, answer: Answer[Found]) -> None:
+def mget_voted(api: Api, params: KvMget, answer: Answer[ItemsAnswer]) -> None:
     """Read several keys from the voters, all as they were at one moment."""
 
     def reply(outcome: Outcome) -> None:

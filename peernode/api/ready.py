@@ -13,9 +13,8 @@ from typing import Generic, NamedTuple, TypeVar
 from peernode.protocol.effects import Entry, Stage
 from peernode.protocol.keyspaces.names import SYSTEM_KEYSPACE
 from peernode.protocol.limits import KEYSPACE_CHARS_MAX, KEYSPACES_MAX
-from peernode.protocol.replica.store import Slot
 from peernode.protocol.requests.versions import Shown
-from peernode.protocol.types import NodeId
+from peernode.protocol.types import NodeId, Slot
 
 from ..limits import ANSWER_OVERHEAD_BYTES, ANSWERS_BYTES_MAX
 from .api import Api

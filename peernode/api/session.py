@@ -26,11 +26,11 @@ from .watch import needed_by
 
 _heads = msgspec.msgpack.Decoder(Heads)
 
-Call = Callable[..., None]
+MethodFunction = Callable[..., None]
 """A method: it takes the api, parameters, how to answer, and an outlet for notifications if it has any."""
 
 
-def in_session(call: Call, after: str, *, reads: bool) -> Call:
+def in_session(call: MethodFunction, after: str, *, reads: bool) -> MethodFunction:
     """The same method, in a session. `after` is the parameter that takes a token.
 
     What is read has a token only if that parameter was given. It may be long, in a large cluster, and the first

@@ -6,7 +6,7 @@ from typing import TypedDict
 
 from peernode.protocol.errors import Refused
 
-from ..engine.checks import Found
+from ..engine.checks import Finding
 from .api import Api
 from .names import name_of
 from .params import Answer, Empty, NoParams, Params
@@ -27,7 +27,7 @@ class Seen(TypedDict):
 def check(api: Api, params: StoreCheck, answer: Answer[Empty]) -> None:
     """Answer when it is known that lists leave out no key, but for damaged ones, which they name."""
 
-    def reply(found: Found) -> None:
+    def reply(found: Finding) -> None:
         differing = [name_of(api, node) for node, is_mended in api.node.differing.items() if not is_mended]
         if not isinstance(found, int):
             answer(may_be_short(f"its store is damaged ({found})", "it mends that now"))

@@ -17,8 +17,8 @@ import msgspec
 from peernode.protocol.effects import Effect, Entry, Stage
 from peernode.protocol.errors import Refused
 from peernode.protocol.keyspaces.names import COUNTERS, PRIMARY, SYSTEM_KEYSPACE, VERSIONS
-from peernode.protocol.replica.store import Slot
 from peernode.protocol.requests.meant import meant_by
+from peernode.protocol.types import Slot
 
 from ..limits import TRACKED_MAX
 from .kv import KvGet, get

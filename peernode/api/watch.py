@@ -20,7 +20,7 @@ from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.messages import as_heads, as_vector
 from peernode.protocol.replica.store import Origin, damaged_row
 from peernode.protocol.requests.versions import Shown
-from peernode.protocol.requests.watcher import News, Place, Watcher
+from peernode.protocol.requests.watcher import News, Watcher, WatchPlace
 from peernode.protocol.types import NodeId
 from peernode.protocol.wire.fields import Heads
 
@@ -73,11 +73,11 @@ class Watch:
         subscription.on_drained, subscription.on_close = self.go_on, self.close
         api.watches[subscription] = self
 
-    def begin(self, place: Place | None, *, lists: bool = True) -> None:
+    def begin(self, place: WatchPlace | None, *, lists: bool = True) -> None:
         self._watcher = self._api.node.watcher(self._keyspace, self._prefix, place, lists=lists)
         self._has_more = place is not None or lists
 
-    def resume(self, place: Place) -> None:
+    def resume(self, place: WatchPlace) -> None:
         """Go on when everything is here that was known at that place."""
 
         def go_on(outcome: Outcome) -> None:
@@ -89,7 +89,7 @@ class Watch:
 
         self._api.dispatch(Await(go_on, tuple(as_heads(place.needed))))
 
-    def answered(self, place: Place | None) -> Watched:
+    def answered(self, place: WatchPlace | None) -> Watched:
         place = place or (self._watcher.place if self._watcher is not None else None)
         assert place is not None
         return {
@@ -126,7 +126,7 @@ class Watch:
         if self._watcher is not None:
             self._watcher.close()
 
-    def _message(self, before: Place, news: News, has_more: bool) -> dict[str, Any]:
+    def _message(self, before: WatchPlace, news: News, has_more: bool) -> dict[str, Any]:
         events = []
         for kind, entry in news.told:
             value: dict[str, Any] = {"value": entry.value} if kind == "put" else {}
@@ -142,7 +142,7 @@ class Watch:
             "more": has_more,
         }
 
-    def _token(self, place: Place) -> str:
+    def _token(self, place: WatchPlace) -> str:
         heads, beyond = as_heads(place.heads), as_heads(place.beyond)
         living = sorted(place.living.items())
         token = Token(self._keyspace, self._prefix, heads, beyond, living, place.swept_ms, place.listed)
@@ -185,7 +185,7 @@ def needed_by(token: bytes) -> dict[Origin, int]:
     return as_vector(known.heads) | as_vector(known.beyond)
 
 
-def place_of(text: str, keyspace: int, prefix: bytes) -> Place | Refused:
+def place_of(text: str, keyspace: int, prefix: bytes) -> WatchPlace | Refused:
     """Decode a token."""
     try:
         token = msgspec.msgpack.decode(urlsafe_b64decode(text), type=Token)
@@ -193,7 +193,7 @@ def place_of(text: str, keyspace: int, prefix: bytes) -> Place | Refused:
         return Refused("invalid", "`from` is not the token of a watch")
     if (token.keyspace, token.prefix) != (keyspace, prefix):
         return Refused("invalid", "`from` is the token of a watch of other keys", "watch without it")
-    return Place(
+    return WatchPlace(
         as_vector(token.heads), token.swept_ms, dict(token.living), token.listed, as_vector(token.beyond)
     )
 

@@ -8,8 +8,8 @@ import anyio
 
 from ..client.answers import Item
 from ..client.errors import Closed, NoDaemon, NotFound, TimedOut
-from ..client.methods import Bytes, get
-from ..client.near import LOOK_S, WAIT_S, WORD, Near, Slot, is_refused, item_of, slot_of, tracked_get
+from ..client.methods import Bytes, NamedKey, get
+from ..client.near import LOOK_S, WAIT_S, WORD, Near, is_refused, item_of, slot_of, tracked_get
 from .connection import Connection
 
 
@@ -51,7 +51,7 @@ async def look(wire: Connection, near: Near, now_s: float) -> None:
     near.look_s = now_s + LOOK_S
 
 
-async def ask(wire: Connection, near: Near, slot: Slot) -> Item | None:
+async def ask(wire: Connection, near: Near, slot: NamedKey) -> Item | None:
     near.misses += 1
     if near.is_understood:
         answer = await wire.answer_to(tracked_get(slot))

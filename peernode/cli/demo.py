@@ -27,7 +27,7 @@ from ..sandbox import launch
 from ..sandbox.cluster import GOODBYE_S
 from ..sandbox.node import Node
 from ..sandbox.process import end
-from ..sandbox.state import State
+from ..sandbox.state import Roster
 from .cluster import one_interrupt
 from .common import JSON, OUTPUT, Inheriting
 
@@ -106,11 +106,11 @@ def demo(output: str | None) -> int:
 
 
 @contextmanager
-def three_nodes() -> Iterator[State]:
+def three_nodes() -> Iterator[Roster]:
     """Nodes that are still to be started. However the demo ends, their daemons do so, too, and their folder goes."""
     home = tempfile.mkdtemp(prefix="peernode-demo-")
     os.environ["PEERNODE_HOME"] = home
-    state = State(registry.home() / "dev")
+    state = Roster(registry.home() / "dev")
     state.nodes = {name: Node(name, state.folder / name) for name in "abc"}
     with one_interrupt():
         try:
@@ -120,14 +120,14 @@ def three_nodes() -> Iterator[State]:
             shutil.rmtree(home, ignore_errors=True)
 
 
-def start(state: State, node: Node) -> str:
+def start(state: Roster, node: Node) -> str:
     """Start a daemon. Returns how it found its cluster, such as `(through a)`."""
     launch.start(state, [node], lambda text: None)
     *_, how = re.findall(r"^ready .*(\(.*\))$", node.log.read_text(), re.MULTILINE)
     return str(how)
 
 
-def play(tell: Account, state: State) -> None:
+def play(tell: Account, state: Roster) -> None:
     a, b, c = state.nodes.values()
     tell.step("Three daemons on this machine: a makes a cluster, b and c join through a's address.")
     for node in (a, b, c):

@@ -269,7 +269,7 @@ def get_batches(
             under_way.popleft()
             if isinstance(answer, PeernodeError):
                 raise answer
-            found = methods.Found.read(answer)
+            found = methods.Items.read(answer)
             if found.next is not None:  # what did not fit into the answer comes before all others
                 under_way.appendleft(ask(wanted[found.next :]))
             yield found.items

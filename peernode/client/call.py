@@ -10,7 +10,7 @@ from .errors import NotFound
 from .methods import Request, T
 
 P = ParamSpec("P")
-Kind = TypeVar("Kind", bound=type)
+ClientType = TypeVar("ClientType", bound=type)
 Asking = Callable[..., Request[Any]]
 
 
@@ -41,7 +41,7 @@ class Call(Generic[P, T]):
         def __get__(self, client: object, _: type) -> Any: ...
 
 
-def with_calls(client: Kind) -> Kind:
+def with_calls(client: ClientType) -> ClientType:
     """Give a client an ordinary method for each call of its bases, which editors, mocks and help() can read."""
     sending = awaited if issubclass(client, Awaiting) else blocking
     for base in client.__mro__[1:]:

@@ -12,7 +12,7 @@ from .methods import (
     VERSION,
     Bytes,
     Durability,
-    Found,
+    Items,
     Request,
     acks_wait_ms,
     encoded,
@@ -135,7 +135,7 @@ class DataCalls:
         The voters are asked, so nothing that was committed before is missed.
         """
         params = {"keys": [*map(encoded, keys)], "keyspace": keyspace, "level": "quorum", "after": after}
-        return Request("kv.mget", params, lambda answer: Found.read(answer).items)
+        return Request("kv.mget", params, lambda answer: Items.read(answer).items)
 
     @Call
     def delete(

@@ -23,6 +23,8 @@ from .lock import Lease
 
 T = TypeVar("T")
 Bytes = bytes | str
+NamedKey = tuple[str, bytes]
+"""(keyspace, key)."""
 Durability = Literal["disk", "memory"]
 Level = Literal["local", "quorum"]
 
@@ -92,8 +94,8 @@ def get(
     return Request("kv.get", params, lambda found: as_item({"key": encoded(key), **found}))
 
 
-def get_batch(keys: Iterable[bytes], keyspace: str | None, after: str | None = None) -> Request[Found]:
-    return Request("kv.mget", {"keys": keys, "keyspace": keyspace, "after": after}, Found.read)
+def get_batch(keys: Iterable[bytes], keyspace: str | None, after: str | None = None) -> Request[Items]:
+    return Request("kv.mget", {"keys": keys, "keyspace": keyspace, "after": after}, Items.read)
 
 
 def scan(
@@ -125,14 +127,14 @@ def as_item(found: dict[str, Any]) -> Item:
     return Item._make(map(found.get, Item._fields))
 
 
-class Found(NamedTuple):
+class Items(NamedTuple):
     """The answer to `get_batch`: `next` is the number of the first key that did not fit into it, if any."""
 
     items: list[Item | None]
     next: int | None
 
     @classmethod
-    def read(cls, answer: dict[str, Any]) -> Found:
+    def read(cls, answer: dict[str, Any]) -> Items:
         items = [None if one.get("missing") else as_item(one) for one in answer["items"]]
         return cls(items, answer["next"])
 

@@ -12,7 +12,7 @@ from typing import Any
 
 from .answers import Item, NearStats
 from .errors import NotFound, PeernodeError
-from .methods import Bytes, Request, as_item, encoded
+from .methods import Bytes, NamedKey, Request, as_item, encoded
 
 SURE_S = 2.0
 """How old a value may be when the daemon does not answer, or its notices are lost."""
@@ -28,11 +28,8 @@ KEPT_BYTES = 600
 """What an entry takes besides key and value."""
 DEFAULT = "default"
 
-Slot = tuple[str, bytes]
-"""(keyspace, key)."""
 
-
-def slot_of(key: Bytes, keyspace: str | None) -> Slot | None:
+def slot_of(key: Bytes, keyspace: str | None) -> NamedKey | None:
     """None: nothing can be kept under this, and the daemon will say what is wrong with it, if anything is."""
     try:
         slot = DEFAULT if keyspace is None else keyspace, encoded(key)
@@ -42,7 +39,7 @@ def slot_of(key: Bytes, keyspace: str | None) -> Slot | None:
     return slot
 
 
-def tracked_get(slot: Slot) -> Request[Any]:
+def tracked_get(slot: NamedKey) -> Request[Any]:
     """Read a key, and be told when it changes."""
     return Request("kv.get", {"key": slot[1], "keyspace": slot[0], "track": True})
 
@@ -52,7 +49,7 @@ def is_refused(answer: Any) -> bool:
     return isinstance(answer, PeernodeError) and answer.code == "invalid"
 
 
-def item_of(slot: Slot, answer: Any) -> Item | None:
+def item_of(slot: NamedKey, answer: Any) -> Item | None:
     """Raises an answer that is an error."""
     if isinstance(answer, NotFound):
         return None
@@ -100,20 +97,20 @@ class Near:
         self.is_understood = True
         """Whether the daemon knows what is wanted: the first release does not."""
         self.hits = self.misses = self.old = 0
-        self._kept: OrderedDict[Slot, Kept] = OrderedDict()
+        self._kept: OrderedDict[NamedKey, Kept] = OrderedDict()
         self._bytes = 0
         self._connection = 0
         self._sure_s = 0.0
         """All that is kept was true at this time, or later."""
         self._word_s = 0.0
         """When the daemon was last asked for nothing but an answer."""
-        self._asked: dict[int, tuple[Slot | None, float]] = {}
+        self._asked: dict[int, tuple[NamedKey | None, float]] = {}
         """When each request under way was made, and which key it reads to be kept."""
 
     def stats(self) -> NearStats:
         return NearStats(self.hits, self.misses, self.old, len(self._kept), self._bytes, self.bytes_max)
 
-    def find(self, slot: Slot, now_s: float) -> Kept | None:
+    def find(self, slot: NamedKey, now_s: float) -> Kept | None:
         """What is kept of a key, if it is sure."""
         kept = self._kept.get(slot)
         if (
@@ -127,7 +124,7 @@ class Near:
         self.hits += 1
         return kept
 
-    def find_old(self, slot: Slot, now_s: float) -> Kept | None:
+    def find_old(self, slot: NamedKey, now_s: float) -> Kept | None:
         """The last that was known of a key, if that will do."""
         kept = self._kept.get(slot) if self.serves_old else None
         return kept if kept is not None and now_s < kept.ends_s else None
@@ -176,7 +173,7 @@ class Near:
         else:
             self._kept, self._bytes = OrderedDict(), 0
 
-    def _keep(self, slot: Slot, item: Item | None, read_s: float) -> None:
+    def _keep(self, slot: NamedKey, item: Item | None, read_s: float) -> None:
         size = KEPT_BYTES + len(slot[1]) + (len(item.value) if item is not None else 0)
         if size > self.bytes_max:
             return
@@ -190,7 +187,7 @@ class Near:
             else:
                 self._drop(oldest)
 
-    def _drop(self, slot: Slot) -> None:
+    def _drop(self, slot: NamedKey) -> None:
         if (kept := self._kept.get(slot)) is not None:
             del self._kept[slot]  # not `pop`: behind a call a signal may be handled, before it is counted
             self._bytes -= kept.size

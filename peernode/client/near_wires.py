@@ -12,18 +12,8 @@ from typing import Any
 from .answers import Item, NearStats
 from .connection import Connection
 from .errors import Closed, NoDaemon, NotFound, TimedOut, hung_up
-from .methods import Bytes, get
-from .near import (
-    LOOK_S,
-    WAIT_S,
-    WORD,
-    Near,
-    Slot,
-    is_refused,
-    item_of,
-    slot_of,
-    tracked_get,
-)
+from .methods import Bytes, NamedKey, get
+from .near import LOOK_S, WAIT_S, WORD, Near, is_refused, item_of, slot_of, tracked_get
 from .patience import Patience
 from .process import Process, this_process
 from .wire import Wire
@@ -101,7 +91,7 @@ class NearWire(Wire):
             connection.send()
         self.near.look_s = now_s + LOOK_S
 
-    def _ask(self, slot: Slot, timeout_s: float) -> Item | None:
+    def _ask(self, slot: NamedKey, timeout_s: float) -> Item | None:
         self.near.misses += 1
         if self.near.is_understood:
             answer = self._answer_within(timeout_s, slot)
@@ -117,7 +107,7 @@ class NearWire(Wire):
         except NotFound:
             return None
 
-    def _answer_within(self, timeout_s: float, slot: Slot) -> Any:
+    def _answer_within(self, timeout_s: float, slot: NamedKey) -> Any:
         """Ask, and once more if another thread has given up the connection meanwhile: this changes nothing."""
         try:
             return self._answer_on(self._living(), timeout_s, slot)
@@ -132,7 +122,7 @@ class NearWire(Wire):
             self.reconnect()
         return self._connection
 
-    def _answer_on(self, connection: Connection, timeout_s: float, slot: Slot) -> Any:
+    def _answer_on(self, connection: Connection, timeout_s: float, slot: NamedKey) -> Any:
         """Other threads may ask at the same time. A late answer is as good for the cache: so the connection is only
         given up when nothing has come for a second time."""
         request, answers = tracked_get(slot), connection.calls.answers

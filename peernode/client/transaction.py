@@ -11,15 +11,13 @@ from typing import Any, NamedTuple, Self
 from . import methods
 from .answers import Item
 from .errors import NoDaemon, NotFound, PeernodeError, TimedOut, UnknownOutcome
-from .methods import Bytes, encoded, patience_ms
+from .methods import Bytes, NamedKey, encoded, patience_ms
 from .wire import Wire
 
 REQUEST_ID_BYTES = 16
-Slot = tuple[str, bytes]
-"""(keyspace, key)"""
 
 
-class Read(NamedTuple):
+class KeyRead(NamedTuple):
     """What was found under a key. Both are None where it did not exist."""
 
     value: bytes | None
@@ -38,11 +36,11 @@ class Draft:
         self.request_id = os.urandom(REQUEST_ID_BYTES)
         self.txid: str | None = None
         """The id of the transaction, once it is committed."""
-        self.versions: dict[Slot, str] = {}
+        self.versions: dict[NamedKey, str] = {}
         """The version of each key that was written, once it is committed."""
-        self._reads: dict[Slot, Read] = {}
+        self._reads: dict[NamedKey, KeyRead] = {}
         self._checks: list[dict[str, Any]] = []
-        self._writes: dict[Slot, bytes | None] = {}
+        self._writes: dict[NamedKey, bytes | None] = {}
 
     def put(self, key: Bytes, value: Bytes, *, keyspace: str | None = None) -> None:
         """Write `value` under `key` when this commits."""
@@ -94,25 +92,25 @@ class Draft:
     def _check_usable(self) -> None:
         """Raise PeernodeError where this cannot be committed any more."""
 
-    def _slot(self, key: Bytes, keyspace: str | None) -> Slot:
+    def _slot(self, key: Bytes, keyspace: str | None) -> NamedKey:
         self._check_usable()
         return keyspace or self.keyspace, encoded(key)
 
-    def _check(self, slot: Slot, expected: dict[str, Any]) -> None:
+    def _check(self, slot: NamedKey, expected: dict[str, Any]) -> None:
         self._checks.append(self._op(slot) | expected)
 
-    def _op(self, slot: Slot) -> dict[str, Any]:
+    def _op(self, slot: NamedKey) -> dict[str, Any]:
         return {"keyspace": slot[0], "key": slot[1]}
 
-    def _own(self, slot: Slot) -> Read | None:
+    def _own(self, slot: NamedKey) -> KeyRead | None:
         """What this transaction has written there, or else has read there before."""
         if slot in self._writes:
-            return Read(self._writes[slot], None)
+            return KeyRead(self._writes[slot], None)
         return self._reads.get(slot)
 
-    def _found(self, slot: Slot, found: Item | None) -> bytes | None:
+    def _found(self, slot: NamedKey, found: Item | None) -> bytes | None:
         """Remember what a read has found, so that the commit checks it. Returns the value."""
-        read = Read(None, None) if found is None else Read(found.value, found.version)
+        read = KeyRead(None, None) if found is None else KeyRead(found.value, found.version)
         self._reads[slot] = read
         return read.value
 

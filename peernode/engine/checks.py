@@ -18,7 +18,7 @@ from ..limits import CHECK_AGAIN_S, CHECK_AT_START_BYTES_MAX, CHECK_PAUSE_TIMES
 from ..store.check import check
 from .world import World
 
-Found = int | DamagedRow | DatabaseError
+Finding = int | DamagedRow | DatabaseError
 """How many keys are missing, or why the store is damaged."""
 
 LAST_ANSWERS_S = 0.3
@@ -30,7 +30,7 @@ class Checks:
 
     def __init__(self, database: Path, world: World) -> None:
         self._database, self._world = database, world
-        self._asking: list[Callable[[Found], None]] = []
+        self._asking: list[Callable[[Finding], None]] = []
         self._is_asked = trio.Event()
         self._missing, self._good_until_s = 0, -inf
         self._is_over = False
@@ -42,7 +42,7 @@ class Checks:
         else:
             self.ask(is_fresh=True)
 
-    def ask(self, hear: Callable[[Found], None] | None = None, *, is_fresh: bool) -> None:
+    def ask(self, hear: Callable[[Finding], None] | None = None, *, is_fresh: bool) -> None:
         """Tell what a check finds that begins after now. Unless it `is_fresh` a recent one will do."""
         if not is_fresh and self._world.now().mono_s < self._good_until_s:
             if hear is not None:
@@ -67,7 +67,7 @@ class Checks:
         finally:
             self._is_over = True
 
-    async def _check(self) -> Found:
+    async def _check(self) -> Finding:
         began_s = self._world.now().mono_s
         try:
             self._missing = await trio.to_thread.run_sync(

@@ -72,7 +72,7 @@ class FaultsError(Exception):
     """The file cannot be read, or this system cannot cut."""
 
 
-class Wanted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class FaultFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """What the file asks for."""
 
     deaf_to: frozenset[str] = frozenset()
@@ -103,7 +103,7 @@ class FaultPoint:
         self._file = file
         self._watched: dict[Socket, Callable[[], str | None]] = {}
         self._losses: dict[Socket, int] = {}
-        self.wanted = Wanted()
+        self.wanted = FaultFile()
         self.reload()
 
     def reload(self) -> None:
@@ -179,12 +179,12 @@ class Late:
         return not self._waiting[-1][1] or sum(len(chunk) for _, chunk in self._waiting) > LATE_BYTES_MAX
 
 
-def read_file(file: Path) -> Wanted:
+def read_file(file: Path) -> FaultFile:
     """Read what the file asks for; a missing file asks for nothing. Raises FaultsError."""
     try:
-        return msgspec.json.decode(file.read_bytes(), type=Wanted)
+        return msgspec.json.decode(file.read_bytes(), type=FaultFile)
     except FileNotFoundError:
-        return Wanted()
+        return FaultFile()
     except (OSError, msgspec.MsgspecError) as error:
         raise FaultsError(f"{FAULTS_VARIABLE} names {file}, which cannot be used: {error!r}") from None
 

@@ -42,9 +42,8 @@ from peernode.protocol.inputs import Durable, Event, LinkDown, LinkUp, PersistFa
 from peernode.protocol.membership.evidence import Acks
 from peernode.protocol.membership.renewal import Certify
 from peernode.protocol.node import Node
-from peernode.protocol.replica.store import Slot
 from peernode.protocol.turn import Turn
-from peernode.protocol.types import LinkId, NodeId, node_text
+from peernode.protocol.types import LinkId, NodeId, Slot, node_text
 from peernode.protocol.wire.hello import Hello, close_frame
 
 from ..log import Log
@@ -58,7 +57,7 @@ from ..net.unanswered import Unanswered
 from ..store.committer import Broken, Committer, NotStored, Outcome, Stored
 from ..store.reader import Reader
 from .certificates import certify
-from .checks import Checks, Found
+from .checks import Checks, Finding
 from .dials import dial
 from .disk import Disk
 from .faults import FaultPoint
@@ -316,7 +315,7 @@ class Runtime:
         """
         gone = -altered.keys - len(self.damaged)
 
-        def hear(found: Found) -> None:
+        def hear(found: Finding) -> None:
             if isinstance(found, int) and gone > 0 and not self.folder.has_others:
                 self.losses.note(f"{gone} keys are gone from the disk", self.world.now().wall_ms)
 

@@ -22,7 +22,7 @@ from ..client.tunnels import path_for
 from ..client.wire import Wire
 from ..client.wires import Wires
 from ..registry import running
-from .route import Balance, Call, Route, State
+from .route import Balance, NodeState, Route, RoutedCall
 from .watch import Search, Watch
 
 
@@ -118,7 +118,7 @@ class Routed(Connection):
 
     async def result_of(self, request: Request[T]) -> T:
         self.check()
-        call = Call(self._cluster.route, request)
+        call = RoutedCall(self._cluster.route, request)
         while True:
             with call.attempt() as node:
                 connection = self._each.get(node) or await self._connect(node)
@@ -187,7 +187,7 @@ class Cluster(Client):
         self._wires = self._several = Several(self, timeout_s)
 
     @property
-    def nodes(self) -> list[State]:
+    def nodes(self) -> list[NodeState]:
         """Each node with its health ("unknown", "healthy", "degraded" or "down"), the state of its circuit, and how
         many calls are under way."""
         return self.route.states()
@@ -242,7 +242,7 @@ class Cluster(Client):
 
     def _result_of(self, request: Request[T]) -> T:
         self.look()
-        call = Call(self.route, request)
+        call = RoutedCall(self.route, request)
         while True:
             with call.attempt() as node:
                 call.answered(self._several.of(node).for_calls().answer(request, call.sent))

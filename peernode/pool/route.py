@@ -34,7 +34,7 @@ BALANCERS: dict[str, type[Balancer[str]]] = {
 ATTEMPTS_MAX = 2
 
 
-class State(NamedTuple):
+class NodeState(NamedTuple):
     """What a program may want to know of one of its nodes."""
 
     node: str
@@ -75,9 +75,9 @@ class Route:
         """Close its circuit."""
         self._breakers.pop(node, None)
 
-    def states(self) -> list[State]:
+    def states(self) -> list[NodeState]:
         return [
-            State(node, self._health(node), self.breaker(node).state, self.balancer.in_flight(node))
+            NodeState(node, self._health(node), self.breaker(node).state, self.balancer.in_flight(node))
             for node in self.balancer.nodes
         ]
 
@@ -115,7 +115,7 @@ class Route:
             return self._home
 
 
-class Call(Generic[T]):
+class RoutedCall(Generic[T]):
     """One call of a program, with all its attempts."""
 
     def __init__(self, route: Route, request: Request[T]) -> None:

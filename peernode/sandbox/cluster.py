@@ -21,7 +21,7 @@ from . import launch, paths
 from .errors import ClusterError
 from .node import CUT, Faults, Node, NodeView
 from .process import POLL_S, Process, await_end, end
-from .state import State, Way, locked
+from .state import Roster, Way, locked
 
 NODES_DEFAULT = 3
 NODES_MAX = 64
@@ -50,16 +50,16 @@ class LocalCluster:
 
     def nodes(self) -> list[NodeView]:
         """All nodes, in the order of their numbers; none when there is no such cluster."""
-        state = State.load(self.folder)
+        state = Roster.load(self.folder)
         return [state.view(node) for node in state.nodes.values()]
 
     def logs(self, names: Sequence[str] = ()) -> dict[str, Path]:
         """The log files of these nodes; without names, of all."""
-        return {node.name: node.log for node in _find(State.load(self.folder), names, or_all=True)}
+        return {node.name: node.log for node in _find(Roster.load(self.folder), names, or_all=True)}
 
     def connect(self, name: str, *, timeout_s: float = 5.0) -> Client:
         """Connect to one node."""
-        return _find(State.load(self.folder), [name])[0].connect(timeout_s)
+        return _find(Roster.load(self.folder), [name])[0].connect(timeout_s)
 
     # Processes
 
@@ -159,10 +159,10 @@ class LocalCluster:
     # Inside
 
     @contextmanager
-    def _work(self) -> Iterator[State]:
+    def _work(self) -> Iterator[Roster]:
         try:
             with locked(self.name):
-                state = State.load(self.folder)
+                state = Roster.load(self.folder)
                 try:
                     yield state
                 finally:
@@ -170,11 +170,11 @@ class LocalCluster:
         except OSError as error:
             raise ClusterError(str(error)) from None
 
-    def _start(self, state: State, nodes: list[Node]) -> None:
+    def _start(self, state: Roster, nodes: list[Node]) -> None:
         for moved in launch.start(state, nodes, self._say):
             paths.tell(state, [hearer for speaker, hearer in state.faults if speaker == moved])
 
-    def _purge(self, state: State) -> None:
+    def _purge(self, state: Roster) -> None:
         """Remove the folders that `up` made. Other daemons may have folders beside them: those stay."""
         for node in state.nodes.values():
             if node.folder.exists():
@@ -191,7 +191,7 @@ class LocalCluster:
 
 
 @contextmanager
-def _undone_on_failure(state: State) -> Iterator[None]:
+def _undone_on_failure(state: Roster) -> Iterator[None]:
     before = [node.process for node in state.nodes.values()]
     try:
         yield
@@ -200,7 +200,7 @@ def _undone_on_failure(state: State) -> Iterator[None]:
         raise
 
 
-def _find(state: State, names: Sequence[str] = (), *, or_all: bool = False) -> list[Node]:
+def _find(state: Roster, names: Sequence[str] = (), *, or_all: bool = False) -> list[Node]:
     """The nodes with these names. Raises ClusterError when there is no such cluster or node."""
     if not state.nodes:
         raise ClusterError(f"there is no cluster {state.cluster}", code="no_daemon", hint=state.command("up"))
@@ -214,7 +214,7 @@ def _find(state: State, names: Sequence[str] = (), *, or_all: bool = False) -> l
     return [state.nodes[name] for name in dict.fromkeys(wanted)]
 
 
-def _alive(state: State, names: Sequence[str]) -> list[Node]:
+def _alive(state: Roster, names: Sequence[str]) -> list[Node]:
     """The nodes with these names. Raises ClusterError when one of them does not run."""
     nodes = _find(state, names)
     for node in nodes:
@@ -224,7 +224,7 @@ def _alive(state: State, names: Sequence[str]) -> list[Node]:
     return nodes
 
 
-def _check_not_paused(state: State, names: Sequence[str]) -> None:
+def _check_not_paused(state: Roster, names: Sequence[str]) -> None:
     """Raise ClusterError if one of these nodes is paused.
 
     Nodes cut themselves off, and a paused one cannot: its kernel would go on acknowledging. A node that does not run
@@ -242,7 +242,7 @@ def _signal(nodes: Iterable[Node], number: signal.Signals) -> list[Process]:
     return [process for process in processes if process.send(number)]
 
 
-def _resume(state: State, nodes: list[Node]) -> None:
+def _resume(state: Roster, nodes: list[Node]) -> None:
     for process in _signal(nodes, signal.SIGCONT):
         _await_paused(process, False)
     paths.tell(state, [node.name for node in nodes])  # healed or cut while it stood still

@@ -19,7 +19,7 @@ from .errors import ClusterError
 from .node import Node
 from .paths import write_faults
 from .process import POLL_S, spawn, uninterrupted
-from .state import State
+from .state import Roster
 
 READY_S = 60.0
 """How long a daemon may take until it is ready. It needs half a second, but far more if many start on a busy
@@ -37,7 +37,7 @@ LAST_WORDS = re.compile(r"^peernode: error: (.*)$", re.MULTILINE)
 Say = Callable[[str], None]
 
 
-def start(state: State, nodes: Sequence[Node], say: Say) -> list[str]:
+def start(state: Roster, nodes: Sequence[Node], say: Say) -> list[str]:
     """Start nodes, and wait until they are ready. Returns the names of those whose address has changed.
 
     Raises ClusterError; then the caller has to end what was started.
@@ -53,7 +53,7 @@ def start(state: State, nodes: Sequence[Node], say: Say) -> list[str]:
     return moved
 
 
-def await_met(state: State, nodes: Collection[Node]) -> None:
+def await_met(state: Roster, nodes: Collection[Node]) -> None:
     """Wait until each of these nodes has reached all others, but for those it is cut from. Raises ClusterError."""
     until_s = time.monotonic() + READY_S
     for node in nodes:
@@ -72,7 +72,7 @@ def _reached(client: Client) -> set[str]:
     return {member["name"] for member in client.members() if member["state"] == "alive" and member["reached"]}
 
 
-def _invite(state: State, uses: int) -> tuple[Node, str]:
+def _invite(state: Roster, uses: int) -> tuple[Node, str]:
     """A running member, and a ticket from it."""
     members = [node for node in state.nodes.values() if node.is_enrolled and node.state == "running"]
     why = "none of them runs"
@@ -89,7 +89,7 @@ def _invite(state: State, uses: int) -> tuple[Node, str]:
 
 
 def _start_all(
-    state: State,
+    state: Roster,
     nodes: Sequence[Node],
     say: Say,
     options: tuple[str, ...] = (),
@@ -123,7 +123,7 @@ def _start_all(
     return moved
 
 
-def _launch(state: State, node: Node, options: tuple[str, ...], environment: dict[str, str]) -> int:
+def _launch(state: Roster, node: Node, options: tuple[str, ...], environment: dict[str, str]) -> int:
     """Start a daemon. Returns where its part of the log begins."""
     registry.make_private(node.folder)
     write_faults(state, node)
@@ -142,7 +142,7 @@ def _launch(state: State, node: Node, options: tuple[str, ...], environment: dic
     return log_from
 
 
-def _ready_address(state: State, node: Node, log_from: int) -> str | None:
+def _ready_address(state: Roster, node: Node, log_from: int) -> str | None:
     """The daemon's address once it is ready, None before that. Raises ClusterError when it has ended instead."""
     assert node.process is not None
     has_ended = not node.process.is_alive  # asked first: its last words are in the log by then

@@ -14,7 +14,7 @@ from itertools import permutations
 from ..client import PeernodeError
 from .errors import ClusterError
 from .node import CUT, Faults, Node
-from .state import State, Way, write
+from .state import Roster, Way, write
 
 
 def ways(one: str, other: str, *, one_way: bool = False) -> set[Way]:
@@ -41,7 +41,7 @@ def partition(groups: Sequence[Collection[str]], everybody: Iterable[str]) -> se
     return {(one, other) for left, right in permutations(sides, 2) for one in left for other in right}
 
 
-def change(state: State, wanted: dict[Way, Faults]) -> None:
+def change(state: Roster, wanted: dict[Way, Faults]) -> None:
     """Replace all faults by these. Raises ClusterError when a daemon refuses.
 
     Then the old faults are restored, as far as the other daemons can be told.
@@ -58,7 +58,7 @@ def change(state: State, wanted: dict[Way, Faults]) -> None:
         raise
 
 
-def tell(state: State, names: Iterable[str]) -> None:
+def tell(state: Roster, names: Iterable[str]) -> None:
     """Write the fault files of these nodes, and let their daemons read them.
 
     One that does not run does that at its start.
@@ -70,7 +70,7 @@ def tell(state: State, names: Iterable[str]) -> None:
             _reload(state, node)
 
 
-def write_faults(state: State, node: Node) -> None:
+def write_faults(state: Roster, node: Node) -> None:
     """Write the file that the daemon reads. Empty fields are left out: older daemons know only `deaf_to`."""
     heard = {state.nodes[name].address: faults for name, faults in state.heard_by(node.name).items()}
     loses = {address: faults.loss for address, faults in heard.items() if 0 < faults.loss < CUT}
@@ -81,7 +81,7 @@ def write_faults(state: State, node: Node) -> None:
     )
 
 
-def _reload(state: State, node: Node) -> None:
+def _reload(state: Roster, node: Node) -> None:
     try:
         with node.connect() as client:
             client.call("faults.reload")

@@ -32,7 +32,7 @@ Way = tuple[str, str]
 
 
 @dataclass(slots=True)
-class State:
+class Roster:
     """The state of a local cluster. `load` reads it and `save` writes it; whoever does both holds the lock."""
 
     folder: Path

@@ -26,7 +26,7 @@ from ..client.process import Own
 
 P = ParamSpec("P")
 R = TypeVar("R")
-State = Literal["closed", "open", "half_open"]
+CircuitState = Literal["closed", "open", "half_open"]
 
 TRIAL_S_MIN = 10.0
 """A trial is waited for as long as the circuit was open, and at least so long."""
@@ -51,7 +51,7 @@ class Circuit:
         self._trial_until_s: float | None = None
         """When the call that tries is given up; None: none does."""
 
-    def state(self, now_s: float) -> State:
+    def state(self, now_s: float) -> CircuitState:
         if self._until_s is None:
             return "closed"
         return "open" if now_s < self._until_s else "half_open"
@@ -163,7 +163,7 @@ class CircuitBreaker:
         self._blocks = Own(self._begin_process)
 
     @property
-    def state(self) -> State:
+    def state(self) -> CircuitState:
         with self._blocks().lock:
             return self._circuit.state(self._clock())
 

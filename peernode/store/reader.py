@@ -15,8 +15,8 @@ from typing import Any
 from peernode.protocol.effects import Entry, Stage
 from peernode.protocol.life import TIME_MS_MAX
 from peernode.protocol.replica.coverage import Coverage, decode_ranges
-from peernode.protocol.replica.store import DamagedRow, Origin, Slot
-from peernode.protocol.types import NodeId
+from peernode.protocol.replica.store import DamagedRow, Origin
+from peernode.protocol.types import NodeId, Slot
 
 from ..limits import CACHE_BYTES_MAX, DAMAGED_MAX, ENTRY_OVERHEAD_BYTES, MISSING_MAX
 from .schema import ENTRY_COLUMNS, SEALED, entry_checksum, is_sealed, open_reader

@@ -16,8 +16,8 @@ from pathlib import Path
 from peernode.protocol.effects import Entry, HeadRow, MarkRow, RecordRow, Stage
 from peernode.protocol.replica.coverage import encode_ranges
 from peernode.protocol.replica.settling import RUN_MARK
-from peernode.protocol.replica.store import Origin, Slot
-from peernode.protocol.types import NodeId
+from peernode.protocol.replica.store import Origin
+from peernode.protocol.types import NodeId, Slot
 
 from .commits import Count
 from .schema import Say, entry_checksum, open_writer, row_checksum

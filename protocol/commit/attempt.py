@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from ..keyspaces.leases import LEASE_KEY
-from ..types import NodeId
+from ..types import NodeId, Slot
 from .messages import Vote
 from .task import Found, Inner, Task
-from .transaction import Header, Op, Shard, Slot, majority
+from .transaction import Header, Op, Shard, majority
 
 
 class Tally:

@@ -19,7 +19,7 @@ from ..keyspaces.epochs import decode as decode_successor
 from ..keyspaces.epochs import successor_key
 from ..limits import OUTCOME_SEEN_S, STEPS_KEYS_MAX
 from ..turn import Turn
-from ..types import CommitNumber, LinkId, NodeId
+from ..types import CommitNumber, LinkId, NodeId, Slot
 from .attempt import Attempt
 from .coordinator import BALLOT, Coordinator
 from .inquiry import Inquiries
@@ -55,7 +55,7 @@ from .spreading import Audience, Spreading
 from .stragglers import Stragglers
 from .succession import Succession
 from .task import InquiryTask, ReadTask, Task
-from .transaction import Header, Slot, TxnId, coordinator_of
+from .transaction import Header, TxnId, coordinator_of
 from .voter import Voter
 
 if TYPE_CHECKING:

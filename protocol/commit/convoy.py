@@ -11,9 +11,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 
 from ..limits import TXN_BYTES_MAX, TXN_OPS_MAX
+from ..types import Slot
 from .attempt import Running
 from .task import Found, Task
-from .transaction import Slot
 
 
 def is_plain(running: Running) -> bool:

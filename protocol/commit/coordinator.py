@@ -20,7 +20,7 @@ from ..config import Config
 from ..errors import Outcome, Refused
 from ..limits import TXN_TASKS_MAX
 from ..turn import Turn
-from ..types import NodeId
+from ..types import NodeId, Slot
 from .attempt import Attempt, Running, Tally, ops_of
 from .convoy import combined, convoys, is_plain, overwritten, places
 from .messages import Abstain, Accept, Accepted, Prepare, Vote, Waiting
@@ -29,7 +29,7 @@ from .post import Post
 from .queueing import Queue
 from .reading import Answer, Reads
 from .task import Committed, Conflicted, Deposed, Found, Task, Undecided, reply
-from .transaction import Header, Shard, Slot, TxnId, majority
+from .transaction import Header, Shard, TxnId, majority
 
 if TYPE_CHECKING:
     from random import Random

@@ -26,7 +26,7 @@ from .commit import Commit
 from .reading import Answer
 from .seats import Seats
 from .succession import before
-from .task import Change, Conflicted, Task
+from .task import Conflicted, KeyWrite, Task
 from .transaction import Shard, majority
 
 Voters = tuple[Voter, ...]
@@ -72,7 +72,7 @@ class Election:
             turn.reply_after_commit(wanted.ref, Elected(is_new=False))
         else:
             slot = (SYSTEM_KEYSPACE, successor_key(meant.id, epoch + 1))
-            change = Change(slot, encode(Successor(voters, None, wanted.is_picked)))
+            change = KeyWrite(slot, encode(Successor(voters, None, wanted.is_picked)))
             shard = (meant.id, epoch)
             task = Task(wanted.ref, (), (change,), wanted.timeout_ms / 1000, succession=shard)
             self._commit.begin(turn, task)

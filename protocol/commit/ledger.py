@@ -11,8 +11,8 @@ from ..replica.coverage import NOTHING
 from ..replica.entry import row_bytes
 from ..replica.messages import as_heads
 from ..replica.replica import Replica
-from ..replica.store import DamagedRow, Slot, Store
-from ..types import NodeId
+from ..replica.store import DamagedRow, Store
+from ..types import NodeId, Slot
 from ..wire.fields import Heads
 from .ports import Unreadable
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from .transaction import Op, Slot, TxnId
+from ..types import Slot
+from .transaction import Op, TxnId
 
 
 class Locks:

@@ -22,7 +22,7 @@ from ..limits import (
 from ..types import Payload
 from ..wire.fields import Counter, Heads, KeyBytes, Stamp, ValueBytes
 from ..wire.registry import Route, Stream
-from .transaction import Header, Instance, Ops, Request, Shard, TxnId
+from .transaction import Header, Instance, Ops, RequestId, Shard, TxnId
 
 Index = Annotated[int, msgspec.Meta(ge=0, le=255)]
 """A place among the shards of a header."""
@@ -130,7 +130,7 @@ class Read(Payload, frozen=True, tag=13):
     number: Counter
     shard: Shard
     keys: Annotated[list[KeyBytes], msgspec.Meta(max_length=READ_KEYS_MAX)]
-    request: Request | None = None
+    request: RequestId | None = None
 
 
 class Values(Payload, frozen=True, tag=14):

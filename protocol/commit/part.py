@@ -35,10 +35,10 @@ from ..outcomes import Done
 from ..part import Hear, Part, Take, by_peer
 from ..replica.replica import Replica
 from ..replica.settling import Identity, Settling
-from ..replica.store import Slot, Store
+from ..replica.store import Store
 from ..requests.writing import Write, check_item, check_request_id
 from ..turn import Turn
-from ..types import CommitNumber, NodeId, Payload
+from ..types import CommitNumber, NodeId, Payload, Slot
 from ..wire.fields import Stamp
 from .commit import Commit
 from .election import Election
@@ -46,7 +46,7 @@ from .ledger import Ledger
 from .messages import Steps
 from .reading import Answer
 from .seats import SEAT_RECORD, Seats
-from .task import Change, Check, InquiryTask, ReadTask, Task
+from .task import Check, InquiryTask, KeyWrite, ReadTask, Task
 from .transaction import TXN_RECORD, TxnId
 from .upkeep import Upkeep
 
@@ -260,13 +260,13 @@ class Transactions(Part):
         if refusal is not None:
             return refusal
         checks: list[Check] = []
-        changes: list[Change] = []
+        changes: list[KeyWrite] = []
         for one in ops_of(transact):
             slot = self._slot(one.keyspace, one.key)
             if isinstance(slot, Refused):
                 return slot
             if isinstance(one, Assign):
-                changes.append(Change(slot, one.value))
+                changes.append(KeyWrite(slot, one.value))
                 continue
             stamp = stamp_of(one.version) if one.kind == "version" else 0
             if stamp is None:

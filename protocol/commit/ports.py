@@ -9,9 +9,9 @@ from typing import Protocol
 
 from ..effects import Entry
 from ..turn import Turn
-from ..types import Instant, NodeId
+from ..types import Instant, NodeId, Slot
 from ..wire.fields import Heads
-from .transaction import Shard, Slot
+from .transaction import Shard
 
 COARSE_S = 0.05
 """Timers that matter only when something went wrong are rounded to this, so that many fire together. Most have

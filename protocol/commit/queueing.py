@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
-from .transaction import Slot
+from ..types import Slot
 
 T = TypeVar("T")
 

@@ -17,12 +17,12 @@ from ..config import Config
 from ..effects import Reply
 from ..errors import Refused
 from ..turn import Turn
-from ..types import NodeId
+from ..types import NodeId, Slot
 from .messages import Read, Values
 from .ports import Electorate, Timers
 from .post import Post
 from .task import Found, ReadTask, Snapshot
-from .transaction import Shard, Slot, majority
+from .transaction import Shard, majority
 
 if TYPE_CHECKING:
     from random import Random

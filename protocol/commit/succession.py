@@ -33,13 +33,13 @@ from collections.abc import Callable
 from ..config import Config
 from ..limits import SURVEY_COMMITS_MAX, TXN_RECORDS_MAX
 from ..turn import Turn
-from ..types import NodeId
+from ..types import NodeId, Slot
 from ..wire.fields import Heads
 from .messages import Survey, Surveyed
 from .ports import Electorate, Ledger, Timers, Unreadable
 from .post import Post
 from .records import Records
-from .transaction import Header, Shard, Slot, TxnId, majority
+from .transaction import Header, Shard, TxnId, majority
 
 Commits = list[tuple[Header, bool]]
 """Committed transactions, and for each whether everybody knows it who may ask."""

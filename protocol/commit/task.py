@@ -9,9 +9,9 @@ import msgspec
 
 from ..errors import Outcome
 from ..turn import Turn
-from ..types import NodeId
+from ..types import NodeId, Slot
 from .messages import State
-from .transaction import Shard, Slot, TxnId
+from .transaction import Shard, TxnId
 
 
 class Check(msgspec.Struct, frozen=True):
@@ -41,7 +41,7 @@ class Found(msgspec.Struct, frozen=True):
     value: bytes | None
 
 
-class Change(msgspec.Struct, frozen=True):
+class KeyWrite(msgspec.Struct, frozen=True):
     """A write to a key. `value` None deletes it."""
 
     slot: Slot
@@ -53,7 +53,7 @@ class Task(msgspec.Struct, frozen=True):
 
     ref: object
     checks: tuple[Check, ...]
-    changes: tuple[Change, ...]
+    changes: tuple[KeyWrite, ...]
     timeout_s: float
     request: bytes | None = None
     succession: Shard | None = None

@@ -14,16 +14,13 @@ import msgspec
 
 from ..keyspaces.names import SYSTEM_KEYSPACE
 from ..limits import REQUEST_ID_BYTES_MAX, REQUEST_ID_BYTES_MIN, SHARD_OPS_MAX, TXN_SHARDS_MAX
-from ..types import NodeId, Payload, node_of, node_text
+from ..types import NodeId, Payload, Slot, node_of, node_text
 from ..wire.fields import Counter, Id32, KeyBytes, Stamp, ValueBytes
 
 Shard = tuple[Counter, Counter]
 """(keyspace, epoch)."""
 
-Request = Annotated[bytes, msgspec.Meta(min_length=REQUEST_ID_BYTES_MIN, max_length=REQUEST_ID_BYTES_MAX)]
-
-Slot = tuple[int, bytes]
-"""(keyspace, key)."""
+RequestId = Annotated[bytes, msgspec.Meta(min_length=REQUEST_ID_BYTES_MIN, max_length=REQUEST_ID_BYTES_MAX)]
 
 
 TXN_RECORD = "txn"
@@ -75,7 +72,7 @@ class Header(Payload, frozen=True):
 
     txid: TxnId
     stamp: Stamp
-    request: Request | None
+    request: RequestId | None
     shards: Annotated[list[Shard], msgspec.Meta(min_length=1, max_length=TXN_SHARDS_MAX)]
     succession: bool = False
 

@@ -25,7 +25,7 @@ from ..requests.defining import VOTERS_PICKED
 from ..turn import Turn
 from ..types import NodeId
 from .seats import Seats
-from .task import Change, Task
+from .task import KeyWrite, Task
 from .transaction import Shard, majority
 
 Voters = tuple[Voter, ...]
@@ -91,7 +91,7 @@ class Upkeep:
         names = ", ".join(candidates[voter.node].name for voter in wanted if voter.node in candidates)
         turn.log("voters.replaced", keyspace=definition.name, voters=names)
         slot = (SYSTEM_KEYSPACE, successor_key(shard[0], shard[1] + 1))
-        change = Change(slot, encode(Successor(wanted, None, is_picked)))
+        change = KeyWrite(slot, encode(Successor(wanted, None, is_picked)))
         self._begin(turn, Task(unheard, (), (change,), self._config.txn_s, succession=shard))
 
     def heirs(self) -> dict[str, list[NodeId]]:

@@ -32,7 +32,7 @@ from ..limits import (
     TXN_RECORDS_MAX,
 )
 from ..turn import Turn
-from ..types import NodeId
+from ..types import NodeId, Slot
 from .locks import Locks
 from .messages import (
     Abstain,
@@ -54,23 +54,13 @@ from .ports import Electorate, Ledger, Timers, Unreadable
 from .post import Post
 from .records import Records, fresh
 from .stragglers import QUESTION
-from .transaction import (
-    Header,
-    Instance,
-    Op,
-    Record,
-    Shard,
-    Slot,
-    TxnId,
-    coordinator_of,
-    slots_of,
-)
+from .transaction import Header, Instance, Op, Record, Shard, TxnId, coordinator_of, slots_of
 
 NEWER_STAMPS = 1 << COUNTER_BITS
 """How far the next stamp of a key may be above the one that this voter knows: it may have missed some commits."""
 
 Seen = tuple[tuple[int, int], ...]
-Place = tuple[TxnId | NodeId, int]
+QueuePlace = tuple[TxnId | NodeId, int]
 """What waits in the queue: (transaction, shard) to be prepared, or (node, number) to be read."""
 
 
@@ -112,8 +102,8 @@ class Voter:
         self._recover, self._rank = recover, rank
         self.records = Records(clock, post, rank)
         self.locks = Locks()
-        self._queue: dict[Place, Queued] = {}
-        self._behind: dict[TxnId, list[Place]] = {}
+        self._queue: dict[QueuePlace, Queued] = {}
+        self._behind: dict[TxnId, list[QueuePlace]] = {}
         """For each transaction: what waits for it to end, in the order in which it came."""
 
     def load(self, stored: Iterable[bytes]) -> None:
@@ -385,7 +375,7 @@ class Voter:
 
     # Waiting
 
-    def _wait(self, turn: Turn, queued: Queued, place: Place, other: Header) -> None:
+    def _wait(self, turn: Turn, queued: Queued, place: QueuePlace, other: Header) -> None:
         # Those that are not queued any more have given up.
         behind = [one for one in self._behind.get(other.txid, ()) if one in self._queue]
         self._behind[other.txid] = behind if place in behind else [*behind, place]

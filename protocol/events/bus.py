@@ -72,7 +72,7 @@ class Announce(Event, frozen=True, gc=False):
     data: bytes
 
 
-class Waiting(msgspec.Struct, frozen=True):
+class WaitingPublisher(msgspec.Struct, frozen=True):
     """A publisher that waits until another member has its event."""
 
     number: int
@@ -104,7 +104,7 @@ class Bus(Part):
         """The place in the window up to which subscribers were told that there is something new."""
         self._peers: dict[LinkId, StreamId] = {}
         """Peers that know of events. The first one is asked to confirm that it has ours."""
-        self._waiting: deque[Waiting] = deque()
+        self._waiting: deque[WaitingPublisher] = deque()
         self._ask_s = float("inf")
         """When the next peer is asked to confirm."""
         self._is_link_lost = False
@@ -175,7 +175,9 @@ class Bus(Part):
             return
         self._publish(event, asks=False)
         if event.acks:
-            self._waiting.append(Waiting(self._number, event.ref, turn.now.mono_s + ACKS_WAIT_MS / 1000))
+            self._waiting.append(
+                WaitingPublisher(self._number, event.ref, turn.now.mono_s + ACKS_WAIT_MS / 1000)
+            )
             self._ask_s = min(self._ask_s, turn.now.mono_s + self._config.confirm_s)
         else:
             turn.do(Reply(event.ref, Published(self._number)))

@@ -108,7 +108,7 @@ class Definition(msgspec.Struct, frozen=True):
         return _key(self.name, self.id)
 
 
-class Stored(msgspec.Struct, frozen=True):
+class StampedDefinition(msgspec.Struct, frozen=True):
     """A definition, and the stamp of the entry that holds it."""
 
     definition: Definition
@@ -128,7 +128,7 @@ class Keyspaces:
 
     def __init__(self, holds_keys: Callable[[int], bool] = lambda keyspace: False) -> None:
         self._holds_keys = holds_keys
-        self._named: dict[str, dict[bytes, Stored]] = {}
+        self._named: dict[str, dict[bytes, StampedDefinition]] = {}
         self._meanings: dict[str, Definition | Refused] = {}
         """What a name means that has one definition, or of several the one that counts."""
         self._by_id: dict[int, Definition] = {}
@@ -158,7 +158,7 @@ class Keyspaces:
         named = self._named.setdefault(name, {})
         old, new = named.pop(key, None), decode(key, value)
         if new is not None:
-            named[key], self._by_id[new.id] = Stored(new, stamp), new
+            named[key], self._by_id[new.id] = StampedDefinition(new, stamp), new
         elif old is not None:
             self._drop(old.definition)
         if check_name(name) is None:
@@ -387,7 +387,7 @@ def used_key(definition: Definition) -> bytes:
     return _key(definition.name, definition.id | USED)
 
 
-def is_own(named: Iterable[Stored]) -> bool:
+def is_own(named: Iterable[StampedDefinition]) -> bool:
     """Whether these definitions of one name are of the kind that peernode creates by itself."""
     return all(it.definition.name in OWN_NAMES and it.definition.policy == COORDINATED for it in named)
 

@@ -90,7 +90,7 @@ class Spoken(msgspec.Struct, frozen=True):
     frame: bytes
 
 
-class Stored(msgspec.Struct, frozen=True, array_like=True):
+class MemberRow(msgspec.Struct, frozen=True, array_like=True):
     """What is stored of a member."""
 
     frame: bytes
@@ -103,13 +103,13 @@ class Stored(msgspec.Struct, frozen=True, array_like=True):
 def encode_member(member: Member) -> bytes:
     """Encode a member, to be stored."""
     return msgspec.msgpack.encode(
-        Stored(member.frame, member.state, member.why, member.since_ms, member.forgotten_ms)
+        MemberRow(member.frame, member.state, member.why, member.since_ms, member.forgotten_ms)
     )
 
 
 def decode_member(stored: bytes) -> Member:
     """Decode a stored member. As it was not reached in this run yet, one that was alive is now suspect."""
-    row = msgspec.msgpack.decode(stored, type=Stored)
+    row = msgspec.msgpack.decode(stored, type=MemberRow)
     state = row.state
     header = read_header(row.frame[HEADER.size :]).header
     record = _records.decode(header.payload)

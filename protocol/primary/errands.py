@@ -16,12 +16,11 @@ from ..commit.part import Transactions
 from ..commit.ports import Timers, Unreadable
 from ..commit.reading import Answer
 from ..commit.task import Committed, Conflicted, Deposed, Inner, Task, Undecided, reply
-from ..commit.transaction import Slot
 from ..errors import Outcome, Refused
 from ..keyspaces.leases import LEASE_KEY
 from ..limits import CLOSE_TEXT_CHARS_MAX, REQUEST_ID_BYTES_MIN, TXN_TASKS_MAX
 from ..turn import Turn
-from ..types import NodeId
+from ..types import NodeId, Slot
 from .leases import Leases
 from .messages import Concluded, Condition, Entrust, Write
 from .post import Post, first_number

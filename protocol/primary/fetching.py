@@ -6,12 +6,11 @@ from __future__ import annotations
 
 from ..commit.ports import Ledger, Timers, Unreadable
 from ..commit.task import Found, Fresh, reply
-from ..commit.transaction import Slot
 from ..errors import Refused
 from ..limits import READS_WAITING_MAX
 from ..membership.membership import Membership
 from ..turn import Turn
-from ..types import NodeId
+from ..types import NodeId, Slot
 from .confirming import Confirming
 from .lags import Lags
 from .leases import Leases
@@ -25,7 +24,7 @@ ASKED_MAX = 8
 """How many others are asked at a time."""
 
 
-class Wanted:
+class FreshRead:
     """A read under way."""
 
     def __init__(self, ref: object, slot: Slot, max_lag_ms: int, until_s: float) -> None:
@@ -47,7 +46,7 @@ class Fetching:
         self._leases, self._lags, self._reign, self._confirming = leases, lags, reign, confirming
         self._ledger, self._membership, self._post, self._timers = ledger, membership, post, timers
         self._number = first_number(leases.mine.run)
-        self._open: dict[int, Wanted] = {}
+        self._open: dict[int, FreshRead] = {}
 
     def read(self, turn: Turn, ref: object, slot: Slot, max_lag_ms: int, timeout_s: float) -> None:
         """Answered by `Fresh` or `Refused`."""
@@ -55,7 +54,7 @@ class Fetching:
             reply(turn, ref, Refused("overloaded", "too many reads wait", retryable=True))
             return
         self._number += 1
-        self._open[self._number] = Wanted(ref, slot, max_lag_ms, turn.now.mono_s + timeout_s)
+        self._open[self._number] = FreshRead(ref, slot, max_lag_ms, turn.now.mono_s + timeout_s)
         self._ask(turn, self._number, is_first=True)
 
     def _ask(self, turn: Turn, number: int, *, is_first: bool = False) -> None:

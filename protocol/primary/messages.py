@@ -6,8 +6,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from ..commit.task import Change, Check
-from ..commit.transaction import Request, Shard, TxnId
+from ..commit.task import Check, KeyWrite
+from ..commit.transaction import RequestId, Shard, TxnId
 from ..limits import CLOSE_TEXT_CHARS_MAX, SURVEY_VALUES_MAX, TXN_OPS_MAX
 from ..types import Payload
 from ..wire.fields import Counter, Heads, KeyBytes, Stamp, ValueBytes
@@ -46,12 +46,12 @@ class Write(Payload, frozen=True):
     value: ValueBytes | None
 
     @classmethod
-    def of(cls, change: Change) -> Write:
+    def of(cls, change: KeyWrite) -> Write:
         return cls(*change.slot, change.value)
 
     @property
-    def change(self) -> Change:
-        return Change((self.keyspace, self.key), self.value)
+    def change(self) -> KeyWrite:
+        return KeyWrite((self.keyspace, self.key), self.value)
 
 
 class Entrust(Payload, frozen=True):
@@ -62,7 +62,7 @@ class Entrust(Payload, frozen=True):
 
     number: Counter
     timeout_ms: Annotated[int, msgspec.Meta(ge=1, le=60_000)]
-    request: Request
+    request: RequestId
     checks: Annotated[list[Condition], TooMany]
     writes: Annotated[list[Write], TooMany]
 

@@ -14,7 +14,7 @@ to which it said YES, and has the values. Who has what a majority of them tells 
 from __future__ import annotations
 
 from ..commit.part import Transactions
-from ..commit.task import Change, Check, Committed, Conflicted, Inner, Task
+from ..commit.task import Check, Committed, Conflicted, Inner, KeyWrite, Task
 from ..commit.transaction import Shard, majority
 from ..config import Config
 from ..errors import Outcome
@@ -233,4 +233,4 @@ def to_pass(keyspace: int, held: Held | None, to: Lease, ref: object, timeout_s:
     """The transaction that passes a lease on, if it still has this fence."""
     slot = (keyspace, LEASE_KEY)
     check = Check(slot, "absent") if held is None else Check(slot, "version", held.fence)
-    return Task(ref, (check,), (Change(slot, encode(to)),), timeout_s)
+    return Task(ref, (check,), (KeyWrite(slot, encode(to)),), timeout_s)

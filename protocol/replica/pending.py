@@ -6,11 +6,11 @@ import msgspec
 
 from ..effects import Entry
 from ..keyspaces.names import COUNTERS, SYSTEM_KEYSPACE, VERSIONS
-from ..types import CommitNumber
+from ..types import CommitNumber, Slot
 from .coverage import Coverage
 from .entry import NEVER_MS
-from .store import Origin, Slot
-from .tally import Change
+from .store import Origin
+from .tally import TallySum
 
 GROUP_BYTES = 16
 """The hidden rows of one counter, or of the versions of one key, have at least so much of their keys in common."""
@@ -76,7 +76,7 @@ class Pending(msgspec.Struct):
     """What will be true when one commit is durable."""
 
     number: CommitNumber
-    change: Change
+    change: TallySum
     entries: list[Entry]
     covered: dict[Origin, Coverage]
     own: list[Entry]

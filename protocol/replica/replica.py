@@ -28,7 +28,7 @@ from ..keyspaces.names import SYSTEM_KEYSPACE, Keyspaces
 from ..limits import ORIGINS_KNOWN_MAX, RESERVED_MS, RESERVED_SEQS, STAGED_BYTES_MAX
 from ..part import Part
 from ..turn import Turn
-from ..types import CommitNumber, Instant, LinkId, NodeId, node_text
+from ..types import CommitNumber, Instant, LinkId, NodeId, Slot, node_text
 from .coverage import NOTHING, Coverage
 from .entry import from_rows, outranks, row_bytes
 from .folds import is_fold
@@ -36,8 +36,8 @@ from .messages import Batch, batches_of
 from .moments import Moments
 from .origins import Origins
 from .pending import Block, Overlay, Pending, Staged
-from .store import DamagedRow, Origin, Slot, Store, damaged_row
-from .tally import Census, Change, Tally
+from .store import DamagedRow, Origin, Store, damaged_row
+from .tally import Census, Tally, TallySum
 from .voids import Voids
 from .walk import Walk
 
@@ -423,7 +423,7 @@ class Replica(Origins, Part):
 
     def _commit_of(self, turn: Turn) -> Pending:
         if self._current is None:
-            self._current = Pending(turn.number, Change(), [], {}, [])
+            self._current = Pending(turn.number, TallySum(), [], {}, [])
         return self._current
 
     def _write(

@@ -12,14 +12,11 @@ from typing import Protocol
 
 from ..effects import Entry
 from ..errors import Refused
-from ..types import NodeId
+from ..types import NodeId, Slot
 from .coverage import Coverage
 
 Origin = tuple[NodeId, int]
 """(node, lineage): whose entries are numbered in one sequence."""
-
-Slot = tuple[int, bytes]
-"""(keyspace, key): it has one current entry."""
 
 
 class DamagedRow(Exception):

@@ -106,7 +106,7 @@ class Pulling(msgspec.Struct):
         return 100 * came // lacking if lacking else 0
 
 
-class Wanted(msgspec.Struct, frozen=True):
+class AnnouncedHead(msgspec.Struct, frozen=True):
     """A head that was announced, and that is not durable here. What is only staged may still be lost.
 
     `asked`: the link on which it was asked for in vain.
@@ -138,7 +138,7 @@ class Sync(Part):
         self._runs: dict[LinkId, int] = {}
         self._pulling: Pulling | None = None
         self._queue: deque[Ask] = deque()
-        self._wanted: dict[Origin, Wanted] = {}
+        self._wanted: dict[Origin, AnnouncedHead] = {}
         self._awaited: CommitNumber | None = None
         """The commit with the last rows of the last session. The next session waits for it, or it would bring them
         again."""
@@ -260,7 +260,7 @@ class Sync(Part):
             known[origin] = max(head, known.get(origin, 0))
             is_lacking = head > self._replica.folds.head_of(origin) and origin not in self._replica.held_back
             if is_lacking and len(self._wanted) < ORIGINS_MAX:
-                wanted = self._wanted.get(origin, Wanted(head, turn.now.mono_s))
+                wanted = self._wanted.get(origin, AnnouncedHead(head, turn.now.mono_s))
                 self._wanted[origin] = replace(wanted, head=max(head, wanted.head))
         if any(lineage == FOLD for _, lineage, _ in heads):
             known = self.peer_heads[node] = self._replica.folds.pruned(known)
@@ -417,7 +417,7 @@ class Sync(Part):
         stored = self._store.mark(RESUME_MARK)
         return msgspec.msgpack.decode(stored, type=Resume) if stored else None
 
-    def _pull(self, turn: Turn, origin: Origin, wanted: Wanted) -> None:
+    def _pull(self, turn: Turn, origin: Origin, wanted: AnnouncedHead) -> None:
         """Pull a head from the peer that has most of this origin.
 
         If several have as much, not from the one asked before.
@@ -429,7 +429,7 @@ class Sync(Part):
         if link is None or head <= self._replica.folds.head_of(origin):
             del self._wanted[origin]
             return
-        self._wanted[origin] = Wanted(head, turn.now.mono_s + self._config.sync_idle_s, link)
+        self._wanted[origin] = AnnouncedHead(head, turn.now.mono_s + self._config.sync_idle_s, link)
         if self._replica.reached_head(origin) < head:
             self._enqueue(turn, Ask(link))
 

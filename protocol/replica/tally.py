@@ -20,9 +20,10 @@ import msgspec
 from ..effects import Entry
 from ..keyspaces.names import HIDDEN
 from ..limits import CENSUS_BYTES_MAX, CENSUS_ROWS_MAX, ROW_BUCKETS, SWEPT_MAX
+from ..types import Slot
 from ..wire.fields import COUNTER_MAX
 from .entry import DIGEST_MODULUS, NEVER_MS, item_hash, row_bytes, row_hash
-from .store import Slot, Store
+from .store import Store
 
 BEFORE_ALL: Slot = (-1, b"")
 BEHIND_ALL: Slot = (COUNTER_MAX + 1, b"")
@@ -30,23 +31,23 @@ HASH_BYTES = 4
 """How much of a row digest is told to peers."""
 
 
-class Change(msgspec.Struct, frozen=True):
+class TallySum(msgspec.Struct, frozen=True):
     """What one commit changes: the content digest, the number of keys, the row digest."""
 
     digest: int = 0
     keys: int = 0
     rows: int = 0
 
-    def __add__(self, other: Change) -> Change:
+    def __add__(self, other: TallySum) -> TallySum:
         digest, rows = self.digest + other.digest, self.rows + other.rows
-        return Change(digest % DIGEST_MODULUS, self.keys + other.keys, rows % DIGEST_MODULUS)
+        return TallySum(digest % DIGEST_MODULUS, self.keys + other.keys, rows % DIGEST_MODULUS)
 
-    def __sub__(self, other: Change) -> Change:
+    def __sub__(self, other: TallySum) -> TallySum:
         digest, rows = self.digest - other.digest, self.rows - other.rows
-        return Change(digest % DIGEST_MODULUS, self.keys - other.keys, rows % DIGEST_MODULUS)
+        return TallySum(digest % DIGEST_MODULUS, self.keys - other.keys, rows % DIGEST_MODULUS)
 
 
-NOTHING = Change()
+NOTHING = TallySum()
 
 
 def is_hidden(entry: Entry) -> bool:
@@ -61,7 +62,7 @@ class Tally:
         digest, keys, self.swept_ms = (
             msgspec.msgpack.decode(stored, type=tuple[bytes, int, int]) if stored else (b"", 0, 0)
         )
-        self.durable = Change(int.from_bytes(digest, "big"), keys)
+        self.durable = TallySum(int.from_bytes(digest, "big"), keys)
         """Its row digest is only right once there was a census."""
         self.staged = self.durable
         self.census = Census()
@@ -71,7 +72,7 @@ class Tally:
     def counts(self, entry: Entry | None) -> bool:
         return entry is not None and entry.live_at(self.swept_ms) and not is_hidden(entry)
 
-    def replace(self, old: Entry | None, new: Entry) -> Change:
+    def replace(self, old: Entry | None, new: Entry) -> TallySum:
         """Note that `new` is staged in place of `old`. Returns the change."""
         change = self._worth(new, old)
         self.staged += change
@@ -87,17 +88,17 @@ class Tally:
                     time_ms = last_ms
                     break
                 last_ms = entry.expires_ms
-                self._add(entry, Change(-item_hash(entry), -1))
+                self._add(entry, TallySum(-item_hash(entry), -1))
             self._next_ms = store.next_expiry(time_ms) or NEVER_MS
         self.swept_ms = time_ms
 
     def revive(self, store: Store, time_ms: int) -> None:
         """Add entries again that are still alive at `time_ms`, as the clock was corrected backwards."""
         for entry in store.expiring(time_ms, self.swept_ms):
-            self._add(entry, Change(item_hash(entry), 1))
+            self._add(entry, TallySum(item_hash(entry), 1))
         self.swept_ms = self._next_ms = time_ms
 
-    def commit(self, change: Change, expires_ms: int) -> None:
+    def commit(self, change: TallySum, expires_ms: int) -> None:
         """A change is durable. `expires_ms`: when the first of its entries expires."""
         self.durable += change
         self._next_ms = min(self._next_ms, expires_ms)
@@ -107,7 +108,7 @@ class Tally:
         self.staged = self.durable
         self.census = Census()
 
-    def count_on(self, store: Store, staged: Iterable[Entry]) -> Change | None:
+    def count_on(self, store: Store, staged: Iterable[Entry]) -> TallySum | None:
         """Go on with the census. At its end the tally is what was found; returns by how much it was wrong."""
         for entry in self.census.read_on(store, staged):
             self.census.count(entry, self._worth(entry))
@@ -124,13 +125,13 @@ class Tally:
             (self.staged.digest.to_bytes(16, "big"), self.staged.keys, self.swept_ms)
         )
 
-    def _add(self, entry: Entry, change: Change) -> None:
+    def _add(self, entry: Entry, change: TallySum) -> None:
         if not is_hidden(entry):
             self.durable += change
             self.staged += change
             self.census.note(entry, change)
 
-    def _worth(self, entry: Entry, old: Entry | None = None) -> Change:
+    def _worth(self, entry: Entry, old: Entry | None = None) -> TallySum:
         """What an entry adds, in place of `old`."""
         counts, hashed = not is_hidden(entry), item_hash(entry)  # `old` has the same key
         rows = row_hash(entry, hashed)
@@ -140,7 +141,7 @@ class Tally:
             rows -= row_hash(old, hashed)
             if counts and old.live_at(self.swept_ms):
                 digest, keys = digest - hashed, keys - 1
-        return Change(
+        return TallySum(
             digest, keys, rows
         )  # sums are taken by the modulus, as that costs less than each change
 
@@ -162,14 +163,14 @@ class Census:
     def is_complete(self) -> bool:
         return self._last == BEHIND_ALL
 
-    def note(self, entry: Entry, change: Change) -> None:
+    def note(self, entry: Entry, change: TallySum) -> None:
         """Something changes at an entry's key. It matters if that was counted already."""
         if self.is_complete:  # what was found has been compared
             self._buckets[bucket_of(entry.key)] += change.rows
         elif (entry.keyspace, entry.key) <= self._last:
             self.count(entry, change)
 
-    def count(self, entry: Entry, change: Change) -> None:
+    def count(self, entry: Entry, change: TallySum) -> None:
         self.found += change
         self._buckets[bucket_of(entry.key)] += change.rows  # the modulus would cost more than a few bits
 

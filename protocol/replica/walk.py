@@ -17,9 +17,10 @@ from typing import ClassVar
 
 from ..effects import Entry
 from ..limits import SYNC_CHUNK_BYTES_MAX, SYNC_LOOKS_MAX, SYNC_TWINS_BYTES_MAX, WALK_REPLACED_MAX
+from ..types import Slot
 from ..wire.fields import Head
 from .entry import row_bytes
-from .store import DamagedRow, Origin, Slot, Store
+from .store import DamagedRow, Origin, Store
 from .tally import BEFORE_ALL, bucket_of
 
 

@@ -44,7 +44,7 @@ if TYPE_CHECKING:
     from ..membership.record import Heartbeat
 
 
-class Request(Protocol):
+class Admitted(Protocol):
     @property
     def ref(self) -> object: ...
 
@@ -88,7 +88,7 @@ class Admission(Part):
     ) -> None:
         self._why_not = why_not
         self._settling, self._first, self._keyspaces = settling, first, keyspaces
-        self._waiting: deque[tuple[Take, Request]] = deque()
+        self._waiting: deque[tuple[Take, Admitted]] = deque()
         self._is_settled = False
 
     @property
@@ -109,7 +109,7 @@ class Admission(Part):
     def beat(self, turn: Turn, link: PeerLink, beat: Heartbeat) -> None:
         self.tick(turn)
 
-    def _admit(self, carry_out: Take, turn: Turn, request: Request) -> None:
+    def _admit(self, carry_out: Take, turn: Turn, request: Admitted) -> None:
         if not self._waiting and self._is_due(turn, request):
             self._carry_out(turn, carry_out, request)
         elif len(self._waiting) < WRITES_WAITING_MAX or isinstance(request, HangUp):
@@ -119,20 +119,20 @@ class Admission(Part):
                 request.ref, Refused("overloaded", "too many writes wait", retryable=True)
             )
 
-    def _carry_out(self, turn: Turn, take: Take, request: Request) -> None:
+    def _carry_out(self, turn: Turn, take: Take, request: Admitted) -> None:
         refusal = self._why_not()
         if refusal is None or isinstance(request, NO_WRITES):
             take(turn, request)
         else:
             turn.reply_after_commit(request.ref, refusal)
 
-    def _is_due(self, turn: Turn, request: Request) -> bool:
+    def _is_due(self, turn: Turn, request: Admitted) -> bool:
         self._is_settled = self._settling.settle(turn)
         return self._is_settled and (
             turn.now.mono_s >= self._first.expected_s or not self._rests_on_store(request)
         )
 
-    def _rests_on_store(self, request: Request) -> bool:
+    def _rests_on_store(self, request: Admitted) -> bool:
         """Whether what becomes of a request depends on what this node holds."""
         match request:
             case Put(if_version=None, if_absent=False) | PutMany(if_absent=False):

@@ -29,7 +29,7 @@ CHANGE_BYTES = 256
 """What a change takes besides its entries, and the head of each origin."""
 
 
-class Change(msgspec.Struct, frozen=True, gc=False):
+class StoreChange(msgspec.Struct, frozen=True, gc=False):
     """What one commit made current, and which heads moved by it; or what has expired up to `swept_ms`.
 
     `living` is set when other runs of nodes live now: with the entries that live as long as these.
@@ -59,7 +59,7 @@ class Changes(Part):
         self.watchers: set[object] = set()
         self.first = 0
         """The number of the oldest change that is left."""
-        self._changes: deque[tuple[Change, int]] = deque()
+        self._changes: deque[tuple[StoreChange, int]] = deque()
         self._bytes = 0
         self._swept_ms = 0
         self.has_begun = False
@@ -70,7 +70,7 @@ class Changes(Part):
         """The number that the next change will have."""
         return self.first + len(self._changes)
 
-    def at(self, number: int) -> Change:
+    def at(self, number: int) -> StoreChange:
         return self._changes[number - self.first][0]
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
@@ -78,7 +78,7 @@ class Changes(Part):
             _, heads = self.replica.fresh
             entries = [it for it in map(meant_by, self.replica.current) if not is_hidden(it)]
             if entries or heads:
-                self._add(turn, Change(entries, heads, self.replica.tally.swept_ms))
+                self._add(turn, StoreChange(entries, heads, self.replica.tally.swept_ms))
 
     def tick(self, turn: Turn) -> None:
         before_ms, self._swept_ms = self._swept_ms, self.replica.tally.swept_ms
@@ -89,7 +89,7 @@ class Changes(Part):
             # A clock that was corrected backwards lets some live again.
             span = sorted((before_ms, self._swept_ms))
             if expired := list(self.store.expiring(*span)):
-                self._add(turn, Change(expired, {}, self._swept_ms))
+                self._add(turn, StoreChange(expired, {}, self._swept_ms))
 
     def seal(self, turn: Turn) -> None:
         """Tell what begins or ends with the runs that came or went in this turn, or that were silent for too long."""
@@ -98,7 +98,9 @@ class Changes(Part):
         turn.hurry()  # an answer may tell of what is written, and they have to hear of that before
         if (living := self.living()) != self._living:
             before, self._living = self._living, living
-            self._add(turn, Change(self.between(before, living), {}, self.replica.tally.swept_ms, living))
+            self._add(
+                turn, StoreChange(self.between(before, living), {}, self.replica.tally.swept_ms, living)
+            )
 
     def enter(self, watcher: object) -> None:
         """Somebody watches from now on."""
@@ -114,7 +116,7 @@ class Changes(Part):
             self._changes.clear()
             self._bytes = 0
 
-    def _add(self, turn: Turn, change: Change) -> None:
+    def _add(self, turn: Turn, change: StoreChange) -> None:
         size = CHANGE_BYTES * (1 + len(change.heads)) + sum(map(row_bytes, change.entries))
         self._changes.append((change, size))
         self._bytes += size

@@ -29,9 +29,9 @@ from ..outcomes import Counted
 from ..part import Part, Take
 from ..replica.messages import MARKERS_SINCE, RENEWING_SINCE
 from ..replica.replica import Replica
-from ..replica.store import DamagedRow, Slot, Store, damaged_row
+from ..replica.store import DamagedRow, Store, damaged_row
 from ..turn import Turn
-from ..types import CommitNumber, Instant
+from ..types import CommitNumber, Instant, Slot
 from .counter import ROWS_BYTES, generation_after, number_in, number_of, rows_of, slot_bytes, until
 from .writing import DISK_IS_BEHIND, check_item, keep_name, too_old
 

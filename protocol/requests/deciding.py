@@ -22,9 +22,9 @@ from ..outcomes import Nothing, Written
 from ..part import Part, Take
 from ..replica.entry import version_text
 from ..replica.replica import Replica
-from ..replica.store import DamagedRow, Slot, Store
+from ..replica.store import DamagedRow, Store
 from ..turn import Turn
-from ..types import Instant, NodeId
+from ..types import Instant, NodeId, Slot
 from .losers import Losers
 from .versions import MARKS, WRITER_BYTES, Seen, Versions, encode, rows_of, seen_in
 from .writing import DISK_IS_BEHIND, Prepared, Write, check_conditions, check_item, existing, keys_of

@@ -27,9 +27,9 @@ from ..part import Hear, Part, by_peer
 from ..replica.entry import row_bytes, version_text
 from ..replica.messages import Pull, as_vector
 from ..replica.replica import Replica
-from ..replica.store import Origin, Slot, Store
+from ..replica.store import Origin, Store
 from ..turn import Turn
-from ..types import NodeId, Payload
+from ..types import NodeId, Payload, Slot
 from ..wire.fields import COUNTER_MAX, Counter, Id32, KeyBytes, Stamp, ValueBytes
 
 if TYPE_CHECKING:

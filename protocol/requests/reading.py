@@ -44,7 +44,7 @@ GIVEN_IN = 1 << 62
 that everybody has."""
 
 
-class Waiting(NamedTuple):
+class WaitingReader(NamedTuple):
     """A client that waits until this node holds everything up to these heads. `givers` have told them."""
 
     ref: object
@@ -79,7 +79,7 @@ class Reading(Part):
         self._keyspaces = keyspaces
         self._replica, self._store, self._has_rest_of = replica, store, has_rest_of
         self._me: Givers = {replica.origin[0]: run}
-        self._waiting: list[Waiting] = []
+        self._waiting: list[WaitingReader] = []
         self._told: dict[Origin, int] = {}
         """Up to which head of each origin clients may have been told of entries, durable or not."""
         self._seen: list[Head] | None = None
@@ -124,7 +124,7 @@ class Reading(Part):
         heads = as_vector(list(read.heads))
         givers = {node: run - GIVEN_IN for node, run in sorted(heads) if run >= GIVEN_IN}
         until_s = turn.now.mono_s + ACKS_WAIT_MS / 1000
-        client = Waiting(read.ref, heads, givers, read.writes, until_s)
+        client = WaitingReader(read.ref, heads, givers, read.writes, until_s)
         if not (lacking := self._lacking(client)):
             turn.do(Reply(read.ref, Done()))
         elif len(self._waiting) < READS_WAITING_MAX:
@@ -160,7 +160,7 @@ class Reading(Part):
             else:
                 turn.do(Reply(read.ref, not_here_yet(len(lacking))))
 
-    def _lacking(self, client: Waiting) -> dict[Origin, int]:
+    def _lacking(self, client: WaitingReader) -> dict[Origin, int]:
         """The heads for which this client has to wait."""
         staged_will_do = client.writes and not self._replica.overlay.definitions
         reached = self._replica.reached_head if staged_will_do else lambda _: 0

@@ -12,8 +12,8 @@ import msgspec
 
 from ..effects import Entry, RecordRow
 from ..limits import REQUEST_ITEMS_KEPT_MAX, REQUESTS_KEPT_MS
-from ..replica.store import Slot
 from ..turn import Turn
+from ..types import Slot
 
 REQUEST_RECORD = "request"
 

@@ -16,9 +16,8 @@ from ..limits import CLIENT_TIED_MAX
 from ..part import Part, Take
 from ..replica.messages import RENEWING_SINCE
 from ..replica.replica import Replica
-from ..replica.store import Slot
 from ..turn import Turn
-from ..types import CommitNumber
+from ..types import CommitNumber, Slot
 
 AGAIN_S = 1.0
 """After so long keys are ended again whose end a full disk did not take."""

@@ -26,7 +26,8 @@ from ..keyspaces.names import FWW, MANUAL, VERSIONS
 from ..life import is_of_versions, versioned
 from ..limits import SEEN_ENDED_MAX, SEEN_MAX, SIBLINGS_MAX
 from ..replica.entry import version_text
-from ..replica.store import DamagedRow, Slot, Store
+from ..replica.store import DamagedRow, Store
+from ..types import Slot
 from ..wire.fields import Counter, Stamp
 
 MARKS = {MANUAL: versioned(0), FWW: versioned(1)}

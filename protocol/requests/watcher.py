@@ -1,7 +1,7 @@
 """Somebody who watches the keys of a keyspace that begin with a prefix.
 
-What it knows is a `Place`: the heads of all that it was told, the time up to which it knows what has expired, and
-up to which key the first listing has come. That is enough to go on after any pause, also on another node: entries
+What it knows is a `WatchPlace`: the heads of all that it was told, the time up to which it knows what has expired,
+and up to which key the first listing has come. That is enough to go on after any pause, also on another node: entries
 behind these heads are found by their origins, deletes among them, as they leave tombstones. Of each key that brings
 the last state only, as no other is kept.
 
@@ -30,10 +30,10 @@ from .meant import meant_by
 from .reading import read_page
 from .versions import Shown, newest_of
 
-Kind = Literal["put", "delete", "expire"]
+ChangeKind = Literal["put", "delete", "expire"]
 
 
-class Place(msgspec.Struct, frozen=True):
+class WatchPlace(msgspec.Struct, frozen=True):
     """How much a watcher knows.
 
     `living` are the runs of nodes that it knows to live. `listed`: the last key that the first listing has told;
@@ -52,7 +52,7 @@ class Place(msgspec.Struct, frozen=True):
         """What a node has to hold before the watcher can go on there."""
         return self.heads | self.beyond
 
-    def towards(self, later: Place) -> Place:
+    def towards(self, later: WatchPlace) -> WatchPlace:
         """The place of one who was told a part of what leads to a later one: it goes on here, and needs all of it."""
         beyond = {origin: seq for origin, seq in later.needed.items() if seq > self.heads.get(origin, 0)}
         return msgspec.structs.replace(self, beyond=beyond)
@@ -79,8 +79,8 @@ class News(msgspec.Struct, frozen=True):
     `number`: the change of this node that comes next. None: it has still to catch up.
     """
 
-    told: list[tuple[Kind, Entry]]
-    place: Place
+    told: list[tuple[ChangeKind, Entry]]
+    place: WatchPlace
     number: int | None
     catching: Catching | None = None
     overlap: int = 0
@@ -94,7 +94,7 @@ class Watcher:
     """
 
     def __init__(
-        self, changes: Changes, keyspace: int, prefix: bytes, place: Place | None, *, lists: bool = True
+        self, changes: Changes, keyspace: int, prefix: bytes, place: WatchPlace | None, *, lists: bool = True
     ) -> None:
         self._changes, self._keyspace, self._prefix = changes, keyspace, prefix
         self._replica, self._store, self._folds = changes.replica, changes.store, changes.replica.folds
@@ -104,7 +104,7 @@ class Watcher:
         self._overlap = 0
         self.items_max = SCAN_ITEMS_MAX
         """How many changes it is told at a time."""
-        self.place = place or Place(
+        self.place = place or WatchPlace(
             dict(self._folds.heads), self._replica.tally.swept_ms, changes.living(), b"" if lists else None
         )
 
@@ -152,7 +152,7 @@ class Watcher:
 
     def _follow(self, number: int) -> News:
         """The next changes of this node."""
-        told: list[tuple[Kind, Entry]] = []
+        told: list[tuple[ChangeKind, Entry]] = []
         heads, swept_ms, living, size = dict(self.place.heads), self.place.swept_ms, self.place.living, 0
         while number < self._changes.end and len(told) < self.items_max and size < SCAN_BYTES_MAX:
             change = self._changes.at(number)
@@ -181,7 +181,7 @@ class Watcher:
         )
         if page.damaged:
             return None
-        told: list[tuple[Kind, Entry]] = [
+        told: list[tuple[ChangeKind, Entry]] = [
             ("put", entry) for entry in page.items if not self._replica.is_under_way(entry)
         ]
         return News(told, self._moved(told, listed=page.next), number)
@@ -235,7 +235,7 @@ class Watcher:
                 heads[origin] = max(head, heads.get(origin, 0))
         return heads
 
-    def _moved(self, told: Iterable[tuple[Kind, Entry]], **changes: Any) -> Place:
+    def _moved(self, told: Iterable[tuple[ChangeKind, Entry]], **changes: Any) -> WatchPlace:
         """The place after it was told this.
 
         While it catches up it passes over what is superseded, perhaps by what it has not read yet. So it goes on only
@@ -248,14 +248,14 @@ class Watcher:
         beyond = {origin: seq for origin, seq in beyond.items() if seq > self._folds.head_in(heads, origin)}
         return msgspec.structs.replace(self.place, beyond=self._folds.rounded_up(beyond), **changes)
 
-    def _expired(self, until_ms: int) -> tuple[int, list[tuple[Kind, Entry]]]:
+    def _expired(self, until_ms: int) -> tuple[int, list[tuple[ChangeKind, Entry]]]:
         """Entries that it knows, and that have expired since; with the time up to which these are all.
 
         Where the time is earlier than it was at its place, those that are alive again; and also those that have no
         value any more, though this node's clock is behind their end.
         """
         since_ms = self.place.swept_ms
-        told: list[tuple[Kind, Entry]] = []
+        told: list[tuple[ChangeKind, Entry]] = []
         last_ms = since_ms
         first_ms, *_, end_ms = sorted((since_ms, until_ms, max(until_ms, self._replica.latest_erased_ms)))
         for looks, entry in enumerate(self._store.ended(first_ms, end_ms)):
@@ -270,13 +270,13 @@ class Watcher:
         """Whether it was told of this entry."""
         return self._wants(entry) and entry.seq <= self._folds.head_in(self.place.heads, entry.origin)
 
-    def _tell(self, told: list[tuple[Kind, Entry]], entry: Entry, swept_ms: int) -> None:
+    def _tell(self, told: list[tuple[ChangeKind, Entry]], entry: Entry, swept_ms: int) -> None:
         """Add what became of a key, by this entry of it. Where hidden rows are kept a write has several entries."""
         news = self._told(entry, swept_ms)
         if not ((entry.is_versioned or entry.is_counter) and told and news == told[-1]):
             told.append(news)
 
-    def _told(self, entry: Entry, swept_ms: int) -> tuple[Kind, Entry]:
+    def _told(self, entry: Entry, swept_ms: int) -> tuple[ChangeKind, Entry]:
         """What became of a key, by this entry of it."""
         if entry.is_versioned:
             found = newest_of(entry, self._store)

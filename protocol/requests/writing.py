@@ -34,10 +34,10 @@ from ..part import Hear, Part, Take
 from ..replica.entry import version_text
 from ..replica.messages import MARKERS_SINCE, RENEWING_SINCE, SILENCE_SINCE, Holding
 from ..replica.replica import Replica
-from ..replica.store import Slot, Store
+from ..replica.store import Store
 from ..replica.sync import Sync
 from ..turn import Turn
-from ..types import CommitNumber, Payload
+from ..types import CommitNumber, Payload, Slot
 from .counter import renewed
 from .results import REQUEST_RECORD, Results
 from .ties import Ties
@@ -64,7 +64,7 @@ Prepared = Refused | Nothing | Callable[[Turn], list[Entry]]
 """What becomes of a write: if it may happen, this stages it."""
 
 
-class Waiting(msgspec.Struct, frozen=True):
+class WaitingWriter(msgspec.Struct, frozen=True):
     """A request whose answer waits until `acks` other members hold everything up to the entry `last`.
 
     After `until_s` it is refused, or answered with the `outcome` all the same if `is_required` is False.
@@ -102,7 +102,7 @@ class Writing(Part):
         self._run, self._older, self._branch, self._ties = run, older, branch, ties
         self._replica, self._sync, self._time, self._coordinate = replica, sync, time, coordinate
         self.results = Results(store.records(REQUEST_RECORD))
-        self._waiting: list[Waiting] = []
+        self._waiting: list[WaitingWriter] = []
 
     def events(self) -> Mapping[type, Take]:
         return {
@@ -232,13 +232,15 @@ class Writing(Part):
         origin = self._replica.origin
         last = Entry(0, b"", 0, *origin, self._replica.reached_head(origin), None)
         until_s = turn.now.mono_s + spread.wait_ms / 1000
-        self._waiting.append(Waiting(spread.ref, Counted(0), last, spread.acks, until_s, is_required=False))
+        self._waiting.append(
+            WaitingWriter(spread.ref, Counted(0), last, spread.acks, until_s, is_required=False)
+        )
         self.tick(turn)
 
     def reply_when_spread(self, turn: Turn, ref: object, outcome: Outcome, entry: Entry) -> None:
         """Answer when all linked members hold this entry, or after SPREAD_WAIT_S. It changes what they do."""
         until_s = turn.now.mono_s + SPREAD_WAIT_S
-        self._waiting.append(Waiting(ref, outcome, entry, self._sync.peers, until_s, is_required=False))
+        self._waiting.append(WaitingWriter(ref, outcome, entry, self._sync.peers, until_s, is_required=False))
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
         self.results.committed()
@@ -344,7 +346,7 @@ class Writing(Part):
             turn.reply_after_commit(write.ref, outcome)
         else:
             until_s = turn.now.mono_s + write.acks_wait_ms / 1000
-            self._waiting.append(Waiting(write.ref, outcome, outcome.entries[-1], write.acks, until_s))
+            self._waiting.append(WaitingWriter(write.ref, outcome, outcome.entries[-1], write.acks, until_s))
 
     def _answer_early(self, turn: Turn, ref: object, outcome: Written) -> None:
         """Answer before the entry is durable, if its number and stamp are reserved; otherwise when it is."""

@@ -14,7 +14,7 @@ import pytest
 
 from peernode import Cluster, NoDaemon, NoNode, NotFound, PeernodeError
 from peernode.client.methods import Request, get
-from peernode.pool.route import Balance, Call, Route
+from peernode.pool.route import Balance, Route, RoutedCall
 
 from ..waiting import wait_until
 from .daemons import Daemon, Daemons, cut, daemons_in
@@ -198,7 +198,7 @@ READ = get("k", None, None)
 )
 def test_what_is_repeated_elsewhere(request_: Request[Any], was_sent: bool, asks_again: bool) -> None:
     """A write is not, if the first node may have done it. And nothing more than once."""
-    call = Call(Route({"a": 1, "b": 1, "c": 1}, "round_robin", lambda _: "healthy"), request_)
+    call = RoutedCall(Route({"a": 1, "b": 1, "c": 1}, "round_robin", lambda _: "healthy"), request_)
 
     def fail() -> None:
         with call.attempt():
@@ -217,7 +217,7 @@ def test_an_answer_that_is_an_error_is_an_answer(balance: Balance) -> None:
     """It says nothing against the node."""
     route = Route({"a": 1}, balance, lambda _: "healthy")
     for _ in range(10):
-        call = Call(route, READ)
+        call = RoutedCall(route, READ)
         with call.attempt():
             call.answered(NotFound("no such key"))
         with pytest.raises(PeernodeError):

@@ -13,11 +13,11 @@ from peernode.protocol.effects import Entry, StoreRow
 from peernode.protocol.keyspaces.names import Keyspaces
 from peernode.protocol.replica.entry import item_hash, row_hash
 from peernode.protocol.replica.replica import Replica
-from peernode.protocol.replica.store import Origin, Slot
-from peernode.protocol.replica.tally import Change
+from peernode.protocol.replica.store import Origin
+from peernode.protocol.replica.tally import TallySum
 from peernode.protocol.requests.writing import storage_full
 from peernode.protocol.turn import Turn
-from peernode.protocol.types import CommitNumber, Instant, NodeId
+from peernode.protocol.types import CommitNumber, Instant, NodeId, Slot
 
 from ..sim.swarm.fakes import Disk
 
@@ -77,16 +77,16 @@ class Copy:
     def newest(self, key: bytes) -> Entry | None:
         return self.disk.get(KEYSPACE, key)
 
-    def counted(self) -> Change:
+    def counted(self) -> TallySum:
         """The tally, reckoned from the disk alone."""
         swept_ms = self.replica.tally.swept_ms
-        return sum((worth(e, is_live=e.live_at(swept_ms)) for e in self.disk.entries.values()), Change())
+        return sum((worth(e, is_live=e.live_at(swept_ms)) for e in self.disk.entries.values()), TallySum())
 
 
-def worth(entry: Entry, *, is_live: bool = True) -> Change:
+def worth(entry: Entry, *, is_live: bool = True) -> TallySum:
     """What an entry adds to a tally."""
     hashed = item_hash(entry)
-    return Change(hashed if is_live else 0, int(is_live), row_hash(entry, hashed))
+    return TallySum(hashed if is_live else 0, int(is_live), row_hash(entry, hashed))
 
 
 def winners(entries: Iterable[Entry]) -> dict[Slot, Entry]:

@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from peernode.protocol.commit.messages import Ask, Inquire, Known, Outrun, Prepare, Report, State, Vote
-from peernode.protocol.commit.task import Change, Committed, Conflicted, InquiryTask, Reported, Task
+from peernode.protocol.commit.task import Committed, Conflicted, InquiryTask, KeyWrite, Reported, Task
 from peernode.protocol.commit.transaction import Op
 from peernode.protocol.effects import Disconnect
 from peernode.protocol.keyspaces import names
@@ -37,7 +37,7 @@ def test_a_transaction_may_be_in_doubt_for_hours() -> None:
 def test_a_client_may_wait_for_hours() -> None:
     """Each attempt is refused, as another transaction holds the lock: the pauses between them stay short."""
     bench = Bench()
-    bench.turn(lambda turn: bench.commit.begin(turn, Task("r", (), (Change((1, b"k"), b"v"),), HOURS_S)))
+    bench.turn(lambda turn: bench.commit.begin(turn, Task("r", (), (KeyWrite((1, b"k"), b"v"),), HOURS_S)))
     for _ in range(1100):
         (header,) = bench.commit.coordinator.attempts
         for step in (Vote(header.txid, 0, False, "locked"), Known([header.txid])):
@@ -74,7 +74,7 @@ def test_what_cannot_be_read_names_no_voters(junk: bytes) -> None:
 def test_hundreds_replace_the_same_voters_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """One of them does. The others are told so one after the other, and not each from within the one before."""
     bench = Bench()
-    change = Change((SYSTEM_KEYSPACE, successor_key(*SHARD)), b"voters")
+    change = KeyWrite((SYSTEM_KEYSPACE, successor_key(*SHARD)), b"voters")
     task = Task("r", (), (change,), 4.0, succession=SHARD)
     for _ in range(500):
         bench.turn(lambda turn: bench.commit.begin(turn, task))

@@ -35,8 +35,7 @@ from peernode.protocol.effects import Entry, MemberChanged
 from peernode.protocol.errors import Refused
 from peernode.protocol.inputs import CreateKeyspace
 from peernode.protocol.membership.forgetting import Forgotten
-from peernode.protocol.replica.store import Slot
-from peernode.protocol.types import NodeId
+from peernode.protocol.types import NodeId, Slot
 from peernode.readiness import HANG_UP, READ, WRITE, Selected
 from peernode.store.reader import EntryCache
 

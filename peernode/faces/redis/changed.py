@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 from peernode.protocol.effects import Entry
 from peernode.protocol.keyspaces.names import Definition
+from peernode.protocol.types import Slot
 
 from .command import Command
 from .keyspace_events import KeyspaceEvents
@@ -18,9 +19,6 @@ from .tracking import Tracking
 if TYPE_CHECKING:
     from .server import Face
     from .session import Session
-
-Slot = tuple[int, bytes]
-"""(keyspace, key)."""
 
 
 class Changed:

@@ -41,7 +41,7 @@ ONLY = (
 Then = Callable[[Found, Lease], None]
 
 
-class Call:
+class LockCommand:
     """A command about one lock, whose answer comes later."""
 
     later: Later
@@ -122,29 +122,31 @@ def put(session: Session, key: bytes, arguments: list[bytes]) -> Later:
     if options.words != {b"NX"} or options.time is None:
         raise Failure(ONLY)
     ttl_ms = end_ms(session, "set", options.time[1], *TIMES[options.time[0]]) - session.face.time_ms
-    return Call(session, key).take(arguments[2], checked(ttl_ms), OK, session.null)
+    return LockCommand(session, key).take(arguments[2], checked(ttl_ms), OK, session.null)
 
 
 def get(session: Session, key: bytes, _: list[bytes]) -> Later:
-    return Call(session, key).look(
+    return LockCommand(session, key).look(
         lambda it, _: session.found(None if it is None else it.token.encode("latin-1"))
     )
 
 
 def exists(session: Session, key: bytes, _: list[bytes]) -> Later:
-    return Call(session, key).look(lambda it, _: ZERO if it is None else ONE)
+    return LockCommand(session, key).look(lambda it, _: ZERO if it is None else ONE)
 
 
 def pttl(session: Session, key: bytes, _: list[bytes]) -> Later:
-    return Call(session, key).look(lambda it, left_ms: number(-2 if it is None else left_ms))
+    return LockCommand(session, key).look(lambda it, left_ms: number(-2 if it is None else left_ms))
 
 
 def ttl(session: Session, key: bytes, _: list[bytes]) -> Later:
-    return Call(session, key).look(lambda it, left_ms: number(-2 if it is None else (left_ms + 500) // 1000))
+    return LockCommand(session, key).look(
+        lambda it, left_ms: number(-2 if it is None else (left_ms + 500) // 1000)
+    )
 
 
 def delete(session: Session, key: bytes, _: list[bytes]) -> Later:
-    return Call(session, key).change(None, lambda _: 0)
+    return LockCommand(session, key).change(None, lambda _: 0)
 
 
 def evaluate(session: Session, key: bytes, arguments: list[bytes]) -> Later:
@@ -153,19 +155,21 @@ def evaluate(session: Session, key: bytes, arguments: list[bytes]) -> Later:
         name = session.face.scripts.load(name)
     script, _, given = scripts.called(session, name, arguments)
     if script is scripts.release:
-        return Call(session, key).change(given[0], lambda _: 0)
+        return LockCommand(session, key).change(given[0], lambda _: 0)
     if script is scripts.acquire_all:
-        return Call(session, key).take(given[0], checked(integer(given[1])), ONE, ZERO)
+        return LockCommand(session, key).take(given[0], checked(integer(given[1])), ONE, ZERO)
     if script in (scripts.renew, scripts.renew_s, scripts.extend_all, scripts.extend):
         by_ms = integer(given[1]) * (1000 if script is scripts.renew_s else 1)
         adds = script is scripts.extend and given[2:3] in ([], [b"0"])
-        return Call(session, key).change(given[0], lambda left_ms: within(by_ms + (left_ms if adds else 0)))
+        return LockCommand(session, key).change(
+            given[0], lambda left_ms: within(by_ms + (left_ms if adds else 0))
+        )
     raise Failure(ONLY)
 
 
 def fence(session: Session, key: bytes, _: list[bytes]) -> Later:
     """PEERNODE FENCE: the number of who holds a lock."""
-    return Call(session, key).look(lambda it, _: session.null if it is None else number(it.fence))
+    return LockCommand(session, key).look(lambda it, _: session.null if it is None else number(it.fence))
 
 
 def checked(ttl_ms: int) -> int:

@@ -23,7 +23,7 @@ from .command import Command, Later, container
 from .globs import compiled
 from .reply import Failure, array, bulk, number, shown
 from .subscribers import Elsewhere
-from .topics import CHANNEL, PATTERN, PREFIXES, SHARD, SUBSCRIBERS, Slot, check_message, slot_of, topic_of
+from .topics import CHANNEL, PATTERN, PREFIXES, SHARD, SUBSCRIBERS, Channel, check_message, slot_of, topic_of
 
 if TYPE_CHECKING:
     from .server import Face
@@ -43,7 +43,7 @@ class Messages:
 
     def __init__(self, face: Face, nursery: trio.Nursery) -> None:
         self._face, self._api = face, face.api
-        self.here: dict[Slot, dict[Session, int]] = {}
+        self.here: dict[Channel, dict[Session, int]] = {}
         """The subscribers of each slot, and from which place in the window of events on they hear."""
         self.patterns: dict[bytes, None] = {}
         self.elsewhere = Elsewhere(face.api, self._counts, nursery)
@@ -64,10 +64,10 @@ class Messages:
         self._api.runtime.on_new_events.remove(self._hear)
         self._api.runtime.on_member_changed.remove(self.elsewhere.member_changed)
 
-    def _counts(self) -> dict[Slot, int]:
+    def _counts(self) -> dict[Channel, int]:
         return {slot: len(sessions) for slot, sessions in self.here.items()}
 
-    def count(self, slot: Slot) -> int:
+    def count(self, slot: Channel) -> int:
         """The subscribers of all nodes."""
         return len(self.here.get(slot, ())) + self.elsewhere.count(slot)
 
@@ -78,7 +78,7 @@ class Messages:
 
     # Subscriptions
 
-    def subscribe(self, session: Session, slot: Slot) -> None:
+    def subscribe(self, session: Session, slot: Channel) -> None:
         """Raises Failure."""
         if slot in session.subscribed:
             return
@@ -99,7 +99,7 @@ class Messages:
         self.here.setdefault(slot, {})[session] = self._api.node.window.end
         self.elsewhere.changed(slot)
 
-    def unsubscribe(self, session: Session, slot: Slot) -> None:
+    def unsubscribe(self, session: Session, slot: Channel) -> None:
         if slot not in session.subscribed:
             return
         session.subscribed.discard(slot)
@@ -117,7 +117,7 @@ class Messages:
 
     # Messages
 
-    def publish(self, slot: Slot, message: bytes) -> int:
+    def publish(self, slot: Channel, message: bytes) -> int:
         """Returns how many subscribers there are. Raises Failure."""
         topic = topic_of(slot)
         check_message(message)
@@ -202,7 +202,7 @@ class Messages:
         slot = slot_of(event.sent.topic)
         self.tell(slot, event.sent.data, place)
 
-    def tell(self, slot: Slot, message: bytes, place: int | None = None) -> None:
+    def tell(self, slot: Channel, message: bytes, place: int | None = None) -> None:
         """Send a message to the subscribers of this node who have subscribed before that place."""
         name, data = bulk(slot[1]), bulk(message)
         if slot in self.here:

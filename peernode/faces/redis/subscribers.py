@@ -18,7 +18,7 @@ from peernode.protocol.membership.table import GONE, State
 from peernode.protocol.types import NodeId
 
 from ...api.api import Api
-from .topics import PATTERN, SUBSCRIBERS, Slot
+from .topics import PATTERN, SUBSCRIBERS, Channel
 
 TOLD_MAX = 50_000
 """Channels of one node that others hear of. It may have more, which are served and not counted elsewhere."""
@@ -48,20 +48,20 @@ _told = msgspec.msgpack.Decoder(Told)
 class Elsewhere:
     """What other nodes have told. `own` is what this node has to tell: how many subscribers each slot has."""
 
-    def __init__(self, api: Api, own: Callable[[], Mapping[Slot, int]], nursery: trio.Nursery) -> None:
+    def __init__(self, api: Api, own: Callable[[], Mapping[Channel, int]], nursery: trio.Nursery) -> None:
         self._api, self._own, self._nursery = api, own, nursery
-        self._counts: dict[Slot, dict[NodeId, int]] = {}
-        self._slots: dict[NodeId, dict[Slot, None]] = {}
+        self._counts: dict[Channel, dict[NodeId, int]] = {}
+        self._slots: dict[NodeId, dict[Channel, None]] = {}
         self._runs: dict[NodeId, int] = {}
         """The run of each node that has told this."""
         self.patterns: set[bytes] = set()
-        self._changed: dict[Slot, None] = {}
+        self._changed: dict[Channel, None] = {}
         self._tells_all = self._asks = True
         self._is_waiting = False
         self._next_s = 0.0
         self._tell_soon()
 
-    def count(self, slot: Slot) -> int:
+    def count(self, slot: Channel) -> int:
         counts = self._counts.get(slot)
         return sum(count for node, count in counts.items() if self._is_alive(node)) if counts else 0
 
@@ -92,7 +92,7 @@ class Elsewhere:
         for kind, name, count in told.counts:
             self._set(event.node, slots, (kind, name), count)
 
-    def _set(self, node: NodeId, slots: dict[Slot, None], slot: Slot, count: int) -> None:
+    def _set(self, node: NodeId, slots: dict[Channel, None], slot: Channel, count: int) -> None:
         if count and (slot in slots or len(slots) < TOLD_MAX):
             slots[slot] = None
             self._counts.setdefault(slot, {})[node] = count
@@ -120,7 +120,7 @@ class Elsewhere:
 
     # What this node tells
 
-    def changed(self, slot: Slot) -> None:
+    def changed(self, slot: Channel) -> None:
         """The number of subscribers here has changed."""
         self._changed[slot] = None
         self._tell_soon()

@@ -13,7 +13,7 @@ from ...api.event import AMONG_NODES
 from .reply import Failure
 
 CHANNEL, PATTERN, SHARD = "channel", "pattern", "shard"
-Slot = tuple[str, bytes]
+Channel = tuple[str, bytes]
 """What one can subscribe to: (kind, name)."""
 
 PREFIXES = {"redis/": CHANNEL, "redis-shard/": SHARD}
@@ -22,7 +22,7 @@ SUBSCRIBERS = f"{AMONG_NODES}redis-subscribers"
 PLAIN = " /:#@!$&'()*+,;=?[]{}"
 
 
-def topic_of(slot: Slot) -> str:
+def topic_of(slot: Channel) -> str:
     """Raises Failure."""
     kind, channel = slot
     try:
@@ -38,7 +38,7 @@ def topic_of(slot: Slot) -> str:
     return prefix + name
 
 
-def slot_of(topic: str) -> Slot:
+def slot_of(topic: str) -> Channel:
     """The channel that a topic stands for, which begins with one of PREFIXES."""
     prefix, _, name = topic.partition("/")
     return PREFIXES[f"{prefix}/"], unquote_to_bytes(name) if "%" in name else name.encode()

@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from peernode.protocol.effects import Entry
+from peernode.protocol.types import Slot
 
 from .command import Command
 from .numbers import integer
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from .server import Face
     from .session import Session
 
-Slot = tuple[int, bytes]
 
 SETTING = "tracking-table-max-keys"
 KEYS_MAX = 200_000

@@ -12,7 +12,7 @@ import msgspec
 from ...api.params import Params
 
 P = TypeVar("P", bound=Params)
-Read = Callable[[object], object]
+Conversion = Callable[[object], object]
 
 PLAIN = (bytes, str, int, bool)
 """A parameter that is of one of these, and comes as such, is what it seems."""
@@ -94,7 +94,7 @@ def bytes_fields(kind: type[Params]) -> tuple[str, ...]:
 
 
 @cache
-def lists(kind: type[Params]) -> tuple[tuple[str, Read], ...]:
+def lists(kind: type[Params]) -> tuple[tuple[str, Conversion], ...]:
     """The fields that are lists of what has to be read, too, and how each element is."""
     found = ((field.encode_name, reader_of(element_of(field.type))) for field in msgspec.structs.fields(kind))
     return tuple((name, read_one) for name, read_one in found if read_one is not None)
@@ -110,7 +110,7 @@ def element_of(kind: Any) -> Any:
     return inner[0] if get_origin(kind) in (list, tuple) else None
 
 
-def reader_of(kind: Any) -> Read | None:
+def reader_of(kind: Any) -> Conversion | None:
     """How an element of this type is read; None: as it comes."""
     if kind is bytes:
         return as_bytes

@@ -22,7 +22,7 @@ from peernode.protocol.commit.messages import (
 )
 from peernode.protocol.commit.part import stamp_of
 from peernode.protocol.commit.stragglers import QUESTION
-from peernode.protocol.commit.task import Change, Committed, ReadTask, Task, Undecided
+from peernode.protocol.commit.task import Committed, KeyWrite, ReadTask, Task, Undecided
 from peernode.protocol.commit.transaction import Header, Op, TxnId
 from peernode.protocol.effects import Entry
 from peernode.protocol.errors import Refused
@@ -51,7 +51,7 @@ def test_a_task_whose_time_is_over_is_not_begun() -> None:
     """A process that stood still goes on: the client has asked elsewhere since, and may have had its answer."""
     near: list[NodeId] = []
     bench = Bench(near=near)
-    bench.turn(lambda turn: bench.commit.begin(turn, Task("r", (), (Change((1, b"k"), b"v"),), 2.0)))
+    bench.turn(lambda turn: bench.commit.begin(turn, Task("r", (), (KeyWrite((1, b"k"), b"v"),), 2.0)))
 
     near += [B, C]
     bench.now_s += 5
@@ -64,7 +64,7 @@ def test_a_task_whose_time_is_over_is_not_begun() -> None:
 def test_only_those_who_hear_the_outcome_are_asked_to_accept() -> None:
     """A voter that was not asked to prepare is not drawn in later: nobody would wait for it before forgetting."""
     bench = Bench(near=(B,))
-    bench.turn(lambda turn: bench.commit.begin(turn, Task("r", (), (Change((1, b"k"), b"v"),), 2.0)))
+    bench.turn(lambda turn: bench.commit.begin(turn, Task("r", (), (KeyWrite((1, b"k"), b"v"),), 2.0)))
     (txid,) = [header.txid for header in bench.commit.coordinator.attempts]
 
     bench.hear(B, Vote(txid, 0, True))
@@ -103,7 +103,7 @@ def test_a_key_that_was_written_in_the_future_can_be_written_over() -> None:
     coordinator, voter = Bench(), Bench()
     for bench in (coordinator, voter):
         bench.board.stored = Entry(1, b"k", late, C, 1, 1, b"old")
-    task = Task("r", (), (Change((1, b"k"), b"new"),), 2.0)
+    task = Task("r", (), (KeyWrite((1, b"k"), b"new"),), 2.0)
     coordinator.turn(lambda turn: coordinator.commit.begin(turn, task))
     (stamp,) = [header.stamp for header in coordinator.commit.coordinator.attempts]
 
@@ -236,7 +236,7 @@ def test_writes_that_timed_out_wait_for_nothing() -> None:
     """One that lost its majority holds its key for as long as that is gone, and clients write on."""
     bench = Bench()
     for number in range(50):
-        task = Task(number, (), (Change((1, b"k"), b"v"),), 2.0)
+        task = Task(number, (), (KeyWrite((1, b"k"), b"v"),), 2.0)
         bench.turn(lambda turn, task=task: bench.commit.begin(turn, task))
         bench.pass_time(1.0)
     bench.pass_time(2.0)
@@ -304,7 +304,7 @@ def test_the_coordinator_knows_when_all_know() -> None:
 def test_nobody_waits_for_a_voter_that_was_not_asked() -> None:
     """Somebody else has finished a transaction of this node, and does not know that C was away from the beginning."""
     bench = Bench(near=(B,))
-    bench.turn(lambda turn: bench.commit.begin(turn, Task("r", (), (Change((1, b"k"), b"v"),), 2.0)))
+    bench.turn(lambda turn: bench.commit.begin(turn, Task("r", (), (KeyWrite((1, b"k"), b"v"),), 2.0)))
     (header,) = bench.commit.coordinator.attempts
 
     bench.hear(B, Outcome(header, True), Known([header.txid]))
@@ -335,7 +335,7 @@ def test_what_is_given_up_may_have_been_written(voters: tuple[NodeId, ...]) -> N
     """
     bench = Bench()
     bench.board.named = voters
-    bench.turn(lambda turn: bench.commit.begin(turn, Task("r", (), (Change((1, b"k"), b"v"),), 2.0)))
+    bench.turn(lambda turn: bench.commit.begin(turn, Task("r", (), (KeyWrite((1, b"k"), b"v"),), 2.0)))
     (header,) = bench.commit.coordinator.attempts
 
     bench.board.has_given_up = True
@@ -349,7 +349,7 @@ def test_voters_that_do_not_answer_are_not_called_busy() -> None:
     """They are there, and have lost their stores: who waits behind a transaction that cannot end is told why."""
     bench = Bench()
     bench.board.named = (B, C)
-    task = Task("r", (), (Change((1, b"k"), b"v"),), 2.0)
+    task = Task("r", (), (KeyWrite((1, b"k"), b"v"),), 2.0)
     for _ in range(2):
         bench.turn(lambda turn: bench.commit.begin(turn, task))
         bench.pass_time(3.0)
@@ -362,7 +362,7 @@ def test_voters_that_do_not_answer_are_not_called_busy() -> None:
 def test_a_retry_does_not_deny_what_it_repeats() -> None:
     """The first transaction of a request is in doubt: that its repetition wrote nothing is not the whole truth."""
     bench = Bench()
-    task = Task("r", (), (Change((1, b"k"), b"v"),), 2.0, request=b"r" * 16)
+    task = Task("r", (), (KeyWrite((1, b"k"), b"v"),), 2.0, request=b"r" * 16)
     bench.hear(B, Prepare(header_of(1, request=task.request), [[Op(b"k", None, True, b"v")]]))
 
     bench.turn(lambda turn: bench.commit.begin(turn, task))
@@ -379,7 +379,7 @@ def test_a_retry_does_not_deny_what_it_repeats() -> None:
 def test_a_retry_is_answered_when_what_it_repeats_is_here() -> None:
     """Another node has committed it: the client may read it here next, or show this node's token to others."""
     bench = Bench()
-    task = Task("r", (), (Change((1, b"k"), b"v"),), 2.0, request=b"r" * 16)
+    task = Task("r", (), (KeyWrite((1, b"k"), b"v"),), 2.0, request=b"r" * 16)
     first = header_of(1, request=task.request)
     bench.turn(lambda turn: bench.commit.begin(turn, task))
 

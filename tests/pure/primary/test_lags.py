@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from peernode.protocol.effects import Entry
 from peernode.protocol.primary.lags import TOLD_MAX, Lags
-from peernode.protocol.replica.store import Slot
 from peernode.protocol.turn import Turn
-from peernode.protocol.types import Instant, NodeId
+from peernode.protocol.types import Instant, NodeId, Slot
 from peernode.protocol.wire.fields import Heads
 
 STOCK = 7

@@ -6,7 +6,7 @@ from functools import partial
 from random import Random
 from typing import TYPE_CHECKING
 
-from peernode.protocol.commit.task import Change, Committed, Task
+from peernode.protocol.commit.task import Committed, KeyWrite, Task
 from peernode.protocol.keyspaces.epochs import Successor, encode, successor_key
 from peernode.protocol.keyspaces.names import SYSTEM_KEYSPACE
 from peernode.protocol.keyspaces.voters import Voter
@@ -49,7 +49,7 @@ class VoterChanges:
         names = " ".join(f"n{voter.node[0]}" for voter in voters)
         self._model.happened(f"{peer} is asked to let {names} vote on {keyspace} from epoch {epoch + 1} on")
         key = successor_key(keyspace, epoch + 1)
-        change = Change((SYSTEM_KEYSPACE, key), encode(Successor(voters)))
+        change = KeyWrite((SYSTEM_KEYSPACE, key), encode(Successor(voters)))
         peer.commit.begin(turn, Task(reply, (), (change,), TIMEOUT_S, None, (keyspace, epoch)))
 
     def _voters(self) -> tuple[Voter, ...]:

@@ -28,7 +28,6 @@ from peernode.protocol.commit.transaction import (
     Op,
     Record,
     Shard,
-    Slot,
     TxnId,
     majority,
     slots_of,
@@ -39,7 +38,7 @@ from peernode.protocol.keyspaces.epochs import decode as decode_successor
 from peernode.protocol.keyspaces.epochs import place_of
 from peernode.protocol.keyspaces.names import SYSTEM_KEYSPACE
 from peernode.protocol.keyspaces.voters import FIRST_EPOCH, Voter
-from peernode.protocol.types import NodeId
+from peernode.protocol.types import NodeId, Slot
 
 from .order import Event, find_cycle
 

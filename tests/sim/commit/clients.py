@@ -7,19 +7,19 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from peernode.protocol.commit.task import (
-    Change,
     Check,
     Committed,
     Conflicted,
     Found,
+    KeyWrite,
     ReadTask,
     Snapshot,
     Task,
     Undecided,
 )
-from peernode.protocol.commit.transaction import Slot
 from peernode.protocol.errors import Refused
 from peernode.protocol.turn import Turn
+from peernode.protocol.types import Slot
 
 from .peers import Peer
 from .trace import answer_text
@@ -113,7 +113,7 @@ class Client:
 
     def _write(self, checks: list[Check], changed: list[Slot]) -> None:
         name = f"{self._number}.{self._count}".encode()
-        changes = [Change(slot, None if self._random.random() < 0.15 else name) for slot in changed]
+        changes = [KeyWrite(slot, None if self._random.random() < 0.15 else name) for slot in changed]
         request = name.rjust(16, b"-") if self._random.random() < self._load.requests else None
         self._attempt(tuple(checks), tuple(changes), request, self._model.now)
 
@@ -129,7 +129,7 @@ class Client:
     def _attempt(
         self,
         checks: tuple[Check, ...],
-        changes: tuple[Change, ...],
+        changes: tuple[KeyWrite, ...],
         request: bytes | None,
         began_s: float,
         *,

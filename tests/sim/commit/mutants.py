@@ -26,12 +26,12 @@ from peernode.protocol.commit.seats import Seats
 from peernode.protocol.commit.spreading import Spreading
 from peernode.protocol.commit.succession import Succession
 from peernode.protocol.commit.task import Task
-from peernode.protocol.commit.transaction import Header, Instance, Op, Slot, TxnId
+from peernode.protocol.commit.transaction import Header, Instance, Op, TxnId
 from peernode.protocol.commit.voter import Voter
 from peernode.protocol.effects import Reply
 from peernode.protocol.errors import Refused
 from peernode.protocol.turn import Turn
-from peernode.protocol.types import NodeId
+from peernode.protocol.types import NodeId, Slot
 
 
 class Patch(msgspec.Struct, frozen=True):

@@ -13,7 +13,7 @@ from itertools import pairwise
 
 import msgspec
 
-from peernode.protocol.commit.transaction import Slot
+from peernode.protocol.types import Slot
 
 Node = Hashable
 Graph = dict[Node, list[Node]]

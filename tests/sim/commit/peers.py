@@ -12,13 +12,13 @@ from peernode.protocol.commit.commit import Commit
 from peernode.protocol.commit.messages import Steps
 from peernode.protocol.commit.seats import SEAT_RECORD, Seats
 from peernode.protocol.commit.task import Committed
-from peernode.protocol.commit.transaction import TXN_RECORD, Slot
+from peernode.protocol.commit.transaction import TXN_RECORD
 from peernode.protocol.effects import Entry, RecordRow, Reply, StoreRow
 from peernode.protocol.keyspaces.epochs import Epochs
 from peernode.protocol.keyspaces.names import SYSTEM_KEYSPACE
 from peernode.protocol.keyspaces.voters import STORE_ID_BYTES, Voter
 from peernode.protocol.turn import Say, Turn
-from peernode.protocol.types import CommitNumber, Instant, LinkId, NodeId
+from peernode.protocol.types import CommitNumber, Instant, LinkId, NodeId, Slot
 
 from .ambush import Point
 from .trace import told_row

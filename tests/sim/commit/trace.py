@@ -11,11 +11,12 @@ from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.commit.messages import Step
 from peernode.protocol.commit.seats import SEAT_RECORD
 from peernode.protocol.commit.task import Committed, Conflicted, Found, Snapshot, Undecided
-from peernode.protocol.commit.transaction import Header, Op, Record, Slot, TxnId
+from peernode.protocol.commit.transaction import Header, Op, Record, TxnId
 from peernode.protocol.effects import Entry, RecordRow, StoreRow
 from peernode.protocol.errors import Refused
 from peernode.protocol.keyspaces.epochs import place_of
 from peernode.protocol.keyspaces.names import SYSTEM_KEYSPACE
+from peernode.protocol.types import Slot
 
 from .checks import name_of
 

@@ -15,8 +15,8 @@ from random import Random
 from peernode.protocol.effects import Entry, HeadRow, MarkRow, RecordRow, Stage, StoreRow
 from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.protocol.replica.coverage import NOTHING, Coverage
-from peernode.protocol.replica.store import Origin, Slot
-from peernode.protocol.types import CommitNumber, NodeId
+from peernode.protocol.replica.store import Origin
+from peernode.protocol.types import CommitNumber, NodeId, Slot
 from peernode.store.reader import Reader
 
 KEYSPACES = (1, (1 << 63) - 1)

@@ -16,8 +16,8 @@ from peernode.protocol.keyspaces.names import HIDDEN, VERSIONS
 from peernode.protocol.membership.table import State
 from peernode.protocol.replica.coverage import NOTHING
 from peernode.protocol.replica.entry import DIGEST_MODULUS, item_hash
-from peernode.protocol.replica.store import Origin, Slot
-from peernode.protocol.types import Instant
+from peernode.protocol.replica.store import Origin
+from peernode.protocol.types import Instant, Slot
 
 if TYPE_CHECKING:
     from .hosts import Host

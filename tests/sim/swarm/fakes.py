@@ -14,8 +14,8 @@ from itertools import pairwise
 
 from peernode.protocol.effects import Entry, HeadRow, MarkRow, RecordRow, StoreRow
 from peernode.protocol.replica.coverage import NOTHING, Coverage
-from peernode.protocol.replica.store import Origin, Slot
-from peernode.protocol.types import ClusterId, Grant, NodeId, Tie
+from peernode.protocol.replica.store import Origin
+from peernode.protocol.types import ClusterId, Grant, NodeId, Slot, Tie
 
 
 class Authority:

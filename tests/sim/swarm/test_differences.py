@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.effects import Entry
 from peernode.protocol.inputs import Delete, Put
-from peernode.protocol.replica.store import Slot
+from peernode.protocol.types import Slot
 
 from .drills import settled
 from .fakes import Disk

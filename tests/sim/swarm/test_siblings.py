@@ -22,7 +22,7 @@ from peernode.protocol.outcomes import Created, Written
 from peernode.protocol.requests.deciding import Deciding
 from peernode.protocol.requests.reading import Page
 from peernode.protocol.requests.versions import Seen, Shown, Version, Versions, rows_of
-from peernode.protocol.requests.watcher import Place, Watcher
+from peernode.protocol.requests.watcher import Watcher, WatchPlace
 
 from .catching import Patch, assert_one_trips
 from .checks import require
@@ -43,7 +43,7 @@ class Follower:
 
     def __init__(self) -> None:
         self.known: dict[bytes, Entry] = {}
-        self._place: Place | None = None
+        self._place: WatchPlace | None = None
         self._watcher: Watcher | None = None
         self._life = 0
 

@@ -11,7 +11,7 @@ import pytest
 
 from peernode.protocol.membership.table import GONE
 from peernode.protocol.node import Node
-from peernode.protocol.requests.watcher import News, Place, Watcher
+from peernode.protocol.requests.watcher import News, Watcher, WatchPlace
 
 from .catching import assert_caught
 from .hosts import Plan, plan_of
@@ -69,7 +69,7 @@ class BelievesItsNumbers(Watching):
 
     kind = Watcher
 
-    def can_go_on(self, place: Place) -> bool:
+    def can_go_on(self, place: WatchPlace) -> bool:
         return True
 
 

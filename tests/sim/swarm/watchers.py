@@ -15,7 +15,7 @@ from peernode.protocol.life import by_run
 from peernode.protocol.replica.coverage import NOTHING
 from peernode.protocol.replica.folds import KEY_BEGIN, Folds
 from peernode.protocol.replica.replica import RESERVED_MARK, Block
-from peernode.protocol.requests.watcher import Place, Watcher
+from peernode.protocol.requests.watcher import Watcher, WatchPlace
 from peernode.protocol.wire.fields import COUNTER_MAX
 
 from .checks import require
@@ -38,7 +38,7 @@ class Client:
     def __init__(self, name: str, pace: float) -> None:
         self.name, self.pace = name, pace
         self.known: Known = {}
-        self.place: Place | None = None
+        self.place: WatchPlace | None = None
         self.watcher: Watcher | None = None
         self.host: Host | None = None
         self.life = 0
