@@ -42,9 +42,13 @@ DONE = re.compile(r"\n?\x1e(\d+)\x1e\n")
 
 README, GUIDE, OPERATING, SOCKET = "README.md", "docs/guide.md", "docs/operating.md", "docs/socket.md"
 REDIS = "docs/redis.md"
-SECTIONS = {
+GUIDE_PAGES = [
+    f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / GUIDE).read_text(), re.M)
+]
+SECTIONS: dict[str, tuple[str | None, ...]] = {
     README: ("Quick start",),
-    GUIDE: ("Guide",),
+    GUIDE: ("To begin", "Breaking it on purpose"),
+    **dict.fromkeys(GUIDE_PAGES, (None,)),
     OPERATING: ("Other machines", "As a service", "Backup"),
     SOCKET: ("Python, with nothing but msgpack", "Node.js"),
     REDIS: ("Start",),
@@ -56,7 +60,10 @@ AT_HOME = "export HOME=$PWD; unset PEERNODE_HOME XDG_STATE_HOME"
 
 def test_every_block_is_run() -> None:
     """No block stands outside the sections that these tests run, and no page is left out."""
-    pages = [README, *(f"docs/{page.name}" for page in sorted((ROOT / "docs").glob("*.md")))]
+    pages = [
+        README,
+        *(str(page.relative_to(ROOT)) for it in ("docs", "docs/guide") for page in (ROOT / it).glob("*.md")),
+    ]
     run = {
         page: [b for section in sections for b in blocks_of(page, section)]
         for page, sections in SECTIONS.items()
@@ -77,7 +84,11 @@ def test_guide(tmp_path: Path) -> None:
     with shell_in(tmp_path) as shell:
         shell.run(AT_HOME)
         try:
-            play(GUIDE, "Guide", shell, {})
+            known: dict[str, str] = {}
+            play(GUIDE, "To begin", shell, known)
+            for page in GUIDE_PAGES:
+                play(page, None, shell, known)
+            play(GUIDE, "Breaking it on purpose", shell, known)
         finally:
             shell.run("bin/peernode cluster down --purge")
 
@@ -197,7 +208,7 @@ def steps_of(block: Block) -> list[Step]:
     return steps
 
 
-def play(page: str, section: str, shell: Shell, known: dict[str, str]) -> None:
+def play(page: str, section: str | None, shell: Shell, known: dict[str, str]) -> None:
     """Run a section; `known` are the words that its placeholders stand for already."""
     for block in blocks_of(page, section):
         if block.language == "console":
