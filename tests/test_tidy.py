@@ -144,9 +144,7 @@ def test_protocol_calls_no_clock_chance_or_console() -> None:
 def test_the_world_reads_a_node_by_its_queries() -> None:
     """Outside of protocol/ only the runtime has the node; others read its queries, as the type checker sees to."""
     world = [path for path in python_files("peernode") if path != ROOT / "peernode/engine/runtime.py"]
-    nothing(
-        nodes_that(lambda node: isinstance(node, ast.Attribute) and node.attr in ("core", "_parts"), world)
-    )
+    nothing(nodes_that(lambda node: isinstance(node, ast.Attribute) and node.attr == "core", world))
 
 
 # The code

@@ -209,11 +209,11 @@ def steps_of(block: Block) -> list[Step]:
 
 
 def play(page: str, section: str | None, shell: Shell, known: dict[str, str]) -> None:
-    """Run a section; `known` are the words that its placeholders stand for already."""
+    """Run a section; `known` are the words that its placeholders stand for, and it adds to them."""
     for block in blocks_of(page, section):
         if block.language == "console":
             for step in steps_of(block):
-                known = take(step, shell, known)
+                known |= take(step, shell, known)
         else:
             name = FILE_NAME.match(block.lines[0])
             assert name, f"a block of {block.language} without a file name: {block.lines[0]}"
