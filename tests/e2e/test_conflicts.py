@@ -300,7 +300,8 @@ def test_equal_values_are_no_conflict(daemons: Daemons) -> None:
         other.put("again", "w")
         put_apart(daemons, "differs")
         one.get("same", after=other.token())
-        other.put("again", "v")
+        wait_until(lambda: "again" in undecided(one))
+        other.put("again", {b"v": "w", b"w": "v"}[other.get("again").value])  # what had lost
         wait_until(lambda: undecided(one).keys() == {"differs"})
         assert one.get("same", **NOTES).value == b"v"
         one.put("same", "next", **NOTES)

@@ -63,7 +63,7 @@ def test_the_keyspace_of_locks_is_not_created_by_who_is_still_catching_up() -> N
     """It may exist for long, and a second one would end all locks. So would one of a joiner that has met nobody."""
     rig, b = Rig(), Peer("b")
     told: list[Any] = []
-    api = cast(Api, SimpleNamespace(node=rig.node, dispatch=told.append))
+    api = cast(Api, SimpleNamespace(node=rig.node.queries, dispatch=told.append))
 
     rig.start("b:1")
     ensure_keyspace(api, lambda: None, told.append)
@@ -329,7 +329,7 @@ def test_a_member_that_is_dropped_as_soon_as_it_is_heard_of_is_told() -> None:
     forgotten = peer.says(Forgotten([(gone.node_id, gone.run, 1)]))
     effects = rig.receive(peer, gone.announces(1, left=True), forgotten)
     (change,) = [effect for effect in of(effects, MemberChanged) if effect.node == gone.node_id]
-    api = cast(Api, SimpleNamespace(node=rig.node, now=lambda: rig.now))
+    api = cast(Api, SimpleNamespace(node=rig.node.queries, now=lambda: rig.now))
     assert change_view(api, change)["name"] == "c"
 
 
@@ -339,7 +339,7 @@ def test_who_was_dropped_keeps_its_name() -> None:
     rig.join(peer)
     rig.receive(peer, gone.announces(left=True), peer.says(Forgotten([(gone.node_id, gone.run, 0)])))
     assert gone.node_id in rig.node.parts.membership.table.forgotten
-    api = cast(Api, SimpleNamespace(node=rig.node))
+    api = cast(Api, SimpleNamespace(node=rig.node.queries))
     assert name_of(api, gone.node_id) == "c"
     assert streams_of(api, [("c", gone.run, 7)]) == {(gone.node_id, gone.run): 7}
 
@@ -353,7 +353,7 @@ def test_a_voter_that_cannot_vote_any_more_is_no_health(change: dict[str, object
     rig.catch_up(b)
     rig.handle(CreateKeyspace(None, "bank", "coordinated", ("me", "b", "c")))
     rig.commit()
-    api = cast(Api, SimpleNamespace(node=rig.node, now=lambda: rig.now))
+    api = cast(Api, SimpleNamespace(node=rig.node.queries, now=lambda: rig.now))
 
     rig.receive(c, c.announces(1, **change))
     expected = ["c cannot vote on the keyspace bank"] if change else []

@@ -61,9 +61,8 @@ def recorded(tell: Callable[[str], None]) -> Callable[..., object]:
     class Recorded(Node):
         def finish(self, turn: Turn) -> list[Effect]:
             effects = super().finish(turn)
-            tell(
-                f"{turn.now.mono_s:.6f} {self.parts.config.name} until {self.deadline_s:.6f}: {values_of(effects)}"
-            )
+            name = getattr(self, "parts", self).config.name  # a released node is its parts
+            tell(f"{turn.now.mono_s:.6f} {name} until {self.deadline_s:.6f}: {values_of(effects)}")
             return effects
 
     return Recorded

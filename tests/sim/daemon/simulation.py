@@ -156,7 +156,7 @@ class Held:
     deadline_s = float("inf")
 
     def __init__(self, runtime: Runtime) -> None:
-        self.node, self.dispatch = runtime.node, runtime.dispatch
+        self.node, self.dispatch = runtime.core, runtime.dispatch
         self.events: list[Event] = []
 
     def __getattr__(self, name: str) -> object:
@@ -231,13 +231,13 @@ class Host:
         if self.is_up and self._runtime is not None and not self._stood_by:
             self._stood_by = held = Held(self._runtime)
             self._runtime.dispatch = held.events.append  # type: ignore[method-assign]
-            self._runtime.node = held  # type: ignore[assignment]
+            self._runtime.core = held  # type: ignore[assignment]
 
     def resume(self) -> None:
         """All that came meanwhile is decided now."""
         held, self._stood_by = self._stood_by, None
         if held is not None and self.is_up:
-            self.runtime.dispatch, self.runtime.node = held.dispatch, held.node  # type: ignore[method-assign]
+            self.runtime.dispatch, self.runtime.core = held.dispatch, held.node  # type: ignore[method-assign]
             for event in held.events:
                 self._dispatch(event)
 

@@ -14,6 +14,16 @@ from .hosts import Plan
 from .swarm import Swarm
 
 DRILL_SEEDS = range(10)
+LIKELY = {
+    "ContinuesItsRow": 18,
+    "continues_its_row": 19,
+    "CutsAtTheEnd": 5,
+    "LeavesTheDead": 36,
+    "PullsNothing": 5,
+    "SeesNothingAcrossGaps": 5,
+    "the_others_are_forgotten": 5,
+}
+"""The seed that caught a mutant last, where that was a late one: it is tried first. `bin/test -rP` prints them."""
 Patch = Callable[[pytest.MonkeyPatch], None]
 
 
@@ -33,11 +43,12 @@ def assert_drill_catches(
 
 def assert_one_trips(mutant: str, check: str, seeds: Iterable[int], play: Callable[[int], None]) -> None:
     tripped: list[str] = []
-    for seed in seeds:
+    for seed in sorted(seeds, key=lambda it: it != LIKELY.get(mutant)):
         try:
             play(seed)
         except Violation as violation:
             tripped.append(str(violation).splitlines()[0])
             if tripped[-1].startswith(check):
+                print(f"{mutant} is caught by seed {seed}")
                 return
     pytest.fail(f"{mutant} does not trip {check}; it tripped: {sorted(set(tripped))[:5]}")

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 import pytest
 
-from peernode.protocol.node import Node
+from peernode.protocol.queries import Queries
 from peernode.protocol.replica.first_sync import FirstSync
 from peernode.protocol.requests.defining import Defining
 
@@ -22,7 +22,7 @@ def who_forgot_all_guesses(patch: pytest.MonkeyPatch) -> None:
 
 def the_others_are_forgotten(patch: pytest.MonkeyPatch) -> None:
     """Nothing is kept outside the store: a founder that has lost it believes that it is alone."""
-    patch.setattr(Node, "others", None)
+    patch.setattr(Queries, "others", None)
 
 
 def nobody_drops(patch: pytest.MonkeyPatch) -> None:

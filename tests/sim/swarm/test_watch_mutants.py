@@ -11,7 +11,7 @@ import pytest
 
 from peernode.protocol.membership.table import GONE
 from peernode.protocol.node import Node
-from peernode.protocol.requests.watcher import News, Watcher, WatchPlace
+from peernode.protocol.requests.watcher import News, Watcher
 
 from .catching import assert_caught
 from .hosts import Plan, plan_of
@@ -25,8 +25,9 @@ class Watching(Node):
 
     kind: type[Watcher]
 
-    def watcher(self, *args: Any, **options: Any) -> Watcher:
-        return self.kind(self.parts.changes, *args, **options)
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.queries.watcher = lambda *args, **options: self.kind(self.parts.changes, *args, **options)
 
 
 class TakesAnyPlaceAsExact(Watching):
@@ -69,8 +70,9 @@ class BelievesItsNumbers(Watching):
 
     kind = Watcher
 
-    def can_go_on(self, place: WatchPlace) -> bool:
-        return True
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        self.queries.can_go_on = lambda place: True
 
 
 def set_back(_: int) -> Plan:
