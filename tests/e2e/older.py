@@ -6,11 +6,9 @@ the same dependencies, else in one that its own bootstrap makes (which needs a p
 
 from __future__ import annotations
 
-import io
 import os
 import subprocess
 import sys
-import tarfile
 from pathlib import Path
 from typing import NoReturn
 
@@ -59,8 +57,11 @@ def code_of(commit: str, folder: Path) -> str:
 
 def take_out(commit: str, folder: Path, *paths: str) -> None:
     """Put the files of a commit into this folder: all, or those below these paths. Raises NoHistory."""
-    with tarfile.open(fileobj=io.BytesIO(git("archive", commit, *paths))) as content:
-        content.extractall(folder, filter="data")
+    archive = git("archive", commit, *paths)
+    folder.mkdir(parents=True, exist_ok=True)
+    subprocess.run(
+        ["tar", "-x", "-C", folder], input=archive, check=True
+    )  # tarfile has filters from 3.11.4 on
 
 
 def git(*arguments: str) -> bytes:

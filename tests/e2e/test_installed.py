@@ -6,19 +6,17 @@ names that, which Python reads only in an environment's own site-packages.
 
 from __future__ import annotations
 
-import io
 import json
 import subprocess
 import sys
 import sysconfig
-import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from .daemons import environment
-from .older import ROOT, NoHistory, git
+from .older import ROOT, NoHistory, take_out
 
 PROTOCOL = {
     "protocol/__init__.py": "OWNER = 'a stranger'\n",
@@ -76,11 +74,9 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> str:
     """
     folder = tmp_path_factory.mktemp("repository")
     try:
-        archive = git("archive", "HEAD")
+        take_out("HEAD", folder)
     except NoHistory as why:
         pytest.skip(str(why))
-    with tarfile.open(fileobj=io.BytesIO(archive)) as content:
-        content.extractall(folder, filter="data")
     somebody = ("-c", "user.name=somebody", "-c", "user.email=somebody@localhost")
     for command in (("init",), ("add", "--all"), (*somebody, "commit", "--message", "all")):
         run("git", *command, home=folder)
