@@ -40,10 +40,11 @@ class Several(Wires):
     def of(self, node: str) -> Wires:
         """Those to one node. Raises PeernodeError."""
         self.check()
-        known = self._each.get(node)
-        return known or self._each.setdefault(
-            node, Wires(self._cluster.path_of(node), self._timeout_s, PATIENCE, self._cluster.route.session)
-        )
+        if (known := self._each.get(node)) is None:
+            made = Wires(self._cluster.path_of(node), self._timeout_s, PATIENCE, self._cluster.route.session)
+            if (known := self._each.setdefault(node, made)) is not made:  # another thread was faster
+                made.close()
+        return known
 
     def for_calls(self) -> Wire:
         return self._with_any(connected)
