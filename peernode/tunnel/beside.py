@@ -48,23 +48,34 @@ class Beside:
 
     def __init__(self, credential: Credential) -> None:
         self._credential = credential
-        self._following = Own(self._follow)
+        self._carried: Own[dict[socket.socket, trio.CancelScope]] = Own(dict)
+        """Its connections, each with the scope in which the members are followed."""
         self._file = Own(self._open_file)
 
     def connect(self) -> socket.socket:
-        self._following()
         near, far = socket.socketpair()
         process.sockets.add(near)
         process.sockets.add(far)
-        start_soon(partial(carry, self._credential, far))
+        start_soon(partial(self._carry, far))
         return near
 
     def file(self) -> Path:
         return self._file()
 
-    def _follow(self) -> bool:
-        start_soon(partial(follow_members, self._credential))
-        return True
+    async def _carry(self, far: socket.socket) -> None:
+        """Members are followed only while there is a connection: a program that has closed all dials nobody."""
+        carried = self._carried()
+        if (following := next(iter(carried.values()), None)) is None:
+            start_soon(partial(self._follow, following := trio.CancelScope()))
+        carried[far] = following
+        await carry(self._credential, far)
+        del carried[far]
+        if not carried:
+            following.cancel()
+
+    async def _follow(self, following: trio.CancelScope) -> None:
+        with following:
+            await follow_members(self._credential)
 
     def _open_file(self) -> Path:
         folder, owner = tempfile.mkdtemp(prefix="peernode-"), this_process()

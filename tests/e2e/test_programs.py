@@ -193,6 +193,14 @@ def test_a_program_follows_the_members(daemons: Daemons, elsewhere: Path) -> Non
             node.status()
 
 
+def test_a_program_that_has_closed_its_clients_calls_nobody(daemons: Daemons, elsewhere: Path) -> None:
+    """It would go on dialling for as long as it runs."""
+    a = daemons("a").start()
+    with peernode.connect_sync(ticket=invited(daemons, "--client")):
+        wait_until(lambda: a.log.read_text().count("program.connected") == 2)
+    wait_until(lambda: a.log.read_text().count("program.disconnected") == 2)
+
+
 FORKING = """
 import os, signal, sys, peernode
 
