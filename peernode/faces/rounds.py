@@ -76,7 +76,8 @@ class Rounds(ABC, Generic[C]):
     def begin_round(self) -> None:
         now_s = self._now()
         if now_s > self._until_s + STANDSTILL_S:
-            self._away_s = self._until_s - CLIENTS_BURST_S, now_s
+            # From a little before the last round: the kernel tells the age of a request in ticks of up to 10 ms.
+            self._away_s = self._until_s - 2 * CLIENTS_BURST_S, now_s
         self._until_s = now_s + CLIENTS_BURST_S
 
     def end_round(self) -> None:

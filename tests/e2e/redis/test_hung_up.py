@@ -29,6 +29,7 @@ def test_what_lay_while_the_node_stood_still_is_not_begun(daemons: Daemons) -> N
 
     assert count() == b":1\r\n"
     os.kill(node.pid, signal.SIGSTOP)
+    os.waitpid(node.pid, os.WUNTRACED)
     with socket.create_connection(("127.0.0.1", port)) as redis, socket.socket(socket.AF_UNIX) as local:
         redis.sendall(b"INCR n\r\n")
         local.connect(str(node.folder / "sock"))
