@@ -31,7 +31,7 @@ def test_a_session_lives_on_while_it_is_used(pair: Daemons) -> None:
         found = on_a.get("session")
         assert (found.value, found.modified_ms) == (written.value, written.modified_ms)
         assert on_a.touch("session", 0.2)
-        wait_until(lambda: on_b.get("session") is None)
+        wait_until(lambda: on_b.get("session") is None and on_a.get("session") is None)  # each by its clock
         assert not on_a.touch("session", 10)
 
 
