@@ -56,7 +56,7 @@ def status(api: Api, _: NoParams, answer: Answer[Status]) -> None:
             "received_bytes": api.runtime.traffic.received,
             "sent_bytes": api.runtime.traffic.sent,
             "clock": clock_view(api),
-            "store": "full" if why_full(api) else "ok",
+            "store": "full" if api.runtime.why_full() else "ok",
             "sync_ms": round(api.runtime.disk.sync_s * 1000, 3),
             "disk_bytes": disk_bytes,
             "used_bytes": used_bytes,
@@ -100,7 +100,7 @@ def health(api: Api, _: NoParams, answer: Answer[Health]) -> None:
     reasons += [
         (MENDED if is_mended else DIFFERS).format(name=name_of(api, it)) for it, is_mended in differing
     ]
-    if why := why_full(api):
+    if why := api.runtime.why_full():
         reasons.append(f"the store takes no writes, or small ones only: {why}")
     if api.runtime.disk.is_slow:
         reasons.append(
@@ -108,10 +108,6 @@ def health(api: Api, _: NoParams, answer: Answer[Health]) -> None:
         )
     reasons += [f"{trouble}; when that is known: peernode health --seen" for trouble in troubles(api)]
     answer({"healthy": not reasons, "reasons": reasons})
-
-
-def why_full(api: Api) -> str:
-    return api.node.store_failed or api.runtime.disk.why_full()
 
 
 def skew_text(api: Api, skew: Skew) -> str:

@@ -29,10 +29,11 @@ from ..client.calls import DataCalls
 from ..client.cluster import ClusterCalls
 from ..client.errors import NotFound, PeernodeError
 from ..client.heard import HeardChanges, HeardEvents, HeardKeys, HeardMembers
-from ..client.lock import Lease, extend, lease_time_s, retry_s
+from ..client.lock import Lease, extend, retry_s
 from ..client.methods import Bytes, Level, Request
 from ..client.presence import Presence
 from ..client.tunnels import file_of
+from ..clocks import boot_time_s
 from .connection import Connection
 from .handlers import Handler, Handlers
 from .lock import kept
@@ -246,7 +247,7 @@ class AsyncClient(DataCalls, ClusterCalls, Awaiting):
         """
         until_s = time.monotonic() + wait
         while True:
-            asked_s = lease_time_s()
+            asked_s = boot_time_s()
             try:
                 return Lease(name, ttl, await self._wire.result_of(methods.acquire(name, ttl)), asked_s)
             except PeernodeError as refused:
@@ -254,7 +255,7 @@ class AsyncClient(DataCalls, ClusterCalls, Awaiting):
 
     async def renew(self, lease: Lease) -> None:
         """Keep a lock for another `ttl` seconds from now. Raises Conflict when it was lost."""
-        asked_s = lease_time_s()
+        asked_s = boot_time_s()
         await self._wire.result_of(methods.renew(lease))
         extend(lease, asked_s)
 

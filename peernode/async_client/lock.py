@@ -9,7 +9,8 @@ import anyio
 
 from ..client import methods
 from ..client.errors import Conflict, PeernodeError
-from ..client.lock import Lease, end, extend, lease_time_s, next_renewal_s
+from ..client.lock import Lease, end, extend, next_renewal_s
+from ..clocks import boot_time_s
 from .connection import Connection
 from .tasks import scope_with_tasks
 
@@ -31,7 +32,7 @@ async def keep(wire: Connection, lease: Lease, lost: list[Conflict], block: anyi
     failure: PeernodeError | None = None
     while (pause_s := next_renewal_s(lease, failure)) is not None:
         await anyio.sleep(pause_s)
-        asked_s = lease_time_s()
+        asked_s = boot_time_s()
         try:
             with anyio.move_on_after(lease.left_s):
                 await wire.result_of(methods.renew(lease))

@@ -12,9 +12,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from ..clocks import boot_time_s
 from . import methods
 from .errors import Conflict, PeernodeError
-from .lock import Lease, end, extend, lease_time_s, next_renewal_s
+from .lock import Lease, end, extend, next_renewal_s
 from .wire import Wire
 
 
@@ -68,7 +69,7 @@ def give_back(path: Path, timeout_s: float, lease: Lease) -> None:
 
 def renew(path: Path, timeout_s: float, lease: Lease) -> PeernodeError | None:
     """Renew `lease` once. Returns what has gone wrong, if anything."""
-    asked_s = lease_time_s()
+    asked_s = boot_time_s()
     try:
         with Wire(path, timeout_s=timeout_s) as wire:
             wire.result_of(methods.renew(lease))

@@ -2,6 +2,7 @@
 
 import time
 
+from ..clocks import boot_time_s
 from .errors import Conflict, PeernodeError, of_another_process
 from .process import this_process
 
@@ -13,12 +14,6 @@ RENEWALS = 3
 """How often a lease is renewed within its time: two renewals in a row may fail."""
 RENEW_AGAIN_S = 0.05
 """The pause after a renewal that failed."""
-BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-
-
-def lease_time_s() -> float:
-    """The clock of leases. It goes on while this machine sleeps, as those of the others do: see clock_gettime(2)."""
-    return time.clock_gettime(BOOT_CLOCK)
 
 
 class Lease:
@@ -47,7 +42,7 @@ class Lease:
     def left_s(self) -> float:
         """Seconds until others may take the lock; 0 or less: it is over."""
         self.check()
-        return self.until_s - lease_time_s()
+        return self.until_s - boot_time_s()
 
     @property
     def renewal_s(self) -> float:
@@ -64,13 +59,13 @@ def next_renewal_s(lease: Lease, failure: PeernodeError | None) -> float | None:
 
 
 def extend(lease: Lease, asked_s: float) -> None:
-    """A renewal that was sent at `asked_s`, by `lease_time_s`, has succeeded."""
+    """A renewal that was sent at `asked_s`, by `boot_time_s`, has succeeded."""
     lease.until_s = asked_s + lease.ttl_s
 
 
 def end(lease: Lease, failure: PeernodeError | None) -> Conflict:
     """End a lease that is lost. Returns what to tell its holder."""
-    lease.until_s = min(lease.until_s, lease_time_s())
+    lease.until_s = min(lease.until_s, boot_time_s())
     why = f": {failure.message}" if failure else ""
     return Conflict(f"the lock {lease.name!r} was lost{why}", hint=failure.hint if failure else "")
 

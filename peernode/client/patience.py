@@ -93,4 +93,5 @@ FIRST_LOOK = Request[object]("kv.scan", {"prefix": b"", "limit": 1})
 
 
 def is_early(answer: object) -> TypeGuard[PeernodeError]:
+    """Whether a node has refused something because its first sync is not over."""
     return isinstance(answer, PeernodeError) and "unsynced" in answer.details

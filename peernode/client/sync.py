@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
+from ..clocks import boot_time_s
 from . import bulk, methods
 from .answers import (
     Conflicts,
@@ -28,7 +29,7 @@ from .errors import NotFound, PeernodeError
 from .events import Events
 from .heard import HeardChanges, HeardEvents, HeardKeys, HeardMembers
 from .keeper import kept
-from .lock import Lease, extend, lease_time_s, retry_s
+from .lock import Lease, extend, retry_s
 from .methods import TIMEOUT_S, Bytes, Level, Request, T
 from .notices import Notices
 from .patience import PATIENCE, Patience
@@ -260,7 +261,7 @@ class Client(DataCalls, ClusterCalls, Blocking):
         """
         until_s = time.monotonic() + wait
         while True:
-            asked_s = lease_time_s()
+            asked_s = boot_time_s()
             try:
                 return Lease(name, ttl, self._result_of(methods.acquire(name, ttl)), asked_s)
             except PeernodeError as refused:
@@ -268,7 +269,7 @@ class Client(DataCalls, ClusterCalls, Blocking):
 
     def renew(self, lease: Lease) -> None:
         """Keep a lock for another `ttl` seconds from now. Raises Conflict when it was lost."""
-        asked_s = lease_time_s()
+        asked_s = boot_time_s()
         self._result_of(methods.renew(lease))
         extend(lease, asked_s)
 

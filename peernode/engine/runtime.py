@@ -251,6 +251,10 @@ class Runtime:
             case Broken(error):
                 self._nursery.start_soon(stop_because, error)
 
+    def why_full(self) -> str:
+        """Why the store takes no writes, or small ones only; empty: it has room."""
+        return self.node.store_failed or self.disk.why_full()
+
     def store_bytes(self) -> tuple[int, int]:
         """The size of the database, and how much of it is in use."""
         return self._reader.sizes()

@@ -12,8 +12,7 @@ import trio
 
 from peernode.protocol.types import Instant
 
-BOOT_CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
-"""Only Linux tells the two apart; its monotonic clock stands still while the machine sleeps."""
+from ..clocks import boot_time_s
 
 
 class World(Protocol):
@@ -48,7 +47,7 @@ class RealWorld:
     """The clocks and randomness of this machine. `trio.current_time` is the monotonic clock: time-outs follow it."""
 
     def now(self) -> Instant:
-        return Instant(trio.current_time(), time.time_ns() // 1_000_000, time.clock_gettime(BOOT_CLOCK))
+        return Instant(trio.current_time(), time.time_ns() // 1_000_000, boot_time_s())
 
     def entropy(self, size: int) -> bytes:
         return os.urandom(size)

@@ -17,6 +17,7 @@ from typing import Any, Generic, Literal, NamedTuple, TypeVar
 from ..catalogue import CATALOGUE, Kind
 from ..client.errors import UNSENT, Closed, NoDaemon, PeernodeError
 from ..client.methods import Request
+from ..client.patience import is_early
 from ..client.process import Own
 from ..client.session import BEHIND, Session
 from ..services.balance import Balancer, LeastInFlight, NoNode, RoundRobin, Weighted
@@ -191,7 +192,7 @@ def takes_no_token(answer: object) -> bool:
 
 def lacks_something(answer: object) -> bool:
     """Whether a node has carried out nothing for want of what another one may have."""
-    return is_behind(answer) or (isinstance(answer, PeernodeError) and "unsynced" in answer.details)
+    return is_behind(answer) or is_early(answer)
 
 
 def is_behind(answer: object) -> bool:

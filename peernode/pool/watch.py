@@ -43,12 +43,8 @@ class Watch:
     @property
     def health(self) -> Health:
         """An answer that is overdue says as much as one that comes late."""
-        if not self._background.has_begun:
-            self._found, self.is_behind, self.is_gone = (
-                "unknown",
-                False,
-                False,
-            )  # it may be from before a fork
+        if not self._background.has_begun:  # what is known may be from before a fork
+            self._found, self.is_behind, self.is_gone = "unknown", False, False
             self._background.go_on()
         process, asked_s = self._asked or (None, 0.0)
         is_overdue = time.monotonic() - asked_s > DEGRADED_S and process == this_process()

@@ -124,20 +124,15 @@ def test_an_expelled_program_is_cut_off_everywhere(
             node.get("k")
 
 
+def tunnel_at(path: Path, daemons: Daemons) -> list[str | Path]:
+    return [sys.executable, "-P", "-m", "peernode", "tunnel", "--ticket", invited(daemons, "--client"), path]
+
+
 def test_a_tunnel_serves_programs_in_any_language(daemons: Daemons, elsewhere: Path, tmp_path: Path) -> None:
     """It is a local socket like that of a node."""
     daemons("a").start()
     path = tmp_path / "tunnel.sock"
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "peernode",
-        "tunnel",
-        "--ticket",
-        invited(daemons, "--client"),
-        path,
-    ]
+    command = tunnel_at(path, daemons)
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as tunnel:
         assert tunnel.stderr is not None
         assert "ready; use it with: --socket" in tunnel.stderr.readline()
@@ -272,16 +267,7 @@ def test_a_tunnel_outlives_its_terminal_under_nohup(
     """And a second one at the same place leaves it alone."""
     daemons("a").start()
     path = tmp_path / "tunnel.sock"
-    command = [
-        sys.executable,
-        "-P",
-        "-m",
-        "peernode",
-        "tunnel",
-        "--ticket",
-        invited(daemons, "--client"),
-        path,
-    ]
+    command = tunnel_at(path, daemons)
     with subprocess.Popen(["nohup", *command], stdout=subprocess.PIPE, stderr=subprocess.PIPE) as tunnel:
         try:
             wait_until(lambda: b"ready" in tunnel.stderr.readline())

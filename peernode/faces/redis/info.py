@@ -118,9 +118,7 @@ def persistence(session: Session) -> dict[str, object]:
         "rdb_bgsave_in_progress": 0,
         "rdb_last_bgsave_status": "ok",
         "aof_enabled": 1,
-        "aof_last_write_status": "err"
-        if node.store_failed or session.face.api.runtime.disk.why_full()
-        else "ok",
+        "aof_last_write_status": "err" if session.face.api.runtime.why_full() else "ok",
     }
 
 

@@ -38,9 +38,9 @@ def method_of(name: str) -> Method:
     return Method(attrgetter(params)(module), offered, bool(outlet))
 
 
-METHODS = {name: method_of(name) for name in CATALOGUE if name not in FOR_TESTS}
 FAULT_METHODS = {name: method_of(name) for name in CATALOGUE}
 """Those of a daemon with a fault point."""
+METHODS = {name: method for name, method in FAULT_METHODS.items() if name not in FOR_TESTS}
 
 
 def call(
