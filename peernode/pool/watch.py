@@ -105,8 +105,8 @@ class Search:
                 self._look()
 
     def _look(self) -> None:
-        found = self._nodes.found()
-        with self._turn():
+        with self._turn():  # of threads that begin at once each would open a connection to ask
+            found = self._nodes.found()
             for node in found - self._known:
                 self._nodes.add(node)
             for node in self._known - found:
