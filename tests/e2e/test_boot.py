@@ -156,9 +156,7 @@ def test_the_first_process_of_a_container_leaves_no_zombies(daemons: Daemons) ->
     ) as outside:
         assert outside.stdout.readline() == "left\n"
         (first,) = children_of(outside.pid)
-        wait_until(
-            lambda: all(") Z " not in Path(f"/proc/{it}/stat").read_text() for it in children_of(first))
-        )
+        wait_until(lambda: len(children_of(first)) == 1, what="the orphans to be reaped")
 
 
 def test_a_volume_that_was_opened_to_its_group_is_closed_again(daemons: Daemons) -> None:
