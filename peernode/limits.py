@@ -26,6 +26,12 @@ ANSWERS_BYTES_MAX = 32 << 20
 ANSWER_OVERHEAD_BYTES = 400
 """What one of them takes in memory beside its bytes."""
 
+SHRUNK_FREE_BYTES_MIN = 32 << 20
+"""A database is made smaller at a start when so much of it is free, and at least half."""
+
+SHRUNK_BYTES_MAX = 2 << 30
+"""But not when more than this is in use: each GiB delays that start by some 20 s."""
+
 MIGRATION_SPARE_BYTES = 32 << 20
 """Space that must stay free beside the backup of an older database: the new schema writes rows again."""
 

@@ -38,10 +38,22 @@ class Entry(msgspec.Struct, Life, frozen=True, gc=False):
         return (self.hlc, self.node, self.lineage, self.seq)
 
     @property
-    def rank(self) -> tuple[int, int, bytes, int, int]:
+    def set_at(self) -> int:
+        """The stamp of the write whose value it has."""
+        return self.renewed or self.hlc
+
+    @property
+    def is_decided(self) -> bool:
+        """Whether it renews a write, and is not weak."""
+        return 0 < self.renewed < self.hlc and not self.is_weak
+
+    @property
+    def rank(self) -> tuple[int, bool, int, bytes, int, int]:
         """A total order over all entries of a cluster: the larger wins. Who renews a value wins against nothing that
         was written after that value."""
-        return (self.renewed or self.hlc, *self.version)
+        if not self.renews:
+            return (self.hlc, False, self.hlc, self.node, self.lineage, self.seq)
+        return (self.set_at, self.is_decided, *self.version)
 
     @property
     def origin(self) -> tuple[NodeId, int]:
@@ -57,13 +69,24 @@ class Entry(msgspec.Struct, Life, frozen=True, gc=False):
         return self.value is not None and (self.expires_ms == 0 or self.expires_ms > time_ms)
 
 
+class Dropped(msgspec.Struct, frozen=True, gc=False):
+    """The entry of this key leaves the store, and nothing takes its place."""
+
+    keyspace: int
+    key: bytes
+
+
 class HeadRow(msgspec.Struct, frozen=True, gc=False):
-    """How far this store covers what `(node, lineage)` wrote: all up to `head`, and the ranges `beyond`."""
+    """How far this store covers what `(node, lineage)` wrote: all up to `head`, and the ranges `beyond`.
+
+    `gone`: see `Coverage`.
+    """
 
     node: NodeId
     lineage: int
     head: int
     beyond: tuple[tuple[int, int], ...] = ()
+    gone: int = 0
 
 
 class MarkRow(msgspec.Struct, frozen=True, gc=False):
@@ -81,7 +104,7 @@ class RecordRow(msgspec.Struct, frozen=True, gc=False):
     value: bytes | None
 
 
-StoreRow = Entry | HeadRow | MarkRow | RecordRow
+StoreRow = Entry | Dropped | HeadRow | MarkRow | RecordRow
 
 
 class Effect(msgspec.Struct, frozen=True):

@@ -179,12 +179,16 @@ class Resolve(Event, frozen=True):
 
 
 class Count(Event, frozen=True):
-    """Add to the number under a key. Answered by `Counted` or `Refused`. It is counted again if it is asked again."""
+    """Add to the number under a key. Answered by `Counted` or `Refused`. It is counted again if it is asked again.
+
+    `ttl_ms`: a counter that has no end gets one, so long from now.
+    """
 
     ref: object
     keyspace: str
     key: bytes
     by: int = 1
+    ttl_ms: int | None = None
 
 
 class PutMany(Event, frozen=True):

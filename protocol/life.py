@@ -2,7 +2,8 @@
 
 expires_ms                          the entry lives
 0                                   until it is replaced
-1 to TIME_MS_MAX                    until that time
+1                                   no more: it is a counter that was deleted
+2 to TIME_MS_MAX                    until that time
 2^60 + a policy                     as long as its versions, which stand in hidden rows (requests/versions.py)
 2^61 + a generation                 as a counter (requests/counting.py)
 2^62 + (silence_s << 48) + a run    as long as that run of its author (membership/owners.py)
@@ -10,7 +11,8 @@ expires_ms                          the entry lives
 renews
 0                                   it is a write itself
 a stamp                             it only keeps the value of that write for longer
-2^61 + a stamp                      and is a counter that ends at a time; its value names its generation
+2^61 + a stamp, or 0                and is a counter. If it ends at a time its value names its generation; if not it
+                                    is *weak*: its author has only counted, or deleted that, and knew of no end
 """
 
 from __future__ import annotations
@@ -21,6 +23,13 @@ _RUN_BITS = 48
 
 TIME_MS_MAX = _VERSIONED - 1
 GENERATION_BITS = 60
+DELETED_MS = 1
+
+BEFORE_ALL = 1
+"""The stamp that a counter renews where there was nothing."""
+
+COUNTER_RENEWS_MIN = _ENDING
+"""For those who look for counters in a table."""
 
 
 class Life:
@@ -50,6 +59,15 @@ class Life:
         return _COUNTED <= self.expires_ms < _BY_RUN or self.renews >= _ENDING
 
     @property
+    def is_deleted_counter(self) -> bool:
+        return self.expires_ms == DELETED_MS and self.renews >= _ENDING
+
+    @property
+    def is_weak(self) -> bool:
+        """Whether it loses against all others that renew the same write."""
+        return self.renews >= _ENDING and not DELETED_MS < self.expires_ms < _VERSIONED
+
+    @property
     def is_versioned(self) -> bool:
         return _VERSIONED <= self.expires_ms < _COUNTED
 
@@ -76,7 +94,7 @@ def generation_in(expires_ms: int) -> int:
 
 
 def ending(stamp: int) -> int:
-    """`renews` of a counter that ends at a time."""
+    """`renews` of a counter that ends at a time, or is weak."""
     return _ENDING + stamp
 
 

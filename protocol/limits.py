@@ -169,7 +169,7 @@ SCAN_ITEMS_MAX = 1000
 """Items of one page of a scan, whatever the caller asks for."""
 
 SCAN_LOOKS_MAX = 20_000
-"""Entries that are read for one page. Deleted ones stay for ever, and everything else waits for some 40 ms."""
+"""Entries that are read for one page, markers among them. Everything else waits for some 40 ms."""
 
 SCAN_BYTES_MAX = 512 * 1024
 """Bytes of one page of a scan: it must fit into one frame of the local socket."""
@@ -337,6 +337,33 @@ EVENTS_BYTES_MAX = 512 * 1024
 
 EVENTS_KEPT_BYTES_MAX = 8 << 20
 """The last events, kept for slow subscribers, for replay, and for members that missed them."""
+
+MARKERS_KEPT = 200_000
+"""Markers of deletes and of expired keys that stay in each keyspace, the newest: some 50 MB."""
+
+MARKER_AGE_S = 600.0
+"""Younger markers stay, however many they are. No row is under way for so long."""
+
+COLLECTED_ROWS_MIN = 100
+"""Markers that are dropped with one commit, 20 times a second: 1 ms of work. Two more for each write."""
+
+COLLECTED_ROWS_MAX = 2000
+"""But no more than these. So many are struck out with one commit, too."""
+
+ROLL_PIECE_MAX = 20_000
+"""Numbers of a roll in one chunk: it takes some 10 ms to read them."""
+
+ROLL_NUMBERS_MAX = 100_000_000
+"""Numbers of a whole roll. Its reader keeps them all, in 8 bytes each."""
+
+ROLL_REPLACED_MAX = 2_000_000
+"""Entries that are replaced during a session with a roll; beyond that it is broken off, and goes on later."""
+
+HIDING_MAX = 10_000
+"""Keys that wait to be looked at for counts that a set or a delete had not seen."""
+
+PARTED_MAX = 1024
+"""Members of which it is stored since when they may lack something. Those that are away for longest go first."""
 
 ERASED_ROWS_MAX = 500
 """Expired values that are dropped with one commit: some 5 ms of work."""

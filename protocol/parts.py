@@ -37,26 +37,32 @@ from .part import Part
 from .primary import messages as primary_messages
 from .primary.part import Primaries
 from .replica import messages as replication
+from .replica.adopting import Adopting
 from .replica.broadcast import Broadcast
+from .replica.collecting import Chore, Collecting, Markers
 from .replica.comparing import Comparing
 from .replica.erasing import Erasing
 from .replica.first_sync import FirstSync
 from .replica.folding import Folding
 from .replica.mending import Mending, Voided
-from .replica.messages import MARKERS_SINCE
+from .replica.messages import MARKERS_SINCE, ROLLS_SINCE
+from .replica.parting import Parting
 from .replica.reissuing import Reissuing
 from .replica.replica import HLC_MARK, Replica
 from .replica.serving import Serving
 from .replica.settling import Identity, Settling, fresh_lineage
-from .replica.store import Store, holds_keys
+from .replica.store import Origin, Store, holds_keys
 from .replica.sync import Sync
+from .replica.tallying import Tallying
 from .requests.admission import Admission
 from .requests.changes import Changes
 from .requests.counting import Counting
 from .requests.deciding import Deciding, writer_of
 from .requests.defining import Defining
+from .requests.leftovers import EndedRuns, StrayRows
 from .requests.losers import Losers
 from .requests.reading import Reading
+from .requests.resetting import Resetting
 from .requests.ties import Ties
 from .requests.writing import Writing
 from .shared_tickets import SharedTickets
@@ -106,7 +112,10 @@ class Parts:
         self.time = ClusterTime(now, stamp_ms(high_water))
         self.clock = HybridClock(self.time, high_water)
         self.keyspaces = Keyspaces(lambda keyspace: holds_keys(store, keyspace))
-        self.replica = Replica((keys.node_id, identity.lineage), store, self.clock, self.keyspaces)
+        self.replica = Replica(
+            (keys.node_id, identity.lineage), store, self.clock, self.keyspaces, config.marker_age_s
+        )
+        self.tallying = Tallying(self.replica, store, self.time, config.marker_age_s)
         known = [decode_member(stored) for stored in store.records(MEMBER_RECORD).values()]
         for member in known:
             self.replica.voids.declare(member.node, member.record.voided)
@@ -153,7 +162,15 @@ class Parts:
         )
         self.admission = Admission(self.settling, self.first_sync, self.keyspaces, self.folding.why_not)
         self.sync = Sync(config, self.replica, store, self.settling, self.first_sync)
-        self.serving = Serving(config, self.replica, store, lambda: self.first_sync.is_ignorant)
+        self.parting = Parting(config, self.replica, store, self.clock, self.sync)
+        self.serving = Serving(
+            config,
+            self.replica,
+            store,
+            lambda: self.first_sync.is_ignorant,
+            self.parting.stamp_for,
+            lambda link: self.sync.given.get(link, {}),
+        )
         self.comparing = Comparing(config, self.replica, self.sync, self._older)
         self.erasing = Erasing(
             self.replica, store, self.time, now, self.membership.table.expected, self._older
@@ -175,15 +192,28 @@ class Parts:
             config, identity, self.replica, self.keyspaces, self.settling, self.membership, self.transactions
         )
         writer = writer_of(keys.node_id, identity.run, now)
-        self.counting = Counting(self.replica, self.keyspaces, store, writer, self.time.time_ms, self._older)
+        self.resetting = Resetting(
+            self.replica,
+            self.keyspaces,
+            store,
+            writer,
+            self.time.time_ms,
+            self._older_holders,
+            self._is_informed,
+        )
+        self.counting = Counting(
+            self.replica, self.keyspaces, self.resetting, writer, self.time.time_ms, self._older
+        )
         self.losers = Losers(
             self.replica,
             self.keyspaces,
             store,
+            self.resetting,
             self.settling.settle,
             self.sync.head_at,
             self._older,
         )
+        self.sync.late.on_anew = self.losers.came_back
         self.deciding = Deciding(
             self.replica,
             self.keyspaces,
@@ -200,6 +230,8 @@ class Parts:
             self.keyspaces,
             self.sync,
             self.ties,
+            self.resetting,
+            self.counting.seen,
             self.time,
             store,
             self.transactions.write,
@@ -208,9 +240,18 @@ class Parts:
             self._older,
         )
         self.owners = Owners(
-            (keys.node_id, identity.run), lambda: self.membership.table.members, store.ended, now
+            (keys.node_id, identity.run), lambda: self.membership.table.members, table.find, store.ended, now
         )
         self.replica.hides = self.owners.hides
+        chores: tuple[Chore, ...] = (
+            Markers(config, self.replica, self.keyspaces, store, self.resetting.release),
+            Adopting(self.replica, store, self._is_closed),
+            StrayRows(self.replica, store, self.resetting),
+            EndedRuns(self.replica, store, self.owners.is_over),
+        )
+        self.collecting = Collecting(
+            config, self.replica, chores, now, self.erasing.confirmed_ms, self._may_collect
+        )
         self.defining = Defining(
             self.replica,
             self.keyspaces,
@@ -257,10 +298,14 @@ class Parts:
         return (
             self.owners,  # knows by the time of a tick whose entries are hidden, which the others ask
             self.replica,  # has taken in a commit before the others read what that has brought
+            self.tallying,
             self.changes,
+            self.parting,
             self.losers,
             self.counting,
+            self.resetting,
             self.erasing,
+            self.collecting,
             self.expelling,
             self.revocations,
             self.invitations,
@@ -272,6 +317,7 @@ class Parts:
             self.folding,
             self.first_sync,
             self.sync,
+            self.sync.returning,  # after the sync, which asks in a failure whether it was under way
             self.comparing,
             self.serving,
             self.defining,
@@ -305,7 +351,7 @@ class Parts:
         if is_due:
             heads = self.broadcast.next_heads(turn.now.mono_s)
             streams = self.gossip.to_announce(turn.now)
-            self.replica.count_on(turn)
+            self.tallying.count_on(turn)
         return News(heads, streams, self.time.told_ms(turn.now), self.lag_ms, self.comparing.tell())
 
     def _has_begun(self, stream: tuple[NodeId, int]) -> bool:
@@ -336,6 +382,21 @@ class Parts:
     def _older(self, since: int = MARKERS_SINCE) -> list[str]:
         """The names of members that do not speak this version of the protocol."""
         return [it.record.name for it in self._present() if it.record.protocol_max < since]
+
+    def _older_holders(self, since: int) -> list[str]:
+        """The same of all that hold this store and may come back with it: today each member that has not left."""
+        holders = (it for it in self.membership.table.members.values() if it.state is not State.LEFT)
+        return [it.record.name for it in holders if it.record.protocol_max < since]
+
+    def _may_collect(self, turn: Turn) -> bool:
+        return not self._older_holders(ROLLS_SINCE) and self._is_informed(turn)
+
+    def _is_closed(self, origin: Origin) -> bool:
+        node, lineage = origin
+        if node == self.keys.node_id:
+            return origin != self.replica.origin
+        is_later = any(later > lineage for later, _ in self.replica.tops_of(node))
+        return is_later or not self.membership.table.expects(node)
 
     def _name_of(self, node: NodeId) -> str:
         member = self.membership.table.find(node)

@@ -27,7 +27,7 @@ from .membership.record import MemberRecord
 from .membership.table import Member
 from .parts import Parts
 from .primary.leases import Held
-from .replica.sync import Lag
+from .replica.pulling import Lag
 from .replica.tally import TallySum
 from .requests.changes import Changes
 from .requests.reading import Page
@@ -260,6 +260,22 @@ class Queries:
     def content(self) -> TallySum:
         """The number of its keys, and a digest that is the same on all nodes that hold the same."""
         return self._parts.replica.tally.durable
+
+    @property
+    def markers(self) -> int | None:
+        """How many keys are only known to have ended; None: the store was not counted yet."""
+        tally = self._parts.replica.tally
+        return tally.durable.entries - tally.durable.keys if tally.is_counted else None
+
+    @property
+    def rolls(self) -> int:
+        """How many it has called to their end, for members that were behind."""
+        return self._parts.serving.rolls
+
+    @property
+    def written_anew(self) -> int:
+        """How many late entries of such members it has written again."""
+        return self._parts.sync.late.written_anew
 
     @property
     def has_entries(self) -> bool:

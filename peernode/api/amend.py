@@ -24,6 +24,7 @@ class KvIncr(Params, frozen=True):
     by: Annotated[int, msgspec.Meta(ge=-COUNT_MAX, le=COUNT_MAX)] = 1
     keyspace: str = DEFAULT_KEYSPACE
     after: str | None = None
+    ttl_ms: int | None = None
 
 
 class KvTouch(Params, frozen=True):
@@ -50,9 +51,9 @@ def touch(api: Api, params: KvTouch, answer: Answer[PutAnswer]) -> None:
 
 
 def incr(api: Api, params: KvIncr, answer: Answer[Number]) -> None:
-    """Add to the number under a key, and answer with what it is now."""
+    """Add to the number under a key, and answer with what it is now. `ttl_ms`: for one that has no end."""
 
     def reply(outcome: Outcome) -> None:
         answer({"value": outcome.number} if isinstance(outcome, Counted) else outcome)
 
-    api.dispatch(Count(reply, params.keyspace, params.key, params.by))
+    api.dispatch(Count(reply, params.keyspace, params.key, params.by, params.ttl_ms))

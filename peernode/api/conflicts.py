@@ -15,6 +15,7 @@ from peernode.protocol.limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX
 from peernode.protocol.outcomes import Written
 from peernode.protocol.replica.entry import row_bytes, version_text
 from peernode.protocol.requests.deciding import undecided as must_decide
+from peernode.protocol.requests.losers import Anew
 from peernode.protocol.requests.versions import MARKS, Shown
 
 from .api import Api
@@ -51,6 +52,7 @@ class Sibling(TypedDict):
     modified_ms: int
     origin: str
     current: NotRequired[bool]
+    came_back: NotRequired[bool]
 
 
 class Undecided(TypedDict):
@@ -134,7 +136,9 @@ def lost_in(
             return items, items[-1]["key"]
         current = api.node.get(keyspace.name, key, api.now())
         shown = [current] if isinstance(current, Entry) else []
-        others = [entry for entry in lost[key] if not shown or entry.value != shown[0].value]
+        value = shown[0].value if shown else None
+        # What came back is told as long as it stands, what lost as long as it does not.
+        others = [entry for entry in lost[key] if (entry.value == value) == isinstance(entry, Anew)]
         if not others:
             continue
         size += sum(map(row_bytes, [*others, *shown]))
@@ -160,12 +164,13 @@ def siblings_view(api: Api, shown: Shown) -> list[Sibling]:
 
 
 def sibling_view(api: Api, entry: Entry) -> Sibling:
-    return {
+    view: Sibling = {
         "value": entry.value,
         "version": version_text(entry),
         "modified_ms": stamp_ms(entry.hlc),
         "origin": name_of(api, entry.node),
     }
+    return view | {"came_back": True} if isinstance(entry, Anew) else view
 
 
 def undecided(api: Api, shown: Shown, keyspace: str) -> Refused:

@@ -105,6 +105,8 @@ class Tracking:
         slot = entry.keyspace, entry.key
         if entry.keyspace == SYSTEM_KEYSPACE:
             self._defining.add(slot)
+        if entry.keyspace == COUNTERS and entry.value is None:
+            return  # its counter is over
         if entry.keyspace in MANY:
             self._all_changed()
         else:

@@ -2,8 +2,8 @@
 
 The client is sent the next message when it has read the one before, with all that came meanwhile. Each message has a
 token: a later watch goes on there, on any node. When that node has not got all that the client knows within some
-seconds, for example because its author was lost with its disk, the client is told `resync`, and then everything that
-is there. So there is never a gap of which it does not hear.
+seconds, for example because its author was lost with its disk, or has dropped markers that the client has not heard
+of, the client is told `resync`, and then everything that is there. So there is never a gap of which it does not hear.
 """
 
 from __future__ import annotations
@@ -73,9 +73,10 @@ class Watch:
         subscription.on_drained, subscription.on_close = self.go_on, self.close
         api.watches[subscription] = self
 
-    def begin(self, place: WatchPlace | None, *, lists: bool = True) -> None:
+    def begin(self, place: WatchPlace | None, *, lists: bool = True) -> Watcher:
         self._watcher = self._api.node.watcher(self._keyspace, self._prefix, place, lists=lists)
         self._has_more = place is not None or lists
+        return self._watcher
 
     def resume(self, place: WatchPlace) -> None:
         """Go on when everything is here that was known at that place."""
@@ -107,6 +108,9 @@ class Watch:
         """Send what is new, unless the client still reads."""
         if self._is_reading or self._watcher is None:
             return
+        if self._watcher.has_gap:
+            self._watcher.close()
+            self._watcher, self._has_to_resync = self.begin(None), True
         if self._has_to_resync:
             told = {"watch": self._subscription.number, "token": self._token(self._watcher.place)}
             self._has_to_resync = not self._subscription.offer("resync", **told)

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 def list_conflicts(context: Context, prefix: str, keyspace: str | None) -> None:
     """Show the keys that begin with PREFIX and have several versions: what lost, or waits for a decision.
 
-    Without --keyspace: of all keyspaces. A * marks the version that is read; in a manual keyspace there is none.
+    Without --keyspace: of all keyspaces. A * marks the version that is read; in a manual keyspace there is none. A
+    value that "came back" was written on a node that was away for long, and may have been deleted here meanwhile.
 
     \b
     peernode kv conflicts
@@ -106,7 +107,7 @@ def rows_of(item: Undecided) -> list[tuple[object, ...]]:
         (
             item["keyspace"],
             printable(item["key"]),
-            "*" if one.get("current") else "",
+            "*" if one.get("current") else "came back" if one.get("came_back") else "",
             "(too large to show)" if one["value"] is None else cell(one["value"]),
             one["origin"],
             iso(one["modified_ms"]),

@@ -182,7 +182,8 @@ def sibling_json(sibling: Sibling) -> dict[str, Any]:
     value = {"value": None} if sibling["value"] is None else as_json("value", sibling["value"])
     modified = {"modified": iso(sibling["modified_ms"]), "origin": sibling["origin"]}
     current = {"current": True} if sibling.get("current") else {}
-    return {**value, "version": sibling["version"], **modified, **current}
+    came_back = {"came_back": True} if sibling.get("came_back") else {}
+    return {**value, "version": sibling["version"], **modified, **current, **came_back}
 
 
 def hint_at_other_form(node: Client, key: bytes, keyspace: str | None) -> str:

@@ -20,8 +20,9 @@ def kv() -> None:
 @client_command("incr")
 @click.argument("key", shell_complete=KEYS)
 @click.argument("by", type=int, default=1)
+@click.option("--ttl", type=Duration(), metavar="1m", help="If it has no end: how long it lives from now on.")
 @KEYSPACE
-def incr(context: Context, key: str, by: int, keyspace: str | None) -> None:
+def incr(context: Context, key: str, by: int, ttl: float | None, keyspace: str | None) -> None:
     """Add BY, or 1, to the number under KEY, and print what it is now.
 
     Nothing that is counted is lost, on whichever nodes and sides of a split that happens.
@@ -29,9 +30,10 @@ def incr(context: Context, key: str, by: int, keyspace: str | None) -> None:
     \b
     peernode kv incr visits
     peernode kv incr stock/apples -3
+    peernode kv incr logins/anna --ttl 1m
     """
     with context.connect() as node:
-        number = node.incr(encoded(key), by, keyspace=keyspace)
+        number = node.incr(encoded(key), by, keyspace=keyspace, ttl=ttl)
     if context.output.is_json:
         context.output.document({"value": number})
     else:

@@ -34,6 +34,8 @@ def status(context: Context) -> None:
         "seeds": seeds,
         "keys": found["keys"],
         "digest": found["digest"],
+        "markers": found.get("markers") or "",
+        "written anew": found.get("written_anew") or "",
         "store": f"{found['store']}, {found['disk_bytes'] >> 20} MiB, {found['used_bytes'] >> 20} MiB in use",
         "disk sync": f"{found['sync_ms']:.1f} ms" if found.get("sync_ms") else "",
         "cluster": found["cluster_id"],

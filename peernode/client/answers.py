@@ -153,6 +153,12 @@ class Status(TypedDict):
     keys: int
     digest: str
     """The same on two nodes that hold the same."""
+    markers: int | None
+    """Deleted and expired keys that are still known here; None: they have not been counted since the start."""
+    rolls: int
+    """How often, since its start, it has brought a member up to date that lacked markers which are gone."""
+    written_anew: int
+    """Keys that such members had written, and that may have been deleted in between."""
     loop_lag_ms: float
     run: int
     uptime_ms: int
@@ -239,6 +245,8 @@ class Sibling(TypedDict):
     origin: str
     current: NotRequired[bool]
     """Whether reads show this one."""
+    came_back: NotRequired[bool]
+    """It has not lost: a member that was away for long had written it, and it may have been deleted in between."""
 
 
 class Undecided(TypedDict):

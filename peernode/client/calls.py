@@ -86,10 +86,20 @@ class DataCalls:
 
     @Call
     def incr(
-        self, key: Bytes, by: int = 1, *, keyspace: str | None = None, after: str | None = None
+        self,
+        key: Bytes,
+        by: int = 1,
+        *,
+        keyspace: str | None = None,
+        after: str | None = None,
+        ttl: float | None = None,
     ) -> Request[int]:
-        """Add to the number under `key`, and return what it is now. Nothing is lost, wherever else it is counted."""
-        params = {"key": key, "by": by, "keyspace": keyspace, "after": after}
+        """Add to the number under `key`, and return what it is now. Nothing is lost, wherever else it is counted.
+
+        With `ttl` a counter that has no end gets one, so many seconds from now: the window of a rate limit.
+        """
+        ttl_ms = None if ttl is None else milliseconds(ttl)
+        params = {"key": key, "by": by, "keyspace": keyspace, "after": after, "ttl_ms": ttl_ms}
         return Request("kv.incr", params, itemgetter("value"))
 
     @Call

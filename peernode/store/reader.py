@@ -12,17 +12,28 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from peernode.protocol.effects import Entry, Stage
+from peernode.protocol.effects import Dropped, Entry, Stage
 from peernode.protocol.life import TIME_MS_MAX
 from peernode.protocol.replica.coverage import Coverage, decode_ranges
 from peernode.protocol.replica.store import DamagedRow, Origin
 from peernode.protocol.types import NodeId, Slot
 
 from ..limits import CACHE_BYTES_MAX, DAMAGED_MAX, ENTRY_OVERHEAD_BYTES, MISSING_MAX
-from .schema import ENTRY_COLUMNS, SEALED, entry_checksum, is_sealed, open_reader
+from .schema import (
+    ENTRY_COLUMNS,
+    IS_COUNTER,
+    IS_MARKER,
+    OVER_MS,
+    SEALED,
+    entry_checksum,
+    is_sealed,
+    open_reader,
+    sizes,
+)
 
 NOBODY: Origin = (NodeId(b""), 0)
 """The origin of a row whose origin number is unknown. No checksum fits it, so the row counts as damaged."""
+MARKERS = f"INDEXED BY entry_marker WHERE {IS_MARKER} AND"
 Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int]
 
 
@@ -82,6 +93,12 @@ class Reader:
             return iter(())
         return self._select("WHERE origin = ? AND seq > ? ORDER BY seq", (number, after_seq), damaged)
 
+    def numbers(self, origin: Origin, after_seq: int, limit: int) -> list[int]:
+        query = "SELECT seq FROM entry WHERE origin = ? AND seq > ? AND typeof(seq) = 'integer' ORDER BY seq LIMIT ?"
+        return [
+            seq for (seq,) in self._connection.execute(query, (self._number_of(origin), after_seq, limit))
+        ]
+
     def top(self, origin: Origin) -> int:
         query = "SELECT max(seq) FROM entry WHERE origin = ?"
         (seq,) = self._connection.execute(query, (self._number_of(origin),)).fetchone()
@@ -91,6 +108,12 @@ class Reader:
         where = "WHERE expires > ? AND expires <= ? AND expires > 0 AND value IS NOT NULL ORDER BY expires"
         return self._select(where, (after_ms, until_ms), damaged=[])
 
+    def erasable(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
+        where = (
+            f"WHERE expires > ? AND expires <= ? AND expires > 0 AND value IS NOT NULL AND NOT {IS_COUNTER}"
+        )
+        return self._select(f"{where} ORDER BY expires", (after_ms, until_ms), damaged=[])
+
     def ended(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
         where = "WHERE expires > ? AND expires <= ? AND expires > 0 ORDER BY expires"
         return self._select(where, (after_ms, until_ms), damaged=[])
@@ -99,6 +122,21 @@ class Reader:
         query = "SELECT min(expires) FROM entry WHERE expires > ? AND expires > 0"
         (expires_ms,) = self._connection.execute(query, (after_ms,)).fetchone()
         return expires_ms  # type: ignore[no-any-return]
+
+    def marked_behind(self, keyspace: int) -> int | None:
+        query = f"SELECT keyspace FROM entry {MARKERS} keyspace > ? ORDER BY keyspace LIMIT 1"
+        (found,) = self._connection.execute(query, (keyspace,)).fetchone() or (None,)
+        return found if isinstance(found, int) else None
+
+    def markers(self, keyspace: int, from_ms: int, until_ms: int) -> Iterator[Entry]:
+        where = f"{MARKERS} keyspace = ? AND {OVER_MS} BETWEEN ? AND ? ORDER BY {OVER_MS}"
+        return self._select(where, (keyspace, from_ms, until_ms), damaged=[])
+
+    def over_ms_behind(self, keyspace: int, until_ms: int, count: int) -> int | None:
+        where = f"{MARKERS} keyspace = ? AND {OVER_MS} <= ? ORDER BY {OVER_MS} DESC LIMIT 1 OFFSET ?"
+        rows = self._connection.execute(f"SELECT {OVER_MS} FROM entry {where}", (keyspace, until_ms, count))
+        (found,) = rows.fetchone() or (None,)
+        return found if isinstance(found, int) else None
 
     def count(self, keyspace: int, time_ms: int, besides: Iterable[bytes]) -> tuple[int, int]:
         """How many keys of a keyspace have a value that has not ended, and how many of these will.
@@ -118,11 +156,7 @@ class Reader:
         return keys, int(ends)
 
     def sizes(self) -> tuple[int, int]:
-        """The bytes of the database, and how many of them are in use. The rest is taken for what comes."""
-        pragmas = "pragma_page_count, pragma_freelist_count, pragma_page_size"
-        query = f"SELECT page_count, freelist_count, page_size FROM {pragmas}"
-        pages, free, page_bytes = self._connection.execute(query).fetchone()
-        return pages * page_bytes, (pages - free) * page_bytes
+        return sizes(self._connection)
 
     @contextmanager
     def snapshot(self) -> Iterator[None]:
@@ -135,8 +169,8 @@ class Reader:
     def coverage(self) -> dict[Origin, Coverage]:
         rows = self._sealed("origin")
         return {
-            (NodeId(node), lineage): Coverage(head, decode_ranges(beyond))
-            for node, lineage, head, beyond in rows
+            (NodeId(node), lineage): Coverage(head, decode_ranges(beyond), gone)
+            for node, lineage, head, beyond, gone in rows
         }
 
     def mark(self, name: str) -> bytes | None:
@@ -151,10 +185,16 @@ class Reader:
         for stage in stages:
             for row in stage.rows:
                 if isinstance(row, Entry):
-                    self._cache.keep((row.keyspace, row.key), row)
-                    self._missing.discard((row.keyspace, row.key))
+                    slot = (row.keyspace, row.key)
+                    if row.value is None and row.expires_ms:  # hardly anybody asks for what has expired
+                        self._cache.forget(slot)
+                    else:
+                        self._cache.keep(slot, row)
+                    self._missing.discard(slot)
                     if self.damaged:
-                        self.damaged.discard((row.keyspace, row.key))
+                        self.damaged.discard(slot)
+                elif isinstance(row, Dropped):
+                    self._cache.forget((row.keyspace, row.key))
 
     def close(self) -> None:
         self._connection.close()
@@ -229,6 +269,10 @@ class EntryCache:
         if entry is not None:
             self._entries.move_to_end(slot)
         return entry
+
+    def forget(self, slot: Slot) -> None:
+        if (entry := self._entries.pop(slot, None)) is not None:
+            self._bytes_left += _size(entry)
 
     def keep(self, slot: Slot, entry: Entry) -> None:
         replaced = self._entries.pop(slot, None)

@@ -77,7 +77,9 @@ def _copy_origins(old: sqlite3.Connection, new: sqlite3.Connection) -> None:
     for row in old.execute(f"SELECT id, checksum, {SEALED['origin']} FROM origin"):
         if not is_sealed(row[1:]):
             raise DamagedRow("a row of the table origin fails its checksum")
-        new.execute(f"INSERT INTO origin (id, checksum, {SEALED['origin']}) VALUES (?, ?, ?, ?, ?, ?)", row)
+        new.execute(
+            f"INSERT INTO origin (id, checksum, {SEALED['origin']}) VALUES (?, ?, ?, ?, ?, ?, ?)", row
+        )
 
 
 def _copy_sealed(old: sqlite3.Connection, new: sqlite3.Connection, table: str, *key: str) -> bool:

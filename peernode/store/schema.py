@@ -21,12 +21,20 @@ from zlib import crc32
 
 import msgspec
 
+from peernode.protocol.life import COUNTER_RENEWS_MIN, TIME_MS_MAX
+
 from ..limits import MIGRATION_SPARE_BYTES, WAL_BYTES_MAX
 from ..version import VERSION
 
 PAGE_BYTES = 4096
 COPY_BYTES = 1 << 20
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+
+OVER_MS = "max(hlc >> 16, expires)"
+IS_COUNTER = f"renews >= {COUNTER_RENEWS_MIN}"
+IS_MARKER = f"(value IS NULL OR ({IS_COUNTER} AND expires <= {TIME_MS_MAX}))"
+"""An index over these is only used by who says them in the same words (https://sqlite.org/expridx.html, and
+partialindex.html)."""
 
 STEPS = (
     """
@@ -59,6 +67,13 @@ CREATE INDEX entry_by_dot ON entry (origin, seq);
     """
 ALTER TABLE entry ADD COLUMN renews INTEGER NOT NULL DEFAULT 0;
 """,
+    # Markers end: the highest number of each origin that was dropped, and all markers by their age.
+    f"""
+ALTER TABLE origin ADD COLUMN gone INTEGER NOT NULL DEFAULT 0;
+UPDATE origin SET checksum = row_checksum(node, lineage, head, beyond, gone)
+WHERE checksum = row_checksum(node, lineage, head, beyond);
+CREATE INDEX entry_marker ON entry (keyspace, {OVER_MS}) WHERE {IS_MARKER};
+""",
 )
 """The SQL that leads from each schema to the next. A new file takes all steps. `mark` has `name` and `value` in
 all schemas."""
@@ -66,15 +81,16 @@ all schemas."""
 SCHEMA = len(STEPS)
 
 ENTRY_COLUMNS = "keyspace, key, origin, seq, hlc, expires, checksum, value, renews"
-SEALED = {"origin": "node, lineage, head, beyond", "mark": "name, value", "record": "kind, key, value"}
+SEALED = {"origin": "node, lineage, head, beyond, gone", "mark": "name, value", "record": "kind, key, value"}
 """The other tables, and what the checksum of their rows is over."""
 
-SIGN = f"""
+SIGN = """
 INSERT OR REPLACE INTO mark (name, value, checksum)
-SELECT 'software', version, row_checksum('software', version) FROM (SELECT CAST('{VERSION}' AS BLOB) AS version);
-PRAGMA user_version={SCHEMA};
+SELECT 'software', version, row_checksum('software', version) FROM (SELECT CAST('{software}' AS BLOB) AS version);
+PRAGMA user_version={schema};
 """
-"""Stores which version of peernode wrote the file, so that another one that cannot read it can name it."""
+"""Stores which version of peernode wrote the file, so that another one that cannot read it can name it.
+Version 0.1 prints nothing else, so the copy is named there, too."""
 
 SQLITE_MIN = (3, 26)
 """The oldest SQLite that `python -m tests.e2e.lowest` has tried; that of Red Hat 8."""
@@ -110,6 +126,9 @@ def open_writer(path: Path, say: Say = lambda text: None) -> sqlite3.Connection:
         connection.execute("PRAGMA synchronous=FULL")
         connection.execute("PRAGMA cache_size=-16384")
         _migrate(connection, path, say)
+    except UnicodeDecodeError as error:  # SQLite's own message, which quotes a damaged schema
+        connection.close()
+        raise sqlite3.DatabaseError(error.object.decode(errors="replace")) from None
     except BaseException:
         connection.close()  # may move the WAL; should that fail, the next start moves all of it again
         raise
@@ -171,18 +190,19 @@ def _migrate(connection: sqlite3.Connection, path: Path, say: Say) -> None:
         if (copy := path.with_name(f"{path.name}.v{SCHEMA}")).exists():
             hint += f"; or remove its -wal and -shm, and put {copy.name} in its place: it is from before the upgrade"
         raise WrongSchema(f"{written}; {reads}", hint)
+    software = VERSION
     if found > 0:
         copy = _keep_copy(connection, path, found)
+        software += f" (which has kept what was there as {copy.name})".replace("'", "")
         say(f"schema {found} becomes {SCHEMA}; the file as it was is {copy}: delete it when all is well")
+    sign = SIGN.format(software=software, schema=SCHEMA)
     connection.create_function("row_checksum", -1, row_checksum, deterministic=True)
-    connection.executescript(f"BEGIN IMMEDIATE;{''.join(STEPS[found:])}{SIGN}COMMIT;")
+    connection.executescript(f"BEGIN IMMEDIATE;{''.join(STEPS[found:])}{sign}COMMIT;")
 
 
 def _keep_copy(connection: sqlite3.Connection, path: Path, schema: int) -> Path:
     """Copy the database to a file beside it, and sync that. Raises WrongSchema when there is no room."""
-    (size,) = connection.execute(
-        "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
-    ).fetchone()
+    size, _ = sizes(connection)
     free = shutil.disk_usage(path.parent).free
     if free < size + MIGRATION_SPARE_BYTES:
         lacking = (
@@ -201,6 +221,14 @@ def _keep_copy(connection: sqlite3.Connection, path: Path, schema: int) -> Path:
         raise
     _put_in_place(aside, copy)
     return copy
+
+
+def sizes(connection: sqlite3.Connection) -> tuple[int, int]:
+    """The bytes of the database, and how many of them are in use. The rest is taken for what comes."""
+    pragmas = "pragma_page_count, pragma_freelist_count, pragma_page_size"
+    query = f"SELECT page_count, freelist_count, page_size FROM {pragmas}"
+    pages, free, page_bytes = connection.execute(query).fetchone()
+    return pages * page_bytes, (pages - free) * page_bytes
 
 
 def renew(wal: Path) -> None:

@@ -10,10 +10,11 @@ from __future__ import annotations
 
 import sqlite3
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import chain
 from pathlib import Path
 
-from peernode.protocol.effects import Entry, HeadRow, MarkRow, RecordRow, Stage
+from peernode.protocol.effects import Dropped, Entry, HeadRow, MarkRow, RecordRow, Stage
 from peernode.protocol.replica.coverage import encode_ranges
 from peernode.protocol.replica.settling import RUN_MARK
 from peernode.protocol.replica.store import Origin
@@ -21,14 +22,21 @@ from peernode.protocol.types import NodeId, Slot
 
 from .commits import Count
 from .schema import Say, entry_checksum, open_writer, row_checksum
+from .shrinking import shrink
 from .wal import REFUSED, Wal
 
 COMMITS_MARK = "commits"
 
 UPSERT_ENTRY = """INSERT INTO entry (keyspace, key, origin, seq, hlc, expires, checksum, value, renews)
-VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (keyspace, key) DO UPDATE SET origin = excluded.origin,
+VALUES {} ON CONFLICT (keyspace, key) DO UPDATE SET origin = excluded.origin,
 seq = excluded.seq, hlc = excluded.hlc, expires = excluded.expires, checksum = excluded.checksum,
 value = excluded.value, renews = excluded.renews"""
+ENTRY_PLACES = "(?, ?, ?, ?, ?, ?, ?, ?, ?)"
+DELETE_ENTRY = "DELETE FROM entry WHERE {}"
+SLOT_PLACES = "(keyspace = ? AND key = ?)"
+
+BLOCK_ROWS = 64
+"""Rows of one statement. After each the thread has to wait for the interpreter, while the main one has it."""
 
 
 class StorageFull(Exception):
@@ -45,6 +53,10 @@ class Writer:
     def __init__(self, path: Path, say: Say = lambda text: None) -> None:
         self._connection = open_writer(path, say)
         self.wal = Wal(self._connection, path)
+        if shrink(self._connection, path, say):
+            self.wal.empty()
+        # For the journals of statements with many rows: https://sqlite.org/tempfiles.html#statement_journal_files
+        self._connection.execute("PRAGMA temp_store=MEMORY")
         self._files = path, path.with_name(f"{path.name}-wal")
         self._inodes: list[int] = []
         """The inode numbers of these files, as of the first commit."""
@@ -111,6 +123,7 @@ class Writer:
 
     def _write(self, stages: Iterable[Stage]) -> None:
         entries: dict[Slot, Entry] = {}
+        dropped: list[Slot] = []
         heads: dict[Origin, HeadRow] = {}
         marks = {COMMITS_MARK: (self._commits + 1).to_bytes(8, "big")}
         for stage in stages:
@@ -122,24 +135,36 @@ class Writer:
                         heads[row.node, row.lineage] = row
                     case MarkRow():
                         marks[row.name] = row.value
+                    case Dropped():
+                        entries.pop((row.keyspace, row.key), None)
+                        dropped.append((row.keyspace, row.key))
                     case RecordRow():
                         self._write_record(row)
-        run = self._connection.executemany
         # Markers of expired values get new rows, side by side: so whole pages become free, not half of each.
         ended = [slot for slot, entry in entries.items() if entry.value is None and entry.expires_ms]
-        run("DELETE FROM entry WHERE keyspace = ? AND key = ?", ended)
-        run(UPSERT_ENTRY, [self._as_columns(entry) for entry in entries.values()])
+        self._in_blocks(DELETE_ENTRY, SLOT_PLACES, " OR ", dropped + ended)
+        self._in_blocks(UPSERT_ENTRY, ENTRY_PLACES, ", ", [self._as_columns(it) for it in entries.values()])
         for origin, head in heads.items():
-            self._write_head(origin, head.head, encode_ranges(head.beyond))
-        run(
+            self._write_head(origin, head.head, encode_ranges(head.beyond), head.gone)
+        self._connection.executemany(
             "INSERT OR REPLACE INTO mark (name, value, checksum) VALUES (?, ?, ?)",
             [(*mark, row_checksum(*mark)) for mark in marks.items()],
         )
 
-    def _write_head(self, origin: Origin, head: int, beyond: bytes) -> None:
+    def _in_blocks(
+        self, statement: str, places: str, between: str, rows: Sequence[tuple[object, ...]]
+    ) -> None:
+        whole = len(rows) - len(rows) % BLOCK_ROWS
+        if whole:
+            blocks = [[*chain(*rows[at : at + BLOCK_ROWS])] for at in range(0, whole, BLOCK_ROWS)]
+            self._connection.executemany(statement.format(between.join([places] * BLOCK_ROWS)), blocks)
+        if whole < len(rows):
+            self._connection.executemany(statement.format(places), rows[whole:])
+
+    def _write_head(self, origin: Origin, head: int, beyond: bytes, gone: int) -> None:
         self._connection.execute(
-            "UPDATE origin SET head = ?, beyond = ?, checksum = ? WHERE id = ?",
-            (head, beyond, row_checksum(*origin, head, beyond), self._id(origin)),
+            "UPDATE origin SET head = ?, beyond = ?, gone = ?, checksum = ? WHERE id = ?",
+            (head, beyond, gone, row_checksum(*origin, head, beyond, gone), self._id(origin)),
         )
 
     def _write_record(self, row: RecordRow) -> None:
@@ -180,7 +205,7 @@ class Writer:
         if origin not in self._origins:
             added = self._connection.execute(
                 "INSERT INTO origin (node, lineage, head, beyond, checksum) VALUES (?, ?, 0, x'', ?)",
-                (*origin, row_checksum(*origin, 0, b"")),
+                (*origin, row_checksum(*origin, 0, b"", 0)),
             )
             assert added.lastrowid is not None
             self._origins[origin] = added.lastrowid

@@ -183,6 +183,13 @@ class Keyspaces:
         )
         return not is_known and len(self._used) < KEYSPACES_MAX
 
+    def is_plain(self, keyspace: int) -> bool:
+        """Whether this is known to be a keyspace of the policy `lww`."""
+        known = self._by_id.get(keyspace)
+        if known is not None:
+            return known.policy == LWW
+        return keyspace in self._used or keyspace == define(DEFAULT_KEYSPACE).id
+
     def name_in_use(self, keyspace: int) -> str | None:
         """The name of a keyspace that was not created, or its id where no name was stored, as long ago.
 

@@ -25,7 +25,8 @@ Living = dict[NodeId, int]
 
 
 class Owners(Part):
-    """Knows which runs live. `me` is this node with its run, `members` returns all others.
+    """Knows which runs live. `me` is this node with its run, `members` returns all others, `find` also one
+    that was forgotten.
 
     `tied` reads the entries whose `expires_ms` is above the one number, and not above the other.
     """
@@ -34,10 +35,11 @@ class Owners(Part):
         self,
         me: tuple[NodeId, int],
         members: Callable[[], Mapping[NodeId, Member]],
+        find: Callable[[NodeId], Member | None],
         tied: Callable[[int, int], Iterable[Entry]],
         now: Instant,
     ) -> None:
-        self._me, self._members, self._tied = me, members, tied
+        self._me, self._members, self._find, self._tied = me, members, find, tied
         self._started_s = self._now_s = now.steady_s
 
     def tick(self, turn: Turn) -> None:
@@ -45,6 +47,14 @@ class Owners(Part):
 
     def hides(self, entry: Entry) -> bool:
         return entry.is_by_run and not _lives(entry, self._known(entry.node))
+
+    def is_over(self, entry: Entry) -> bool:
+        """Whether its run can never come back: it has left, or there is a later one. Who is dead may be cut off."""
+        run, _ = entry.tie
+        if entry.node == self._me[0]:
+            return run < self._me[1]
+        member = self._find(entry.node)
+        return member is not None and (run < member.run or (run == member.run and member.state is State.LEFT))
 
     def living(self) -> dict[NodeId, int]:
         others = {node: _known_of(it, self._silence_s(it)) for node, it in self._members().items()}

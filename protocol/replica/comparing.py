@@ -8,8 +8,8 @@ here at the same heads (see moments.py) when the next heartbeat comes, as this n
 differ time and again, the peer is asked for all keys of the buckets in which they do (`Pull.hashes`), covered or not.
 It asks back at once, so both end with the entry that wins (see replica.py).
 
-Nothing that was deleted comes back by that, as every delete leaves a tombstone, and tombstones count in the digests.
-Whoever begins to drop them must see to it that nobody can still hold what they have deleted.
+Nothing that was deleted comes back by that: who has the same heads has got the marker, or was called the roll. Where
+markers end, the digest of the heads has the time of the row digest in it, so both are of the same minute.
 
 A difference stays hidden while several nodes write all the time, without a pause in which what they have written
 reaches the others: then no node ever has the heads that another one has had.
@@ -27,7 +27,7 @@ from ..part import Hear, Part
 from ..turn import Turn
 from ..types import LinkId, NodeId, Payload, node_text
 from .messages import Pull
-from .moments import VECTOR_BYTES
+from .moments import MODULUS, VECTOR_BYTES
 from .replica import Replica
 from .sync import Sync
 from .tally import short_hash
@@ -80,7 +80,7 @@ class Comparing(Part):
         """What to say in a heartbeat."""
         if not self._is_ready or not self._replica.moments.is_exact or self._older():
             return UNKNOWN
-        vector = self._replica.moments.vector.to_bytes(VECTOR_BYTES, "big")
+        vector = ((self._replica.moments.vector + self._time) % MODULUS).to_bytes(VECTOR_BYTES, "big")
         return vector, short_hash(self._replica.tally.durable.rows)
 
     def messages(self) -> Mapping[type[Payload], Hear]:
@@ -93,7 +93,7 @@ class Comparing(Part):
         self._told[node] = (beat.vector, beat.rows)
         if not theirs or not self._is_ready or self._older():
             return
-        ours = self._replica.moments.rows_at(int.from_bytes(vector, "big"))
+        ours = self._replica.moments.rows_at((int.from_bytes(vector, "big") - self._time) % MODULUS)
         if ours is None:
             return
         if short_hash(ours) == theirs:
@@ -109,6 +109,10 @@ class Comparing(Part):
     def peer_lost(self, turn: Turn, node: NodeId) -> None:
         for known in (self._told, self._doubts, self._differences):
             known.pop(node, None)
+
+    @property
+    def _time(self) -> int:
+        return self._replica.tally.as_of_ms if self._replica.horizons.ending else 0
 
     @property
     def _is_ready(self) -> bool:

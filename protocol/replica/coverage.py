@@ -15,10 +15,14 @@ Range = tuple[int, int]
 
 
 class Coverage(msgspec.Struct, frozen=True, gc=False):
-    """What is covered of one origin. The ranges `beyond` are sorted, and touch neither each other nor the head."""
+    """What is covered of one origin. The ranges `beyond` are sorted, and touch neither each other nor the head.
+
+    `gone`: the highest number that stood for a marker that is not kept here (see horizons.py).
+    """
 
     head: int = 0
     beyond: tuple[Range, ...] = ()
+    gone: int = 0
 
     @property
     def top(self) -> int:
@@ -37,7 +41,7 @@ class Coverage(msgspec.Struct, frozen=True, gc=False):
             else:
                 ranges.append((start, end))
         head, *beyond = ranges
-        return Coverage(head[1], tuple(beyond)) if len(beyond) <= RANGES_MAX else self
+        return Coverage(head[1], tuple(beyond), self.gone) if len(beyond) <= RANGES_MAX else self
 
 
 NOTHING = Coverage()

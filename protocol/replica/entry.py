@@ -8,6 +8,7 @@ from hashlib import blake2b
 
 import msgspec
 
+from ..clock import stamp_ms
 from ..effects import Entry
 from ..limits import MEMBERS_MAX
 from ..types import NodeId, Payload, node_text
@@ -51,6 +52,13 @@ def from_rows(origin: Origin, rows: Iterable[Row], renewals: Renewals = ()) -> I
 def row_bytes(entry: Entry) -> int:
     """The room that an entry takes in a message: an upper bound."""
     return len(entry.key) + len(entry.value or b"") + 48
+
+
+def over_ms(entry: Entry) -> int:
+    """Since when an entry is a marker, or from when on it will be one."""
+    if entry.value is not None and not entry.is_timed:
+        return NEVER_MS
+    return max(stamp_ms(entry.hlc), entry.expires_ms)
 
 
 def outranks(entry: Entry, other: Entry) -> bool:

@@ -1,4 +1,5 @@
 """Drops values that have expired. What stays is a marker: the entry without its value, which travels like a delete.
+A counter keeps its few bytes, as they tell which rows are its own.
 
 A wrong clock must not erase what others still read. So a value goes only when the clocks of more than half of the
 members have passed its end. A node that is alone has no clock but its own. It waits for a minute after its start, and
@@ -53,11 +54,12 @@ class Erasing(Part):
         # Where a clock was corrected backwards, what is written from now on may end before that time.
         self._replica.erased_ms = min(self._replica.erased_ms, self._replica.tally.swept_ms)
         if self._staged is None and not self._replica.is_behind and not self._older():
-            self._erase(turn, min(self._confirmed_ms(turn.now), self._replica.tally.swept_ms))
+            self._erase(turn, min(self.confirmed_ms(turn.now), self._replica.tally.swept_ms))
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
         """Some of what was stored may have ended on its way to the disk."""
-        ends = [it.expires_ms for it in self._replica.current if it.expires_ms and it.value is not None]
+        timed = [it for it in self._replica.current if it.expires_ms and it.value is not None]
+        ends = [it.expires_ms for it in timed if not it.is_counter]
         if ends:
             self._replica.erased_ms = min(self._replica.erased_ms, min(ends) - 1)
             self._next_ms = min(self._next_ms, *ends)
@@ -69,7 +71,7 @@ class Erasing(Part):
     def failed(self, turn: Turn, refusal: Refused) -> None:
         self._staged, self._replica.erased_ms, self._next_ms = None, self._durable_ms, 0
 
-    def _confirmed_ms(self, now: Instant) -> int:
+    def confirmed_ms(self, now: Instant) -> int:
         """The time that more than half of the members confirm; 0: they do not."""
         others = self._expected()
         is_new = now.mono_s < self._started_s + JUMP_HOLD_S or self._time.jump_ms != 0
@@ -78,7 +80,7 @@ class Erasing(Part):
     def _erase(self, turn: Turn, until_ms: int) -> None:
         size = count = 0
         is_due = until_ms >= self._next_ms
-        for entry in self._store.expiring(self._replica.erased_ms, until_ms) if is_due else ():
+        for entry in self._store.erasable(self._replica.erased_ms, until_ms) if is_due else ():
             if count == self._rows_max or size >= ERASED_BYTES_MAX:
                 until_ms = entry.expires_ms - 1  # others that ended with this one may be left
                 break

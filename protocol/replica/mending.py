@@ -121,15 +121,18 @@ class Mending(Part):
 
     def _write_again(self, turn: Turn, entries: list[Entry], bound: int) -> None:
         self._clock.last = bound
+        self._replica.horizons.set_back(bound)
         self._replica.begin_lineage(turn, self._new_lineage())
         self._replica.voids.declare(self._node, self.voided)
         for entry in entries:
             slot = (entry.keyspace, entry.key)
-            if not entry.live_at(self._latest_ms):
-                self._replica.put(turn, slot, None, entry.expires_ms if entry.is_versioned else 0)
-                continue
-            moved_ms = stamp_ms(entry.hlc) - stamp_ms(bound) if entry.is_timed else 0
             renews = entry.renews if entry.renewed <= bound else entry.renews - entry.renewed
-            self._replica.put(turn, slot, entry.value, entry.expires_ms - moved_ms, renews)
+            if entry.live_at(self._latest_ms):
+                moved_ms = stamp_ms(entry.hlc) - stamp_ms(bound) if entry.is_timed else 0
+                self._replica.put(turn, slot, entry.value, entry.expires_ms - moved_ms, renews)
+            elif entry.is_counter:  # a plain delete would show its rows again
+                self._replica.put(turn, slot, entry.value, min(entry.expires_ms, stamp_ms(bound)), renews)
+            else:
+                self._replica.put(turn, slot, None, entry.expires_ms if entry.is_versioned else 0)
         turn.stage(MarkRow(VOIDED_MARK, msgspec.msgpack.encode(self.voided)))
         turn.stage(MarkRow(HLC_MARK, self._clock.last.to_bytes(8, "big")))

@@ -9,7 +9,7 @@ from typing import Annotated
 import msgspec
 
 from ..effects import Entry
-from ..limits import BATCH_BYTES_MAX, ORIGINS_MAX, ROW_BUCKETS
+from ..limits import BATCH_BYTES_MAX, ORIGINS_MAX, ROLL_PIECE_MAX, ROW_BUCKETS
 from ..types import NodeId, Payload
 from ..wire.fields import Counter, Head, Heads, Id32, Stamp
 from ..wire.registry import Route, Stream
@@ -73,6 +73,37 @@ SILENCE_SINCE = 4
 FOLDS_SINCE = 5
 """The version since which heads may name folds."""
 
+ROLLS_SINCE = 5
+"""The version since which markers may end, and sessions with a roll."""
+
+COVERS_SINCE = 5
+"""The version since which a counter goes on through sets and deletes."""
+
+
+class Horizon(Payload, frozen=True):
+    """Of the markers of one keyspace that were dropped: the latest write, and since when the last one was over."""
+
+    keyspace: Counter
+    stamp: Stamp = 0
+    over_ms: Counter = 0
+
+
+class Call(Payload, frozen=True):
+    """A piece of a roll: ascending numbers of one origin, each as its distance from the one before, or from 0."""
+
+    node: Id32
+    lineage: Counter
+    steps: Annotated[list[Counter], msgspec.Meta(max_length=ROLL_PIECE_MAX)]
+
+
+class RollEnd(Payload, frozen=True):
+    """What the reader of a roll takes over. `given`: what it had given to the sender before the cut, which the roll
+    speaks of, too."""
+
+    gone: Heads
+    horizons: list[Horizon]
+    given: Heads
+
 
 class Group(Payload, frozen=True):
     """Rows of one origin."""
@@ -87,9 +118,12 @@ class Chunk(Payload, frozen=True):
 
     `cut`, in the first piece, is the vector that counts once the last piece is stored. `position` (node, lineage,
     seq): everything in the cut before it was sent. `renews`: those of each group, or none at all.
+
+    The first piece also tells since when its sender may hold what the reader never had (`parted`, see parting.py),
+    and whether it `calls` the roll. Then the rows are followed by pieces of the `roll`, and by its `end`.
     """
 
-    later_fields = 1
+    later_fields = 5
     session: Counter
     index: Counter
     lineage: Counter
@@ -98,6 +132,10 @@ class Chunk(Payload, frozen=True):
     position: Head | None
     last: bool
     renews: tuple[Renewals, ...] = ()
+    parted: Stamp = 0
+    calls: bool = False
+    roll: tuple[Call, ...] = ()
+    end: RollEnd | None = None
 
     def entries(self) -> Iterator[tuple[Origin, list[Entry]]]:
         """Those of each origin."""
@@ -108,7 +146,7 @@ class Chunk(Payload, frozen=True):
 
 
 class More(Payload, frozen=True):
-    """Everything before `index` is durable here: asks for that piece."""
+    """Asks for piece `index`. All before the last one is durable here."""
 
     session: Counter
     index: Counter

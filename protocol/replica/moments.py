@@ -45,6 +45,10 @@ class Moments:
         if seq > head:
             self._early[origin] = max(seq, self._early.get(origin, 0))
 
+    def let_go(self, origin: Origin) -> None:
+        """Nothing of an origin is held beyond its head any more."""
+        self._early.pop(origin, None)
+
     def note(self, rows: int) -> None:
         """This is the row digest at the present vector."""
         self._rows.pop(self.vector, None)

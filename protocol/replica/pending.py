@@ -40,6 +40,8 @@ class Overlay:
 
     def __init__(self) -> None:
         self.by_slot: dict[Slot, Staged] = {}
+        self.dropped: dict[Slot, CommitNumber] = {}
+        """The keys whose entries are about to leave it. What is in `by_slot` came after that."""
         self._groups: dict[Slot, set[bytes]] = {}
         """The keys of the hidden rows among them, by how they begin."""
         self.definitions: set[bytes] = set()
@@ -52,7 +54,7 @@ class Overlay:
         elif slot[0] == SYSTEM_KEYSPACE:
             self.definitions.add(slot[1])
 
-    def drop(self, slot: Slot, number: CommitNumber) -> None:
+    def release(self, slot: Slot, number: CommitNumber) -> None:
         """This commit is durable. A later one may have a newer entry."""
         staged = self.by_slot.get(slot)
         if staged is None or staged.number != number:
@@ -82,7 +84,11 @@ class Pending(msgspec.Struct):
     own: list[Entry]
     tops: dict[Origin, int] = {}
     """The highest entry of each origin that came from others."""
+    dropped: list[Entry] = []
+    vanished: list[Entry] = []
     reserved: Block | None = None
     size: int = 0
     expires_ms: int = NEVER_MS
     """When the first of its entries expires, or of those that they replace: no sweep goes past that before."""
+    compared_ms: int = NEVER_MS
+    """The same for those that still count in the row digest."""

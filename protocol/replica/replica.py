@@ -7,7 +7,7 @@ staged (see `Stage`), so it is undone by forgetting both. Sequence numbers are n
 
 Invariants, which the simulator checks after every event:
 - S1: a dot names one entry for ever
-- S2: what is covered is held durably, or what supersedes it is
+- S2: what is covered is held durably, or what supersedes it is, or was until it was dropped (horizons.py)
 - S3: an arriving entry whose dot is covered, but which is not here, was superseded: it is dropped
 - S4: merging is idempotent, commutative and associative
 - S5: an entry from the future is neither merged nor covered, unless voters have decided on it
@@ -22,67 +22,57 @@ from typing import TypeGuard
 import msgspec
 
 from ..clock import COUNTER_BITS, HybridClock
-from ..effects import Altered, Entry, HeadRow, MarkRow
-from ..errors import Fault, Refused, RemoteFault
-from ..keyspaces.names import SYSTEM_KEYSPACE, Keyspaces
-from ..limits import ORIGINS_KNOWN_MAX, RESERVED_MS, RESERVED_SEQS, STAGED_BYTES_MAX
+from ..effects import Dropped, Entry, HeadRow, MarkRow
+from ..errors import Refused
+from ..keyspaces.names import COUNTERS, SYSTEM_KEYSPACE, Keyspaces
+from ..life import BEFORE_ALL
+from ..limits import MARKER_AGE_S, STAGED_BYTES_MAX
 from ..part import Part
 from ..turn import Turn
 from ..types import CommitNumber, Instant, LinkId, NodeId, Slot, node_text
 from .coverage import NOTHING, Coverage
-from .entry import from_rows, outranks, row_bytes
-from .folds import is_fold
-from .messages import Batch, batches_of
+from .entry import NEVER_MS, from_rows, outranks, over_ms, row_bytes
+from .horizons import Horizons, is_before
+from .messages import Batch, Horizon
 from .moments import Moments
 from .origins import Origins
-from .pending import Block, Overlay, Pending, Staged
+from .pending import Overlay, Pending, Staged
 from .store import DamagedRow, Origin, Store, damaged_row
-from .tally import Census, Tally, TallySum
+from .tally import Tally
 from .voids import Voids
 from .walk import Walk
 
 HLC_MARK = "hlc"
 TALLY_MARK = "tally"
-LINEAGE_MARK = "lineage"
-RESERVED_MARK = "reserved"
 ERASED_MARK = "erased"
 
 
-STEP_BACK_MS = 1000
-"""When cluster time goes back by less than this, it is noise of the measurement."""
-
-CENSUS_AGAIN_S = 24 * 3600.0
-"""How often everything that is stored is counted again: a disk may lose something while the node runs."""
-
-
 class Replica(Origins, Part):
-    """The entries of all keys, as this node has them. `origin` is the one under which it writes now."""
+    """The entries of all keys, as this node has them."""
 
-    def __init__(self, origin: Origin, store: Store, clock: HybridClock, keyspaces: Keyspaces) -> None:
-        super().__init__(store)
-        self.origin, self._store, self._clock = origin, store, clock
-        self._reserved = self._durable_block = Block.decode(store.mark(RESERVED_MARK))
-        self._written = {lineage: head for (node, lineage), head in self.vector.items() if node == origin[0]}
-        self.next_seq = self.own_head + 1
-        if (
-            self._reserved.lineage == self.lineage
-        ):  # entries of the last block may have been answered, and lost
-            self.next_seq = max(self.next_seq, self._reserved.seq + 1)
-            clock.observe(self._reserved.hlc)
-        self._skipped = (self.origin, self.own_head, self.next_seq)
-        """Numbers between these two were used by nobody, or for what this store has lost."""
+    def __init__(
+        self,
+        origin: Origin,
+        store: Store,
+        clock: HybridClock,
+        keyspaces: Keyspaces,
+        age_s: float = MARKER_AGE_S,
+    ) -> None:
+        super().__init__(origin, store, clock)
+        self._store = store
         self.overlay = Overlay()
         self._pending: deque[Pending] = deque()
         self._staged_bytes = 0
-        self._current: Pending | None = None
         self.fresh: tuple[list[Entry], dict[Origin, int]] = ([], {})
         """What the last commit has brought: our own entries, and what is new in the heads that are told."""
         self.current: list[Entry] = []
-        """All entries that it made current, in their order."""
-        self.tally = Tally(store.mark(TALLY_MARK))
+        """All entries that it made current, in their order. What was struck out alive is there as a delete."""
+        self.vanished: list[Entry] = []
+        """The rows of counters that it has deleted or struck out, as they were."""
+        self.horizons = Horizons(store, age_s)
+        clock.observe(max((it.stamp for it in self.horizons.of.values()), default=0))
+        self.tally = Tally(store.mark(TALLY_MARK), self.horizons.ending)
         self.moments = Moments(self.vector, self.tops)
-        self._census_s = 0.0
-        """When the next census is due."""
         self.erased_ms = int.from_bytes(store.mark(ERASED_MARK) or b"", "big")
         """What has expired by this time has no value here (see erasing.py)."""
         self.latest_erased_ms = self.erased_ms
@@ -93,6 +83,14 @@ class Replica(Origins, Part):
         """Hears that an entry takes the place of that of another node."""
         self.on_lost: Callable[[Entry, Entry], None] = lambda entry, current: None
         """Hears that an entry has come from another node that is older than the current one."""
+        self.on_counter_replaced: Callable[[Slot], None] = lambda slot: None
+        """Hears that something from another node takes the place of a counter."""
+        self.on_met: Callable[[Entry, Entry], None] | None = None
+        """Hears of each entry that meets a current one, whichever wins."""
+        self.oldest_news = 0
+        """The earliest write that has come for a key that had no entry, since this was set to 0 (see parting.py)."""
+        self.judged: Mapping[Origin, int] = {}
+        """The cut of a roll by which entries are being struck out. No batch adds to these meanwhile."""
         self.blank: Refused | None = None
         """Why this node cannot say that something is not there; None: it can (see first_sync.py)."""
         self.held_back: dict[Origin, Entry] = {}
@@ -104,44 +102,27 @@ class Replica(Origins, Part):
         for entry in store.scan(SYSTEM_KEYSPACE, b"", None):
             self._keyspaces.note(entry.key, entry.value, entry.hlc)
             self.folds.note(entry.key, entry.value, is_durable=True)
+            self.horizons.note(entry.key, entry.value)
         self.folds.moved({})
         self.walks: dict[LinkId, Walk] = {}
         """Walks under way, by the link of their reader. They are told of every entry that is replaced."""
 
     # What this node writes
 
-    @property
-    def lineage(self) -> int:
-        """The lineage under which this node writes. It also names this store."""
-        return self.origin[1]
-
-    def begin_lineage(self, turn: Turn, lineage: int) -> None:
-        """Number our entries from 1 again, under a lineage that nobody can have entries of."""
-        self.origin = (self.origin[0], lineage)
-        self.next_seq = 1
-        self._commit_of(turn)
-        turn.stage(MarkRow(LINEAGE_MARK, lineage.to_bytes(8, "big")))
-
-    @property
-    def own_head(self) -> int:
-        """Up to which number our entries are durable."""
-        return self.vector.get(self.origin, 0)
-
-    def written(self, lineage: int) -> int:
-        """The last number of ours that is durable in a lineage.
-
-        Peers were sent everything up to it. What they have given back to this node since does not count.
-        """
-        return self._written.get(lineage, 0)
-
-    def has_lost(self, heads: Mapping[Origin, int]) -> bool:
-        """Whether somebody who knows these heads knows what is not here any more, as the whole disk was set back."""
-        origin, head, first = self._skipped
-        return head < self.folds.head_in(heads, origin) < first
-
     def put(self, turn: Turn, slot: Slot, value: bytes | None, expires_ms: int, renews: int = 0) -> Entry:
         """Stage a write of this node. `value` None: a delete. `renews`: see `Entry`."""
-        current = self.newest(slot)
+        return self.put_over(turn, slot, self.newest(slot), value, expires_ms, renews)
+
+    def put_over(
+        self,
+        turn: Turn,
+        slot: Slot,
+        current: Entry | None,
+        value: bytes | None,
+        expires_ms: int,
+        renews: int = 0,
+    ) -> Entry:
+        """The same for who has just read the `newest` entry."""
         if current is not None and not self.voids.is_void(current):
             self._clock.observe(current.hlc)
         return self._write(turn, slot, current, value, self._clock.tick(turn.now), expires_ms, renews)
@@ -152,26 +133,10 @@ class Replica(Origins, Part):
         self._write(turn, slot, self.newest(slot), value, stamp, 0, can_wait=True)
 
     def write_again(self, turn: Turn, entry: Entry) -> None:
-        """Stage an entry of this node under its present lineage, with the stamp that it had."""
+        """Stage an entry under the present lineage of this node, with the stamp that it has."""
         slot = entry.keyspace, entry.key
+        self._clock.follow(entry.hlc, turn.now)
         self._write(turn, slot, self.newest(slot), entry.value, entry.hlc, entry.expires_ms, entry.renews)
-
-    def is_reserved(self, entry: Entry) -> bool:
-        """Whether no later start can use the number or the stamp of this entry of ours again."""
-        block = self._durable_block
-        return entry.lineage == block.lineage and entry.seq <= block.seq and entry.hlc <= block.hlc
-
-    def reserve(self, turn: Turn) -> None:
-        """Reserve the next block of numbers and stamps. It is staged when half of the last one is used."""
-        block, time_ms = self._reserved, self._clock.time.time_ms(turn.now)
-        is_ample = block.lineage == self.lineage and block.seq >= self.next_seq + RESERVED_SEQS // 2
-        if is_ample and block.hlc >= (time_ms + RESERVED_MS // 2) << COUNTER_BITS:
-            return
-        # From the clock, not from the last stamp: quick restarts would add up to a stamp that peers hold back.
-        hlc = max((time_ms + RESERVED_MS) << COUNTER_BITS, self._clock.last + RESERVED_SEQS)
-        self._reserved = Block(self.lineage, self.next_seq + RESERVED_SEQS, hlc)
-        self._commit_of(turn).reserved = self._reserved
-        turn.stage(MarkRow(RESERVED_MARK, msgspec.msgpack.encode(self._reserved)))
 
     # What is here
 
@@ -186,13 +151,14 @@ class Replica(Origins, Part):
     def newest(self, slot: Slot) -> Entry | None:
         """The newest entry of a key, stored or staged, also a delete."""
         staged = self.overlay.by_slot.get(slot)
-        return staged.entry if staged is not None else self._stored(slot)
+        if staged is not None:
+            return staged.entry
+        return None if slot in self.overlay.dropped else self._stored(slot)
 
     def known(self, slot: Slot) -> Entry | Refused | None:
         """The same for who decides by it: refused where the row is damaged, or there may be one that has not come."""
         try:
-            staged = self.overlay.by_slot.get(slot)
-            return (staged.entry if staged is not None else self._store.get(*slot)) or self.blank
+            return (self.newest(slot) if self.is_staged(slot) else self._store.get(*slot)) or self.blank
         except DamagedRow:
             return damaged_row(slot[1])
 
@@ -212,7 +178,18 @@ class Replica(Origins, Part):
         return bool(self.overlay.by_slot)
 
     def is_staged(self, slot: Slot) -> bool:
-        return slot in self.overlay.by_slot
+        return slot in self.overlay.by_slot or slot in self.overlay.dropped
+
+    def is_late(self, entry: Entry) -> bool:
+        """Whether a marker that was dropped here may have superseded an entry that comes."""
+        return is_before(entry, self.horizons.of) and self.known((entry.keyspace, entry.key)) in (
+            None,
+            self.blank,
+        )
+
+    @property
+    def under_way(self) -> list[Pending]:
+        return [*self._pending, *filter(None, [self._current])]
 
     def is_under_way(self, entry: Entry) -> bool:
         """Whether this very entry is on its way to the disk. It may be there already, before its commit says so."""
@@ -245,44 +222,97 @@ class Replica(Origins, Part):
         """
         self.advance(turn, origin, 0)  # known from its first row on, not only when its head moves
         covered = self.reached[origin]
-        merged = 0
+        observed = min(self._clock.last, self._clock.time.time_ms(turn.now) << COUNTER_BITS)
+        merged = top = 0
         for entry in entries:
             if covered.has(entry.seq) and not covered_too:
                 continue
-            if not self._is_mergeable(entry, turn.now):
+            if entry.hlc > observed and not self._is_mergeable(entry, turn.now):
                 self._hold_back(turn, origin, entry)
                 break  # whatever its author wrote later is further ahead still
-            if entry.value is not None and 0 < entry.expires_ms <= self.erased_ms:
+            if entry.value is not None and 0 < entry.expires_ms <= self.erased_ms and not entry.is_counter:
                 entry = msgspec.structs.replace(entry, value=None)
             current = self.newest((entry.keyspace, entry.key))
-            if current is None or self._beats(entry, current):
+            if current is None:
+                self.note_news(entry)
+            if current is None or self._beats(turn, entry, current):
                 self._stage(turn, entry, current)
-                for tops in (self.tops, self._commit_of(turn).tops):
-                    tops[origin] = max(entry.seq, tops.get(origin, 0))
-                if entry.seq > self.vector.get(origin, 0):
-                    self.ahead[origin] = None
+                if current is not None and current.is_counter:
+                    self.on_counter_replaced((entry.keyspace, entry.key))
+                if covered_too and covered.has(entry.seq):
+                    self.untold(turn, entry.keyspace)
+                top = max(top, entry.seq)
                 if entry.keyspace == SYSTEM_KEYSPACE:  # the cut of this very session may name it
                     self.folds.note(entry.key, entry.value, is_durable=False)
                 merged += 1
             else:
                 self.on_lost(entry, current)
+                if self.on_met is not None:
+                    self.on_met(entry, current)
+        for tops in (self.tops, self._commit_of(turn).tops) if merged else ():
+            tops[origin] = max(top, tops.get(origin, 0))
+        if top > self.vector.get(origin, 0):
+            self.ahead[origin] = None
         return merged
 
     def merge_batch(self, turn: Turn, author: NodeId, batch: Batch) -> bool:
         """Merge a batch, and cover its range. Returns False when something before its end is missing."""
-        if self.is_behind:
-            return False
         origin = (author, batch.lineage)
-        self.merge(turn, origin, from_rows(origin, batch.rows, batch.renews))
+        if self.is_behind or batch.first <= self.judged.get(origin, -1):
+            return False
+        entries, covered = (
+            list(from_rows(origin, batch.rows, batch.renews)),
+            self.reached.get(origin, NOTHING),
+        )
+        if self.horizons.of and any(self.is_late(it) and not covered.has(it.seq) for it in entries):
+            return False  # only a session tells whether its giver is behind
+        self.merge(turn, origin, entries)
         held = self.held_back.get(origin)
         if held is not None and held.seq <= batch.last:
             return False  # what the held entry supersedes in this batch is not among its rows
         self._cover(turn, origin, batch.first, batch.last)
         return self.reached_head(origin) >= batch.last
 
-    def advance(self, turn: Turn, origin: Origin, head: int) -> None:
-        """Cover everything up to `head`: all of it is staged here, or superseded. Raises RemoteFault QUOTA."""
-        self._cover(turn, origin, 0, head)
+    def note_news(self, entry: Entry) -> None:
+        if BEFORE_ALL < entry.set_at < (self.oldest_news or NEVER_MS):
+            self.oldest_news = entry.set_at
+
+    # What goes
+
+    def drop(self, turn: Turn, entry: Entry) -> None:
+        """Take a newest entry off the disk: a marker that is `forgotten`, or what a roll has struck out."""
+        for walk in self.walks.values():
+            walk.broken = walk.broken or walk.needs(entry)
+        pending, slot = self._commit_of(turn), (entry.keyspace, entry.key)
+        pending.change += self.tally.remove(entry)
+        self._hold_sweeps(pending, entry)
+        pending.dropped.append(entry)
+        if entry.keyspace == COUNTERS and entry.value is not None:
+            pending.vanished.append(entry)
+        if staged := self.overlay.by_slot.get(slot):
+            self.overlay.release(slot, staged.number)
+        self.overlay.dropped[slot] = turn.number
+        turn.stage(Dropped(*slot))
+
+    def forgotten(self, turn: Turn, marker: Entry) -> None:
+        """Nobody can get this marker here any more."""
+        horizon = Horizon(marker.keyspace, marker.set_at, min(over_ms(marker), self.tally.swept_ms))
+        self.inherit(turn, {marker.origin: marker.seq}, [horizon])
+
+    def untold(self, turn: Turn, keyspace: int) -> None:
+        """A key has changed, and no new number says so: a watcher that has not heard of it has to begin anew."""
+        self.inherit(turn, {}, [Horizon(keyspace, 0, self.tally.swept_ms + 1)])
+
+    def inherit(self, turn: Turn, gone: Mapping[Origin, int], horizons: Iterable[Horizon]) -> None:
+        """Nobody can get these markers here. What is written from now on comes after them."""
+        pending = self._commit_of(turn)
+        for origin, seq in gone.items():
+            self.advance(turn, origin, 0)
+            if seq > (known := self.reached[origin]).gone:
+                pending.covered[origin] = self.reached[origin] = Coverage(known.head, known.beyond, seq)
+        for horizon in horizons:
+            self.horizons.rise(horizon)
+            self._clock.follow(horizon.stamp, turn.now)
 
     # Commits
 
@@ -292,9 +322,10 @@ class Replica(Origins, Part):
             return
         pending, self._current = self._current, None
         for (node, lineage), coverage in pending.covered.items():
-            row = HeadRow(node, lineage, coverage.head, coverage.beyond)
+            row = HeadRow(node, lineage, coverage.head, coverage.beyond, coverage.gone)
             turn.stage(row, can_wait=bool(pending.entries))
-        if pending.entries:
+        self.horizons.seal(turn)
+        if pending.entries or pending.dropped:
             turn.stage(MarkRow(HLC_MARK, self._clock.last.to_bytes(8, "big")), can_wait=True)
             turn.stage(MarkRow(TALLY_MARK, self.tally.encode()), can_wait=True)
         self._pending.append(pending)
@@ -305,7 +336,7 @@ class Replica(Origins, Part):
     def committed(self, number: CommitNumber) -> tuple[list[Entry], dict[Origin, int]]:
         """Everything staged up to `number` is durable. Returns our own entries among it, and the heads that moved."""
         own: list[Entry] = []
-        self.current = []
+        self.current, self.vanished = [], []
         covered: dict[Origin, Coverage] = {}
         while self._pending and self._pending[0].number <= number:
             pending = self._pending.popleft()
@@ -320,7 +351,10 @@ class Replica(Origins, Part):
             covered.update(pending.covered)
             self._durable_block = pending.reserved or self._durable_block
             own += pending.own
+            for entry in pending.dropped:
+                self._dropped(entry, pending.number)
             self.current += pending.entries
+            self.vanished += pending.vanished
             for entry in pending.entries:
                 self._drop_staged((entry.keyspace, entry.key), pending.number)
         self.durable.update(covered)
@@ -331,59 +365,12 @@ class Replica(Origins, Part):
 
     def failed(self, turn: Turn, refusal: Refused) -> None:
         self.tally.roll_back()
+        self.horizons.failed()
         self._staged_bytes = 0
         self._reserved = self._durable_block
         self.overlay = Overlay()
         self._pending.clear()
         self.reached = dict(self.durable)
-
-    def batches(self, own: list[Entry], *, confirm: bool = False) -> list[Batch]:
-        """Messages with our entries that became durable, for all other members, in pieces that fit a frame.
-
-        `confirm`: they are to answer at once. The ranges leave no gaps, so numbers that were never stored are
-        covered.
-        """
-        batches: list[Batch] = []
-        for lineage in sorted({entry.lineage for entry in own}):
-            entries = [entry for entry in own if entry.lineage == lineage]
-            batches += batches_of(lineage, self.written(lineage) + 1, entries, confirm=confirm)
-            self._written[lineage] = entries[-1].seq
-        return batches
-
-    # Counting
-
-    def count_on(self, turn: Turn) -> None:
-        """Go on with the census of the store, if there is one, or it is time for the next."""
-        if self.tally.census.is_complete:
-            if turn.now.mono_s < self._census_s:
-                return
-            self.tally.census = Census()
-        wrong = self.tally.count_on(self._store, self.staged())
-        if wrong is None:
-            return
-        self._census_s = turn.now.mono_s + CENSUS_AGAIN_S
-        self.moments.forget()
-        self.moments.note(self.tally.durable.rows)
-        if wrong.keys or wrong.digest:
-            note = "the disk holds something else than was written there; peers bring back what they have"
-            turn.log("store.altered", keys=f"{wrong.keys:+}", note=note)
-            turn.stage(MarkRow(TALLY_MARK, self.tally.encode()))
-            turn.do(Altered(wrong.keys))
-
-    def tick(self, turn: Turn) -> None:
-        self.sweep(self._clock.time.time_ms(turn.now))
-
-    def sweep(self, time_ms: int) -> None:
-        """Take expired entries out of the digest, but for those of a commit under way. They stay as tombstones.
-
-        When cluster time was corrected backwards, entries that are alive again are added again.
-        """
-        under_way = [*self._pending, *filter(None, [self._current])]
-        time_ms = min([time_ms, *(pending.expires_ms - 1 for pending in under_way)])
-        if time_ms > self.tally.swept_ms:
-            self.tally.expire(self._store, time_ms)
-        elif time_ms < self.tally.swept_ms - STEP_BACK_MS and not under_way:
-            self.tally.revive(self._store, time_ms)
 
     def release(self, now: Instant) -> bool:
         """Whether the time of entries that were held back has come. Then they have to be pulled again."""
@@ -406,26 +393,6 @@ class Replica(Origins, Part):
         if held is None or entry.seq < held.seq:
             self.held_back[origin] = msgspec.structs.replace(entry, value=None)
 
-    def _cover(self, turn: Turn, origin: Origin, first: int, last: int) -> None:
-        if origin == self.origin:
-            last = min(last, self.next_seq - 1)  # nobody else says what we have written
-        if last < first:
-            return
-        before = self.reached.get(origin)
-        if before is None and is_fold(origin):
-            raise RemoteFault(Fault.MALFORMED, "entries under the name of a fold")
-        if before is None and len(self.reached) >= ORIGINS_KNOWN_MAX:
-            raise RemoteFault(Fault.QUOTA, f"more than {ORIGINS_KNOWN_MAX} origins")
-        after = (before or NOTHING).with_range(first, last)
-        if after != before:
-            self._commit_of(turn).covered[origin] = self.reached[origin] = after
-            self.ahead[origin] = None
-
-    def _commit_of(self, turn: Turn) -> Pending:
-        if self._current is None:
-            self._current = Pending(turn.number, TallySum(), [], {}, [])
-        return self._current
-
     def _write(
         self,
         turn: Turn,
@@ -443,7 +410,8 @@ class Replica(Origins, Part):
         self._stage(turn, entry, current, can_wait=can_wait)
         pending = self._commit_of(turn)
         pending.own.append(entry)
-        pending.covered[self.origin] = self.reached[self.origin] = Coverage(entry.seq)
+        gone = self.reached.get(self.origin, NOTHING).gone
+        pending.covered[self.origin] = self.reached[self.origin] = Coverage(entry.seq, (), gone)
         self.ahead[self.origin] = None
         return entry
 
@@ -454,11 +422,16 @@ class Replica(Origins, Part):
                 walk.replaced(current)
             if current.node != entry.node:
                 self.on_replaced(entry, current)
+            if self.on_met is not None:
+                self.on_met(entry, current)
         pending = self._commit_of(turn)
         pending.change += self.tally.replace(current, entry)
-        if entry.expires_ms or (current is not None and current.expires_ms):
-            ends = [it.expires_ms for it in (current, entry) if it is not None and self.tally.counts(it)]
-            pending.expires_ms = min([pending.expires_ms, *filter(None, ends)])
+        if entry.value is None and entry.keyspace == COUNTERS and current is not None:
+            pending.vanished.append(current)
+        if entry.expires_ms:
+            self._hold_sweeps(pending, entry)
+        if current is not None and current.expires_ms:
+            self._hold_sweeps(pending, current)
         size = row_bytes(entry)
         pending.size += size
         self._staged_bytes += size
@@ -466,19 +439,38 @@ class Replica(Origins, Part):
         self.overlay.add(slot, Staged(turn.number, entry))
         turn.stage(entry, can_wait=can_wait)
 
+    def _hold_sweeps(self, pending: Pending, entry: Entry) -> None:
+        if self.tally.as_of_ms < entry.expires_ms < pending.compared_ms:
+            pending.compared_ms = entry.expires_ms
+        if 0 < entry.expires_ms < pending.expires_ms and self.tally.counts(entry):
+            pending.expires_ms = entry.expires_ms
+
+    def _dropped(self, entry: Entry, number: CommitNumber) -> None:
+        slot = (entry.keyspace, entry.key)
+        if self.overlay.dropped.get(slot) == number:
+            del self.overlay.dropped[slot]
+        if entry.live_at(self.tally.swept_ms):
+            self.current.append(msgspec.structs.replace(entry, value=None, expires_ms=0, renews=0))
+
     def _drop_staged(self, slot: Slot, number: CommitNumber) -> None:
-        self.overlay.drop(slot, number)
+        self.overlay.release(slot, number)
         if slot[0] == SYSTEM_KEYSPACE:
             entry = self._stored(slot)
             value, stamp = (entry.value, entry.hlc) if entry is not None else (None, 0)
             self._keyspaces.note(slot[1], value, stamp)
             self.folds.note(slot[1], value, is_durable=True)
+            if self.horizons.note(slot[1], value):
+                self.tally.recount()
 
-    def _beats(self, entry: Entry, other: Entry) -> bool:
+    def _beats(self, turn: Turn, entry: Entry, other: Entry) -> bool:
         """Whether an entry replaces another one: the later version wins, but a void entry loses against any other."""
         voids = self.voids.is_void(entry), self.voids.is_void(other)
         if voids[0] != voids[1]:
             return voids[1]
+        for counter, marker in ((entry, other), (other, entry)) if entry.renews or other.renews else ():
+            if self.horizons.outlives(counter, marker):
+                self.forgotten(turn, marker)
+                return counter is entry
         return outranks(entry, other)
 
     def _stored(self, slot: Slot) -> Entry | None:

@@ -8,6 +8,8 @@ ever; so a floor names the lineage of its store.
 
 A damaged row is left out, and must not be covered by that. A session that finds one has told its cut already, so it
 never ends; the cut of the next session ends before that row.
+
+A reader that is behind is called the roll after the rows (roll.py). One that could not read it is sent away.
 """
 
 from __future__ import annotations
@@ -16,20 +18,25 @@ from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
+from msgspec.structs import replace
 
 from ..config import Config
+from ..errors import Fault
+from ..limits import ROLL_PIECE_MAX, SYNC_ROWS_MAX
 from ..part import Hear, Part
 from ..turn import Turn
 from ..types import LinkId, NodeId, Payload
 from ..wire.fields import Head
-from .folds import is_fold
-from .messages import Chunk, Floor, More, Pull, as_many_as_fit, as_vector, grouped
+from .folds import Vector, is_fold
+from .messages import ROLLS_SINCE, Chunk, Floor, More, Pull, RollEnd, as_many_as_fit, as_vector, grouped
 from .replica import Replica
+from .roll import Calling
 from .store import DamagedRow, Origin, Store
 from .walk import BucketWalk, Walk
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
+    from ..wire.envelope import Unopened
 
 
 class Session(msgspec.Struct):
@@ -40,15 +47,29 @@ class Session(msgspec.Struct):
     cut: list[Head] = []
     """That of the walk, as it is told."""
     index: int = 0
+    has_rows: bool = True
+    given: list[Head] = []
 
 
 class Serving(Part):
-    """The sessions with all readers, one for each link. They wait while this node `is_ignorant` (see sync.py)."""
+    """The sessions with all readers, one for each link. They wait while this node `is_ignorant` (see sync.py).
+
+    `parted` returns what parting.py knows of a member, `given` the heads of all that has come on a link and was not
+    covered.
+    """
 
     def __init__(
-        self, config: Config, replica: Replica, store: Store, is_ignorant: Callable[[], bool] = lambda: False
+        self,
+        config: Config,
+        replica: Replica,
+        store: Store,
+        is_ignorant: Callable[[], bool] = lambda: False,
+        parted: Callable[[NodeId], int] = lambda node: 0,
+        given: Callable[[LinkId], Vector] = lambda link: {},
     ) -> None:
         self._config, self._replica, self._store, self._is_ignorant = config, replica, store, is_ignorant
+        self._parted, self._given = parted, given
+        self._links: dict[LinkId, PeerLink] = {}
         self._sessions: dict[LinkId, Session] = {}
         self._asked: dict[LinkId, Pull | None] = {}
         """Who has asked in this turn, to begin a session or to go on with it."""
@@ -56,14 +77,20 @@ class Serving(Part):
         """For each origin with a damaged row: the last number before it, where cuts end."""
         self.resumed = 0
         """How many sessions went on where a broken one had stopped."""
+        self.rolls = 0
+        """How many have ended with a roll."""
 
     def messages(self) -> Mapping[type[Payload], Hear]:
         return {
-            Pull: lambda _, link, __, pull: self.on_pull(link.id, pull),
+            Pull: self._on_pull,
             More: lambda _, link, __, more: self.on_more(link.id, more),
         }
 
+    def link_up(self, turn: Turn, link: PeerLink) -> None:
+        self._links[link.id] = link
+
     def link_down(self, turn: Turn, link: PeerLink) -> None:
+        self._links.pop(link.id, None)
         self.stop(link.id)
 
     def on_pull(self, link: LinkId, pull: Pull) -> None:
@@ -74,6 +101,14 @@ class Serving(Part):
         session = self._sessions.get(link)
         if session is not None and (session.number, session.index) == (more.session, more.index):
             self._asked.setdefault(link, None)
+
+    def _on_pull(self, turn: Turn, link: PeerLink, _: Unopened, pull: Pull) -> None:
+        is_new = not any(head for node, _, head in pull.vector if node != link.peer)
+        if link.established.version < ROLLS_SINCE and not is_new and self._is_behind(pull):
+            text = f"it was away for too long, and lacks deletes that are gone: upgrade to protocol {ROLLS_SINCE}"
+            turn.cut(link.id, Fault.UNSUPPORTED_VERSION, text)
+        else:
+            self.on_pull(link.id, pull)
 
     def seal(self, turn: Turn) -> None:
         """Answer each peer once a turn: a chunk costs some 10 ms, and hundreds of questions may come at once."""
@@ -109,6 +144,17 @@ class Serving(Part):
         }
         walk.cut |= {origin: min(seq, walk.cut.get(origin, 0)) for origin, seq in self._damaged.items()}
         self._sessions[link] = Session(pull.session, walk, self._cut_of(walk))
+        if not pull.above and self._reads_rolls(link) and self._is_behind(pull):
+            walk.calling = Calling(self._replica.reached)
+            self._sessions[link].given = as_many_as_fit(self._given(link))
+            for entry in self._replica.staged():
+                walk.calling.name(entry)
+
+    def _reads_rolls(self, link: LinkId) -> bool:
+        return link in self._links and self._links[link].established.version >= ROLLS_SINCE
+
+    def _is_behind(self, pull: Pull) -> bool:
+        return bool(self._replica.horizons.of) and self._replica.lacks_gone(as_vector(pull.vector))
 
     def _floor_of(self, floor: Floor, position: Head | None) -> dict[Origin, int]:
         heads = as_vector(floor.heads)
@@ -134,6 +180,9 @@ class Serving(Part):
         if walk.broken:
             self.stop(link)
             return
+        if walk.calling is not None and not session.has_rows:
+            self._call(turn, link, session, walk.calling)
+            return
         try:
             entries, last = walk.next_piece(self._store, self._config.sync_rows_max)
         except DamagedRow:  # it was written while this session ran
@@ -144,13 +193,33 @@ class Serving(Part):
             self._damaged |= walk.damaged
             self.stop(link)
             return
-        cut = session.cut if session.index == 0 else None
+        session.has_rows, last = not last, last and walk.calling is None
         lineage, position = self._replica.lineage, walk.position
         groups, renews = grouped(entries)
-        chunk = Chunk(session.number, session.index, lineage, groups, cut, position, last, renews)
+        chunk = Chunk(session.number, session.index, lineage, groups, None, position, last, renews)
+        if session.index == 0:
+            parted = self._parted(self._links[link].peer) if self._reads_rolls(link) else 0
+            chunk = replace(chunk, cut=session.cut, parted=parted, calls=walk.calling is not None)
+        self._send(turn, link, session, chunk)
+
+    def _call(self, turn: Turn, link: LinkId, session: Session, calling: Calling) -> None:
+        numbers_max = ROLL_PIECE_MAX * self._config.sync_rows_max // SYNC_ROWS_MAX
+        calls = calling.next_piece(self._store, min(numbers_max, ROLL_PIECE_MAX))
+        end = None if calls else self._end_for(session)
+        self.rolls += not calls
+        lineage = self._replica.lineage
+        chunk = Chunk(session.number, session.index, lineage, [], None, None, not calls, roll=calls, end=end)
+        self._send(turn, link, session, chunk)
+
+    def _end_for(self, session: Session) -> RollEnd:
+        replica = self._replica
+        gone = replica.folds.rounded_up(replica.gone())
+        return RollEnd(as_many_as_fit(gone), list(replica.horizons.of.values()), session.given)
+
+    def _send(self, turn: Turn, link: LinkId, session: Session, chunk: Chunk) -> None:
         turn.say((link,), chunk)
         session.index += 1
-        if last:
+        if chunk.last:
             self.stop(link)
 
     def _is_damaged(self, origin: Origin, seq: int) -> bool:

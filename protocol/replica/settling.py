@@ -37,8 +37,9 @@ from ..part import Hear, Part, by_peer
 from ..turn import Turn
 from ..types import CommitNumber, NodeId, Payload, node_text
 from .messages import Pull
+from .origins import LINEAGE_MARK
 from .reissuing import Reissuing
-from .replica import LINEAGE_MARK, Replica
+from .replica import Replica
 from .store import Store
 
 if TYPE_CHECKING:

@@ -60,6 +60,10 @@ class Store(Protocol):
         """Current entries of one origin with higher numbers than `after_seq`, in order. `damaged`: as for `scan`."""
         ...
 
+    def numbers(self, origin: Origin, after_seq: int, limit: int) -> list[int]:
+        """The first of their numbers, also of damaged rows: an index tells them."""
+        ...
+
     def top(self, origin: Origin) -> int:
         """The highest number among an origin's current entries, covered or not; 0: it has none."""
         ...
@@ -68,12 +72,28 @@ class Store(Protocol):
         """Values with after_ms < expires_ms <= until_ms, in that order. Damaged rows are left out."""
         ...
 
+    def erasable(self, after_ms: int, until_ms: int) -> Iterable[Entry]:
+        """The same without counters, which need their values to the last."""
+        ...
+
     def ended(self, after_ms: int, until_ms: int) -> Iterable[Entry]:
-        """The same with those whose values were dropped."""
+        """The same with counters, and with those whose values were dropped."""
         ...
 
     def next_expiry(self, after_ms: int) -> int | None:
         """The first time after `after_ms` at which an entry expires; None: none does."""
+        ...
+
+    def marked_behind(self, keyspace: int) -> int | None:
+        """The next keyspace that has markers: entries without a value, and counters with an end."""
+        ...
+
+    def markers(self, keyspace: int, from_ms: int, until_ms: int) -> Iterable[Entry]:
+        """Those with from_ms <= `over_ms` <= until_ms, in that order. Damaged rows are left out."""
+        ...
+
+    def over_ms_behind(self, keyspace: int, until_ms: int, count: int) -> int | None:
+        """That of the newest one behind so many that are over by this time; None: there are no more."""
         ...
 
     def snapshot(self) -> AbstractContextManager[None]:

@@ -1,12 +1,13 @@
 """Sync, the receiving half: fetches the entries of a peer that are missing here, piece by piece.
 
-`Pull` tells the peer our vector. Each further `Chunk` is asked for with `More` when the one before is durable, so
-nothing piles up on either side, and a slow disk slows the sender down. Only one session runs at a time; the others
-wait, and find little left when their turn comes.
+`Pull` tells the peer our vector. Each further `Chunk` is asked for with `More` when all but the last one are durable:
+the sender reads while this node stores, nothing piles up on either side, and a slow disk slows the sender down. Only
+one session runs at a time; the others wait, and find little left when their turn comes.
 
 The first chunk brings the vector of the sender's cut. It counts when the last one is stored: only then may our own
 vector advance (see serving.py and walk.py for the sender). It does not count when anything was held back, as the
-sender left out what the held entry had superseded.
+sender left out what the held entry had superseded. If this node is behind it counts after the roll (returning.py); if
+the sender is, what it brings may be late (late.py).
 
 A session begins when a link comes up, and when an announced head does not arrive in time; never because two digests
 differ while both are moving. A broken session goes on later where it stopped: with every chunk we store how far we
@@ -23,18 +24,23 @@ from typing import TYPE_CHECKING
 import msgspec
 from msgspec.structs import replace
 
+from ..clock import AHEAD_MAX_MS, stamp_ms
 from ..config import Config
-from ..effects import MarkRow, Synced
+from ..effects import Entry, MarkRow, Synced
 from ..errors import Fault, Refused, RemoteFault
 from ..limits import FOLDS_TOLD_MAX, ORIGINS_MAX, ORIGINS_SPARE
 from ..part import Hear, Part, by_link
 from ..turn import Turn
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
-from ..wire.fields import COUNTER_MAX, Head, Heads
+from ..wire.fields import COUNTER_MAX, Head
 from .first_sync import FirstSync
 from .folds import FOLD, is_fold
-from .messages import Chunk, Floor, Holding, More, Pull, as_heads, as_many_as_fit, as_vector
+from .late import Late
+from .messages import Chunk, Floor, Holding, Pull, as_heads, as_many_as_fit, as_vector
+from .pulling import AnnouncedHead, Ask, Lag, Pulling, Resume
 from .replica import Replica
+from .returning import Returning
+from .roll import Roll
 from .settling import Settling
 from .store import Origin, Store
 
@@ -47,83 +53,8 @@ RESUME_MARK = "resume"
 EVERYTHING = 1
 """As `above`: each entry has a later stamp."""
 
-
-class Resume(msgspec.Struct, frozen=True):
-    """How far a session has come through one store. It is stored together with the rows that the session brought."""
-
-    node: NodeId
-    lineage: int
-    heads: Heads
-    position: Head | None = None
-    """Up to where the folds among them count."""
-
-
-class Ask(msgspec.Struct, frozen=True):
-    """A session that waits for its turn.
-
-    `audits`: it asks for late stamps (see `Pull.above`). `compares`: for all that differs (see `Pull.hashes`).
-    `named`: all that the peer has named in a cut, where it may not know the folds that stand for these here.
-    """
-
-    link: LinkId
-    known_run: int = 0
-    audits: bool = False
-    compares: bool = False
-    named: tuple[Origin, ...] = ()
-
-
-class Pulling(msgspec.Struct):
-    """The session that runs."""
-
-    link: LinkId
-    node: NodeId
-    session: int
-    progress_s: float
-    told_s: float
-    above: int = 0
-    index: int = 0
-    staged: CommitNumber | None = None
-    """The commit of the last chunk, until it is durable. The next one is not asked for before that."""
-    rows: int = 0
-    cut: dict[Origin, int] = {}
-    started_at: dict[Origin, int] = {}
-    floor: dict[Origin, int] = {}
-    held_back: bool = False
-    """Whether an entry was held back. Then what it superseded was not sent, and the cut does not count."""
-    compares: bool = False
-    position: Head | None = None
-    """Up to where the folds in `floor` count."""
-    folds: frozenset[Origin] = frozenset()
-    """Those that were named to the peer, which may not know them."""
-
-    @property
-    def percent(self) -> int:
-        """How much of what was missing has come, in percent. Superseded entries count as come."""
-        lacking = sum(max(0, head - self.started_at.get(origin, 0)) for origin, head in self.cut.items())
-        came = 0
-        for origin, head in self.floor.items():
-            came += max(0, min(head, self.cut.get(origin, 0)) - self.started_at.get(origin, 0))
-        return 100 * came // lacking if lacking else 0
-
-
-class AnnouncedHead(msgspec.Struct, frozen=True):
-    """A head that was announced, and that is not durable here. What is only staged may still be lost.
-
-    `asked`: the link on which it was asked for in vain.
-    """
-
-    head: int
-    since_s: float
-    asked: LinkId | None = None
-
-
-class Lag(msgspec.Struct, frozen=True):
-    """How many entries this node lacks of a peer, and the other way round. Superseded ones count, too."""
-
-    behind: int
-    ahead: int
-    last_sync_ms: int | None
-    percent: int | None  # of the session that runs
+BEHIND_ALL: Head = (NodeId(b"\xff" * 32), FOLD - 1, COUNTER_MAX)
+"""As a position: all rows have come."""
 
 
 class Sync(Part):
@@ -134,6 +65,14 @@ class Sync(Part):
     ) -> None:
         self._config, self._replica, self._store = config, replica, store
         self._settling, self._first = settling, first
+        self.late = Late(replica)
+        self.returning = Returning(replica, store, self.late, settling.settle)
+        self.given: dict[LinkId, dict[Origin, int]] = {}
+        """The heads of all that the last session with a peer that is behind has brought, covered or not."""
+        self._giving: tuple[LinkId, dict[Origin, int]] | None = None
+        """The same until it is durable."""
+        self._in_vain = 0
+        """Rolls that have not counted since the last that has. The pauses between them grow."""
         self._links: dict[LinkId, NodeId] = {}
         self._runs: dict[LinkId, int] = {}
         self._pulling: Pulling | None = None
@@ -164,7 +103,7 @@ class Sync(Part):
 
     def messages(self) -> Mapping[type[Payload], Hear]:
         return {
-            Pull: lambda turn, link, _, pull: self.on_vector(turn, link.id, pull.vector),
+            Pull: by_link(self._on_pull),
             Chunk: by_link(self.on_chunk),
             Holding: lambda turn, link, _, holding: self.announced(turn, link.id, holding.heads),
         }
@@ -192,6 +131,7 @@ class Sync(Part):
     def link_down(self, turn: Turn, link: PeerLink) -> None:
         self._links.pop(link.id, None)
         self._runs.pop(link.id, None)
+        self.given.pop(link.id, None)
         self._queue = deque(ask for ask in self._queue if ask.link != link.id)
         if self._pulling is not None and self._pulling.link == link.id:
             self._pulling = None
@@ -205,10 +145,7 @@ class Sync(Part):
         now_s = turn.now.mono_s
         pulling = self._pulling
         if pulling is not None and now_s >= pulling.progress_s + self._config.sync_idle_s:
-            turn.log("sync.gave_up", peer=node_text(pulling.node)[:8], rows=str(pulling.rows))
-            self._pulling = None
-            audits = pulling.above > 0 and not pulling.compares
-            self._enqueue(turn, Ask(pulling.link, audits=audits, compares=pulling.compares))
+            self._give_up(turn, pulling)
         for origin, wanted in list(self._wanted.items()):
             if self._replica.folds.head_of(origin) >= wanted.head:
                 del self._wanted[origin]
@@ -227,8 +164,8 @@ class Sync(Part):
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
         """The next chunk may come, or the next session begin."""
-        if self._pulling is not None and self._pulling.staged is not None and self._pulling.staged <= number:
-            self._pulling.staged = None
+        if self._pulling is not None:
+            self._pulling.stored(turn, number)
         if self._awaited is not None and self._awaited <= number:
             self._awaited = None
             self._start_next(turn)
@@ -236,10 +173,15 @@ class Sync(Part):
     def failed(self, turn: Turn, refusal: Refused) -> None:
         """What was staged is lost, and with it the session. Later everything is asked for again."""
         self._resume = self._stored_resume()
-        if self._pulling is not None or self._awaited is not None:
+        if self._is_busy:
             self._again_s = turn.now.mono_s + self._config.sync_idle_s
-        self._pulling = self._awaited = None
+        self._pulling = self._awaited = self._giving = None
         self._read_in.clear()
+
+    def _on_pull(self, turn: Turn, link: LinkId, pull: Pull) -> None:
+        self.on_vector(turn, link, pull.vector)
+        if pull.floor is not None and self._replica.lacks_gone(as_vector(pull.vector)):
+            self._again(turn)  # its last roll may not have counted, for something that no head tells of
 
     def on_vector(self, turn: Turn, link: LinkId, heads: list[Head]) -> None:
         """A peer tells everything that it holds. That may be less than before, if its folder was set back."""
@@ -277,7 +219,11 @@ class Sync(Part):
     @property
     def is_catching_up(self) -> bool:
         """Whether a linked peer is still to be asked for what it has, or has not sent all of it."""
-        return self._pulling is not None or self._awaited is not None or bool(self._queue)
+        return self._is_busy or bool(self._queue)
+
+    @property
+    def _is_busy(self) -> bool:
+        return self._pulling is not None or self._awaited is not None or self.returning.is_striking
 
     def has_rest_of(self, node: NodeId, run: int) -> bool:
         """Whether this run of a peer is over, and all that it has left was fetched. It may still be staged here."""
@@ -318,10 +264,14 @@ class Sync(Part):
             raise RemoteFault(
                 Fault.MALFORMED, f"chunk {chunk.index} of a sync session, expected {pulling.index}"
             )
-        if pulling.staged is not None:
+        if not pulling.has_asked:
             raise RemoteFault(Fault.MALFORMED, f"chunk {chunk.index} of a sync session was not asked for yet")
+        if turn.now.steady_s > pulling.asked_s + self._config.marker_age_s / 2:
+            self._give_up(turn, pulling)  # this process stood still: a delete may have come and gone since
+            return
         if chunk.cut is not None:
-            pulling.cut = as_vector(chunk.cut)
+            pulling.cut, pulling.parted = as_vector(chunk.cut), chunk.parted
+            pulling.roll = self.returning.expect() if chunk.calls and not pulling.above else None
             if not (
                 chunk.last or pulling.folds <= pulling.cut.keys()
             ):  # it may be sending all that these stand for
@@ -334,20 +284,83 @@ class Sync(Part):
                     {},
                     None,
                 )  # another store than the one that the floor was for
-        pulling.progress_s = turn.now.mono_s
+        if self._replica.horizons.of and not (pulling.gives or pulling.compares):
+            pulling.gives = self._replica.lacks_gone(pulling.cut)
+        if pulling.gives and (pulling.above or not self._settling.settle(turn)):
+            self._pulling = None  # nothing can be written anew yet; and what it holds may be deleted
+            self._again(turn, self._config.sync_idle_s if pulling.above else 0.0)
+            self._start_next(turn)
+            return
+        pulling.progress_s, pulling.asked_s = turn.now.mono_s, turn.now.steady_s
         pulling.index += 1
-        for origin, entries in chunk.entries():
-            if pulling.compares and self._settling.reissuing.is_proved_by(origin, entries):
-                self._settling.contradicted(turn, pulling.node)
-            pulling.rows += self._replica.merge(turn, origin, entries, covered_too=pulling.above > 0)
-            pulling.held_back = pulling.held_back or origin in self._replica.held_back
+        with self._store.snapshot():  # else each key that is looked up locks the file and unlocks it
+            for origin, entries in chunk.entries():
+                self._take(turn, pulling, origin, entries)
+        if pulling.roll is not None:
+            pulling.roll.hear(chunk.roll)
         if chunk.last:
+            self._note_given(turn, pulling)
+        if chunk.last and pulling.roll is not None and not pulling.held_back:
+            self._end_roll(turn, pulling, pulling.roll, chunk)
+        elif chunk.last:
             self._complete(turn, pulling)
         else:
-            self._remember(turn, pulling, chunk)
-            pulling.staged = turn.number if turn.rows else None
-            turn.say_after_commit((link,), More(chunk.session, pulling.index))
+            self._remember(turn, pulling, chunk.position, chunk.lineage)
+            pulling.ask_on(turn)
             self._tell_progress(turn, pulling)
+
+    def _take(self, turn: Turn, pulling: Pulling, origin: Origin, entries: list[Entry]) -> None:
+        if pulling.compares and self._settling.reissuing.is_proved_by(origin, entries):
+            self._settling.contradicted(turn, pulling.node)
+        if pulling.gives:
+            entries = self.late.sift(turn, entries, pulling.parted)
+        elif pulling.above:
+            entries = self.late.without_markers(entries)
+        if pulling.roll is not None:
+            self.returning.make_way(turn, origin, entries, pulling.cut)
+        pulling.rows += self._replica.merge(turn, origin, entries, covered_too=pulling.above > 0)
+        pulling.held_back = pulling.held_back or origin in self._replica.held_back
+
+    def _note_given(self, turn: Turn, pulling: Pulling) -> None:
+        if pulling.gives and not pulling.held_back:
+            self._giving = (pulling.link, pulling.cut)
+            if anew := self.late.written_anew - pulling.anew:
+                note = (
+                    "it was away for long: keys that it wrote may have been deleted since; see kv conflicts"
+                )
+                turn.log("sync.written_anew", peer=node_text(pulling.node)[:8], keys=str(anew), note=note)
+
+    def _end_roll(self, turn: Turn, pulling: Pulling, roll: Roll, chunk: Chunk) -> None:
+        """Raises RemoteFault MALFORMED."""
+        if chunk.end is None:
+            raise RemoteFault(Fault.MALFORMED, "a roll without its end")
+
+        def complete(turn: Turn, struck: int) -> None:
+            self._in_vain = 0
+            if struck:
+                turn.log("sync.roll", peer=node_text(pulling.node)[:8], struck=str(struck))
+            self._complete(turn, pulling)
+
+        self._pulling = None
+        self.announced(turn, pulling.link, as_heads(pulling.cut))
+        latest_ms = self._replica.tally.swept_ms + AHEAD_MAX_MS
+        is_sane = all(max(stamp_ms(it.stamp), it.over_ms) <= latest_ms for it in chunk.end.horizons)
+        if not (is_sane and self.returning.strike(turn, roll, pulling.cut, chunk.end, complete)):
+            self._remember(turn, pulling, BEHIND_ALL, chunk.lineage)
+            self._first.complete(turn, held_back=True)
+            self._in_vain += 1
+            pause_s = self._config.catch_up_s * 2 ** min(self._in_vain // 3, 10)
+            self._again(turn, min(pause_s, self._config.sync_held_s))
+            self._end(turn)
+
+    def _again(self, turn: Turn, pause_s: float = 0.0) -> None:
+        self._again_s = min(self._again_s, turn.now.mono_s + (pause_s or self._config.catch_up_s))
+
+    def _give_up(self, turn: Turn, pulling: Pulling) -> None:
+        turn.log("sync.gave_up", peer=node_text(pulling.node)[:8], rows=str(pulling.rows))
+        self._pulling = None
+        audits = pulling.above > 0 and not pulling.compares
+        self._enqueue(turn, Ask(pulling.link, audits=audits, compares=pulling.compares))
 
     def _complete(self, turn: Turn, pulling: Pulling) -> None:
         if not pulling.above:
@@ -356,6 +369,9 @@ class Sync(Part):
             self._audited.add(pulling.node)
             self._settling.reissuing.write_again(turn)
         turn.do_after_commit(Synced(pulling.node, pulling.rows))
+        self._end(turn)
+
+    def _end(self, turn: Turn) -> None:
         self._pulling = None
         self._awaited = turn.number if turn.rows else None
         self._start_next(turn)
@@ -372,34 +388,21 @@ class Sync(Part):
             news = {origin: head for origin, head in pulling.cut.items() if origin not in folds.covered}
             for origin, head in folds.unfolded(news).items():
                 self._replica.advance(turn, origin, head)
-            self._read_in[pulling.node] = self._runs[pulling.link]
+            self._read_in[pulling.node] = pulling.run
         if self._resume is not None:
             self._resume = None
             turn.stage(MarkRow(RESUME_MARK, b""))
         self.last_sync_ms[pulling.node] = turn.now.wall_ms
         self._first.complete(turn, held_back=pulling.held_back)
 
-    def _remember(self, turn: Turn, pulling: Pulling, chunk: Chunk) -> None:
+    def _remember(self, turn: Turn, pulling: Pulling, position: Head | None, lineage: int) -> None:
         """Store how far this session has come, together with its rows.
 
         It stops at the first entry that was held back.
         """
-        if chunk.position is None or pulling.above or pulling.held_back:
+        if position is None or pulling.above or pulling.held_back:
             return
-        node, lineage, seq = chunk.position
-        position = (NodeId(node), lineage)
-        if pulling.position is None or chunk.position >= pulling.position:
-            pulling.floor = {origin: head for origin, head in pulling.floor.items() if not is_fold(origin)}
-            pulling.floor |= {origin: head for origin, head in pulling.cut.items() if is_fold(origin)}
-            pulling.position = chunk.position if any(map(is_fold, pulling.cut)) else None
-        for origin, head in pulling.cut.items():
-            if is_fold(origin):
-                continue
-            if origin < position:
-                pulling.floor[origin] = head
-            elif origin == position:
-                pulling.floor[origin] = min(seq, head)
-        self._resume = Resume(pulling.node, chunk.lineage, as_many_as_fit(pulling.floor), pulling.position)
+        self._resume = pulling.reach(position, lineage)
         turn.stage(MarkRow(RESUME_MARK, msgspec.msgpack.encode(self._resume)))
 
     def _tell_progress(self, turn: Turn, pulling: Pulling) -> None:
@@ -440,13 +443,23 @@ class Sync(Part):
         self._start_next(turn)
 
     def _start_next(self, turn: Turn) -> None:
-        if self._pulling is not None or self._awaited is not None or not self._queue:
+        if self._is_busy:
+            return
+        if self._giving is not None and self._giving[0] in self._links:
+            self.given[self._giving[0]] = self._giving[1]
+        self._giving = None
+        if not self._queue:
             return
         ask = self._queue.popleft()
         node, now_s = self._links[ask.link], turn.now.mono_s
         self._sessions += 1
         above = self._above if ask.audits else EVERYTHING if ask.compares else 0
         pulling = self._pulling = Pulling(ask.link, node, self._sessions, now_s, now_s, above)
+        pulling.run, pulling.asked_s, pulling.anew = (
+            self._runs[ask.link],
+            turn.now.steady_s,
+            self.late.written_anew,
+        )
         pulling.started_at, pulling.compares = self._vector_for(ask), ask.compares
         if not (ask.named or above):
             pulling.folds = frozenset(filter(is_fold, pulling.started_at))

@@ -5,14 +5,15 @@ hidden keyspace never counts. Any other entry counts as long as it expires after
 expired entries have been taken out. The tally is stored together with that time, so after a restart it is right at
 once.
 
-The *row digest* is the sum of `row_hash` over all entries, alive or not. No clock changes it, so nodes compare it
-(see comparing.py). It is not stored but counted: a `Census` reads the whole store after each start, a part at a time.
-So it tells what is there, and not what was written. Where the two differ, the tally is corrected.
+The *row digest* is the sum of `row_hash` over all entries, alive or not; nodes compare it (see comparing.py). Where
+markers end, each node drops them at its own time. So there only that counts which is alive at `as_of_ms`, a time that
+moves in whole minutes. The row digest is not stored but counted: a `Census` reads the whole store after each start, a
+part at a time. So it tells what is there, and not what was written. Where the two differ, the tally is corrected.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from zlib import crc32
 
 import msgspec
@@ -25,26 +26,30 @@ from ..wire.fields import COUNTER_MAX
 from .entry import DIGEST_MODULUS, NEVER_MS, item_hash, row_bytes, row_hash
 from .store import Store
 
-BEFORE_ALL: Slot = (-1, b"")
-BEHIND_ALL: Slot = (COUNTER_MAX + 1, b"")
+FIRST_SLOT: Slot = (-1, b"")
+LAST_SLOT: Slot = (COUNTER_MAX + 1, b"")
 HASH_BYTES = 4
 """How much of a row digest is told to peers."""
 
 
 class TallySum(msgspec.Struct, frozen=True):
-    """What one commit changes: the content digest, the number of keys, the row digest."""
+    """What one commit changes: the content digest, the number of keys, the row digest, and the number of keys and
+    markers together."""
 
     digest: int = 0
     keys: int = 0
     rows: int = 0
+    entries: int = 0
 
     def __add__(self, other: TallySum) -> TallySum:
         digest, rows = self.digest + other.digest, self.rows + other.rows
-        return TallySum(digest % DIGEST_MODULUS, self.keys + other.keys, rows % DIGEST_MODULUS)
+        keys, entries = self.keys + other.keys, self.entries + other.entries
+        return TallySum(digest % DIGEST_MODULUS, keys, rows % DIGEST_MODULUS, entries)
 
     def __sub__(self, other: TallySum) -> TallySum:
         digest, rows = self.digest - other.digest, self.rows - other.rows
-        return TallySum(digest % DIGEST_MODULUS, self.keys - other.keys, rows % DIGEST_MODULUS)
+        keys, entries = self.keys - other.keys, self.entries - other.entries
+        return TallySum(digest % DIGEST_MODULUS, keys, rows % DIGEST_MODULUS, entries)
 
 
 NOTHING = TallySum()
@@ -56,16 +61,23 @@ def is_hidden(entry: Entry) -> bool:
 
 
 class Tally:
-    """`durable` counts committed rows, `staged` also those that are on their way to the disk."""
+    """`durable` counts committed rows, `staged` also those that are on their way to the disk.
 
-    def __init__(self, stored: bytes | None) -> None:
+    `ending`: the keyspaces in which markers end. `recount` when there is one more.
+    """
+
+    def __init__(self, stored: bytes | None, ending: Collection[int] = ()) -> None:
         digest, keys, self.swept_ms = (
             msgspec.msgpack.decode(stored, type=tuple[bytes, int, int]) if stored else (b"", 0, 0)
         )
         self.durable = TallySum(int.from_bytes(digest, "big"), keys)
-        """Its row digest is only right once there was a census."""
+        """Its row digest and its entries are only right once there was a census."""
         self.staged = self.durable
         self.census = Census()
+        self.is_counted = False
+        """Whether there was one."""
+        self._ending = ending
+        self.as_of_ms = 0
         self._next_ms = 0
         """No entry that counts expires before this time, so until then a sweep need not ask the store."""
 
@@ -77,6 +89,13 @@ class Tally:
         change = self._worth(new, old)
         self.staged += change
         self.census.note(new, change)
+        return change
+
+    def remove(self, old: Entry) -> TallySum:
+        """Note that an entry is dropped. Returns the change."""
+        change = NOTHING - self._worth(old)
+        self.staged += change
+        self.census.note(old, change)
         return change
 
     def expire(self, store: Store, time_ms: int) -> None:
@@ -98,6 +117,21 @@ class Tally:
             self._add(entry, TallySum(item_hash(entry), 1))
         self.swept_ms = self._next_ms = time_ms
 
+    def pass_to(self, store: Store, time_ms: int) -> None:
+        """Take what has ended by `time_ms` out of the row digest; if that is very much, only the first of it."""
+        last_ms = 0
+        for count, entry in enumerate(store.ended(self.as_of_ms, time_ms) if self._ending else ()):
+            if count >= CENSUS_ROWS_MAX and entry.expires_ms > last_ms:
+                time_ms = last_ms
+                break
+            last_ms = entry.expires_ms
+            if entry.keyspace in self._ending:
+                self._change(entry, TallySum(rows=-row_hash(entry, 0)))
+        self.as_of_ms = time_ms
+
+    def recount(self) -> None:
+        self.census = Census()
+
     def commit(self, change: TallySum, expires_ms: int) -> None:
         """A change is durable. `expires_ms`: when the first of its entries expires."""
         self.durable += change
@@ -106,17 +140,18 @@ class Tally:
     def roll_back(self) -> None:
         """Forget what was staged, as it was not stored."""
         self.staged = self.durable
-        self.census = Census()
+        self.recount()
 
-    def count_on(self, store: Store, staged: Iterable[Entry]) -> TallySum | None:
+    def count_on(self, store: Store, staged: Iterable[Entry], dropped: Iterable[Slot]) -> TallySum | None:
         """Go on with the census. At its end the tally is what was found; returns by how much it was wrong."""
-        for entry in self.census.read_on(store, staged):
+        for entry in self.census.read_on(store, staged, dropped):
             self.census.count(entry, self._worth(entry))
         if not self.census.is_complete:
             return None
         wrong = self.census.found - self.staged
         self.staged += wrong
         self.durable += wrong
+        self.is_counted = True
         return wrong
 
     def encode(self) -> bytes:
@@ -127,23 +162,32 @@ class Tally:
 
     def _add(self, entry: Entry, change: TallySum) -> None:
         if not is_hidden(entry):
-            self.durable += change
-            self.staged += change
-            self.census.note(entry, change)
+            self._change(entry, change)
+
+    def _change(self, entry: Entry, change: TallySum) -> None:
+        self.durable += change
+        self.staged += change
+        self.census.note(entry, change)
+
+    def _is_compared(self, entry: Entry) -> bool:
+        """Of an entry of a keyspace in which markers end."""
+        return entry.expires_ms > self.as_of_ms if entry.expires_ms else entry.value is not None
 
     def _worth(self, entry: Entry, old: Entry | None = None) -> TallySum:
         """What an entry adds, in place of `old`."""
-        counts, hashed = not is_hidden(entry), item_hash(entry)  # `old` has the same key
-        rows = row_hash(entry, hashed)
-        digest, keys = (hashed, 1) if counts and entry.live_at(self.swept_ms) else (0, 0)
+        counts = not is_hidden(entry)  # `old` has the same key
+        is_live = counts and entry.live_at(self.swept_ms)
+        hashed = item_hash(entry) if is_live or not entry.expires_ms else 0
+        is_kept = entry.keyspace not in self._ending
+        rows = row_hash(entry, hashed) if is_kept or self._is_compared(entry) else 0
+        digest, keys = (hashed, 1) if is_live else (0, 0)
         if old is not None:
             hashed = item_hash(old)
-            rows -= row_hash(old, hashed)
+            rows -= row_hash(old, hashed) if is_kept or self._is_compared(old) else 0
             if counts and old.live_at(self.swept_ms):
                 digest, keys = digest - hashed, keys - 1
-        return TallySum(
-            digest, keys, rows
-        )  # sums are taken by the modulus, as that costs less than each change
+        # Sums are taken by the modulus, as that costs less than each change.
+        return TallySum(digest, keys, rows, int(counts and old is None))
 
 
 class Census:
@@ -156,12 +200,12 @@ class Census:
         self.found = NOTHING
         self._buckets = [0] * ROW_BUCKETS
         """The row digest of the keys of each bucket."""
-        self._last = BEFORE_ALL
+        self._last = FIRST_SLOT
         """All up to this one was counted."""
 
     @property
     def is_complete(self) -> bool:
-        return self._last == BEHIND_ALL
+        return self._last == LAST_SLOT
 
     def note(self, entry: Entry, change: TallySum) -> None:
         """Something changes at an entry's key. It matters if that was counted already."""
@@ -174,16 +218,18 @@ class Census:
         self.found += change
         self._buckets[bucket_of(entry.key)] += change.rows  # the modulus would cost more than a few bits
 
-    def read_on(self, store: Store, staged: Iterable[Entry]) -> Iterable[Entry]:
+    def read_on(self, store: Store, staged: Iterable[Entry], dropped: Iterable[Slot]) -> Iterable[Entry]:
         """Read the next entries. They count from now on, and have to be noted."""
         found: dict[Slot, Entry] = {}
-        size, before, self._last = 0, self._last, BEHIND_ALL
+        size, before, self._last = 0, self._last, LAST_SLOT
         for entry in store.behind(before):
             found[entry.keyspace, entry.key] = entry
             size += row_bytes(entry)
             if len(found) >= CENSUS_ROWS_MAX or size >= CENSUS_BYTES_MAX:
                 self._last = (entry.keyspace, entry.key)
                 break
+        for slot in dropped:
+            found.pop(slot, None)
         for entry in staged:
             if before < (entry.keyspace, entry.key) <= self._last:
                 found[entry.keyspace, entry.key] = entry

@@ -20,8 +20,9 @@ from ..limits import SYNC_CHUNK_BYTES_MAX, SYNC_LOOKS_MAX, SYNC_TWINS_BYTES_MAX,
 from ..types import Slot
 from ..wire.fields import Head
 from .entry import row_bytes
+from .roll import Calling
 from .store import DamagedRow, Origin, Store
-from .tally import BEFORE_ALL, bucket_of
+from .tally import FIRST_SLOT, bucket_of
 
 
 class Walk:
@@ -48,6 +49,8 @@ class Walk:
         """More keys were replaced than can be remembered: the session must begin again."""
         self.damaged: dict[Origin, int] = {}
         """For each origin with damaged rows, the last number before the first of them."""
+        self.calling: Calling | None = None
+        """The roll that follows, if its reader is behind."""
 
     @property
     def position(self) -> Head | None:
@@ -62,6 +65,15 @@ class Walk:
         if not self.broken and self._is_ahead(old.origin, old.seq):
             self._again[old.keyspace, old.key] = None
             self.broken = len(self._again) > WALK_REPLACED_MAX
+        if self.calling is not None and not self.broken:
+            self.broken = not self.calling.name(old)
+
+    def needs(self, entry: Entry) -> bool:
+        """Whether its reader would cover this entry and never hear of it, if it were dropped now."""
+        is_unsent = entry.seq > self.floor.get(entry.origin, entry.seq) and self._is_ahead(
+            entry.origin, entry.seq
+        )
+        return self.calling is None and (is_unsent or (entry.keyspace, entry.key) in self._again)
 
     def next_piece(self, store: Store, rows_max: int) -> tuple[list[Entry], bool]:
         """Read the entries of the next chunk. Returns them, and whether they are the last ones. Raises DamagedRow."""
@@ -111,12 +123,12 @@ class BucketWalk:
     """
 
     cut: ClassVar[dict[Origin, int]] = {}
-    position = None
+    position = calling = None
     broken = False
     damaged: ClassVar[dict[Origin, int]] = {}
 
     def __init__(self, buckets: set[int]) -> None:
-        self._buckets, self._last = buckets, BEFORE_ALL
+        self._buckets, self._last = buckets, FIRST_SLOT
 
     def next_piece(self, store: Store, rows_max: int) -> tuple[list[Entry], bool]:
         """As for `Walk`. The entries of each origin are in the order of their numbers."""

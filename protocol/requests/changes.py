@@ -16,10 +16,11 @@ from ..limits import CHANGES_KEPT_BYTES_MAX
 from ..part import Part
 from ..replica.entry import row_bytes
 from ..replica.replica import Replica
-from ..replica.store import Origin, Store
+from ..replica.store import DamagedRow, Origin, Store
 from ..replica.tally import is_hidden
 from ..turn import Turn
 from ..types import CommitNumber, NodeId
+from .counter import counter_of, generation_of
 from .meant import meant_by
 
 Living = dict[NodeId, int]
@@ -74,9 +75,12 @@ class Changes(Part):
         return self._changes[number - self.first][0]
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
+        shrunk = [it for it in map(counter_of, self.replica.vanished) if it is not None and self._lives(it)]
+        for counter in shrunk:
+            self.replica.untold(turn, counter.keyspace)
         if self.watchers:
             _, heads = self.replica.fresh
-            entries = [it for it in map(meant_by, self.replica.current) if not is_hidden(it)]
+            entries = shrunk + [it for it in map(meant_by, self.replica.current) if not is_hidden(it)]
             if entries or heads:
                 self._add(turn, StoreChange(entries, heads, self.replica.tally.swept_ms))
 
@@ -115,6 +119,20 @@ class Changes(Part):
             self.first = self.end
             self._changes.clear()
             self._bytes = 0
+
+    def _lives(self, meant: Entry) -> bool:
+        """Whether a counter whose rows were deleted elsewhere is not over here."""
+        try:
+            found = self.store.get(meant.keyspace, meant.key)
+        except DamagedRow:
+            return False
+        is_there = self.replica.lives(found, self.replica.tally.swept_ms)
+        return (
+            found is not None
+            and is_there
+            and found.is_counter
+            and generation_of(found) == generation_of(meant)
+        )
 
     def _add(self, turn: Turn, change: StoreChange) -> None:
         size = CHANGE_BYTES * (1 + len(change.heads)) + sum(map(row_bytes, change.entries))

@@ -1,38 +1,45 @@
 """Counters that lose nothing, on whichever nodes and sides of a split they are counted.
 
-Each run of a node counts for itself, in a hidden row that nobody else writes; the value is the number under the key
-and all rows together. A row is never continued by a later run, as its folder may have been restored, and may have
-forgotten what it had counted.
+What is counted is in the sum unless a set, a delete or an end came later that had seen it (see resetting.py).
 
-The entry of the key names the *generation* to which the rows belong, in the place of an expiry: a hash of the entry
-that was there before. So whoever begins to count from the same value belongs to the same generation, and a set or a
-delete ends it. A counter may have an end: then the generation stands in its value, and stays the same when the end is
-moved.
+Each run of a node counts for itself, in a hidden row that nobody else continues; the value is the number under the
+key and all rows together (see counter.py). A later run does not go on with it, as its folder may have been restored,
+and may have forgotten what it had counted. Nor is the name of a row that was deleted used again: a cover may be left.
 
-To count is no write of the key: the entry with which a counter begins renews what it replaces, and so loses against
-all that was written after that, seen or not.
+To count is no write of the key. Only where no counter lives an entry is written before, which renews what it
+replaces.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 
-from ..clock import COUNTER_BITS
 from ..effects import Entry
 from ..errors import Refused
 from ..inputs import Count
 from ..keyspaces.names import COUNTERS, LWW, Definition, Keyspaces
-from ..life import counted
 from ..outcomes import Counted
 from ..part import Part, Take
 from ..replica.messages import MARKERS_SINCE, RENEWING_SINCE
 from ..replica.replica import Replica
-from ..replica.store import DamagedRow, Store, damaged_row
+from ..replica.store import DamagedRow, damaged_row
 from ..turn import Turn
 from ..types import CommitNumber, Instant, Slot
-from .counter import ROWS_BYTES, generation_after, number_in, number_of, rows_of, slot_bytes, until
+from .counter import (
+    COVER,
+    ROWS_BYTES,
+    number_in,
+    number_of,
+    renewed,
+    row_key,
+    rows_of,
+    shares_in,
+    slot_bytes,
+    with_rows,
+)
+from .resetting import Resetting
 from .writing import DISK_IS_BEHIND, check_item, keep_name, too_old
 
 COUNT_MAX = (1 << 63) - 1
@@ -42,38 +49,37 @@ COUNT_MAX = (1 << 63) - 1
 SUMS_MAX = 1000
 """Counters whose sum is remembered."""
 
-BEFORE_ALL = 1
-"""The stamp that a counter renews where there was nothing."""
-
 NAMED_SINCE = 4
 """The version since which members read what stands behind the number in a row."""
 
 
+SEQ_BYTES = 6
+"""A row is named by its run, and by the number of its first entry."""
+
+
 class Resting(msgspec.Struct, frozen=True):
-    """The sum of all rows of a counter but those that are `moving`."""
+    """The sum of all rows of a counter but those that are `moving`, with their covers. `mine` is among these."""
 
     number: int
     moving: frozenset[bytes]
+    mine: bytes | None
 
 
 class Counting(Part):
     """Counts, and adds up. `writer` tells this run from all others, `time_ms` returns cluster time, `older` the
-    members that know nothing of counters."""
+    members that do not speak a version."""
 
     def __init__(
         self,
         replica: Replica,
         keyspaces: Keyspaces,
-        store: Store,
+        resetting: Resetting,
         writer: bytes,
         time_ms: Callable[[Instant], int],
         older: Callable[[int], list[str]],
     ) -> None:
-        self._keyspaces = keyspaces
-        self._replica, self._store, self._time_ms, self._older = replica, store, time_ms, older
-        self._mine = replica.origin[0] + writer
-        """Names the rows of this run of this node."""
-
+        self._replica, self._keyspaces, self._resetting = replica, keyspaces, resetting
+        self._writer, self._time_ms, self._older = writer, time_ms, older
         self._resting: dict[bytes, Resting] = {}
         """By the beginning of the keys of a counter's rows."""
 
@@ -85,6 +91,9 @@ class Counting(Part):
             resting = self._resting.get(row.key[:ROWS_BYTES]) if row.keyspace == COUNTERS else None
             if resting is not None and row.key not in resting.moving:
                 del self._resting[row.key[:ROWS_BYTES]]
+
+    def failed(self, turn: Turn, refusal: Refused) -> None:
+        self._resting.clear()
 
     def count(self, turn: Turn, count: Count) -> None:
         """Answered by `Counted` or `Refused`."""
@@ -103,37 +112,29 @@ class Counting(Part):
         newest = self._replica.known(slot)
         if isinstance(newest, Refused):
             return newest
-        lives = self._replica.lives(newest, self._time_ms(turn.now))
+        time_ms = self._time_ms(turn.now)
+        lives = self._replica.lives(newest, time_ms)
         if newest is None or not lives or not newest.is_counter:
             base = newest.value if newest is not None and lives else b"0"
             if (number := number_in(base or b"")) is None:
                 return Refused("invalid", "the value is no whole number", "set it to one, or delete the key")
             keep_name(turn, self._replica, self._keyspaces, meant)
-            generation = counted(generation_after(newest) if newest is not None else 0)
-            if lives and newest is not None and newest.is_timed and not self._older(RENEWING_SINCE):
-                newest = self._replica.put(turn, slot, *until(newest, newest.expires_ms, number, generation))
-            else:
-                newest = self._replica.put(
-                    turn, slot, b"%d" % number, generation, self._renewed(newest, lives)
-                )
-        mine = (COUNTERS, rows_of(newest) + self._mine)
-        row = self._replica.newest(mine)
-        before = number_of(row) if row is not None else 0
-        total = self._total(newest) + count.by
+            newest = self._resetting.begin(turn, slot, newest, number)
+        rows = rows_of(newest)
+        total, mine = self._total(newest, rows)
+        total += count.by
         if abs(total) > COUNT_MAX:
             return Refused("invalid", f"the number would be {total}, which is too large")
+        if count.ttl_ms is not None and not newest.is_timed:
+            self._replica.put(turn, slot, *renewed(newest, time_ms + count.ttl_ms))
+        key = mine.key if mine is not None else rows + self._name_of_row()
         named = b"" if self._older(NAMED_SINCE) else b" " + slot_bytes(newest)
-        self._replica.put(turn, mine, b"%d" % (before + count.by) + named, 0)
+        value = b"%d%b" % (count.by + (number_of(mine) if mine is not None else 0), named)
+        self._replica.put(turn, (COUNTERS, key), value, 0)
         return total
 
-    def _renewed(self, replaced: Entry | None, lives: bool) -> int:
-        """The stamp that a new counter renews. Behind an end it beats all that was written before that end."""
-        if self._older(RENEWING_SINCE):
-            return 0
-        if replaced is None or self._replica.voids.is_void(replaced):
-            return BEFORE_ALL
-        ended = replaced.expires_ms << COUNTER_BITS if replaced.is_timed and not lives else 0
-        return max(replaced.rank[0], ended)
+    def _name_of_row(self) -> bytes:
+        return self._writer + (self._replica.next_seq % (1 << 8 * SEQ_BYTES)).to_bytes(SEQ_BYTES, "big")
 
     def why_not(self) -> Refused | None:
         """Why nothing can be counted now. Before the first sync the counter that is here may be over."""
@@ -151,26 +152,45 @@ class Counting(Part):
         if not newest.is_counter:
             return newest
         try:
-            return self._replica.blank or msgspec.structs.replace(newest, value=b"%d" % self._total(newest))
+            return self._replica.blank or msgspec.structs.replace(
+                newest, value=b"%d" % self._total(newest, rows_of(newest))[0]
+            )
         except DamagedRow:
             return damaged_row(slot[1])
 
-    def _total(self, counter: Entry) -> int:
-        """The sum with all that is not stored yet: a program may have counted that on another node.
+    def seen(self, entry: Entry) -> Entry | Refused:
+        """An entry that lives as its clients know it, with all that is staged: a counter with its version."""
+        try:
+            return with_rows(entry, self._resetting.rows(entry)) if entry.is_counter else entry
+        except DamagedRow:
+            return damaged_row(entry.key)
+
+    def _total(self, counter: Entry, rows: bytes) -> tuple[int, Entry | None]:
+        """The sum with all that is not stored yet, as a program may have counted that on another node; and our row.
 
         The disk may have such a row before it says so. So these are not read with the rest, but counted once.
         Raises DamagedRow.
         """
-        rows = rows_of(counter)
         staged, resting = self._replica.overlay.rows(COUNTERS, rows), self._resting.get(rows)
         if resting is None or not resting.moving.issuperset(staged):
-            if len(self._resting) == SUMS_MAX:
-                self._resting.clear()
-            moving = frozenset((rows + self._mine, *staged))
-            rest = (row for row in self._store.scan(COUNTERS, rows, None) if row.key not in moving)
-            resting = self._resting[rows] = Resting(sum(map(number_of, rest)), moving)
-        moved = (staged.get(key) or self._store.get(COUNTERS, key) for key in resting.moving)
-        return number_of(counter) + resting.number + sum(map(number_of, filter(None, moved)))
+            resting = self._rest(counter, rows, staged)
+        moved = {key: self._replica.known((COUNTERS, key)) for key in resting.moving}
+        if any(isinstance(it, Refused) and it is not self._replica.blank for it in moved.values()):
+            raise DamagedRow
+        shares = shares_in(row for row in moved.values() if isinstance(row, Entry))
+        mine = next((share.row for share in shares if share.row.key == resting.mine), None)
+        return number_of(counter) + resting.number + sum(share.number for share in shares), mine
+
+    def _rest(self, counter: Entry, rows: bytes, staged: Iterable[bytes]) -> Resting:
+        if len(self._resting) == SUMS_MAX:
+            self._resting.clear()
+        shares = shares_in(self._resetting.rows(counter))
+        mine = next((it.row.key for it in shares if it.row.key.startswith(rows + self._writer)), None)
+        keys = {row_key(key) for key in (*staged, mine) if key is not None}
+        moving = frozenset((*keys, *(key + COVER for key in keys)))
+        resting = Resting(sum(it.number for it in shares if it.row.key not in moving), moving, mine)
+        self._resting[rows] = resting
+        return resting
 
     def _refuse(self, count: Count, meant: Definition | Refused) -> Refused | None:
         if isinstance(meant, Refused):
@@ -181,4 +201,6 @@ class Counting(Part):
             return Refused(
                 "invalid", text, "or use an lww keyspace" if meant.voters else "use an lww keyspace"
             )
-        return self.why_not() or check_item(count.key, b"", None)
+        if count.ttl_ms is not None and (names := self._older(RENEWING_SINCE)):
+            return too_old(names, "could not read the end of a counter")
+        return self.why_not() or check_item(count.key, b"", count.ttl_ms)

@@ -3,7 +3,7 @@
 Two writes are concurrent if neither had seen the other. Who wrote the later one can tell: when the earlier one
 arrives there, it is news. But it may never arrive, where the later one has come first and taken its place. So who
 wrote the earlier one tells, too, unless the other had got it. What lost is kept in hidden rows that all members have.
-Those of a node are a ring: the latest stay.
+Those of a node are a ring: the latest stay. What was written anew (see replica/late.py) is told there, too.
 
 For that a node remembers of keys that were written by turns which stamps it had seen when it wrote. What it has
 forgotten, as after a restart, counts as not seen, and what came somewhere in a roundabout way as not come. So after
@@ -31,6 +31,8 @@ from ..replica.store import Origin, Store
 from ..turn import Turn
 from ..types import NodeId, Payload, Slot
 from ..wire.fields import COUNTER_MAX, Counter, Id32, KeyBytes, Stamp, ValueBytes
+from .counter import end_of, with_rows
+from .resetting import Resetting
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
@@ -63,6 +65,11 @@ class _Body(msgspec.Struct, frozen=True, array_like=True):
     seq: Counter
     value: ValueBytes
     expires_ms: Counter
+    came_back: bool = False
+
+
+class Anew(Entry, frozen=True):
+    """An entry that has not lost, but came late and was written anew: it may have been deleted in between."""
 
 
 class Losers(Part):
@@ -77,11 +84,12 @@ class Losers(Part):
         replica: Replica,
         keyspaces: Keyspaces,
         store: Store,
+        resetting: Resetting,
         may_write: Callable[[Turn], bool],
         head_at: Callable[[NodeId, Origin], int],
         older: Callable[[int], list[str]],
     ) -> None:
-        self._keyspaces = keyspaces
+        self._keyspaces, self._resetting = keyspaces, resetting
         self._replica, self._store, self._may_write = replica, store, may_write
         self._head_at, self._older = head_at, older
         self._me = replica.origin[0]
@@ -129,7 +137,7 @@ class Losers(Part):
         turns = self._turns.pop(slot, ())
         seen = turns[-1].seen if turns else 0
         if entry.node == self._me:
-            turns += (Written(entry.hlc, max(seen, current.rank[0])),)
+            turns += (Written(entry.hlc, max(seen, current.set_at)),)
         else:
             turns += (Written(current.hlc, seen),)
             if entry.value != current.value:
@@ -155,6 +163,11 @@ class Losers(Part):
         is_news = entry.node != self._me and any(it.seen < entry.hlc <= it.stamp for it in turns)
         if is_news and entry.value != current.value:
             self._note(entry)
+
+    def came_back(self, entry: Entry) -> None:
+        """Tell of a late entry, so that a person who has deleted its key for good can see it."""
+        if not entry.is_counter:
+            self._found.append(Anew(*msgspec.structs.astuple(entry)))
 
     def _note(self, entry: Entry) -> None:
         is_lasting = entry.is_timed or not entry.expires_ms
@@ -209,15 +222,20 @@ class Losers(Part):
         value, expires_ms = resolve.value, 0
         if resolve.take is not None:
             current = self._replica.newest(slot)
+            if current is not None and current.is_counter and self._replica.lives(current, time_ms):
+                current = with_rows(current, self._resetting.rows(current, damaged=[]))
             known = [entry for _, entry in rows] + ([current] if current is not None else [])
             taken = [entry for entry in known if version_text(entry) == resolve.take]
             if not taken:
                 text = f"the key has no version {resolve.take!r} to decide for"
                 return Refused("conflict", text, "peernode kv conflicts shows those that are kept")
-            value, expires_ms = taken[0].value, taken[0].expires_ms
+            value, expires_ms = (
+                taken[0].value,
+                end_of(taken[0]) if taken[0].is_counter else taken[0].expires_ms,
+            )
         for row, _ in rows:
             self._replica.put(turn, (LOSERS, row.key), None, 0)
-        return self._replica.put(turn, slot, value, expires_ms)
+        return self._resetting.put(turn, slot, value, expires_ms)
 
     def all(self, prefix: bytes, time_ms: int) -> dict[int, dict[bytes, list[Entry]]]:
         """What has lost, by keyspace and key; of each the earliest first."""
@@ -243,7 +261,7 @@ def policy_of(keyspaces: Keyspaces, keyspace: int) -> str:
 def _encode(entry: Entry) -> bytes:
     assert entry.value is not None
     body = entry.keyspace, entry.key, entry.hlc, entry.node, entry.lineage, entry.seq, entry.value
-    return msgspec.msgpack.encode(_Body(*body, entry.expires_ms))
+    return msgspec.msgpack.encode(_Body(*body, entry.expires_ms, isinstance(entry, Anew)))
 
 
 _body = msgspec.msgpack.Decoder(_Body)
@@ -257,4 +275,5 @@ def _decoded(row: Entry) -> Entry | None:
         it = _body.decode(row.value)
     except DECODE_ERRORS:
         return None
-    return Entry(it.keyspace, it.key, it.hlc, NodeId(it.node), it.lineage, it.seq, it.value, it.expires_ms)
+    kind = Anew if it.came_back else Entry
+    return kind(it.keyspace, it.key, it.hlc, NodeId(it.node), it.lineage, it.seq, it.value, it.expires_ms)

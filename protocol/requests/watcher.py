@@ -2,8 +2,8 @@
 
 What it knows is a `WatchPlace`: the heads of all that it was told, the time up to which it knows what has expired,
 and up to which key the first listing has come. That is enough to go on after any pause, also on another node: entries
-behind these heads are found by their origins, deletes among them, as they leave tombstones. Of each key that brings
-the last state only, as no other is kept.
+behind these heads are found by their origins, deletes among them, as they leave markers. Of each key that brings
+the last state only, as no other is kept. Where a marker is gone that it would need, it has to begin anew.
 
 While it keeps up it reads the changes of this node in their order. A key that the listing has not reached yet comes
 with it, so each is told once. (The same idea as in Andreakis et al., "DBLog", 2020.)
@@ -111,10 +111,21 @@ class Watcher:
     def close(self) -> None:
         self._changes.leave(self)
 
+    @property
+    def has_gap(self) -> bool:
+        """Whether it cannot go on, as it would have to read markers that are gone."""
+        horizon = self._replica.horizons.of.get(self._keyspace)
+        if horizon is None or not self._is_behind:
+            return False
+        is_ending = self._keyspace in self._replica.horizons.ending
+        return self.place.swept_ms < horizon.over_ms or (
+            is_ending and self._replica.lacks_gone(self.place.heads)
+        )
+
     def look(self) -> News | None:
         """What comes next: with nothing to tell when only the place has moved. None: it knows everything.
 
-        Call `take` to go on behind it.
+        Call `take` to go on behind it. It must not have a gap.
         """
         if not self._changes.has_begun:
             return None
@@ -148,7 +159,7 @@ class Watcher:
             stored = self._store.get(entry.keyspace, entry.key)
         except DamagedRow:
             return True  # it was good when it was committed
-        return stored is not None and stored.version == entry.version
+        return stored is None or stored.version == entry.version  # what ended it is among the changes
 
     def _follow(self, number: int) -> News:
         """The next changes of this node."""
@@ -273,7 +284,7 @@ class Watcher:
     def _tell(self, told: list[tuple[ChangeKind, Entry]], entry: Entry, swept_ms: int) -> None:
         """Add what became of a key, by this entry of it. Where hidden rows are kept a write has several entries."""
         news = self._told(entry, swept_ms)
-        if not ((entry.is_versioned or entry.is_counter) and told and news == told[-1]):
+        if not (told and news == told[-1]):
             told.append(news)
 
     def _told(self, entry: Entry, swept_ms: int) -> tuple[ChangeKind, Entry]:
@@ -285,7 +296,7 @@ class Watcher:
             with suppress(DamagedRow):
                 entry = self._store.get(entry.keyspace, entry.key) or entry
         if entry.value is None or self._replica.hides(entry) or 0 < entry.expires_ms <= swept_ms:
-            return "expire" if entry.expires_ms else "delete", entry
+            return "expire" if entry.expires_ms and not entry.is_deleted_counter else "delete", entry
         with suppress(DamagedRow):
             entry = summed(entry, self._store)
         return "put", entry

@@ -39,6 +39,7 @@ from ..replica.sync import Sync
 from ..turn import Turn
 from ..types import CommitNumber, Payload, Slot
 from .counter import renewed
+from .resetting import Resetting
 from .results import REQUEST_RECORD, Results
 from .ties import Ties
 
@@ -80,7 +81,7 @@ class WaitingWriter(msgspec.Struct, frozen=True):
 
 class Writing(Part):
     """Carries out the writes of clients. `coordinate` is called with those that voters have to decide, `branch` tells
-    how to carry out those to keys whose versions are kept.
+    how to carry out those to keys whose versions are kept. `seen` returns an entry as clients know it.
 
     `run` is that of this node. `older` names the members that do not speak a version of the protocol.
     """
@@ -91,6 +92,8 @@ class Writing(Part):
         keyspaces: Keyspaces,
         sync: Sync,
         ties: Ties,
+        resetting: Resetting,
+        seen: Callable[[Entry], Entry | Refused],
         time: ClusterTime,
         store: Store,
         coordinate: Callable[[Turn, Write, Definition], None],
@@ -98,7 +101,7 @@ class Writing(Part):
         run: int,
         older: Callable[[int], list[str]],
     ) -> None:
-        self._keyspaces = keyspaces
+        self._keyspaces, self._put, self._seen = keyspaces, resetting.put, seen
         self._run, self._older, self._branch, self._ties = run, older, branch, ties
         self._replica, self._sync, self._time, self._coordinate = replica, sync, time, coordinate
         self.results = Results(store.records(REQUEST_RECORD))
@@ -183,8 +186,10 @@ class Writing(Part):
             turn.reply_after_commit(write.ref, refusal)
             return
         keep_name(turn, self._replica, self._keyspaces, keyspace)
-        row = (write.value, write.ends_ms, 0) if newest is None else renewed(newest, write.ends_ms)
-        written = self._replica.put(turn, slot, *row)
+        if newest is None:
+            written = self._put(turn, slot, write.value, write.ends_ms)
+        else:
+            written = self._replica.put(turn, slot, *renewed(newest, write.ends_ms))
         turn.reply_after_commit(write.ref, Written((written,)))
 
     def why_not(self, since: int = 1) -> Refused | None:
@@ -285,7 +290,7 @@ class Writing(Part):
         """Whether a write has ended with its run or its connection, and nothing came after it. Who repeats the
         request lives, and is not served by the answer of then."""
         newest = self._replica.newest((first.keyspace, first.key))
-        is_same = newest is not None and (newest.rank[0], newest.node) == (first.hlc, first.node)
+        is_same = newest is not None and (newest.set_at, newest.node) == (first.hlc, first.node)
         return first.is_by_run and is_same and not self._replica.lives(newest, time_ms)
 
     def _why_not(self, write: Write, slots: list[Slot], time_ms: int) -> Refused | Nothing | None:
@@ -304,6 +309,10 @@ class Writing(Part):
             is_plain = isinstance(write, Delete) and write.if_version is None
             return None if is_plain and newest is not self._replica.blank else newest
         seen = newest if self._replica.lives(newest, time_ms) else None
+        if seen is not None and (write.if_version is not None or isinstance(write, Put)):
+            if isinstance(shown := self._seen(seen), Refused):
+                return shown
+            seen = shown
         if_absent = isinstance(write, Put) and write.if_absent
         refusal = check_conditions(seen, write.if_version, if_absent, time_ms)
         return Nothing() if refusal is None and seen is None and isinstance(write, Delete) else refusal
@@ -331,11 +340,11 @@ class Writing(Part):
             if write.while_alive:
                 ends = by_run(self._run, write.silence_s)
                 self._ties.tie(turn, slots[0], write.holder)
-            return [self._replica.put(turn, slots[0], write.value, ends)]
+            return [self._put(turn, slots[0], write.value, ends)]
         if isinstance(write, Delete):
-            return [self._replica.put(turn, slots[0], None, 0)]
+            return [self._put(turn, slots[0], None, 0)]
         return [
-            self._replica.put(turn, slot, value, time_ms + ttl_ms if ttl_ms else 0)
+            self._put(turn, slot, value, time_ms + ttl_ms if ttl_ms else 0)
             for slot, (_, value, ttl_ms) in zip(slots, write.items, strict=True)
         ]
 

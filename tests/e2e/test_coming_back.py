@@ -94,7 +94,7 @@ def test_who_comes_back_takes_no_second_first_write(daemons: Daemons) -> None:
 
 
 def test_a_count_undoes_no_write_that_it_has_not_seen(daemons: Daemons) -> None:
-    """Who is cut off counts all the same; the number that was set stays, and so does the end of a limit."""
+    """Who is cut off counts all the same; that is added to the number that was set, and a limit keeps its end."""
     a, b = daemons.all
     b.kill()
     with a.connect() as node:
@@ -103,7 +103,7 @@ def test_a_count_undoes_no_write_that_it_has_not_seen(daemons: Daemons) -> None:
         with cut_off(a, b) as back:
             assert (back.incr("stock"), back.incr("limit")) == (1, 1)
         limit = node.get("limit")
-        assert (value(node, "stock"), limit.value) == (b"101", b"51")
+        assert (value(node, "stock"), limit.value) == (b"102", b"51")
         assert limit.expires_in_ms is not None
         assert limit.modified_ms > node.status()["run"]
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from peernode import Change, Changes, PeernodeError
+from peernode import Change, Changes, Conflict, PeernodeError
 from peernode.client import Client
 
 from ..waiting import wait_until
@@ -51,6 +51,45 @@ def test_both_sides_of_a_split_count(daemons: Daemons) -> None:
             wait_until(lambda: (number(node, "visits"), number(node, "stock")) == (2000, 2100), 20)  # noqa: B023
         assert {item.key: item.value for item in one.scan()} == {b"visits": b"2000", b"stock": b"2100"}
         assert (one.incr("stock", -100), one.status()["keys"]) == (2000, 2)
+
+
+def test_a_reset_undoes_only_what_it_had_seen(daemons: Daemons) -> None:
+    """On both sides of a split, on one side alone, and a delete; a limit that one side has begun has its end."""
+    a, b = daemons.all
+    with a.connect() as one, b.connect() as other:
+        for key in ("reset", "deleted"):
+            one.incr(key, 1000)
+        wait_until(lambda: number(other, "deleted") == 1000)
+        cut(a, b)
+        cut(b, a)
+        for node in (one, other):
+            node.put("both", "0")
+        one.put("stock", "100")
+        one.put("reset", "0")
+        for key in ("both", "stock", "reset"):
+            one.incr(key, 7)
+        one.incr("limit", 7, ttl=600)
+        for key in ("both", "stock", "reset", "deleted", "limit"):
+            other.incr(key, 5)
+        one.delete("deleted")
+        cut(a)
+        cut(b)
+        wanted = {b"both": b"12", b"stock": b"112", b"reset": b"12", b"deleted": b"5", b"limit": b"12"}
+        for node in (one, other):
+            wait_until(lambda it=node: {item.key: item.value for item in it.scan()} == wanted, 20)
+            assert node.get("limit").expires_in_ms is not None
+
+
+def test_a_condition_sees_each_count(daemons: Daemons) -> None:
+    """Else a conditional set would undo counts that its client never saw."""
+    with daemons.all[0].connect() as node:
+        node.incr("visits")
+        read = node.get("visits")
+        node.incr("visits")
+        with pytest.raises(Conflict):
+            node.put("visits", "0", if_version=read.version)
+        written = node.put("visits", "0", if_version=node.get("visits").version)
+        assert (node.get("visits").version, node.incr("visits")) == (written, 1)
 
 
 def test_a_restored_folder_forgets_nothing(daemons: Daemons, tmp_path: Path) -> None:

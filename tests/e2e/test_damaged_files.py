@@ -145,7 +145,7 @@ def test_keys_of_a_page_that_is_lost_are_not_taken_for_absent(daemons: Daemons) 
                 ask()
         assert "entries are damaged on the disk" in str(node.health())
         assert all(node.delete(key) for key in damaged)
-        assert node.health()["healthy"]
+        assert node.health()["reasons"] == []
 
 
 def test_a_node_alone_tells_of_commits_that_its_wal_has_lost(daemons: Daemons) -> None:

@@ -11,10 +11,12 @@ from operator import attrgetter
 from peernode.protocol.clock import ClusterTime, HybridClock
 from peernode.protocol.effects import Entry, StoreRow
 from peernode.protocol.keyspaces.names import Keyspaces
+from peernode.protocol.limits import MARKER_AGE_S
 from peernode.protocol.replica.entry import item_hash, row_hash
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.store import Origin
 from peernode.protocol.replica.tally import TallySum
+from peernode.protocol.replica.tallying import Tallying
 from peernode.protocol.requests.writing import storage_full
 from peernode.protocol.turn import Turn
 from peernode.protocol.types import CommitNumber, Instant, NodeId, Slot
@@ -33,10 +35,11 @@ class Copy:
         self.disk = disk or Disk()
         self.keyspaces = Keyspaces()
         self.replica = Replica(me, self.disk, HybridClock(ClusterTime(NOW)), self.keyspaces)
+        self.tallying = Tallying(self.replica, self.disk, ClusterTime(NOW), MARKER_AGE_S)
         self.staged: deque[tuple[StoreRow, ...]] = deque()
         self._number = 0
         with self.turn() as turn:
-            self.replica.count_on(turn)
+            self.tallying.count_on(turn)
 
     @contextmanager
     def turn(self, now: Instant = NOW) -> Iterator[Turn]:
@@ -86,7 +89,7 @@ class Copy:
 def worth(entry: Entry, *, is_live: bool = True) -> TallySum:
     """What an entry adds to a tally."""
     hashed = item_hash(entry)
-    return TallySum(hashed if is_live else 0, int(is_live), row_hash(entry, hashed))
+    return TallySum(hashed if is_live else 0, int(is_live), row_hash(entry, hashed), 1)
 
 
 def winners(entries: Iterable[Entry]) -> dict[Slot, Entry]:

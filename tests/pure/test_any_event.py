@@ -68,7 +68,8 @@ from peernode.protocol.others import Join
 from peernode.protocol.outcomes import Written
 from peernode.protocol.replica.coverage import NOTHING
 from peernode.protocol.replica.messages import Batch, Chunk, Holding, Pull
-from peernode.protocol.replica.replica import RESERVED_MARK, Block
+from peernode.protocol.replica.origins import RESERVED_MARK
+from peernode.protocol.replica.pending import Block
 from peernode.protocol.types import LinkId, Payload
 
 from ..sim.swarm.fakes import Authority

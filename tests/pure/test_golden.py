@@ -29,13 +29,13 @@ from peernode.protocol.identity.tickets import (
     decode_verdict,
 )
 from peernode.protocol.membership.record import Heartbeat
-from peernode.protocol.replica.messages import Batch, Chunk, Pull
+from peernode.protocol.replica.messages import Batch, Call, Chunk, Horizon, Pull, RollEnd
 from peernode.protocol.types import Payload
 from peernode.protocol.wire.envelope import Sealer, check_signature, read_header
 from peernode.protocol.wire.frames import Framer, Kind, frame
 from peernode.protocol.wire.hello import Close, Hello, Signed, close_frame, read_close
 
-from .samples import ALICE, BOB, BOB_GRANT, CLUSTER_KEY, REGISTRY, SAMPLES, hello, key
+from .samples import ALICE, BOB, BOB_GRANT, CLUSTER_KEY, HEAD, REGISTRY, SAMPLES, hello, key
 from .wire.test_hello import alice
 
 FOLDER = Path(__file__).parent / "golden"
@@ -108,6 +108,11 @@ for number, route in REGISTRY.routes.items():
     GOLDEN[f"{name}.bin"] = message(sample)
     if route.payload in LATER_FIELDS:
         GOLDEN[f"{name}-more.bin"] = message(replace(sample, **LATER_FIELDS[route.payload]))
+
+_END = RollEnd([HEAD], [Horizon(1, 3 << 16, 4)], [HEAD])
+GOLDEN["v5/022-chunk-roll.bin"] = message(
+    replace(SAMPLES[Chunk], parted=2 << 16, calls=True, roll=(Call(*HEAD[:2], [1, 1, 300]),), end=_END)
+)
 
 
 @pytest.mark.parametrize("name", GOLDEN)

@@ -126,6 +126,36 @@ def test_exports_and_names_of_then(daemons: Daemons, then: str, tmp_path: Path) 
         assert [one["name"] for one in node.keyspaces()] == ["copy", "shop"]
 
 
+@pytest.mark.parametrize("then", [LATEST], indirect=True)
+def test_counters_of_then_go_on_and_there_is_a_way_back(daemons: Daemons, then: str) -> None:
+    """What a set had undone stays undone. An old node that joins reads what was counted and reset since."""
+    a = daemons("a")
+    with released(then):
+        with a.start().connect() as node:
+            for key in ("visits", "reset", "deleted", "limit"):
+                node.incr(key, 40)
+            node.put("reset", "1")
+            node.delete("deleted")
+            node.touch("limit", 600)
+        a.terminate()
+    with a.start().connect() as node:
+        assert [node.incr(key) for key in ("visits", "reset", "deleted", "limit")] == [41, 2, 1, 41]
+        assert node.get("limit").expires_in_ms is not None
+        node.put("visits", "100")
+        node.delete("reset")
+        assert node.incr("visits", 2) == 102
+        with released(then), daemons("b").start("--seed", a.address).connect() as old:
+            shown = {item.key: item.value for item in old.scan()}
+            assert shown == {b"visits": b"102", b"deleted": b"1", b"limit": b"41"}
+            assert old.incr("visits") == 103
+        wait_until(lambda: value(node, "visits") == b"103")
+    a.terminate()
+    with released(then):
+        a.launch()
+        assert a.wait() != 0
+    assert "has kept what was there as store.sqlite.v4" in a.log.read_text()
+
+
 CONTENT = {
     **{f"many/{number:03}".encode(): b"v" * number for number in range(300)},
     b"changed": b"2",

@@ -93,13 +93,15 @@ class KeyspaceEvents:
 
 def events_of(entry: Entry, swept_ms: int = 0) -> list[Event]:
     """What became of a key by this entry."""
-    if entry.is_counter:
+    if entry.is_deleted_counter:
+        return [DELETED]
+    if entry.is_counter and not entry.is_timed and (entry.value is None or entry.renews):
         return ["$ incrby"]
     if entry.is_timed and (entry.value is None or entry.expires_ms <= swept_ms):
         return ["x expired"]
     if entry.value is None:
         return [DELETED]
-    if entry.renews:
+    if entry.renewed:
         return [EXPIRES if entry.expires_ms else PERSISTS]
     events = ["h hset" if kind_of(entry) == "hash" else SET]
     return [*events, EXPIRES] if entry.is_timed else events

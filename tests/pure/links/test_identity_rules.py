@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from peernode.protocol.effects import Disconnect, Effect, Entry, Halt, MarkRow, Stage, StartAgain
 from peernode.protocol.errors import Fault
 from peernode.protocol.inputs import Put
-from peernode.protocol.replica.replica import LINEAGE_MARK
+from peernode.protocol.replica.origins import LINEAGE_MARK
 from peernode.protocol.replica.settling import RUN_MARK, STORE_ID_MARK, Identity, next_identity
 from peernode.protocol.wire.frames import HEADER
 

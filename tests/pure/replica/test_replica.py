@@ -19,7 +19,8 @@ from peernode.protocol.limits import (
 from peernode.protocol.replica.coverage import Coverage
 from peernode.protocol.replica.entry import Row, from_rows, to_row, version_text
 from peernode.protocol.replica.messages import Batch
-from peernode.protocol.replica.replica import RESERVED_MARK, Block
+from peernode.protocol.replica.origins import RESERVED_MARK
+from peernode.protocol.replica.pending import Block
 from peernode.protocol.requests.writing import check_conditions
 from peernode.protocol.types import Instant, NodeId
 
@@ -308,7 +309,7 @@ def full_of_origins() -> Copy:
 
 def test_an_origin_too_many_is_refused_and_nothing_of_it_staged(monkeypatch: pytest.MonkeyPatch) -> None:
     """By its rows, and by a vector alone: else a member could fill the memory of all."""
-    monkeypatch.setattr("peernode.protocol.replica.replica.ORIGINS_KNOWN_MAX", KNOWN)
+    monkeypatch.setattr("peernode.protocol.replica.origins.ORIGINS_KNOWN_MAX", KNOWN)
     copy = full_of_origins()
     with pytest.raises(RemoteFault) as refused, copy.turn() as turn:
         try:

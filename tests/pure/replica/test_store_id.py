@@ -16,7 +16,7 @@ from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.others import Join
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.messages import Pull
-from peernode.protocol.replica.replica import LINEAGE_MARK
+from peernode.protocol.replica.origins import LINEAGE_MARK
 from peernode.protocol.replica.settling import PLACE_MARK, RUN_MARK, STORE_ID_MARK, Identity, next_identity
 
 from ...sim.swarm.fakes import Disk

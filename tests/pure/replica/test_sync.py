@@ -9,7 +9,7 @@ from peernode.protocol.inputs import Put, Tick
 from peernode.protocol.limits import ORIGINS_MAX, ORIGINS_SPARE
 from peernode.protocol.replica.entry import Row
 from peernode.protocol.replica.messages import Batch, Chunk, Group, Holding, More, Pull
-from peernode.protocol.replica.sync import Lag
+from peernode.protocol.replica.pulling import Lag
 from peernode.protocol.types import LinkId
 from peernode.protocol.wire.fields import Head, Heads
 
@@ -55,12 +55,12 @@ def pull(session: int, *vector: Head, known_run: int = 0, known: list[tuple[int,
 
 
 def test_a_session_begins_when_a_link_comes_up() -> None:
-    """With the node's vector; rows are asked on when they are durable, and the cut counts with the last chunk."""
+    """With the node's vector; rows are asked on while these are stored; the cut counts with the last chunk."""
     rig = Rig().start()
     assert pulls(rig.link(B)) == [pull(1)]
 
-    assert said(rig.receive(B, first(B, 1, GROUP, cut=[HEAD]))) == []
-    assert payloads(rig.commit(), More) == [More(1, 1)]
+    assert payloads(rig.receive(B, first(B, 1, GROUP, cut=[HEAD])), More) == [More(1, 1)]
+    assert said(rig.commit()) == []
     assert rig.node.parts.replica.vector == {(B.node_id, LINEAGE): 0}
     effects = rig.receive(B, B.says(Chunk(1, 1, LINEAGE, [], None, None, True)))
     assert (of(effects, Synced), rig.node.parts.replica.vector) == ([], {(B.node_id, LINEAGE): 0})
@@ -255,7 +255,10 @@ def test_a_chunk_that_was_not_asked_for_yet_ends_the_link() -> None:
     rig = Rig().start()
     rig.link(B)
     rig.receive(B, B.says(Chunk(1, 0, LINEAGE, [GROUP], [], HEAD, False)))
-    (end,) = of(rig.receive(B, B.says(Chunk(1, 1, LINEAGE, [GROUP], None, HEAD, False))), Disconnect)
+    assert said(rig.receive(B, B.says(Chunk(1, 1, LINEAGE, [GROUP], None, HEAD, False)))) == []
+    assert payloads(rig.commit(1), More) == [More(1, 2)]
+    assert said(rig.receive(B, B.says(Chunk(1, 2, LINEAGE, [GROUP], None, HEAD, False)))) == []
+    (end,) = of(rig.receive(B, B.says(Chunk(1, 3, LINEAGE, [GROUP], None, HEAD, False))), Disconnect)
     assert end.fault == Fault.MALFORMED
 
 

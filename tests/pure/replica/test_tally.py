@@ -7,8 +7,8 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from peernode.protocol.replica import tally
-from peernode.protocol.replica.replica import STEP_BACK_MS
 from peernode.protocol.replica.tally import Tally
+from peernode.protocol.replica.tallying import STEP_BACK_MS
 
 from ..copies import ME, Copy, worth
 from ..samples import histories
@@ -40,7 +40,7 @@ def test_the_tally_is_what_the_disk_holds(plan: list[tuple[str, bytes, int]]) ->
             case "put" | "delete":
                 copy.put(key, b"v" if step == "put" else None, expires_ms=number * STEP_BACK_MS)
             case "sweep":
-                copy.replica.sweep(number * STEP_BACK_MS)
+                copy.tallying.sweep(number * STEP_BACK_MS)
             case "commit":
                 copy.commit()
             case "fail":
@@ -67,9 +67,9 @@ def test_an_expired_put_counts_for_nothing() -> None:
     kept, dated = copy.put(b"kept"), copy.put(b"dated", expires_ms=5)
     copy.commit()
     both = worth(kept) + worth(dated)
-    copy.replica.sweep(4)
+    copy.tallying.sweep(4)
     assert copy.replica.tally.durable == both
-    copy.replica.sweep(5)
+    copy.tallying.sweep(5)
     assert copy.replica.tally.durable == worth(kept) + worth(dated, is_live=False)
 
 
@@ -82,7 +82,7 @@ def test_very_many_leave_the_count_a_part_at_a_time(monkeypatch: pytest.MonkeyPa
     copy.commit()
     left = []
     for _ in range(3):
-        copy.replica.sweep(9)
+        copy.tallying.sweep(9)
         assert copy.replica.tally.durable == copy.counted()
         left.append(copy.replica.tally.durable.keys)
     assert left == [3, 0, 0]

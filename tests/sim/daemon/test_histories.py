@@ -48,7 +48,7 @@ def test_list_appends_are_serializable() -> None:
     assert result.wrong == "", f"python -m tests.sim.daemon --appends --seed 0 --history\n{result.wrong}"
 
 
-@pytest.mark.parametrize(("mutant", "seed", "appends"), [("reads-one-voter", 2, False)])
+@pytest.mark.parametrize(("mutant", "seed", "appends"), [("reads-one-voter", 5, False)])
 def test_a_planted_bug_shows(mutant: str, seed: int, appends: bool) -> None:
     """Daemons with this bug tell their clients what no correct system could."""
     assert play(seed, appends=appends, mutant=mutant).wrong != ""

@@ -76,7 +76,9 @@ class Checks:
             drops_old = (
                 entry.keyspace == VERSIONS and entry.value is None
             )  # that has the stamp of what it deletes
-            if entry.node == host.keys.node_id and not (writes_again or drops_old or is_voted):
+            if entry.node == host.keys.node_id and not (
+                writes_again or drops_old or is_voted or self._keeps_stamp(entry)
+            ):
                 origin = entry.origin
                 seq, hlc = self._last_hlc.get(origin, (0, 0))
                 require(
@@ -95,7 +97,7 @@ class Checks:
         self._acked[entry.node, entry.lineage, entry.seq] = entry
         held = host.disk.get(entry.keyspace, entry.key)
         require(
-            held is not None and (held.rank >= entry.rank or self._is_void(entry)),
+            self._stands_for(held, entry) or (held is not None and self._is_void(entry)),
             f"D1: {host.name} acknowledged seq {entry.seq} before it was durable",
         )
 
@@ -110,8 +112,7 @@ class Checks:
             self._dots = {dot: entry for dot, entry in self._dots.items() if entry.origin not in self.reused}
         disks = [other.disk for other in self._hosts.values()]
         for dot, entry in list(self._acked.items()):
-            held = [disk.get(entry.keyspace, entry.key) for disk in disks]
-            if not any(e is not None and e.rank >= entry.rank for e in held):
+            if not any(self._stands_for(disk.get(entry.keyspace, entry.key), entry) for disk in disks):
                 del self._acked[dot]
         self._told = {dot: e for dot, e in self._told.items() if e.node != host.keys.node_id}
         coverages = [disk.coverage() for disk in disks]
@@ -164,8 +165,10 @@ class Checks:
                 is_covered = coverage.get((entry.node, lineage), NOTHING).has(seq)
                 if is_covered and not self._is_void(entry) and not self._is_altered(entry):
                     held = host.disk.get(entry.keyspace, entry.key)
-                    if held is None or held.rank < entry.rank:
-                        text = f"S2: {host.name} covers {node.hex()[:4]}:{seq} and does not hold it"
+                    if not self._stands_for(held, entry):
+                        text = (
+                            f"S2: {host.name} covers {node.hex()[:4]}:{seq} and does not hold it: {entry.key}"
+                        )
                         raise Violation(text)
 
     def at_quiet(self, instant_of: Callable[[Host], Instant], earliest_ms: int) -> None:
@@ -178,23 +181,36 @@ class Checks:
         hosts = list(self._hosts.values())
         times = [host.node.parts.time.time_ms(instant_of(host)) for host in hosts if host.node is not None]
         require(max(times) - min(times) <= 250, f"H2: cluster time differs by {max(times) - min(times)} ms")
-        first = hosts[0].disk.entries
+        first = self._compared(hosts[0], earliest_ms)
         for host in hosts:
-            held = host.disk.entries
-            are_equal = held.keys() == first.keys() and all(
-                is_same_write(entry, first[slot]) for slot, entry in held.items()
-            )
-            require(are_equal, f"S5: {host.name} differs from {hosts[0].name}")
-            old = list(host.disk.expiring(0, earliest_ms - ERASED_MS))
+            held = self._compared(host, earliest_ms)
+            differing = held.keys() ^ first.keys() or [
+                it for it in held if not is_same_write(held[it], first[it])
+            ]
+            require(not differing, f"S5: {host.name} differs from {hosts[0].name}: {sorted(differing)[:3]}")
+            old = list(host.disk.erasable(0, earliest_ms - ERASED_MS))
             require(not old, f"V2: {host.name} keeps {len(old)} values that have expired long ago")
             for entry in self._acked.values():
                 now_there = host.disk.get(entry.keyspace, entry.key)
                 require(
-                    now_there is not None and (now_there.rank >= entry.rank or self._is_anything_void()),
+                    self._stands_for(now_there, entry)
+                    or (now_there is not None and self._is_anything_void()),
                     f"I2: {host.name} lost the acknowledged seq {entry.seq}",
                 )
             self._check_tally(host)
             self._check_members(host)
+
+    def _stands_for(self, held: Entry | None, entry: Entry) -> bool:
+        """Whether what a disk holds under a key is this entry, or came after it."""
+        return held is not None and held.rank >= entry.rank
+
+    def _compared(self, host: Host, time_ms: int) -> dict[Slot, Entry]:
+        """What has to be the same on all disks."""
+        return host.disk.entries
+
+    def _keeps_stamp(self, entry: Entry) -> bool:
+        """Whether it was written again, under a stamp that is not of now."""
+        return False
 
     def _is_altered(self, entry: Entry) -> bool:
         return any(slot == (entry.keyspace, entry.key) for _, slot in self._altered)

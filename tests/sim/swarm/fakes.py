@@ -12,8 +12,9 @@ from copy import deepcopy
 from hashlib import blake2b
 from itertools import pairwise
 
-from peernode.protocol.effects import Entry, HeadRow, MarkRow, RecordRow, StoreRow
+from peernode.protocol.effects import Dropped, Entry, HeadRow, MarkRow, RecordRow, StoreRow
 from peernode.protocol.replica.coverage import NOTHING, Coverage
+from peernode.protocol.replica.entry import over_ms
 from peernode.protocol.replica.store import Origin
 from peernode.protocol.types import ClusterId, Grant, NodeId, Slot, Tie
 
@@ -95,8 +96,10 @@ class Disk:
             match row:
                 case Entry():
                     self._put(row)
-                case HeadRow(node, lineage, head, beyond):
-                    self._coverage[node, lineage] = Coverage(head, beyond)
+                case Dropped(keyspace, key) if (keyspace, key) in self.entries:
+                    self.lose((keyspace, key))
+                case HeadRow(node, lineage, head, beyond, gone):
+                    self._coverage[node, lineage] = Coverage(head, beyond, gone)
                 case MarkRow(name, value):
                     self._marks[name] = value
                 case RecordRow(kind, key, None):
@@ -139,11 +142,17 @@ class Disk:
             if seq > after_seq:
                 yield self.entries[slot]
 
+    def numbers(self, origin: Origin, after_seq: int, limit: int) -> list[int]:
+        return [entry.seq for entry in self.by_origin(origin, after_seq)][:limit]
+
     def top(self, origin: Origin) -> int:
         return max((seq for seq, _ in self._by_origin.get(origin, ())), default=0)
 
     def expiring(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
         return (entry for entry in self.ended(after_ms, until_ms) if entry.value is not None)
+
+    def erasable(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
+        return (entry for entry in self.expiring(after_ms, until_ms) if not entry.is_counter)
 
     def ended(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
         for entry in sorted(self.entries.values(), key=lambda entry: entry.expires_ms):
@@ -153,6 +162,22 @@ class Disk:
     def next_expiry(self, after_ms: int) -> int | None:
         later = (entry.expires_ms for entry in self.entries.values() if entry.expires_ms > max(after_ms, 0))
         return min(later, default=None)
+
+    def marked_behind(self, keyspace: int) -> int | None:
+        return min((it.keyspace for it in self._markers() if it.keyspace > keyspace), default=None)
+
+    def markers(self, keyspace: int, from_ms: int, until_ms: int) -> Iterator[Entry]:
+        found = (
+            it for it in self._markers() if it.keyspace == keyspace and from_ms <= over_ms(it) <= until_ms
+        )
+        yield from sorted(found, key=over_ms)
+
+    def over_ms_behind(self, keyspace: int, until_ms: int, count: int) -> int | None:
+        found = list(self.markers(keyspace, 0, until_ms))
+        return over_ms(found[-count - 1]) if len(found) > count else None
+
+    def _markers(self) -> Iterator[Entry]:
+        return (it for it in self.entries.values() if it.value is None or (it.is_counter and it.is_timed))
 
     @contextmanager
     def snapshot(self) -> Iterator[None]:

@@ -9,6 +9,7 @@ from itertools import count
 from peernode.protocol.config import Config
 from peernode.protocol.effects import Stage
 from peernode.protocol.inputs import Event
+from peernode.protocol.limits import MARKER_AGE_S, MARKERS_KEPT
 from peernode.protocol.membership.evidence import Acks
 from peernode.protocol.node import Node
 from peernode.protocol.types import LinkId
@@ -50,6 +51,8 @@ class Plan:
     protocol: int = 2
     """The version that all links speak."""
     fold_min: int = 32
+    markers_kept: int = MARKERS_KEPT
+    marker_age_s: float = MARKER_AGE_S
     tells_acks: bool = True
     """Whether nodes can ask their kernels who still acknowledges: only Linux says it."""
     tied: float = 0.0
@@ -58,7 +61,8 @@ class Plan:
     """Nodes whose advertised address refuses: they sit behind a NAT and dial the others."""
 
     def config_of(self, name: str, address: str) -> Config:
-        return Config(name, address, sync_rows_max=self.sync_rows_max, fold_min=self.fold_min)
+        markers = {"markers_kept": self.markers_kept, "marker_age_s": self.marker_age_s}
+        return Config(name, address, sync_rows_max=self.sync_rows_max, fold_min=self.fold_min, **markers)
 
     @property
     def spoken(self) -> tuple[int, tuple[int, int]]:

@@ -11,7 +11,7 @@ import pytest
 from peernode.protocol.inputs import Count, Overwrite
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import Counted
-from peernode.protocol.requests.counter import number_under
+from peernode.protocol.requests.counter import summed
 
 from .catching import assert_one_trips
 from .checks import require
@@ -35,7 +35,7 @@ class Counters:
         """What this node shows."""
         assert host.node is not None
         found = [it for it in host.disk.entries.values() if it.is_counter]
-        return number_under(found[0], host.disk) if found else 0
+        return int(summed(found[0], host.disk).value) if found else 0
 
     def _count(self) -> None:
         for host in self._swarm.hosts.values():
@@ -64,7 +64,7 @@ class ContinuesItsRow(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.parts.counting._mine = self.queries.node_id[:8]
+        self.parts.counting._writer = self.queries.node_id[:8]
 
 
 def plan(*, restores: bool) -> Plan:

@@ -16,8 +16,8 @@ from peernode.protocol.inputs import Delete, Event, Put
 from peernode.protocol.node import Node
 from peernode.protocol.replica.coverage import Coverage
 from peernode.protocol.replica.messages import Batch
+from peernode.protocol.replica.pulling import Pulling
 from peernode.protocol.replica.replica import HLC_MARK, TALLY_MARK
-from peernode.protocol.replica.sync import Pulling
 from peernode.protocol.turn import Turn
 from peernode.protocol.types import NodeId
 
@@ -279,7 +279,7 @@ class ErasesByItsClock(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.parts.erasing._confirmed_ms = self.parts.time.steady_ms  # type: ignore[method-assign]
+        self.parts.erasing.confirmed_ms = self.parts.time.steady_ms  # type: ignore[method-assign]
         self.parts.time.time_ms = self.parts.time.steady_ms  # type: ignore[method-assign]
 
 
@@ -288,7 +288,7 @@ class ErasesNothing(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.parts.erasing._confirmed_ms = lambda _: 0  # type: ignore[method-assign]
+        self.parts.erasing.confirmed_ms = lambda _: 0  # type: ignore[method-assign]
 
 
 MUTANTS: list[Mutant] = [

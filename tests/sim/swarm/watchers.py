@@ -10,11 +10,14 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
+from peernode.protocol.effects import Entry
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, SYSTEM_KEYSPACE, define
 from peernode.protocol.life import by_run
 from peernode.protocol.replica.coverage import NOTHING
 from peernode.protocol.replica.folds import KEY_BEGIN, Folds
-from peernode.protocol.replica.replica import RESERVED_MARK, Block
+from peernode.protocol.replica.origins import RESERVED_MARK
+from peernode.protocol.replica.pending import Block
+from peernode.protocol.requests.counter import summed
 from peernode.protocol.requests.watcher import Watcher, WatchPlace
 from peernode.protocol.wire.fields import COUNTER_MAX
 
@@ -29,7 +32,11 @@ PATIENCE_S = 4.0
 """How long a node has for what a watcher knows from elsewhere; then that begins anew."""
 
 Known = dict[bytes, tuple[object, ...]]
-"""The version of each key."""
+"""The version of each key, or the number of a counter."""
+
+
+def known_of(entry: Entry) -> tuple[object, ...]:
+    return (entry.value,) if entry.is_counter else (entry.hlc, entry.origin, entry.seq)
 
 
 class Client:
@@ -135,17 +142,21 @@ class Watchers:
             return
         assert client.watcher is not None
         for _ in range(messages):
+            if client.watcher.has_gap:
+                client.watcher.close()
+                client.place = None
+                self._begin(client, host)
             news = client.watcher.look()
             if news is None:
                 break
             client.watcher.take(news)
             for kind, entry in news.told:
                 if kind == "put":
-                    client.known[entry.key] = entry.hlc, entry.origin, entry.seq
+                    client.known[entry.key] = known_of(entry)
                 else:
                     client.known.pop(entry.key, None)
         client.place = client.watcher.place
-        if client.watcher.look() is None and not self._swarm.checks.may_differ:
+        if not client.watcher.has_gap and client.watcher.look() is None and not self._swarm.checks.may_differ:
             self._compare(client, host)  # what was altered and not mended is wrong on the disk, not here
 
     def _begin(self, client: Client, host: Host) -> bool:
@@ -169,11 +180,10 @@ class Watchers:
     def _compare(self, client: Client, host: Host) -> None:
         assert host.node is not None
         replica = host.node.parts.replica
-        there = {
-            entry.key: (entry.hlc, entry.origin, entry.seq)
-            for entry in host.disk.scan(KEYSPACE, b"", None)
-            if replica.lives(entry, replica.tally.swept_ms)
-        }
+        living = (
+            it for it in host.disk.scan(KEYSPACE, b"", None) if replica.lives(it, replica.tally.swept_ms)
+        )
+        there = {entry.key: known_of(summed(entry, host.disk)) for entry in living}
         for key in sorted(there.keys() | client.known.keys()):
             known, is_there = client.known.get(key), there.get(key)
             require(

@@ -1,0 +1,32 @@
+"""Gives the room of what has ended back to the file system, at a start.
+
+While a node runs its file only grows: free pages are used again. VACUUM (https://sqlite.org/lang_vacuum.html) writes
+all that is in use to a temporary file, and back through the WAL, as one transaction: a crash leaves what was before.
+"""
+
+from __future__ import annotations
+
+import shutil
+import sqlite3
+from pathlib import Path
+
+from ..limits import SHRUNK_BYTES_MAX, SHRUNK_FREE_BYTES_MIN
+from .schema import Say, sizes
+from .wal import REFUSED
+
+
+def shrink(connection: sqlite3.Connection, path: Path, say: Say) -> bool:
+    """Do that if most of the file is free, and there is room for it. Returns whether it was done."""
+    size, used = sizes(connection)
+    is_worth_it = size - used >= max(used, SHRUNK_FREE_BYTES_MIN) and used <= SHRUNK_BYTES_MAX
+    if not is_worth_it or shutil.disk_usage(path.parent).free < 3 * used:
+        return False
+    say(f"{path} has {size >> 20} MiB, of which {used >> 20} are in use: it is made smaller")
+    try:
+        connection.execute("VACUUM")
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode not in (*REFUSED, sqlite3.SQLITE_CANTOPEN):
+            raise
+        say(f"{path} stays as it is: {error}; SQLITE_TMPDIR may name a folder with more room")
+        return False
+    return True

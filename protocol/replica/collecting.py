@@ -1,0 +1,169 @@
+"""Takes off the disk what is over, some rows at a time, so that clients notice nothing.
+
+Each node keeps the newest markers of each keyspace, all that are young, and those that a session has still to send.
+It drops the others by itself, whoever lacks them: see horizons.py. Only keyspaces of the policy `lww` let markers go,
+and none does while a member that is listed could not read a roll.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from itertools import islice
+from math import inf
+from typing import Protocol
+
+from ..config import Config
+from ..effects import Entry
+from ..errors import Refused
+from ..keyspaces.names import COUNTERS, SYSTEM_KEYSPACE, Keyspaces
+from ..limits import COLLECTED_ROWS_MAX, COLLECTED_ROWS_MIN
+from ..part import Part
+from ..turn import Turn
+from ..types import CommitNumber, Instant
+from .entry import over_ms
+from .horizons import ending_key
+from .replica import Replica
+from .store import Store
+
+STEP_S = 0.05
+"""From the commit of one step to the next step."""
+
+FIRST_AGES = 0.1
+"""A node that has just started waits a minute: what seems to have expired may have been renewed meanwhile."""
+
+ROWS_SHARE = 4
+"""Of the markers of the rows of counters so many times fewer stay. No late row is judged by them."""
+
+
+class Chore(Protocol):
+    """Goes through a part of the store. The next round begins so many times the age of a marker after the last."""
+
+    pause_ages: float
+
+    def step(self, turn: Turn, old_ms: int, rows_max: int) -> bool:
+        """Look at the next rows. What was before `old_ms` is old. Returns whether the round is over."""
+        ...
+
+
+class Collecting(Part):
+    """Gives each chore its turn.
+
+    `confirmed_ms` returns the time that most members confirm. `may_collect`: whether this node may write, has all
+    that its peers have, and all who hold this store speak version 5.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        chores: Iterable[Chore],
+        now: Instant,
+        confirmed_ms: Callable[[Instant], int],
+        may_collect: Callable[[Turn], bool],
+    ) -> None:
+        self._age_s, self._replica = config.marker_age_s, replica
+        self._confirmed_ms, self._may_collect = confirmed_ms, may_collect
+        self._due_s = dict.fromkeys(chores, now.mono_s + FIRST_AGES * self._age_s)
+        self._step_s = inf
+        """When a round goes on. Its beginning can wait for a tick that comes anyway."""
+        self._staged: CommitNumber | None = None
+        self._written = 0
+        """Entries since the last step: a round has to gain on them."""
+
+    @property
+    def deadline_s(self) -> float:
+        return self._step_s
+
+    def tick(self, turn: Turn) -> None:
+        now_s = turn.now.mono_s
+        if self._staged is not None or now_s < self._step_s < inf:
+            return
+        written = self._written if self._step_s < inf else 0
+        self._step_s, self._written = inf, 0
+        due = [chore for chore, due_s in self._due_s.items() if now_s >= due_s]
+        if not due or self._replica.is_behind or not self._may_collect(turn):
+            return
+        old_ms = min(self._confirmed_ms(turn.now), self._replica.tally.swept_ms) - int(self._age_s * 1000)
+        if old_ms <= 0:
+            return
+        rows_max = min(COLLECTED_ROWS_MIN + 2 * written, COLLECTED_ROWS_MAX)
+        rows = len(turn.rows)
+        for chore in due:
+            if chore.step(turn, old_ms, rows_max):
+                self._due_s[chore] = now_s + chore.pause_ages * self._age_s
+        if len(turn.rows) > rows:
+            self._staged = turn.number
+        else:
+            self._go_on(turn)
+
+    def stored(self, turn: Turn, number: CommitNumber) -> None:
+        self._written += len(self._replica.current)
+        if self._staged is not None and self._staged <= number:
+            self._go_on(turn)
+
+    def failed(self, turn: Turn, refusal: Refused) -> None:
+        self._staged = None
+
+    def _go_on(self, turn: Turn) -> None:
+        self._staged = None
+        if min(self._due_s.values()) <= turn.now.mono_s:
+            self._step_s = turn.now.mono_s + STEP_S
+
+
+class Markers:
+    """Drops old markers, one keyspace after the other.
+
+    `release` deletes the rows of a counter that is over; it returns False if some are not old yet.
+    """
+
+    pause_ages = 0.05
+
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        keyspaces: Keyspaces,
+        store: Store,
+        release: Callable[[Turn, Entry, int], bool],
+    ) -> None:
+        self._kept, self._replica, self._keyspaces = config.markers_kept, replica, keyspaces
+        self._store, self._release = store, release
+        self._keyspace = SYSTEM_KEYSPACE
+        self._from_ms, self._until_ms = 1, 0
+        """What is left to go there was over between these two."""
+
+    def step(self, turn: Turn, old_ms: int, rows_max: int) -> bool:
+        if self._from_ms > self._until_ms and not self._next_keyspace(old_ms):
+            return True
+        found = list(islice(self._store.markers(self._keyspace, self._from_ms, self._until_ms), rows_max))
+        if found and self._keyspace not in self._replica.horizons.ending:
+            self._replica.put(turn, (SYSTEM_KEYSPACE, ending_key(self._keyspace)), b"", 0)
+            return False
+        dropped = [self._drop(turn, marker, old_ms) for marker in found]
+        if len(found) < rows_max:
+            self._from_ms = self._until_ms + 1
+        else:  # others may have ended with the last one
+            self._from_ms = over_ms(found[-1]) + (not any(dropped))
+        return False
+
+    def _next_keyspace(self, old_ms: int) -> bool:
+        keyspace = self._store.marked_behind(self._keyspace)
+        self._keyspace = SYSTEM_KEYSPACE if keyspace is None else keyspace
+        self._from_ms, self._until_ms = 0, -1
+        if keyspace is not None and (keyspace == COUNTERS or self._keyspaces.is_plain(keyspace)):
+            kept = self._kept // ROWS_SHARE if keyspace == COUNTERS else self._kept
+            last_ms = self._store.over_ms_behind(keyspace, self._replica.tally.swept_ms, kept)
+            self._until_ms = -1 if last_ms is None else min(last_ms, old_ms)
+        return keyspace is not None
+
+    def _drop(self, turn: Turn, marker: Entry, old_ms: int) -> bool:
+        replica = self._replica
+        if replica.is_staged((marker.keyspace, marker.key)) or not replica.is_durable(marker):
+            return False
+        if any(walk.needs(marker) for walk in replica.walks.values()):
+            return False
+        if marker.is_counter and not self._release(turn, marker, old_ms):
+            return False
+        replica.drop(turn, marker)
+        replica.forgotten(turn, marker)
+        return True

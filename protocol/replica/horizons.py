@@ -1,0 +1,109 @@
+"""What a node remembers of the markers that it has dropped.
+
+A *marker* is a delete, or an entry whose end has passed. Each node drops old ones by itself, whoever lacks them (see
+collecting.py). That is never wrong, as what is covered and not here was superseded. What stays is small:
+
+- for each origin the highest number that is *gone* (coverage.py). Who covers less is *behind*: it cannot be sent the
+  delete any more, and is called the roll instead (roll.py);
+- for each keyspace its *horizon*, the latest write whose marker is gone. An entry from before it is *late* where its
+  key has none: a delete may have come after it (late.py).
+
+Before the first marker of a keyspace goes anywhere, an entry of the hidden keyspace says that they *end* there. So
+nodes that have the same heads agree on where markers are left out of their digests (tally.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+
+from ..clock import stamp_ms
+from ..effects import Entry, RecordRow
+from ..keyspaces.epochs import MARK
+from ..keyspaces.names import COUNTERS, ID_BYTES
+from ..life import BEFORE_ALL
+from ..turn import Turn
+from .entry import outranks, over_ms
+from .messages import Horizon
+from .store import Store
+
+HORIZON_RECORD = "horizon"
+
+SHELF = bytes(ID_BYTES)
+"""Horizons are stored under the part of the store that they are of. There is one, and all members hold it."""
+
+ENDING_BEGIN = MARK + b"ending"
+"""Earlier versions ignore what stands under such a key."""
+
+
+def ending_key(keyspace: int) -> bytes:
+    return ENDING_BEGIN + keyspace.to_bytes(ID_BYTES, "big")
+
+
+def is_before(entry: Entry, horizons: Mapping[int, Horizon]) -> bool:
+    """Whether an entry is late where its key has none.
+
+    What was only counted never is, nor are the rows of counters: a delete undoes no count that it has not seen. Nor
+    is what lives as long as a run, as nobody else could write it again.
+    """
+    horizon = horizons.get(entry.keyspace)
+    if horizon is None or entry.set_at > horizon.stamp or entry.keyspace == COUNTERS or entry.is_by_run:
+        return False
+    return not (entry.is_counter and (entry.value or b"0").startswith(b"0"))
+
+
+class Horizons:
+    """Those of all keyspaces. No marker goes before it is `age_s` old."""
+
+    def __init__(self, store: Store, age_s: float) -> None:
+        stored = (msgspec.msgpack.decode(it, type=Horizon) for it in store.records(HORIZON_RECORD).values())
+        self.of = {horizon.keyspace: horizon for horizon in stored}
+        self.ending: set[int] = set()
+        """The keyspaces in which markers end, here or elsewhere."""
+        self.age_ms = int(age_s * 1000)
+        self._changed: dict[int, None] = {}
+
+    def note(self, key: bytes, value: bytes | None) -> bool:
+        """Take in an entry of the hidden keyspace. Returns whether markers end in one more keyspace."""
+        keyspace = int.from_bytes(key[-ID_BYTES:], "big")
+        is_news = value is not None and key == ending_key(keyspace) and keyspace not in self.ending
+        if is_news:
+            self.ending.add(keyspace)
+        return is_news
+
+    def rise(self, to: Horizon) -> None:
+        known = self.of.get(to.keyspace, to)
+        self.of[to.keyspace] = Horizon(
+            to.keyspace, max(to.stamp, known.stamp), max(to.over_ms, known.over_ms)
+        )
+        self._changed[to.keyspace] = None
+
+    def set_back(self, stamp: int) -> None:
+        """Later stamps were made by a wrong clock."""
+        for keyspace, it in self.of.items():
+            self.of[keyspace] = Horizon(keyspace, min(it.stamp, stamp), it.over_ms)
+            self._changed[keyspace] = None
+
+    def end_by(self, time_ms: int) -> None:
+        """The time was corrected backwards."""
+        for keyspace, it in self.of.items():
+            self.of[keyspace] = Horizon(keyspace, it.stamp, min(it.over_ms, time_ms))
+            self._changed[keyspace] = None
+
+    def outlives(self, entry: Entry, marker: Entry) -> bool:
+        """Whether a counter would lose against a marker only because its author had dropped that, and so began from
+        nothing. Then it has to go here, too."""
+        if entry.renewed != BEFORE_ALL or entry.keyspace not in self.ending:
+            return False
+        return over_ms(marker) + self.age_ms // 2 < stamp_ms(entry.hlc) and outranks(marker, entry)
+
+    def seal(self, turn: Turn) -> None:
+        for keyspace in self._changed:
+            key = SHELF + keyspace.to_bytes(ID_BYTES, "big")
+            turn.stage(RecordRow(HORIZON_RECORD, key, msgspec.msgpack.encode(self.of[keyspace])))
+        self._changed.clear()
+
+    def failed(self) -> None:
+        """They are stored with the next commit: one that is too high does no harm."""
+        self._changed = dict.fromkeys(self.of)

@@ -1,0 +1,131 @@
+"""Sync sessions as their reader knows them: those that wait, the one that runs, and one that broke."""
+
+from __future__ import annotations
+
+import msgspec
+
+from ..turn import Turn
+from ..types import CommitNumber, LinkId, NodeId
+from ..wire.fields import Head, Heads
+from .folds import is_fold
+from .messages import More, as_many_as_fit
+from .roll import Roll
+from .store import Origin
+
+
+class Resume(msgspec.Struct, frozen=True):
+    """How far a session has come through one store. It is stored together with the rows that the session brought."""
+
+    node: NodeId
+    lineage: int
+    heads: Heads
+    position: Head | None = None
+    """Up to where the folds among them count."""
+
+
+class Ask(msgspec.Struct, frozen=True):
+    """A session that waits for its turn.
+
+    `audits`: it asks for late stamps (see `Pull.above`). `compares`: for all that differs (see `Pull.hashes`).
+    `named`: all that the peer has named in a cut, where it may not know the folds that stand for these here.
+    """
+
+    link: LinkId
+    known_run: int = 0
+    audits: bool = False
+    compares: bool = False
+    named: tuple[Origin, ...] = ()
+
+
+class Pulling(msgspec.Struct):
+    """The session that runs."""
+
+    link: LinkId
+    node: NodeId
+    session: int
+    progress_s: float
+    told_s: float
+    above: int = 0
+    index: int = 0
+    staged: list[CommitNumber] = []
+    """The commits of the last chunks, until they are durable."""
+    rows: int = 0
+    cut: dict[Origin, int] = {}
+    started_at: dict[Origin, int] = {}
+    floor: dict[Origin, int] = {}
+    held_back: bool = False
+    """Whether an entry was held back. Then what it superseded was not sent, and the cut does not count."""
+    compares: bool = False
+    position: Head | None = None
+    """Up to where the folds in `floor` count."""
+    folds: frozenset[Origin] = frozenset()
+    """Those that were named to the peer, which may not know them."""
+    run: int = 0
+    """That of the peer."""
+    asked_s: float = 0.0
+    """When the next chunk was asked for, by the clock that goes on while the machine sleeps."""
+    roll: Roll | None = None
+    """What the peer has called so far, if this node is behind."""
+    gives: bool = False
+    """Whether the peer is behind: what it brings may be late."""
+    parted: int = 0
+    anew: int = 0
+    """How many entries had been written anew when it began."""
+
+    @property
+    def percent(self) -> int:
+        """How much of what was missing has come, in percent. Superseded entries count as come."""
+        lacking = sum(max(0, head - self.started_at.get(origin, 0)) for origin, head in self.cut.items())
+        came = 0
+        for origin, head in self.floor.items():
+            came += max(0, min(head, self.cut.get(origin, 0)) - self.started_at.get(origin, 0))
+        return 100 * came // lacking if lacking else 0
+
+    @property
+    def has_asked(self) -> bool:
+        """Whether the next chunk may come."""
+        return len(self.staged) < 2
+
+    def ask_on(self, turn: Turn) -> None:
+        """A chunk is staged."""
+        self.staged += [turn.number] if turn.rows else []
+        if self.has_asked:
+            turn.say((self.link,), More(self.session, self.index))
+
+    def stored(self, turn: Turn, number: CommitNumber) -> None:
+        had_asked, self.staged = self.has_asked, [it for it in self.staged if it > number]
+        if self.has_asked and not had_asked:
+            turn.say((self.link,), More(self.session, self.index))
+
+    def reach(self, position: Head, lineage: int) -> Resume:
+        """All before this position has come, of the store with this lineage."""
+        node, at, seq = position
+        last = (NodeId(node), at)
+        if self.position is None or position >= self.position:
+            self.floor = {origin: head for origin, head in self.floor.items() if not is_fold(origin)}
+            self.floor |= {origin: head for origin, head in self.cut.items() if is_fold(origin)}
+            self.position = position if any(map(is_fold, self.cut)) else None
+        for origin, head in self.cut.items():
+            if not is_fold(origin) and origin <= last:
+                self.floor[origin] = head if origin < last else min(seq, head)
+        return Resume(self.node, lineage, as_many_as_fit(self.floor), self.position)
+
+
+class AnnouncedHead(msgspec.Struct, frozen=True):
+    """A head that was announced, and that is not durable here. What is only staged may still be lost.
+
+    `asked`: the link on which it was asked for in vain.
+    """
+
+    head: int
+    since_s: float
+    asked: LinkId | None = None
+
+
+class Lag(msgspec.Struct, frozen=True):
+    """How many entries this node lacks of a peer, and the other way round. Superseded ones count, too."""
+
+    behind: int
+    ahead: int
+    last_sync_ms: int | None
+    percent: int | None  # of the session that runs

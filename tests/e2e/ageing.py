@@ -1,0 +1,249 @@
+"""`python -m tests.e2e.ageing sessions|away|limits|old`: what an hour of use leaves on the disks of real daemons.
+
+`sessions`: people log in through the Redis ports of two nodes, click, and log out or let their sessions expire.
+`away`: the same, and one node is switched off for the middle half. `limits`: INCR and EXPIRE of ever new keys.
+`old`: a database in which the last release has left millions of markers is opened, and read all the time.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sqlite3
+import sys
+import tempfile
+import time
+from collections import deque
+from collections.abc import Callable
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from random import Random
+from statistics import median, quantiles
+
+from peernode.protocol.limits import MARKER_AGE_S, MARKERS_KEPT
+
+from ..release import LATEST
+from ..waiting import wait_until
+from .daemons import Daemon, Daemons, daemons_in
+from .older import code_of
+from .patched import patched
+from .redis.resp import Raw, Request
+from .redis.servers import free_port
+
+PER_S = 100
+STEPS_PER_S = 10
+SESSION = b"x" * 200
+MB = 1_000_000
+
+
+def forgetful(kept: int, age_s: float) -> tuple[str, ...]:
+    """A prefix for daemons that keep fewer markers, or younger ones."""
+    if (kept, age_s) == (MARKERS_KEPT, MARKER_AGE_S):
+        return ()
+    return patched(
+        "from functools import partial\nfrom peernode.daemon import serve\n"
+        f"serve.Config = partial(serve.Config, markers_kept={kept}, marker_age_s={age_s})\n"
+    )
+
+
+class Visitors:
+    """Each second so many log in, twice as many click, and half as many log out. They stay with their node."""
+
+    def __init__(self, ttl_s: int) -> None:
+        self._ttl_s, self._random, self._numbers = ttl_s, Random(1), count()
+        self._present: deque[bytes] = deque(maxlen=PER_S * ttl_s // 2)
+        self._left: deque[bytes] = deque(maxlen=2000)
+        """A sample of the whole time."""
+
+    def requests(self) -> list[Request]:
+        key = b"session:" + self._random.randbytes(16).hex().encode()
+        asked: list[Request] = [("SET", key, SESSION, "EX", self._ttl_s)]
+        self._present.append(key)
+        asked += [("EXPIRE", self._random.choice(self._present), self._ttl_s) for _ in range(2)]
+        if (number := next(self._numbers)) % 2:
+            place = self._random.randrange(len(self._present))
+            asked.append(("DEL", self._present[place]))
+            self._left += [self._present[place]] if number % 200 == 1 else []
+            del self._present[place]
+        return asked
+
+    def check(self, redis: Raw) -> None:
+        latest = list(self._present)[-PER_S:]
+        assert set(redis.ask(*(("EXISTS", key) for key in latest))) == {b":1\r\n"}, "somebody is logged out"
+        assert set(redis.ask(*(("EXISTS", key) for key in self._left))) == {b":0\r\n"}, "somebody is back"
+
+
+class Limits:
+    """Each second so many windows begin, and each is counted three times."""
+
+    def __init__(self, ttl_s: int) -> None:
+        self._ttl_s, self._random = ttl_s, Random(1)
+        self._latest: deque[bytes] = deque(maxlen=PER_S)
+
+    def requests(self) -> list[Request]:
+        key = b"limit:" + self._random.randbytes(13).hex().encode()
+        self._latest.append(key)
+        return [("INCR", key), ("EXPIRE", key, self._ttl_s), ("INCR", key), ("INCR", key)]
+
+    def check(self, redis: Raw) -> None:
+        assert set(redis.ask(*(("GET", key) for key in self._latest))) == {b"$1\r\n3\r\n"}, "a count is wrong"
+
+
+class Site:
+    """Two nodes with Redis ports."""
+
+    def __init__(self, daemons: Daemons, prefix: tuple[str, ...]) -> None:
+        self._daemons, self._prefix = daemons, prefix
+        self.redis: dict[Daemon, Raw] = {}
+        self.one = self.start(daemons("one"))
+        self.other = self.start(daemons("other"), "--seed", self.one.address)
+
+    def start(self, daemon: Daemon, *options: str) -> Daemon:
+        port = free_port()
+        daemon.launch("--redis", f"127.0.0.1:{port}", *options, prefix=self._prefix)
+        wait_until(lambda: daemon.out.read_text().endswith("\n"), 120, f"{daemon.name} to be ready")
+        self.redis[daemon.await_ready()] = Raw(port, 60)
+        return daemon
+
+    def switch_off(self, daemon: Daemon) -> None:
+        self.redis.pop(daemon).close()
+        daemon.kill()
+
+    def until_equal(self) -> None:
+        """Each holds what the other has written."""
+        wait_until(lambda: len({status(it)["digest"] for it in self.redis}) == 1, 300, "equal digests")
+
+    def rates(self) -> tuple[float, float]:
+        """How many SET and GET a second the first node takes, 100 at a time."""
+        keys = [b"rate:%d" % number for number in range(100)]
+        asked = [("SET", key, SESSION) for key in keys], [("GET", key) for key in keys]
+        ask = self.redis[self.one].ask
+        sets, gets = (len(keys) / median(timed(lambda it=it: ask(*it)) for _ in range(50)) for it in asked)
+        return sets, gets
+
+    def close(self) -> None:
+        for redis in self.redis.values():
+            redis.close()
+
+
+def use(
+    daemons: Daemons, kind: str, seconds: float, kept: int, age_s: float, ttl_s: int = 0
+) -> dict[str, float]:
+    """Returns the largest database in bytes, the most markers on a node at the end, and how long a join took."""
+    load = Limits(ttl_s or 60) if kind == "limits" else Visitors(ttl_s or 300)
+    with closing(Site(daemons, forgetful(kept, age_s))) as site:
+        began_s, largest, cpu_s = time.monotonic(), 0, cpu_s_of(site.one)
+        steps = int(seconds * STEPS_PER_S)
+        for step in range(steps):
+            until(began_s + step / STEPS_PER_S)
+            if kind == "away" and step == steps // 4:
+                site.switch_off(site.other)
+            elif kind == "away" and step == 3 * steps // 4:
+                took_s = timed(lambda: (site.start(site.other), site.until_equal()))
+                print(f"the other one is back, and holds the same after {took_s:.1f} s", flush=True)
+            redis = list(site.redis.values())[step % len(site.redis)]
+            answers = redis.ask(*(it for _ in range(PER_S // STEPS_PER_S) for it in load.requests()))
+            assert not [it for it in answers if it.startswith(b"-")], answers
+            if (step + 1) % max(2 * STEPS_PER_S, steps // 60) == 0:
+                found = [status(daemon) for daemon in site.redis]
+                largest = max(largest, *(it["disk_bytes"] for it in found))
+                held = ", ".join(f"{it['disk_bytes'] / MB:.0f} MB {it['markers']} markers" for it in found)
+                used_s, (sets, gets) = cpu_s_of(site.one) - cpu_s, site.rates()
+                print(
+                    f"{step / STEPS_PER_S:5.0f} s: {held}; CPU {used_s:.1f} s; SET {sets:.0f}/s, GET {gets:.0f}/s",
+                    flush=True,
+                )
+                cpu_s = cpu_s_of(site.one)
+        markers = max(status(daemon)["markers"] or 0 for daemon in site.redis)
+        for redis in site.redis.values():
+            site.until_equal()
+            load.check(redis)
+        third = daemons("third")
+        join_s = timed(lambda: (site.start(third, "--seed", site.one.address), site.until_equal()))
+        found = {"largest": largest, "markers": markers, "join_s": join_s, "join_cpu_s": cpu_s_of(third)}
+        found["rolls"] = sum(status(daemon)["rolls"] for daemon in site.redis)
+        return found
+
+
+def open_old(daemons: Daemons, markers: int, kept: int, age_s: float) -> dict[str, float]:
+    """Returns how long it took until they were gone, the p99 of `get` before and meanwhile, and the sizes."""
+    daemon = daemons("old")
+    daemon.start(prefix=("env", f"PYTHONPATH={code_of(LATEST, daemons.home)}"))
+    with daemon.connect(60) as node:
+        node.put_many((b"live:%d" % number, SESSION) for number in range(1000))
+        keys = (b"session:" + Random(number).randbytes(16).hex().encode() for number in range(markers))
+        node.put_many(((key, b"v") for key in keys), ttl=1)
+    wait_until(lambda: not holds_expired(daemon), 1800, "the values to be erased")
+    found = {
+        "p99_before_ms": median(p99_ms(daemon) for _ in range(10)),
+        "bytes_before": status(daemon)["disk_bytes"],
+    }
+    daemon.terminate()
+    began_s, meanwhile = time.monotonic(), []
+    daemon.launch(prefix=forgetful(kept, age_s))
+    wait_until(lambda: daemon.out.read_text().endswith("\n"), 600, "the upgrade")
+    found["upgrade_s"] = time.monotonic() - began_s
+    while (left := status(daemon)["markers"]) is None or left > kept:
+        meanwhile.append(p99_ms(daemon))
+        print(f"{time.monotonic() - began_s:5.0f} s: {left} markers, p99 {meanwhile[-1]:.2f} ms", flush=True)
+        until(time.monotonic() + age_s / 20)
+    found |= {"gone_s": time.monotonic() - began_s, "p99_meanwhile_ms": median(meanwhile), "markers": left}
+    found["p99_after_ms"] = median(p99_ms(daemon) for _ in range(10))
+    daemon.terminate()
+    found["shrunk_s"] = timed(daemon.start)
+    return found | {"bytes_after": (daemon.folder / "store.sqlite").stat().st_size}
+
+
+def holds_expired(daemon: Daemon) -> bool:
+    """The last ones to expire are the last ones to be erased."""
+    with closing(sqlite3.connect(f"file:{daemon.folder / 'store.sqlite'}?mode=ro", uri=True)) as database:
+        query = "SELECT value FROM entry WHERE expires > 0 ORDER BY expires DESC LIMIT 1"
+        return database.execute(query).fetchone()[0] is not None
+
+
+def p99_ms(daemon: Daemon) -> float:
+    with daemon.connect(60) as node:
+        took_s = [timed(lambda it=it: node.get(b"live:%d" % (it % 1000))) for it in range(5000)]
+    return 1000 * quantiles(took_s, n=100)[-1]
+
+
+def status(daemon: Daemon) -> dict:
+    with daemon.connect(60) as node:
+        return dict(node.status())
+
+
+def cpu_s_of(daemon: Daemon) -> float:
+    fields = Path(f"/proc/{daemon.pid}/stat").read_text().rpartition(")")[2].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def until(due_s: float) -> None:
+    """Visitors and samples come by the clock."""
+    wait_until(lambda: time.monotonic() >= due_s, 3600)
+
+
+def timed(do: Callable[[], object]) -> float:
+    began_s = time.perf_counter()
+    do()
+    return time.perf_counter() - began_s
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.e2e.ageing", description=__doc__)
+    parser.add_argument("kind", choices=("sessions", "away", "limits", "old"))
+    parser.add_argument("--seconds", type=float, default=3600)
+    parser.add_argument("--markers", type=int, default=3_000_000, help="for `old`")
+    parser.add_argument("--kept", type=int, default=MARKERS_KEPT)
+    parser.add_argument("--age-s", type=float, default=MARKER_AGE_S)
+    options = parser.parse_args()
+    with tempfile.TemporaryDirectory(prefix="pn-") as home, daemons_in(Path(home)) as daemons:
+        if options.kind == "old":
+            found = open_old(daemons, options.markers, options.kept, options.age_s)
+        else:
+            found = use(daemons, options.kind, options.seconds, options.kept, options.age_s)
+    print(", ".join(f"{name} {value:,.2f}" for name, value in found.items()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,122 @@
+"""A swarm without faults that a test leads by hand, in which every old marker goes."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+from peernode.protocol.effects import Entry
+from peernode.protocol.inputs import Count, Delete, LinkDown, Put, Touch
+from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, define
+from peernode.protocol.replica.pulling import Pulling
+
+from .checks import require
+from .drills import settled
+from .endings import AGE_S, Endings, ending_plan, ignore, without_faults
+from .hosts import Host
+
+KEYSPACE = define(DEFAULT_KEYSPACE).id
+KEY = b"session"
+LONG_MS = 1_000_000
+CALM_S = 3.0
+"""After so long all that reach each other have synced, and none has compared its digests yet."""
+
+
+class Sites(Endings):
+    """`nodes` are its hosts, all linked."""
+
+    def __init__(self, nodes: int = 3, **changes: Any) -> None:
+        plan = replace(without_faults(ending_plan(1)), nodes=nodes, markers_kept=0, faults_s=0)
+        super().__init__(1, replace(plan, **changes))
+        self.nodes = list(self.hosts.values())
+        self._others = 0
+        settled(self)
+
+    # Clients
+
+    def put(self, host: Host, key: bytes = KEY, value: bytes = b"v", ttl_ms: int | None = LONG_MS) -> None:
+        self.handle(host, Put(ignore, DEFAULT_KEYSPACE, key, value, ttl_ms))
+
+    def touch(self, host: Host, key: bytes = KEY, ttl_ms: int = LONG_MS) -> None:
+        self.handle(host, Touch(ignore, DEFAULT_KEYSPACE, key, ttl_ms))
+
+    def delete(self, host: Host, key: bytes = KEY) -> None:
+        self.handle(host, Delete(ignore, DEFAULT_KEYSPACE, key))
+
+    def count(self, host: Host, by: int, ttl_ms: int | None = None) -> None:
+        self.handle(host, Count(ignore, DEFAULT_KEYSPACE, KEY, by, ttl_ms))
+
+    def fill(self, host: Host, keys: int) -> None:
+        """So that a session has several chunks."""
+        for _ in range(keys):
+            self._others += 1
+            self.put(host, b"other/%d" % self._others)
+
+    def value(self, host: Host, key: bytes = KEY) -> bytes | None:
+        found = host.node.queries.get(DEFAULT_KEYSPACE, key, self.instant(host))
+        return found.value if isinstance(found, Entry) else None
+
+    def shown(self, key: bytes = KEY) -> set[bytes | None]:
+        """On all nodes that run."""
+        return {self.value(host, key) for host in self.nodes if host.node is not None}
+
+    # Markers
+
+    def keep_markers(self, host: Host, *, keeps: bool = True) -> None:
+        host.node.parts.collecting._may_collect = lambda turn: not keeps
+
+    def hold_pulls(self, host: Host, for_s: float) -> None:
+        """It is busy, and asks nobody for what they have."""
+        sync = host.node.parts.sync
+        sync._start_next = lambda turn: None
+        self.at(for_s, lambda: delattr(sync, "_start_next"))
+
+    def lose_batches(self, host: Host) -> None:
+        """Only sessions bring it anything."""
+        host.node.parts.replica.merge_batch = lambda *_: False
+
+    def forget(self, host: Host, key: bytes = b"passing") -> None:
+        """A key is deleted there, and all that are linked and keep no markers drop it."""
+        if self.value(host, key) is None:
+            self.put(host, key)
+        self.delete(host, key)
+        self.advance(AGE_S + 1.5)
+        require(host.disk.get(KEYSPACE, key) is None, f"{host.name} keeps a marker")
+
+    # Paths
+
+    def part(self, *site: Host) -> None:
+        """These are cut off together. Nothing of what was under way comes later."""
+        others = [host for host in self.nodes if host not in site]
+        for pipe in [pipe for host in site for pipe in host.pipes.values()]:
+            if any(self.hosts[name] in others for name, _ in pipe.ends):
+                pipe.up = False
+                for name, link in pipe.ends:
+                    self._end(pipe, name, LinkDown(link, "cut"))
+        self.block(*(way for a in site for b in others for way in ((a.name, b.name), (b.name, a.name))))
+
+    def link(self, one: Host, other: Host) -> None:
+        self.unblock((one.name, other.name), (other.name, one.name))
+
+    def heal(self) -> None:
+        self.blocked.clear()
+        up = [host for host in self.nodes if host.node is not None]
+        self.until(lambda: all(host.node.parts.sync.peers == len(up) - 1 for host in up), 30, "no links")
+        self.advance(CALM_S)
+
+    def just_when(self, condition: Callable[[], object]) -> None:
+        """Go on, event by event."""
+        until_s = self.now + 30
+        while not condition():
+            require(self.now < until_s, "it never happens")
+            self._until(self._heap[0][0])
+
+
+def pulling(host: Host) -> Pulling | None:
+    return host.node.parts.sync._pulling
+
+
+def is_called(host: Host) -> bool:
+    """Whether it is in a session that will end with a roll."""
+    return pulling(host) is not None and pulling(host).roll is not None

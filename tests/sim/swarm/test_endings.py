@@ -1,0 +1,93 @@
+"""Markers end, and counters are reset, under random faults; and wrong rules that this catches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+import pytest
+
+from peernode.protocol.effects import Entry
+from peernode.protocol.limits import MARKERS_KEPT
+from peernode.protocol.replica.collecting import Markers
+from peernode.protocol.replica.horizons import is_before
+from peernode.protocol.replica.late import Late
+from peernode.protocol.replica.replica import Replica
+from peernode.protocol.replica.returning import Returning
+from peernode.protocol.replica.tally import Tally
+from peernode.protocol.requests.counter import Share
+from peernode.protocol.requests.leftovers import EndedRuns, StrayRows
+from peernode.protocol.requests.resetting import Resetting
+from peernode.protocol.requests.watcher import Watcher
+
+from .catching import assert_one_trips
+from .endings import NEVER_S, Endings, ending_plan
+from .hosts import Plan
+from .test_traps import Wrong, nothing, wrapped
+
+
+def counting_plan(seed: int) -> Plan:
+    """All markers stay, and no disk is set back: so each count has to be there."""
+    plan = ending_plan(4 * seed + 1)
+    return replace(
+        plan, markers_kept=MARKERS_KEPT, restore_every_s=NEVER_S, writes_per_s=2, tied=0, quiet_s=18
+    )
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_markers_end_and_nothing_else(seed: int) -> None:
+    """See endings.py, which also plays more seeds."""
+    Endings(seed).run()
+
+
+@pytest.mark.parametrize("seed", [0, 1, 12])
+def test_a_reset_undoes_only_what_it_had_seen(seed: int) -> None:
+    """See tallies.py. In seed 12 a set covered a count that a delete was hiding from its client."""
+    Endings(seed, counting_plan(seed)).run()
+
+
+def covering_last(
+    right: object, self: Replica, turn: object, slot: tuple, value: object, *rest: int
+) -> Entry:
+    is_cover = slot[1].endswith(b"c") and value is not None and len(slot[1]) == 33
+    return right(self, turn, slot, value, *(rest[:1] if is_cover else rest))
+
+
+def deleting_rows(self: Resetting, turn: object, shares: list[Share]) -> None:
+    for share in shares:
+        self.delete(turn, share.row)
+
+
+def judging_all_that_is_here(right: Callable, self: Late, turn: object, *rest: object) -> list[Entry]:
+    for entry in self._replica._store.entries.values():
+        if entry.value is not None and is_before(entry, self._replica.horizons.of):
+            self._judge(turn, entry, 0)
+    return right(self, turn, *rest)
+
+
+MARKERS: dict[str, tuple[str, Wrong]] = {
+    "nothing_struck": ("C1", (Returning, "_strike", nothing)),
+    "all_written_anew": ("E1", wrapped(Late, "sift", judging_all_that_is_here)),
+    "nothing_dropped": ("E3", (Markers, "_drop", nothing)),
+    "rows_stay": ("E3", (StrayRows, "_is_stray", nothing)),
+    "runs_stay": ("E3", (EndedRuns, "step", lambda *_: True)),
+    "all_renewals_end": ("E2", wrapped(Late, "sift", lambda right, *args: right(*args[:-1], 1 << 61))),
+    "markers_compared": ("C1", (Tally, "_is_compared", lambda *_: True)),
+    "watchers_go_on": ("W1", (Watcher, "has_gap", False)),
+}
+COUNTERS: dict[str, tuple[str, Wrong]] = {
+    "no_cover": ("K5", (Resetting, "_cover", nothing)),
+    "last_cover": ("K", wrapped(Replica, "put", covering_last)),
+    "absorbed": ("K5", (Resetting, "_cover", deleting_rows)),
+    "covers_all": ("K4", (Share, "is_open", property(lambda it: it.cover is None))),
+    "hidden": ("K4", (Resetting, "_show", nothing)),
+}
+
+
+@pytest.mark.parametrize("name", MARKERS | COUNTERS)
+def test_a_wrong_rule_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """By the check that is there for it."""
+    check, wrong = (MARKERS | COUNTERS)[name]
+    plan = ending_plan if name in MARKERS else counting_plan
+    monkeypatch.setattr(*wrong)
+    assert_one_trips(name, check, range(20), lambda seed: Endings(seed, plan(seed)).run())
