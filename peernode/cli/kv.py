@@ -22,7 +22,7 @@ def kv() -> None:
 @click.argument("by", type=int, default=1)
 @click.option("--ttl", type=Duration(), metavar="1m", help="If it has no end: how long it lives from now on.")
 @KEYSPACE
-def incr(context: Context, key: str, by: int, ttl: float | None, keyspace: str | None) -> None:
+def incr(context: Context, key: str, by: int, ttl: int | None, keyspace: str | None) -> None:
     """Add BY, or 1, to the number under KEY, and print what it is now.
 
     Nothing that is counted is lost, on whichever nodes and sides of a split that happens.
@@ -33,7 +33,7 @@ def incr(context: Context, key: str, by: int, ttl: float | None, keyspace: str |
     peernode kv incr logins/anna --ttl 1m
     """
     with context.connect() as node:
-        number = node.incr(encoded(key), by, keyspace=keyspace, ttl=ttl)
+        number = node.incr(encoded(key), by, keyspace=keyspace, ttl=None if ttl is None else ttl / 1000)
     if context.output.is_json:
         context.output.document({"value": number})
     else:

@@ -80,6 +80,15 @@ def test_a_reset_undoes_only_what_it_had_seen(daemons: Daemons) -> None:
             assert node.get("limit").expires_in_ms is not None
 
 
+def test_a_limit_gets_its_end_with_the_first_count(daemons: Daemons) -> None:
+    """Later counts do not move it."""
+    told = [
+        daemons.command("kv", "incr", "limit", "--ttl", ttl, "--node", "a").stdout for ttl in ("10m", "1h")
+    ]
+    with daemons.all[0].connect() as node:
+        assert (told, 60_000 < node.get("limit").expires_in_ms <= 600_000) == (["1\n", "2\n"], True)
+
+
 def test_a_condition_sees_each_count(daemons: Daemons) -> None:
     """Else a conditional set would undo counts that its client never saw."""
     with daemons.all[0].connect() as node:
