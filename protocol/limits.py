@@ -339,7 +339,7 @@ EVENTS_KEPT_BYTES_MAX = 8 << 20
 """The last events, kept for slow subscribers, for replay, and for members that missed them."""
 
 MARKERS_KEPT = 200_000
-"""Markers of deletes and of expired keys that stay in each keyspace, the newest: some 50 MB."""
+"""Markers of deletes and of expired keys that stay in each keyspace, the newest: some 65 MB."""
 
 MARKER_AGE_S = 600.0
 """Younger markers stay, however many they are. No row is under way for so long."""

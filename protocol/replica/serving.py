@@ -154,7 +154,8 @@ class Serving(Part):
         return link in self._links and self._links[link].established.version >= ROLLS_SINCE
 
     def _is_behind(self, pull: Pull) -> bool:
-        return bool(self._replica.horizons.of) and self._replica.lacks_gone(as_vector(pull.vector))
+        horizons = self._replica.horizons  # a rebuilt store may have lost the one or the other
+        return bool(horizons.ending or horizons.of) and self._replica.lacks_gone(as_vector(pull.vector))
 
     def _floor_of(self, floor: Floor, position: Head | None) -> dict[Origin, int]:
         heads = as_vector(floor.heads)
