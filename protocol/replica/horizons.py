@@ -44,13 +44,18 @@ def ending_key(keyspace: int) -> bytes:
 def is_before(entry: Entry, horizons: Mapping[int, Horizon]) -> bool:
     """Whether an entry is late where its key has none.
 
-    What was only counted never is, nor are the rows of counters: a delete undoes no count that it has not seen. Nor
-    is what lives as long as a run, as nobody else could write it again.
+    What was only counted renews nothing, or an end, so it is late only if it is old itself. The rows of counters
+    never are, nor is what lives as long as a run, as nobody else could write it again.
     """
     horizon = horizons.get(entry.keyspace)
     if horizon is None or entry.set_at > horizon.stamp or entry.keyspace == COUNTERS or entry.is_by_run:
         return False
-    return not (entry.is_counter and (entry.value or b"0").startswith(b"0"))
+    return not is_only_counted(entry) or entry.hlc <= horizon.stamp
+
+
+def is_only_counted(entry: Entry) -> bool:
+    """Whether it is a counter that keeps no number which somebody had set."""
+    return entry.is_counter and (entry.value or b"0").startswith(b"0")
 
 
 class Horizons:

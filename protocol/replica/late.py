@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from ..effects import Entry
 from ..turn import Turn
 from .coverage import NOTHING
+from .horizons import is_only_counted
 from .replica import Replica
 
 
@@ -48,7 +49,7 @@ class Late:
     def _judge(self, turn: Turn, entry: Entry, parted: int) -> None:
         if not self._lives(entry):
             self._replica.forgotten(turn, entry)
-        elif entry.renewed and entry.set_at <= parted:
+        elif entry.renewed and entry.set_at <= parted and not is_only_counted(entry):
             self.end(turn, entry)
         else:
             anew = replace(entry, hlc=self._above(entry), renews=entry.renews - entry.renewed)

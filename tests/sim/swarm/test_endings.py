@@ -34,9 +34,9 @@ def counting_plan(seed: int) -> Plan:
     )
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, 2, 3, 202])
 def test_markers_end_and_nothing_else(seed: int) -> None:
-    """See endings.py, which also plays more seeds."""
+    """See endings.py, which plays more seeds. In 202 an old counter won on some nodes, and lost on others."""
     Endings(seed).run()
 
 
