@@ -162,7 +162,7 @@ class Parts:
         )
         self.admission = Admission(self.settling, self.first_sync, self.keyspaces, self.folding.why_not)
         self.sync = Sync(config, self.replica, store, self.settling, self.first_sync)
-        self.parting = Parting(config, self.replica, store, self.clock, self.sync)
+        self.parting = Parting(config, self.replica, store, self.clock, self.sync, lambda: table.members)
         self.serving = Serving(
             config,
             self.replica,

@@ -6,6 +6,8 @@ there; one that began after is news to it. In doubt the time is too early, and t
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
+
 from ..clock import HybridClock
 from ..config import Config
 from ..effects import RecordRow
@@ -25,12 +27,19 @@ LOOKS_AN_AGE = 60
 
 
 class Parting(Part):
-    """Notes now and then what is here, and at the next look who has all of that."""
+    """Notes now and then what is here, and at the next look who has all of that. `members` returns all others."""
 
     def __init__(
-        self, config: Config, replica: Replica, store: Store, clock: HybridClock, sync: Sync
+        self,
+        config: Config,
+        replica: Replica,
+        store: Store,
+        clock: HybridClock,
+        sync: Sync,
+        members: Callable[[], Iterable[NodeId]],
     ) -> None:
         self._replica, self._store, self._clock, self._sync = replica, store, clock, sync
+        self._members = members
         self._pause_s = config.marker_age_s / LOOKS_AN_AGE
         self._stamps = self._stored()
         self._heads: dict[Origin, int] = {}
@@ -40,17 +49,21 @@ class Parting(Part):
 
     def stamp_for(self, node: NodeId) -> int:
         """It had all that is here and was set until then. Who is not known has it from one of the others."""
-        return self._stamps.get(node) or min(self._stamps.values(), default=0)
+        return self._stamps.get(node, min(self._stamps.values(), default=0))
 
     def tick(self, turn: Turn) -> None:
         if turn.now.mono_s < self._look_s:
             return
         self._look_s = turn.now.mono_s + self._pause_s
         self.seal(turn)
-        for node in self._sync.peer_heads:
-            is_later = self._stamp > self._stamps.get(node, 0)
-            if is_later and all(self._sync.head_at(node, origin) >= it for origin, it in self._heads.items()):
-                self._note(turn, node, self._stamp)
+        nearer = [node for node in self._sync.peer_heads if self._has_caught_up(node)]
+        for node in (
+            self._members() if nearer else ()
+        ):  # else one that is cut off at once would pass for as near
+            if node not in self._stamps and len(self._stamps) < PARTED_MAX:
+                self._note(turn, node, self.stamp_for(node))
+        for node in nearer:
+            self._note(turn, node, self._stamp)
         if (heads := self._replica.reached_heads()) != self._heads:
             self._heads, self._stamp = heads, self._clock.last
 
@@ -66,6 +79,10 @@ class Parting(Part):
 
     def failed(self, turn: Turn, refusal: Refused) -> None:
         self._stamps = self._stored()
+
+    def _has_caught_up(self, node: NodeId) -> bool:
+        is_later = self._stamp > self._stamps.get(node, 0)
+        return is_later and all(self._sync.head_at(node, origin) >= it for origin, it in self._heads.items())
 
     def _note(self, turn: Turn, node: NodeId, stamp: int) -> None:
         self._stamps[node] = stamp

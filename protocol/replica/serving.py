@@ -14,13 +14,15 @@ A reader that is behind is called the roll after the rows (roll.py). One that co
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
 from msgspec.structs import replace
 
 from ..config import Config
+from ..effects import Entry
 from ..errors import Fault
 from ..limits import ROLL_PIECE_MAX, SYNC_ROWS_MAX
 from ..part import Hear, Part
@@ -147,8 +149,16 @@ class Serving(Part):
         if not pull.above and self._reads_rolls(link) and self._is_behind(pull):
             walk.calling = Calling(self._replica.reached)
             self._sessions[link].given = as_many_as_fit(self._given(link))
-            for entry in self._replica.staged():
+            for entry in self._changing():
                 walk.calling.name(entry)
+
+    def _changing(self) -> Iterator[Entry]:
+        """What is on its way to the disk, and what it replaces there: the walk may read any of them."""
+        for pending in self._replica.under_way:
+            yield from pending.entries
+        for slot in self._replica.overlay.by_slot:
+            with suppress(DamagedRow):
+                yield from filter(None, [self._store.get(*slot)])
 
     def _reads_rolls(self, link: LinkId) -> bool:
         return link in self._links and self._links[link].established.version >= ROLLS_SINCE

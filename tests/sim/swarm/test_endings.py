@@ -34,9 +34,10 @@ def counting_plan(seed: int) -> Plan:
     )
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 3, 202])
+@pytest.mark.parametrize("seed", [0, 1, 2, 3, 202, 547])
 def test_markers_end_and_nothing_else(seed: int) -> None:
-    """See endings.py, which plays more seeds. In 202 an old counter won on some nodes, and lost on others."""
+    """See endings.py, which plays more seeds. In 202 an old counter won only on some nodes; in 547 the
+    logins at a site that was cut off from its start were ended."""
     Endings(seed).run()
 
 

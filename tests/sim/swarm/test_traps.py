@@ -223,6 +223,29 @@ def blinks() -> Shown:
     return {held and held.value}
 
 
+def slow_disk() -> Shown:
+    """The same where the renewal is on its way to the sender's disk from before the session until the roll."""
+    sites = logged_in(2)
+    a, c = sites.nodes
+    sites.part(c)
+    sites.forget(a)
+    sites.fill(a, 100)
+    sites.lose_batches(c)
+    sites.hold_pulls(c, CALM_S)
+    sites.link(a, c)
+    sites.advance(CALM_S - 0.5)
+    a.committing = True
+    sites.touch(a)
+    sites.just_when(lambda: any(not it.has_rows for it in a.node.parts.serving._sessions.values()))
+    sites.pause(c)
+    sites.at(0, lambda: sites._commit(a, a.life))
+    sites.advance(0.2)
+    sites.resume(c)
+    sites.just_when(lambda: not c.node.parts.replica.on_met)
+    held = c.node.queries.newest(KEYSPACE, KEY)
+    return {held and held.value}
+
+
 def handed() -> Shown:
     """Who was called the roll calls it to the next one. The first is not there any more."""
     sites = logged_in()
@@ -430,6 +453,7 @@ TRAPS: dict[str, tuple[Callable[[], Shown], Shown, Wrong]] = {
     "renewed_lives": (meanwhile, GONE, (Returning, "_renewed_in_vain", lambda *_: ())),
     "both_renewed": (both, ALIVE, wrapped(Returning, "_met", only_own_clicks)),
     "named_late": (blinks, ALIVE, (Calling, "name", lambda *_: True)),
+    "staged_unnamed": (slow_disk, ALIVE, (Serving, "_changing", lambda self: self._replica.staged())),
     "no_heirs": (
         handed,
         GONE,
