@@ -357,7 +357,8 @@ ROLL_NUMBERS_MAX = 100_000_000
 """Numbers of a whole roll. Its reader keeps them all, in 8 bytes each."""
 
 ROLL_REPLACED_MAX = 2_000_000
-"""Entries that are replaced during a session with a roll; beyond that it is broken off, and goes on later."""
+"""Entries that are replaced, or replace one, during a session with a roll; beyond that it is broken off,
+and goes on later."""
 
 HIDING_MAX = 10_000
 """Keys that wait to be looked at for counts that a set or a delete had not seen."""

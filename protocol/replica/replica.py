@@ -419,7 +419,7 @@ class Replica(Origins, Part):
         slot = (entry.keyspace, entry.key)
         if current is not None:
             for walk in self.walks.values():
-                walk.replaced(current)
+                walk.replaced(current, entry)
             if current.node != entry.node:
                 self.on_replaced(entry, current)
             if self.on_met is not None:

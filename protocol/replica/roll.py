@@ -1,7 +1,7 @@
 """The roll: the numbers of all entries that a node has, for a reader that is behind (see horizons.py).
 
 What the reader holds up to the cut and is not named was superseded, by something whose marker is gone. So the roll
-also names what was replaced since the cut: its reader keeps that until it hears of what came after. It takes a byte
+also names what was replaced since the cut, and by what: its reader may hold either. It takes a byte
 or two for an entry.
 """
 

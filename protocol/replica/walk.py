@@ -57,7 +57,7 @@ class Walk:
         """(node, lineage, seq): everything in the cut before this was sent. None: only remembered keys are left."""
         return (*self._origins[self._at], self._after_seq) if self._at < len(self._origins) else None
 
-    def replaced(self, old: Entry) -> None:
+    def replaced(self, old: Entry, new: Entry) -> None:
         """An entry is about to be superseded.
 
         It may lie beyond the cut, and stand for an entry of the cut that it had superseded.
@@ -66,7 +66,7 @@ class Walk:
             self._again[old.keyspace, old.key] = None
             self.broken = len(self._again) > WALK_REPLACED_MAX
         if self.calling is not None and not self.broken:
-            self.broken = not self.calling.name(old)
+            self.broken = not (self.calling.name(old) and self.calling.name(new))
 
     def needs(self, entry: Entry) -> bool:
         """Whether its reader would cover this entry and never hear of it, if it were dropped now."""

@@ -11,6 +11,7 @@ from peernode.protocol.effects import Disconnect, Entry, HeadRow, RecordRow
 from peernode.protocol.errors import Fault, RemoteFault
 from peernode.protocol.inputs import Delete, Put
 from peernode.protocol.keyspaces.names import define
+from peernode.protocol.life import BEFORE_ALL, counted, ending
 from peernode.protocol.limits import MARKER_AGE_S
 from peernode.protocol.replica.entry import Row
 from peernode.protocol.replica.horizons import HORIZON_RECORD
@@ -97,6 +98,18 @@ def test_a_late_entry_is_left_to_sync_and_written_anew_there() -> None:
         rig.node.origin,
         1,
     )
+
+
+@pytest.mark.parametrize(("hlc", "stamp"), [(HORIZON - 1, HORIZON + 1), (HORIZON + 9, BEFORE_ALL)])
+def test_a_counter_is_late_only_if_it_is_old_itself(hlc: int, stamp: int) -> None:
+    """Then it has to beat a marker that is left elsewhere. It is not ended, though it is a renewal."""
+    rig, peer = having_dropped(), Peer("b", version=5)
+    rig.join(peer)
+    group = Group(peer.node_id, 1, [Row(1, KEYSPACE, b"n", hlc, b"0", counted(1))])
+    renews = (((1, ending(BEFORE_ALL)),),)
+    rig.receive(peer, peer.says(Chunk(1, 0, 1, [group], [(peer.node_id, 1, 1)], None, True, renews, HORIZON)))
+    held = rig.node.queries.newest(KEYSPACE, b"n")
+    assert (held.value, held.is_counter, held.set_at) == (b"0", True, stamp)
 
 
 def test_a_node_that_may_not_write_yet_takes_nothing_late() -> None:

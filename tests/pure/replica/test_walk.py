@@ -129,7 +129,8 @@ def test_a_walk_that_would_remember_too_much_breaks() -> None:
     walk = Walk({ME: 1}, {ME: 0}, [])
     for n in range(WALK_REPLACED_MAX + 9):
         assert walk.broken == (n > WALK_REPLACED_MAX)
-        walk.replaced(Entry(KEYSPACE, b"%d" % n, 1, *ME, n + 1, b""))
+        old = Entry(KEYSPACE, b"%d" % n, 1, *ME, n + 1, b"")
+        walk.replaced(old, old)
     assert len(walk._again) == WALK_REPLACED_MAX + 1
 
 

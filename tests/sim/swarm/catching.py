@@ -21,7 +21,6 @@ LIKELY = {
     "LeavesTheDead": 36,
     "last_cover": 4,
     "nothing_struck": 9,
-    "rows_stay": 3,
     "runs_stay": 18,
     "PullsNothing": 5,
     "SeesNothingAcrossGaps": 5,

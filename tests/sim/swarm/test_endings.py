@@ -34,10 +34,9 @@ def counting_plan(seed: int) -> Plan:
     )
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 3, 202, 547])
+@pytest.mark.parametrize("seed", [0, 1, 2, 3])
 def test_markers_end_and_nothing_else(seed: int) -> None:
-    """See endings.py, which plays more seeds. In 202 an old counter won only on some nodes; in 547 the
-    logins at a site that was cut off from its start were ended."""
+    """See endings.py, which plays more seeds. What they have found is in test_traps.py."""
     Endings(seed).run()
 
 

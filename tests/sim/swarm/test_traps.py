@@ -1,4 +1,4 @@
-"""Markers end: a schedule for each trap, and the wrong rule with which it goes wrong."""
+"""Markers end: each schedule of traps.py, and the wrong rule with which it goes wrong."""
 
 from __future__ import annotations
 
@@ -9,7 +9,6 @@ import pytest
 from msgspec.structs import replace
 
 from peernode.protocol.effects import Entry
-from peernode.protocol.inputs import Put
 from peernode.protocol.membership.owners import Owners
 from peernode.protocol.replica.adopting import Adopting
 from peernode.protocol.replica.horizons import Horizons
@@ -23,369 +22,9 @@ from peernode.protocol.replica.sync import Sync
 from peernode.protocol.replica.walk import Walk
 from peernode.protocol.requests.resetting import Resetting
 
-from .endings import AGE_S, ignore
-from .sites import CALM_S, KEY, KEYSPACE, Sites, is_called, pulling
-
-Shown = set[bytes | None]
-GONE, ALIVE = {None}, {b"v"}
-
-
-def logged_in(nodes: int = 3) -> Sites:
-    sites = Sites(nodes)
-    sites.put(sites.nodes[0])
-    sites.advance(1)
-    return sites
-
-
-def restored() -> Shown:
-    """A backup from before the delete."""
-    sites = logged_in()
-    a, _, c = sites.nodes
-    backup = c.disk.copy()
-    sites.forget(a, KEY)
-    sites.crash(c)
-    c.disk = backup
-    sites.checks.restored(c)
-    sites.watchers.set_back(c)
-    sites.boot(c)
-    sites.heal()
-    return sites.shown()
-
-
-def renewed() -> Shown:
-    """A site that has not heard of the logout goes on renewing the session."""
-    sites = logged_in()
-    a, _, c = sites.nodes
-    sites.part(c)
-    sites.keep_markers(c)
-    sites.forget(a, KEY)
-    sites.touch(c)
-    sites.heal()
-    return sites.shown()
-
-
-def resumed() -> Shown:
-    """A session breaks behind the key. That is deleted, and its marker goes, before the session goes on."""
-    sites = Sites(2)
-    a, c = sites.nodes
-    sites.part(c)
-    sites.put(a)
-    sites.fill(a, 40)
-    sites.link(a, c)
-    sites.just_when(lambda: sites.value(c))
-    sites.part(c)
-    sites.forget(a, KEY)
-    sites.heal()
-    return sites.shown()
-
-
-def site() -> Shown:
-    """Two nodes are cut off together. Somebody logs in there, and clicks, while others come and go elsewhere."""
-    sites = logged_in(4)
-    a, _, c, d = sites.nodes
-    sites.part(c, d)
-    sites.put(c, b"new")
-    for _ in range(2):
-        sites.forget(a)
-        sites.touch(d, b"new")
-    sites.heal()
-    return sites.shown(b"new")
-
-
-def both_used() -> Shown:
-    """Both sides drop markers, and people click all the time, also while the two meet again."""
-    sites = logged_in(4)
-    a, b, c, d = sites.nodes
-    sites.put(a, b"out")
-    sites.advance(1)
-    sites.part(c, d)
-    sites.put(a, b"left")
-    sites.put(c, b"right")
-
-    def click() -> None:
-        for host in sites.nodes:
-            for key in (KEY, b"out", b"left", b"right"):
-                sites.touch(host, key)
-        sites.at(0.05, click)
-
-    click()
-    sites.forget(b, b"out")
-    sites.forget(d)
-    sites.heal()
-    sites.advance(CALM_S)
-    assert not any(host.node.parts.replica.on_met for host in sites.nodes), "a roll never counts"
-    return (
-        sites.shown() | sites.shown(b"left") | sites.shown(b"right") if sites.shown(b"out") == GONE else set()
-    )
-
-
-def typing() -> Shown:
-    """The author sets a key again while the earlier value is on its way to be written anew."""
-    sites = Sites(2)
-    a, c = sites.nodes
-    sites.part(c)
-    sites.put(c, value=b"older")
-    sites.advance(0.1)
-    sites.forget(a)
-    sites.link(a, c)
-    sites.just_when(lambda: pulling(a))
-    sites.pause(a)
-    sites.advance(0.1)
-    sites.put(c)
-    sites.advance(0.1)
-    sites.resume(a)
-    sites.heal()
-    return sites.shown()
-
-
-def asked() -> Shown:
-    """Who is behind has the roll before the other one has asked for what it renewed meanwhile."""
-    sites = logged_in(2)
-    a, c = sites.nodes
-    sites.part(c)
-    sites.touch(c)
-    sites.forget(a, KEY)
-    sites.link(a, c)
-    sites.hold_pulls(a, CALM_S)
-    sites.advance(CALM_S)
-    sites.heal()
-    return sites.shown()
-
-
-def damaged() -> Shown:
-    """One node has lost a row of its disk. Then the session is renewed."""
-    sites = logged_in()
-    a, _, c = sites.nodes
-    sites.forget(a)
-    sites.checks.altered(c, (KEYSPACE, KEY))
-    c.disk.lose((KEYSPACE, KEY))
-    sites.touch(a)
-    sites.heal()
-    return sites.shown()
-
-
-def during_a_roll(before: Callable[[Sites], None], meanwhile: Callable[[Sites], None]) -> Sites:
-    sites = logged_in(2)
-    a, c = sites.nodes
-    sites.part(c)
-    before(sites)
-    sites.fill(a, 100)
-    sites.lose_batches(c)
-    sites.hold_pulls(c, CALM_S)  # until the two have settled on one link
-    sites.link(a, c)
-    sites.just_when(lambda: is_called(c))
-    meanwhile(sites)
-    sites.just_when(lambda: not c.node.parts.replica.on_met)
-    return sites
-
-
-def click(sites: Sites) -> None:
-    """At the reader, and the sender does not hear of it for a while."""
-    a, c = sites.nodes
-    sites.hold_pulls(a, CALM_S / 2)
-    sites.lose_batches(a)
-    sites.touch(c)
-
-
-def meanwhile() -> Shown:
-    """It is renewed at the reader while the roll is called."""
-    sites = during_a_roll(lambda it: it.forget(it.nodes[0], KEY), click)
-    sites.heal()
-    return sites.shown()
-
-
-def both() -> Shown:
-    """The same with one that lives, and that was renewed at the sender, too."""
-
-    def before(sites: Sites) -> None:
-        sites.forget(sites.nodes[0])
-        sites.fill(sites.nodes[0], 20)
-        sites.touch(sites.nodes[0])
-
-    sites = during_a_roll(before, click)
-    sites.heal()
-    return sites.shown()
-
-
-def blinks() -> Shown:
-    """It is renewed at the sender, whose batch is lost. Nobody is logged out for a moment."""
-
-    def click_there(sites: Sites) -> None:
-        a, c = sites.nodes
-        sites.just_when(lambda: not any(it.has_rows for it in a.node.parts.serving._sessions.values()))
-        sites.pause(c)
-        sites.touch(a)
-        sites.advance(0.1)
-        sites.resume(c)
-
-    sites = during_a_roll(lambda it: it.forget(it.nodes[0]), click_there)
-    held = sites.nodes[1].node.queries.newest(KEYSPACE, KEY)
-    return {held and held.value}
-
-
-def slow_disk() -> Shown:
-    """The same where the renewal is on its way to the sender's disk from before the session until the roll."""
-    sites = logged_in(2)
-    a, c = sites.nodes
-    sites.part(c)
-    sites.forget(a)
-    sites.fill(a, 100)
-    sites.lose_batches(c)
-    sites.hold_pulls(c, CALM_S)
-    sites.link(a, c)
-    sites.advance(CALM_S - 0.5)
-    a.committing = True
-    sites.touch(a)
-    sites.just_when(lambda: any(not it.has_rows for it in a.node.parts.serving._sessions.values()))
-    sites.pause(c)
-    sites.at(0, lambda: sites._commit(a, a.life))
-    sites.advance(0.2)
-    sites.resume(c)
-    sites.just_when(lambda: not c.node.parts.replica.on_met)
-    held = c.node.queries.newest(KEYSPACE, KEY)
-    return {held and held.value}
-
-
-def handed() -> Shown:
-    """Who was called the roll calls it to the next one. The first is not there any more."""
-    sites = logged_in()
-    a, c, d = sites.nodes
-    sites.part(c)
-    sites.part(d)
-    sites.forget(a, KEY)
-    sites.link(a, c)
-    sites.just_when(lambda: sites.value(c) is None)
-    sites.advance(1)
-    sites.crash(a)
-    sites.heal()
-    return sites.shown()
-
-
-def slow() -> Shown:
-    """A marker is old enough to go while a reader that is not behind has still to get it."""
-    sites = logged_in(2)
-    a, c = sites.nodes
-    sites.forget(a)
-    sites.part(c)
-    sites.keep_markers(a)
-    sites.lose_batches(c)
-    sites.fill(a, 100)
-    sites.delete(a)
-    sites.advance(2 * AGE_S)
-    sites.hold_pulls(c, CALM_S)
-    sites.link(a, c)
-    sites.just_when(lambda: a.node.parts.replica.walks)
-    sites.keep_markers(a, keeps=False)
-    sites.pause(c)
-    sites.advance(AGE_S / 4)
-    sites.resume(c)
-    sites.heal()
-    return sites.shown()
-
-
-def broke() -> Shown:
-    """A roll breaks off, and its caller never comes back."""
-    sites = logged_in()
-    a, c, d = sites.nodes
-    sites.part(c)
-    sites.part(d)
-    sites.forget(a, KEY)
-    sites.link(a, c)
-    sites.just_when(lambda: is_called(c) and pulling(c).roll.origins)
-    sites.crash(a)
-    sites.heal()
-    return sites.shown()
-
-
-def service() -> Shown:
-    """A node is cut off for long, and called dead. Its address is there when it is back."""
-    sites = Sites()
-    a, _, c = sites.nodes
-    sites.handle(c, Put(ignore, "default", KEY, b"v", while_alive=True))
-    sites.advance(1)
-    sites.part(c)
-    for _ in range(3):
-        sites.forget(a)
-    sites.heal()
-    return sites.shown()
-
-
-def adopted() -> Shown:
-    """What a node wrote last has come behind a gap, which is lost with it. In the end digests are compared again."""
-    sites = Sites()
-    a, b, c = sites.nodes
-    sites.forget(a)
-    sites.crash(c)
-    turn = a.node.begin(sites.instant(a))
-    origin = c.keys.node_id, 7
-    a.node.parts.replica.merge(
-        turn, origin, [Entry(KEYSPACE, KEY, a.node.parts.clock.last, *origin, 5, b"v")]
-    )
-    for effect in a.node.finish(turn):
-        sites._perform(a, effect)
-    sites.advance(5 * AGE_S)
-    return sites.shown() if all(it.node.parts.replica.moments.is_exact for it in (a, b)) else set()
-
-
-def counted_anew() -> Shown:
-    """One node has dropped the marker of a counter and counts; the other one has it still."""
-    sites = Sites(2)
-    a, b = sites.nodes
-    sites.keep_markers(b)
-    sites.put(a, value=b"40", ttl_ms=None)
-    sites.count(a, 2, ttl_ms=200)
-    sites.advance(AGE_S + 2)
-    assert a.disk.get(KEYSPACE, KEY) is None
-    sites.count(a, 1)
-    sites.advance(1)
-    return sites.shown()
-
-
-def counted_while_away() -> Shown:
-    """A counter is deleted and begun anew, while one that is away has the old one."""
-    sites = Sites(2)
-    a, c = sites.nodes
-    sites.put(a, value=b"40", ttl_ms=None)
-    sites.count(a, 2)
-    sites.advance(1)
-    sites.part(c)
-    sites.lose_batches(c)
-    sites.forget(a, KEY)
-    sites.count(a, 1)
-    sites.heal()
-    return sites.shown()
-
-
-def counted_behind_its_end() -> Shown:
-    """What a node has counted alone does not go into the next window, when the marker of its own is gone."""
-    sites = Sites(2)
-    a, c = sites.nodes
-    sites.count(a, 2, ttl_ms=1500)
-    sites.advance(0.5)
-    sites.part(c)
-    sites.keep_markers(c)
-    sites.count(c, 40)
-    sites.advance(2 * AGE_S + 1)
-    sites.keep_markers(a)
-    sites.heal()
-    sites.count(a, 1)
-    sites.advance(1)
-    return sites.shown()
-
-
-def limited() -> Shown:
-    """One side begins a limit, and the other one begins to count later. It ends all the same."""
-    sites = Sites(2)
-    a, c = sites.nodes
-    sites.part(c)
-    sites.count(a, 1, ttl_ms=10_000)
-    sites.advance(1)
-    sites.count(c, 1)
-    sites.heal()
-    assert sites.shown() == {b"2"}
-    sites.advance(10)
-    return sites.shown()
-
+from . import traps
+from .sites import KEY, KEYSPACE
+from .traps import ALIVE, GONE, Shown
 
 Wrong = tuple[type, str, Callable[..., object]]
 
@@ -405,6 +44,10 @@ def up_to_own_heads(
 ) -> bool:
     heads = self._replica.vector
     return right(self, turn, roll, {it: min(head, heads.get(it, 0)) for it, head in cut.items()}, *rest)
+
+
+def knowing_no_members(right: Callable, *args: object) -> None:
+    right(*args[:-1], tuple)
 
 
 def only_own_clicks(right: Callable, self: Returning, entry: Entry, current: Entry) -> None:
@@ -432,42 +75,48 @@ def striking_at_once(right: Callable, self: Sync, turn: object, link: object, ch
 
 
 TRAPS: dict[str, tuple[Callable[[], Shown], Shown, Wrong]] = {
-    "no_roll": (restored, GONE, (Serving, "_is_behind", nothing)),
-    "no_horizon": (renewed, GONE, (Replica, "is_late", nothing)),
-    "never_parted": (renewed, GONE, (Parting, "stamp_for", lambda *_: 0)),
-    "short_roll": (resumed, GONE, wrapped(Returning, "strike", up_to_own_heads)),
-    "killed": (site, ALIVE, (Late, "_judge", lambda self, turn, entry, _: self.end(turn, entry))),
+    "no_roll": (traps.restored, GONE, (Serving, "_is_behind", nothing)),
+    "no_horizon": (traps.renewed, GONE, (Replica, "is_late", nothing)),
+    "never_parted": (traps.renewed, GONE, (Parting, "stamp_for", lambda *_: 0)),
+    "short_roll": (traps.resumed, GONE, wrapped(Returning, "strike", up_to_own_heads)),
+    "killed": (traps.site, ALIVE, (Late, "_judge", lambda self, turn, entry, _: self.end(turn, entry))),
     "any_parted": (
-        site,
+        traps.site,
         ALIVE,
         (Parting, "stamp_for", lambda self, _: max(self._stamps.values(), default=0)),
     ),
-    "clicks_are_news": (both_used, ALIVE, (Returning, "_met", nothing)),
+    "strangers_are_near": (traps.parted_at_once, ALIVE, wrapped(Parting, "__init__", knowing_no_members)),
+    "clicks_are_news": (traps.both_used, ALIVE, (Returning, "_met", nothing)),
     "stamped_now": (
-        typing,
+        traps.typing,
         ALIVE,
         (Late, "_above", lambda self, _: self._replica.tally.swept_ms + 250 << 16),
     ),
-    "take_first": (asked, GONE, (Returning, "_holds_unseen", nothing)),
-    "all_judged": (damaged, ALIVE, wrapped(Sync, "_take", judging_all)),
-    "renewed_lives": (meanwhile, GONE, (Returning, "_renewed_in_vain", lambda *_: ())),
-    "both_renewed": (both, ALIVE, wrapped(Returning, "_met", only_own_clicks)),
-    "named_late": (blinks, ALIVE, (Calling, "name", lambda *_: True)),
-    "staged_unnamed": (slow_disk, ALIVE, (Serving, "_changing", lambda self: self._replica.staged())),
+    "take_first": (traps.asked, GONE, (Returning, "_holds_unseen", nothing)),
+    "all_judged": (traps.damaged, ALIVE, wrapped(Sync, "_take", judging_all)),
+    "renewed_lives": (traps.meanwhile, GONE, (Returning, "_renewed_in_vain", lambda *_: ())),
+    "both_renewed": (traps.both, ALIVE, wrapped(Returning, "_met", only_own_clicks)),
+    "named_late": (traps.blinks, ALIVE, (Calling, "name", lambda *_: True)),
+    "successor_unnamed": (
+        traps.renewed_by_a_newcomer,
+        ALIVE,
+        wrapped(Walk, "replaced", lambda right, self, old, new: right(self, old, old)),
+    ),
+    "staged_unnamed": (traps.slow_disk, ALIVE, (Serving, "_changing", lambda self: self._replica.staged())),
     "no_heirs": (
-        handed,
+        traps.handed,
         GONE,
         wrapped(Replica, "inherit", lambda right, *args: args[0].judged or right(*args)),
     ),
-    "named_dead": (handed, GONE, wrapped(Replica, "drop", as_marker)),
-    "mid_walk": (slow, GONE, (Walk, "needs", nothing)),
-    "struck_early": (broke, ALIVE, wrapped(Sync, "on_chunk", striking_at_once)),
-    "dead_is_over": (service, ALIVE, (Owners, "is_over", Owners.hides)),
-    "no_adoption": (adopted, ALIVE, (Adopting, "_may_adopt", nothing)),
-    "nothing_weak": (limited, GONE, (Entry, "is_decided", False)),
-    "remembered": (counted_anew, {b"1"}, (Horizons, "outlives", nothing)),
-    "refused": (counted_while_away, {b"1"}, (Returning, "make_way", nothing)),
-    "any_life": (counted_behind_its_end, {b"1"}, (Resetting, "_clear_old", nothing)),
+    "named_dead": (traps.handed, GONE, wrapped(Replica, "drop", as_marker)),
+    "mid_walk": (traps.slow, GONE, (Walk, "needs", nothing)),
+    "struck_early": (traps.broke, ALIVE, wrapped(Sync, "on_chunk", striking_at_once)),
+    "dead_is_over": (traps.service, ALIVE, (Owners, "is_over", Owners.hides)),
+    "no_adoption": (traps.adopted, ALIVE, (Adopting, "_may_adopt", nothing)),
+    "nothing_weak": (traps.limited, GONE, (Entry, "is_decided", False)),
+    "remembered": (traps.counted_anew, {b"1"}, (Horizons, "outlives", nothing)),
+    "refused": (traps.counted_while_away, {b"1"}, (Returning, "make_way", nothing)),
+    "any_life": (traps.counted_behind_its_end, {b"1"}, (Resetting, "_clear_old", nothing)),
 }
 
 
