@@ -27,7 +27,7 @@ from ..turn import Turn
 from ..types import CommitNumber, Slot
 from .entry import outranks
 from .folds import Vector
-from .horizons import is_before
+from .horizons import is_before, is_only_counted
 from .late import Late
 from .messages import Horizon, RollEnd, as_vector
 from .replica import Replica
@@ -185,7 +185,11 @@ class Returning(Part):
             if entry is None or entry.set_at != set_at or any(striking.roll.names(*dot) for dot in dots):
                 continue
             is_known_there = any(seq <= striking.cut.get(origin, 0) for origin, seq in dots)
-            if is_known_there and self._is_doubtful(entry, self._replica.horizons.of):
+            if (
+                is_known_there
+                and self._is_doubtful(entry, self._replica.horizons.of)
+                and not is_only_counted(entry)
+            ):
                 yield entry
 
     def _holds_unseen(self, roll: Roll, seen: Vector, horizons: Mapping[int, Horizon]) -> bool:

@@ -51,16 +51,16 @@ class Visitors:
     """Each second so many log in, twice as many click, and half as many log out. They stay with their node."""
 
     def __init__(self, ttl_s: int) -> None:
-        self._ttl_s, self._random, self._numbers = ttl_s, Random(1), count()
+        self.ttl_s, self._random, self._numbers = ttl_s, Random(1), count()
         self._present: deque[bytes] = deque(maxlen=PER_S * ttl_s // 2)
         self._left: deque[bytes] = deque(maxlen=2000)
         """A sample of the whole time."""
 
     def requests(self) -> list[Request]:
         key = b"session:" + self._random.randbytes(16).hex().encode()
-        asked: list[Request] = [("SET", key, SESSION, "EX", self._ttl_s)]
+        asked: list[Request] = [("SET", key, SESSION, "EX", self.ttl_s)]
         self._present.append(key)
-        asked += [("EXPIRE", self._random.choice(self._present), self._ttl_s) for _ in range(2)]
+        asked += [("EXPIRE", self._random.choice(self._present), self.ttl_s) for _ in range(2)]
         if (number := next(self._numbers)) % 2:
             place = self._random.randrange(len(self._present))
             asked.append(("DEL", self._present[place]))
@@ -78,13 +78,13 @@ class Limits:
     """Each second so many windows begin, and each is counted three times."""
 
     def __init__(self, ttl_s: int) -> None:
-        self._ttl_s, self._random = ttl_s, Random(1)
+        self.ttl_s, self._random = ttl_s, Random(1)
         self._latest: deque[bytes] = deque(maxlen=PER_S)
 
     def requests(self) -> list[Request]:
         key = b"limit:" + self._random.randbytes(13).hex().encode()
         self._latest.append(key)
-        return [("INCR", key), ("EXPIRE", key, self._ttl_s), ("INCR", key), ("INCR", key)]
+        return [("INCR", key), ("EXPIRE", key, self.ttl_s), ("INCR", key), ("INCR", key)]
 
     def check(self, redis: Raw) -> None:
         assert set(redis.ask(*(("GET", key) for key in self._latest))) == {b"$1\r\n3\r\n"}, "a count is wrong"
@@ -156,6 +156,8 @@ def use(
                 )
                 cpu_s = cpu_s_of(site.one)
         markers = max(status(daemon)["markers"] or 0 for daemon in site.redis)
+        load.ttl_s = 3600  # the last ones are there however long the check takes
+        site.redis[site.one].ask(*(it for _ in range(2 * PER_S) for it in load.requests()))
         for redis in site.redis.values():
             site.until_equal()
             load.check(redis)

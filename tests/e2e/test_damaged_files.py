@@ -144,7 +144,9 @@ def test_keys_of_a_page_that_is_lost_are_not_taken_for_absent(daemons: Daemons) 
             with pytest.raises(PeernodeError, match="damaged"):
                 ask()
         assert "entries are damaged on the disk" in str(node.health())
+        wait_until(lambda: node.status()["markers"] is not None, what="the census, which misses them")
         assert all(node.delete(key) for key in damaged)
+        node.call("store.seen")
         assert node.health()["reasons"] == []
 
 

@@ -195,7 +195,7 @@ def overtaken(*, forgets: bool) -> Store:
     session.step()
     assert session.rows == [b"first"]
     if forgets:
-        source.replica.walks[LINK].replaced = lambda old: None  # type: ignore[method-assign]
+        source.replica.walks[LINK].replaced = lambda *_: None  # type: ignore[method-assign]
     source.take(before, before.put(b"k", b"new"))
     session.finish()
     return reader
