@@ -184,6 +184,8 @@ class Returning(Part):
             entry = self._replica.newest(slot)
             if entry is None or entry.set_at != set_at or any(striking.roll.names(*dot) for dot in dots):
                 continue
+            if striking.roll.names(entry.origin, entry.seq):  # it may have come where the others were gone
+                continue
             is_known_there = any(seq <= striking.cut.get(origin, 0) for origin, seq in dots)
             if (
                 is_known_there
