@@ -44,6 +44,10 @@ class Life:
         """The stamp of the write whose value it keeps, 0: it is a write itself."""
         return self.renews & _ENDING - 1
 
+    def renewing(self, stamp: int) -> int:
+        """Its `renews` if it kept another write, 0: none. A counter stays one."""
+        return self.renews - self.renewed + stamp
+
     @property
     def is_timed(self) -> bool:
         """Whether it ends at a time, and not with a run, nor never."""

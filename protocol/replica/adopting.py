@@ -34,7 +34,7 @@ class Adopting:
                 replica.moments.let_go(origin)
             for entry in (it for it in found if self._may_adopt(it, old_ms)):
                 # As a renewal, and a little later: it beats nothing but the entry itself.
-                renews = entry.renews - entry.renewed + entry.set_at
+                renews = entry.renewing(entry.set_at)
                 replica.write_again(turn, replace(entry, hlc=entry.hlc + 1, renews=renews))
                 adopted += 1
             if adopted == rows_max:

@@ -52,7 +52,7 @@ class Late:
         elif entry.renewed and entry.set_at <= parted and not is_only_counted(entry):
             self.end(turn, entry)
         else:
-            anew = replace(entry, hlc=self._above(entry), renews=entry.renews - entry.renewed)
+            anew = replace(entry, hlc=self._above(entry), renews=entry.renewing(0))
             self._replica.write_again(turn, anew)
             self._replica.note_news(anew)
             self.written_anew += 1

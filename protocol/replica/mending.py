@@ -126,7 +126,7 @@ class Mending(Part):
         self._replica.voids.declare(self._node, self.voided)
         for entry in entries:
             slot = (entry.keyspace, entry.key)
-            renews = entry.renews if entry.renewed <= bound else entry.renews - entry.renewed
+            renews = entry.renews if entry.renewed <= bound else entry.renewing(0)
             if entry.live_at(self._latest_ms):
                 moved_ms = stamp_ms(entry.hlc) - stamp_ms(bound) if entry.is_timed else 0
                 self._replica.put(turn, slot, entry.value, entry.expires_ms - moved_ms, renews)

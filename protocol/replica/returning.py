@@ -182,16 +182,12 @@ class Returning(Part):
     def _renewed_in_vain(self, striking: Striking) -> Iterator[Entry]:
         for (slot, set_at), dots in self._renewed.items():
             entry = self._replica.newest(slot)
-            if entry is None or entry.set_at != set_at or any(striking.roll.names(*dot) for dot in dots):
+            if entry is None or entry.set_at != set_at or is_only_counted(entry):
                 continue
-            if striking.roll.names(entry.origin, entry.seq):  # it may have come where the others were gone
-                continue
+            # The entry itself may have come where the others were gone.
+            is_named = any(striking.roll.names(*dot) for dot in (*dots, (entry.origin, entry.seq)))
             is_known_there = any(seq <= striking.cut.get(origin, 0) for origin, seq in dots)
-            if (
-                is_known_there
-                and self._is_doubtful(entry, self._replica.horizons.of)
-                and not is_only_counted(entry)
-            ):
+            if is_known_there and not is_named and self._is_doubtful(entry, self._replica.horizons.of):
                 yield entry
 
     def _holds_unseen(self, roll: Roll, seen: Vector, horizons: Mapping[int, Horizon]) -> bool:
