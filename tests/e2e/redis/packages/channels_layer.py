@@ -16,7 +16,8 @@ async def main() -> None:
         assert await second.receive(consumer) == message
         await first.send(consumer, message)
         assert await second.receive(consumer) == message
-        await asyncio.to_thread(await_kill)
+    await asyncio.to_thread(await_kill)  # as long as the slowest of the other programs takes
+    async with asyncio.timeout(20):
         await second.group_send("room", {"type": "chat", "text": "still here"})
         assert (await second.receive(consumer))["text"] == "still here"
 

@@ -35,7 +35,10 @@ assert [first.get("/count").text for _ in range(3)] == ["1", "2", "3"]
 cookie = first.get_cookie("session")
 assert cookie is not None
 second.set_cookie("session", cookie.value)
-soon(lambda: second.get("/look").text == "3")
+# Each request writes back the session that it has read, so one that comes too early would undo the last count.
+key = f"session:{cookie.value}"
+soon(lambda: Redis.from_url(url(SECOND)).get(key) == Redis.from_url(url(FIRST)).get(key))
+assert second.get("/look").text == "3"
 
 await_kill()
 assert second.get("/count").text == "4"
