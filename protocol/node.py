@@ -120,7 +120,7 @@ class Node:
         while turn.cut_links:
             link, why = turn.cut_links.popitem()
             self._links.forget(turn, link, why)
-            self.parts.membership.judge(turn)
+            self.parts.membership.judge_again(turn)
         for part in self._on_seal:
             part.seal(turn)
         return self._effects_of(turn)

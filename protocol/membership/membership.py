@@ -337,6 +337,12 @@ class Membership(Part):
         if self._leaving is not None:
             self._leaving.end_when_heard(turn, self.table, self.contacts)
 
+    def judge_again(self, turn: Turn) -> None:
+        """A link that this turn has cut is gone. News that follow from that go out in this turn, if a beat may."""
+        self.judge(turn)
+        if turn.now.mono_s >= self._beats.due_s:
+            self.tick(turn)
+
     def judge(self, turn: Turn) -> None:
         """End the turn: change the states of members. A report that is new, or withdrawn, is sent soon."""
         now_s = turn.now.mono_s

@@ -34,10 +34,10 @@ def counting_plan(seed: int) -> Plan:
     )
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 3, 469])
+@pytest.mark.parametrize("seed", [0, 1, 2, 3, 469, 519])
 def test_markers_end_and_nothing_else(seed: int) -> None:
     """See endings.py, which plays more seeds. What they have found is in test_traps.py; in 469 a roll ended
-    an entry that it had named."""
+    an entry that it had named, in 519 a tick cut a link and left a heartbeat due."""
     Endings(seed).run()
 
 
