@@ -85,6 +85,13 @@ SYNC_CHUNK_BYTES_MAX = 256 * 1024
 SYNC_ROWS_MAX = 2048
 """Rows of one chunk, so that many tiny rows do not make one long pause."""
 
+SYNC_STAGED_MAX = 2
+"""Chunks that may wait for the disk before no more are asked for. The writes of clients wait behind them."""
+
+FIRST_SYNC_STAGED_MAX = 16
+"""The same for a node that has just joined. Those that wait share a transaction, and with it the pages of the index
+of keys, of which each chunk changes half."""
+
 SYNC_LOOKS_MAX = 20_000
 """Rows that may be read and skipped for one chunk: that takes some 50 ms."""
 

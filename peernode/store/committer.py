@@ -21,7 +21,7 @@ import msgspec
 
 from peernode.protocol.effects import Entry, Stage
 
-from ..limits import GROUP_BYTES_MAX, GROUP_ROWS_MAX
+from ..limits import GROUP_BYTES_MAX, GROUP_GROWTH_MAX, GROUP_ROWS_MAX
 from .writer import StorageFull, Writer
 
 
@@ -63,7 +63,8 @@ class Group:
     def __init__(self, first: Stage, more: Callable[[], Stage | None]) -> None:
         self.stages = [first]
         rows, size = len(first.rows), _size(first)
-        while rows < GROUP_ROWS_MAX and size < GROUP_BYTES_MAX and (stage := more()) is not None:
+        rows_max = max(GROUP_ROWS_MAX, GROUP_GROWTH_MAX * rows)
+        while rows < rows_max and size < GROUP_BYTES_MAX and (stage := more()) is not None:
             self.stages.append(stage)
             rows += len(stage.rows)
             size += _size(stage)

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
+from itertools import groupby, islice
+from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +36,8 @@ from .schema import (
 NOBODY: Origin = (NodeId(b""), 0)
 """The origin of a row whose origin number is unknown. No checksum fits it, so the row counts as damaged."""
 MARKERS = f"INDEXED BY entry_marker WHERE {IS_MARKER} AND"
+KEYS_AT_ONCE = 256
+"""Of one query. Before 3.32 SQLite takes 999 parameters (https://sqlite.org/limits.html#max_variable_number)."""
 Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int]
 
 
@@ -68,6 +72,17 @@ class Reader:
         entry = self._entry(row)
         self._cache.keep(slot, entry)
         return entry
+
+    def expect(self, slots: Iterable[Slot]) -> None:
+        wanted = sorted(islice(slots, MISSING_MAX))  # in their order, so that no page is read twice
+        if len(self._missing) + len(wanted) > MISSING_MAX:
+            self._missing.clear()
+        for keyspace, of_one in groupby(wanted, itemgetter(0)):
+            while keys := [key for _, key in islice(of_one, KEYS_AT_ONCE)]:
+                query = f"SELECT key FROM entry WHERE keyspace = ? AND key IN ({'?,' * (KEYS_AT_ONCE - 1)}?)"
+                padded = keys + keys[-1:] * (KEYS_AT_ONCE - len(keys))  # one statement for all sizes
+                found = {key for (key,) in self._connection.execute(query, (keyspace, *padded))}
+                self._missing.update((keyspace, key) for key in keys if key not in found)
 
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, damaged: list[bytes] | None = None

@@ -21,7 +21,7 @@ from peernode.protocol.replica.store import Origin
 from peernode.protocol.types import NodeId, Slot
 
 from .commits import Count
-from .schema import Say, entry_checksum, open_writer, row_checksum
+from .schema import ENTRY_COLUMNS, Say, entry_checksum, open_writer, row_checksum
 from .shrinking import shrink
 from .wal import REFUSED, Wal
 
@@ -31,12 +31,15 @@ UPSERT_ENTRY = """INSERT INTO entry (keyspace, key, origin, seq, hlc, expires, c
 VALUES {} ON CONFLICT (keyspace, key) DO UPDATE SET origin = excluded.origin,
 seq = excluded.seq, hlc = excluded.hlc, expires = excluded.expires, checksum = excluded.checksum,
 value = excluded.value, renews = excluded.renews"""
+REPLACE_ENTRY = f"REPLACE INTO entry ({ENTRY_COLUMNS}) VALUES {{}}"
+"""Deletes the old row, so the new one gets the next rowid (https://sqlite.org/lang_conflict.html)."""
 ENTRY_PLACES = "(?, ?, ?, ?, ?, ?, ?, ?, ?)"
 DELETE_ENTRY = "DELETE FROM entry WHERE {}"
 SLOT_PLACES = "(keyspace = ? AND key = ?)"
 
-BLOCK_ROWS = 64
-"""Rows of one statement. After each the thread has to wait for the interpreter, while the main one has it."""
+BLOCK_ROWS = (512, 256, 128, 64, 32, 16, 8, 4, 2, 1)
+"""Rows of one statement. After each the thread waits for the interpreter, up to 5 ms while the main one has it
+(https://docs.python.org/3/library/sys.html#sys.setswitchinterval): so there are few."""
 
 
 class StorageFull(Exception):
@@ -57,6 +60,8 @@ class Writer:
             self.wal.empty()
         # For the journals of statements with many rows: https://sqlite.org/tempfiles.html#statement_journal_files
         self._connection.execute("PRAGMA temp_store=MEMORY")
+        places_max = self._connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
+        self._block_rows = [rows for rows in BLOCK_ROWS if rows * ENTRY_PLACES.count("?") <= places_max]
         self._files = path, path.with_name(f"{path.name}-wal")
         self._inodes: list[int] = []
         """The inode numbers of these files, as of the first commit."""
@@ -141,9 +146,13 @@ class Writer:
                     case RecordRow():
                         self._write_record(row)
         # Markers of expired values get new rows, side by side: so whole pages become free, not half of each.
-        ended = [slot for slot, entry in entries.items() if entry.value is None and entry.expires_ms]
-        self._in_blocks(DELETE_ENTRY, SLOT_PLACES, " OR ", dropped + ended)
-        self._in_blocks(UPSERT_ENTRY, ENTRY_PLACES, ", ", [self._as_columns(it) for it in entries.values()])
+        ended: list[tuple[object, ...]] = []
+        others: list[tuple[object, ...]] = []
+        for entry in entries.values():
+            (ended if entry.value is None and entry.expires_ms else others).append(self._as_columns(entry))
+        self._in_blocks(DELETE_ENTRY, SLOT_PLACES, " OR ", dropped)
+        self._in_blocks(REPLACE_ENTRY, ENTRY_PLACES, ", ", ended)
+        self._in_blocks(UPSERT_ENTRY, ENTRY_PLACES, ", ", others)
         for origin, head in heads.items():
             self._write_head(origin, head.head, encode_ranges(head.beyond), head.gone)
         self._connection.executemany(
@@ -154,12 +163,13 @@ class Writer:
     def _in_blocks(
         self, statement: str, places: str, between: str, rows: Sequence[tuple[object, ...]]
     ) -> None:
-        whole = len(rows) - len(rows) % BLOCK_ROWS
-        if whole:
-            blocks = [[*chain(*rows[at : at + BLOCK_ROWS])] for at in range(0, whole, BLOCK_ROWS)]
-            self._connection.executemany(statement.format(between.join([places] * BLOCK_ROWS)), blocks)
-        if whole < len(rows):
-            self._connection.executemany(statement.format(places), rows[whole:])
+        done = 0
+        for size in self._block_rows:
+            whole = len(rows) - (len(rows) - done) % size
+            if whole > done:
+                blocks = [[*chain(*rows[at : at + size])] for at in range(done, whole, size)]
+                self._connection.executemany(statement.format(between.join([places] * size)), blocks)
+                done = whole
 
     def _write_head(self, origin: Origin, head: int, beyond: bytes, gone: int) -> None:
         self._connection.execute(

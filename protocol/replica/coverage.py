@@ -30,7 +30,9 @@ class Coverage(msgspec.Struct, frozen=True, gc=False):
         return self.beyond[-1][1] if self.beyond else self.head
 
     def has(self, seq: int) -> bool:
-        return seq <= self.head or any(first <= seq <= last for first, last in self.beyond)
+        if seq <= self.head or not self.beyond:
+            return seq <= self.head
+        return any(first <= seq <= last for first, last in self.beyond)
 
     def with_range(self, first: int, last: int) -> Coverage:
         """Add a range. Where that would make more than RANGES_MAX gaps it is left out, and sync brings it again."""

@@ -73,6 +73,9 @@ SILENCE_SINCE = 4
 FOLDS_SINCE = 5
 """The version since which heads may name folds."""
 
+AHEAD_SINCE = 5
+"""From this version on a sender may be asked for two chunks at once."""
+
 ROLLS_SINCE = 5
 """The version since which markers may end, and sessions with a roll."""
 
@@ -146,7 +149,7 @@ class Chunk(Payload, frozen=True):
 
 
 class More(Payload, frozen=True):
-    """Asks for piece `index`. All before the last one is durable here."""
+    """Asks for the pieces up to `index`: for the next one, and from `AHEAD_SINCE` on for one more."""
 
     session: Counter
     index: Counter

@@ -28,7 +28,7 @@ class Block(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.decode(stored, type=cls) if stored else cls()
 
 
-class Staged(msgspec.Struct, frozen=True):
+class Staged(msgspec.Struct, frozen=True, gc=False):
     """An entry on its way to the disk."""
 
     number: CommitNumber

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from ..limits import SYNC_STAGED_MAX
 from ..turn import Turn
-from ..types import CommitNumber, LinkId, NodeId
+from ..types import CommitNumber, Instant, LinkId, NodeId
 from ..wire.fields import Head, Heads
 from .folds import is_fold
 from .messages import More, as_many_as_fit
@@ -47,8 +48,13 @@ class Pulling(msgspec.Struct):
     told_s: float
     above: int = 0
     index: int = 0
+    asked: int = 0
+    """The last chunk that may come."""
+    ahead: int = 0
+    """How many more than the next one are asked for, so that the peer reads while this node merges."""
     staged: list[CommitNumber] = []
     """The commits of the last chunks, until they are durable."""
+    staged_max: int = SYNC_STAGED_MAX
     rows: int = 0
     cut: dict[Origin, int] = {}
     started_at: dict[Origin, int] = {}
@@ -63,7 +69,9 @@ class Pulling(msgspec.Struct):
     run: int = 0
     """That of the peer."""
     asked_s: float = 0.0
-    """When the next chunk was asked for, by the clock that goes on while the machine sleeps."""
+    """When the next chunk was asked for at the earliest, by the clock that goes on while the machine sleeps."""
+    heard_s: float = 0.0
+    """When the last one came, by that clock."""
     roll: Roll | None = None
     """What the peer has called so far, if this node is behind."""
     gives: bool = False
@@ -81,21 +89,26 @@ class Pulling(msgspec.Struct):
             came += max(0, min(head, self.cut.get(origin, 0)) - self.started_at.get(origin, 0))
         return 100 * came // lacking if lacking else 0
 
-    @property
-    def has_asked(self) -> bool:
-        """Whether the next chunk may come."""
-        return len(self.staged) < 2
+    def heard(self, now: Instant) -> None:
+        """The chunk that was expected has come."""
+        self.index += 1
+        self.asked_s = self.heard_s if self.ahead else now.steady_s
+        self.progress_s, self.heard_s = now.mono_s, now.steady_s
 
     def ask_on(self, turn: Turn) -> None:
         """A chunk is staged."""
         self.staged += [turn.number] if turn.rows else []
-        if self.has_asked:
-            turn.say((self.link,), More(self.session, self.index))
+        self._ask(turn)
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
-        had_asked, self.staged = self.has_asked, [it for it in self.staged if it > number]
-        if self.has_asked and not had_asked:
-            turn.say((self.link,), More(self.session, self.index))
+        if self.staged:
+            self.staged = [it for it in self.staged if it > number]
+            self._ask(turn)
+
+    def _ask(self, turn: Turn) -> None:
+        if len(self.staged) < self.staged_max and self.asked < self.index + self.ahead:
+            self.asked = self.index + self.ahead
+            turn.say((self.link,), More(self.session, self.asked))
 
     def reach(self, position: Head, lineage: int) -> Resume:
         """All before this position has come, of the store with this lineage."""

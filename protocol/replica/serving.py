@@ -49,6 +49,7 @@ class Session(msgspec.Struct):
     cut: list[Head] = []
     """That of the walk, as it is told."""
     index: int = 0
+    asked: int = 0
     has_rows: bool = True
     given: list[Head] = []
 
@@ -101,7 +102,8 @@ class Serving(Part):
 
     def on_more(self, link: LinkId, more: More) -> None:
         session = self._sessions.get(link)
-        if session is not None and (session.number, session.index) == (more.session, more.index):
+        if session is not None and session.number == more.session and 0 <= more.index - session.index <= 1:
+            session.asked = more.index
             self._asked.setdefault(link, None)
 
     def _on_pull(self, turn: Turn, link: PeerLink, _: Unopened, pull: Pull) -> None:
@@ -120,7 +122,8 @@ class Serving(Part):
         for link, pull in asked.items():
             if pull is not None:
                 self._begin(link, pull)
-            self._send_next(turn, link)
+            while (session := self._sessions.get(link)) is not None and session.index <= session.asked:
+                self._send_next(turn, link)
 
     def stop(self, link: LinkId) -> None:
         self._asked.pop(link, None)

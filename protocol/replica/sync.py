@@ -1,6 +1,6 @@
 """Sync, the receiving half: fetches the entries of a peer that are missing here, piece by piece.
 
-`Pull` tells the peer our vector. Each further `Chunk` is asked for with `More` when all but the last one are durable:
+`Pull` tells the peer our vector. Further chunks are asked for with `More` while only a few wait for the disk:
 the sender reads while this node stores, nothing piles up on either side, and a slow disk slows the sender down. Only
 one session runs at a time; the others wait, and find little left when their turn comes.
 
@@ -28,7 +28,7 @@ from ..clock import AHEAD_MAX_MS, stamp_ms
 from ..config import Config
 from ..effects import Entry, MarkRow, Synced
 from ..errors import Fault, Refused, RemoteFault
-from ..limits import FOLDS_TOLD_MAX, ORIGINS_MAX, ORIGINS_SPARE
+from ..limits import FIRST_SYNC_STAGED_MAX, FOLDS_TOLD_MAX, ORIGINS_MAX, ORIGINS_SPARE
 from ..part import Hear, Part, by_link
 from ..turn import Turn
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
@@ -36,7 +36,7 @@ from ..wire.fields import COUNTER_MAX, Head
 from .first_sync import FirstSync
 from .folds import FOLD, is_fold
 from .late import Late
-from .messages import Chunk, Floor, Holding, Pull, as_heads, as_many_as_fit, as_vector
+from .messages import AHEAD_SINCE, Chunk, Floor, Holding, Pull, as_heads, as_many_as_fit, as_vector
 from .pulling import AnnouncedHead, Ask, Lag, Pulling, Resume
 from .replica import Replica
 from .returning import Returning
@@ -47,6 +47,7 @@ from .store import Origin, Store
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
     from ..membership.record import Heartbeat
+    from ..wire.hello import Established
 
 RESUME_MARK = "resume"
 
@@ -74,7 +75,7 @@ class Sync(Part):
         self._in_vain = 0
         """Rolls that have not counted since the last that has. The pauses between them grow."""
         self._links: dict[LinkId, NodeId] = {}
-        self._runs: dict[LinkId, int] = {}
+        self._established: dict[LinkId, Established] = {}
         self._pulling: Pulling | None = None
         self._queue: deque[Ask] = deque()
         self._wanted: dict[Origin, AnnouncedHead] = {}
@@ -110,7 +111,7 @@ class Sync(Part):
 
     def link_up(self, turn: Turn, link: PeerLink) -> None:
         """Pull from a new peer."""
-        self._links[link.id], self._runs[link.id] = link.peer, link.established.run
+        self._links[link.id], self._established[link.id] = link.peer, link.established
         self._enqueue(turn, Ask(link.id, link.known_run))
         if self._above and link.peer not in self._audited:
             self._enqueue(turn, Ask(link.id, audits=True))
@@ -130,7 +131,7 @@ class Sync(Part):
 
     def link_down(self, turn: Turn, link: PeerLink) -> None:
         self._links.pop(link.id, None)
-        self._runs.pop(link.id, None)
+        self._established.pop(link.id, None)
         self.given.pop(link.id, None)
         self._queue = deque(ask for ask in self._queue if ask.link != link.id)
         if self._pulling is not None and self._pulling.link == link.id:
@@ -264,7 +265,7 @@ class Sync(Part):
             raise RemoteFault(
                 Fault.MALFORMED, f"chunk {chunk.index} of a sync session, expected {pulling.index}"
             )
-        if not pulling.has_asked:
+        if chunk.index > pulling.asked:
             raise RemoteFault(Fault.MALFORMED, f"chunk {chunk.index} of a sync session was not asked for yet")
         if turn.now.steady_s > pulling.asked_s + self._config.marker_age_s / 2:
             self._give_up(turn, pulling)  # this process stood still: a delete may have come and gone since
@@ -291,9 +292,9 @@ class Sync(Part):
             self._again(turn, self._config.sync_idle_s if pulling.above else 0.0)
             self._start_next(turn)
             return
-        pulling.progress_s, pulling.asked_s = turn.now.mono_s, turn.now.steady_s
-        pulling.index += 1
+        pulling.heard(turn.now)
         with self._store.snapshot():  # else each key that is looked up locks the file and unlocks it
+            self._store.expect((row.keyspace, row.key) for group in chunk.groups for row in group.rows)
             for origin, entries in chunk.entries():
                 self._take(turn, pulling, origin, entries)
         if pulling.roll is not None:
@@ -455,11 +456,12 @@ class Sync(Part):
         self._sessions += 1
         above = self._above if ask.audits else EVERYTHING if ask.compares else 0
         pulling = self._pulling = Pulling(ask.link, node, self._sessions, now_s, now_s, above)
-        pulling.run, pulling.asked_s, pulling.anew = (
-            self._runs[ask.link],
-            turn.now.steady_s,
-            self.late.written_anew,
-        )
+        established = self._established[ask.link]
+        pulling.run, pulling.ahead = established.run, int(established.version >= AHEAD_SINCE)
+        pulling.asked_s = pulling.heard_s = turn.now.steady_s
+        pulling.anew = self.late.written_anew
+        if self._replica.blank is not None:
+            pulling.staged_max = FIRST_SYNC_STAGED_MAX
         pulling.started_at, pulling.compares = self._vector_for(ask), ask.compares
         if not (ask.named or above):
             pulling.folds = frozenset(filter(is_fold, pulling.started_at))
