@@ -351,8 +351,8 @@ MARKERS_KEPT = 200_000
 MARKER_AGE_S = 600.0
 """Younger markers stay, however many they are. No row is under way for so long."""
 
-COLLECTED_ROWS_MIN = 100
-"""Markers that are dropped with one commit, 20 times a second: 1 ms of work. Two more for each write."""
+COLLECTED_ROWS_MIN = 300
+"""Markers that are dropped with one commit, four times a second: 5 ms of work. Two more for each write."""
 
 COLLECTED_ROWS_MAX = 2000
 """But no more than these. So many are struck out with one commit, too."""

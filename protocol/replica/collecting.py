@@ -25,8 +25,13 @@ from .horizons import ending_key
 from .replica import Replica
 from .store import Store
 
-STEP_S = 0.05
-"""From the commit of one step to the next step."""
+STEP_S = 0.25
+"""From the commit of one step to the next step. Each holds up a few requests, however short it is."""
+
+BUSY_STEP_S = 0.05
+"""The same while more is written than a step takes away."""
+
+STEPS_PER_AGE_MIN = 40
 
 FIRST_AGES = 0.1
 """A node that has just started waits a minute: what seems to have expired may have been renewed meanwhile."""
@@ -66,9 +71,10 @@ class Collecting(Part):
         self._due_s = dict.fromkeys(chores, now.mono_s + FIRST_AGES * self._age_s)
         self._step_s = inf
         """When a round goes on. Its beginning can wait for a tick that comes anyway."""
+        self._pause_s = min(STEP_S, self._age_s / STEPS_PER_AGE_MIN)
         self._staged: CommitNumber | None = None
         self._written = 0
-        """Entries since the last step: a round has to gain on them."""
+        """Entries since the last step, without its own: a round has to gain on them."""
 
     @property
     def deadline_s(self) -> float:
@@ -78,7 +84,7 @@ class Collecting(Part):
         now_s = turn.now.mono_s
         if self._staged is not None or now_s < self._step_s < inf:
             return
-        written = self._written if self._step_s < inf else 0
+        written = max(0, self._written) if self._step_s < inf else 0
         self._step_s, self._written = inf, 0
         due = [chore for chore, due_s in self._due_s.items() if now_s >= due_s]
         if not due or self._replica.is_behind or not self._may_collect(turn):
@@ -93,6 +99,7 @@ class Collecting(Part):
                 self._due_s[chore] = now_s + chore.pause_ages * self._age_s
         if len(turn.rows) > rows:
             self._staged = turn.number
+            self._written = -sum(isinstance(row, Entry) for row in turn.rows[rows:])
         else:
             self._go_on(turn)
 
@@ -100,6 +107,8 @@ class Collecting(Part):
         self._written += len(self._replica.current)
         if self._staged is not None and self._staged <= number:
             self._go_on(turn)
+        if self._written > COLLECTED_ROWS_MIN and self._step_s < inf:
+            self._step_s = min(self._step_s, turn.now.mono_s + BUSY_STEP_S)
 
     def failed(self, turn: Turn, refusal: Refused) -> None:
         self._staged = None
@@ -107,7 +116,7 @@ class Collecting(Part):
     def _go_on(self, turn: Turn) -> None:
         self._staged = None
         if min(self._due_s.values()) <= turn.now.mono_s:
-            self._step_s = turn.now.mono_s + STEP_S
+            self._step_s = turn.now.mono_s + self._pause_s
 
 
 class Markers:

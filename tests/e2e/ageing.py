@@ -93,11 +93,11 @@ class Limits:
 class Site:
     """Two nodes with Redis ports."""
 
-    def __init__(self, daemons: Daemons, prefix: tuple[str, ...]) -> None:
+    def __init__(self, daemons: Daemons, prefix: tuple[str, ...], name: str = "used") -> None:
         self._daemons, self._prefix = daemons, prefix
         self.redis: dict[Daemon, Raw] = {}
-        self.one = self.start(daemons("one"))
-        self.other = self.start(daemons("other"), "--seed", self.one.address)
+        self.one = self.start(daemons(f"{name}-1", name))
+        self.other = self.start(daemons(f"{name}-2", name), "--seed", self.one.address)
 
     def start(self, daemon: Daemon, *options: str) -> Daemon:
         port = free_port()
@@ -114,13 +114,20 @@ class Site:
         """Each holds what the other has written."""
         wait_until(lambda: len({status(it)["digest"] for it in self.redis}) == 1, 300, "equal digests")
 
-    def rates(self) -> tuple[float, float]:
-        """How many SET and GET a second the first node takes, 100 at a time."""
+    def rates_against(self, idle: Site) -> tuple[float, float]:
+        """How many SET and GET the first node takes, 100 at a time, while that of an unused site takes one.
+
+        The two take turns, so that the noise of the machine is in both.
+        """
         keys = [b"rate:%d" % number for number in range(100)]
-        asked = [("SET", key, SESSION) for key in keys], [("GET", key) for key in keys]
-        ask = self.redis[self.one].ask
-        sets, gets = (len(keys) / median(timed(lambda it=it: ask(*it)) for _ in range(50)) for it in asked)
-        return sets, gets
+
+        def ratio(requests: list[Request]) -> float:
+            def took_s(site: Site) -> float:
+                return timed(lambda: site.redis[site.one].ask(*requests))
+
+            return median(took_s(idle) / took_s(self) for _ in range(20))
+
+        return ratio([("SET", key, SESSION) for key in keys]), ratio([("GET", key) for key in keys])
 
     def close(self) -> None:
         for redis in self.redis.values():
@@ -130,11 +137,14 @@ class Site:
 def use(
     daemons: Daemons, kind: str, seconds: float, kept: int, age_s: float, ttl_s: int = 0
 ) -> dict[str, float]:
-    """Returns the largest database in bytes, the most markers on a node at the end, and how long a join took."""
+    """Returns the largest database in bytes, the most markers on a node at the end, how long a join took, and the
+    rates of the first and the last minute."""
     load = Limits(ttl_s or 60) if kind == "limits" else Visitors(ttl_s or 300)
-    with closing(Site(daemons, forgetful(kept, age_s))) as site:
+    with closing(Site(daemons, forgetful(kept, age_s))) as site, closing(Site(daemons, (), "idle")) as idle:
         began_s, largest, cpu_s = time.monotonic(), 0, cpu_s_of(site.one)
         steps = int(seconds * STEPS_PER_S)
+        minute = max(2 * STEPS_PER_S, steps // 60)
+        rates: dict[str, list[tuple[float, float]]] = {"first": [], "last": []}
         for step in range(steps):
             until(began_s + step / STEPS_PER_S)
             if kind == "away" and step == steps // 4:
@@ -145,53 +155,55 @@ def use(
             redis = list(site.redis.values())[step % len(site.redis)]
             answers = redis.ask(*(it for _ in range(PER_S // STEPS_PER_S) for it in load.requests()))
             assert not [it for it in answers if it.startswith(b"-")], answers
-            if (step + 1) % max(2 * STEPS_PER_S, steps // 60) == 0:
+            if (step + 1) % (2 * STEPS_PER_S) == 0 and not minute <= step < steps - minute:
+                rates["first" if step < minute else "last"].append(site.rates_against(idle))
+            if (step + 1) % minute == 0:
                 found = [status(daemon) for daemon in site.redis]
                 largest = max(largest, *(it["disk_bytes"] for it in found))
                 held = ", ".join(f"{it['disk_bytes'] / MB:.0f} MB {it['markers']} markers" for it in found)
-                used_s, (sets, gets) = cpu_s_of(site.one) - cpu_s, site.rates()
-                print(
-                    f"{step / STEPS_PER_S:5.0f} s: {held}; CPU {used_s:.1f} s; SET {sets:.0f}/s, GET {gets:.0f}/s",
-                    flush=True,
-                )
-                cpu_s = cpu_s_of(site.one)
+                cpu_s, before_s = cpu_s_of(site.one), cpu_s
+                print(f"{step / STEPS_PER_S:5.0f} s: {held}; CPU {cpu_s - before_s:.1f} s", flush=True)
         markers = max(status(daemon)["markers"] or 0 for daemon in site.redis)
         load.ttl_s = 3600  # the last ones are there however long the check takes
         site.redis[site.one].ask(*(it for _ in range(2 * PER_S) for it in load.requests()))
         for redis in site.redis.values():
             site.until_equal()
             load.check(redis)
-        third = daemons("third")
+        third = daemons("third", site.one.cluster)
         join_s = timed(lambda: (site.start(third, "--seed", site.one.address), site.until_equal()))
         found = {"largest": largest, "markers": markers, "join_s": join_s, "join_cpu_s": cpu_s_of(third)}
+        for when, samples in rates.items():
+            found[f"set_{when}"], found[f"get_{when}"] = map(median, zip(*samples, strict=True))
         found["rolls"] = sum(status(daemon)["rolls"] for daemon in site.redis)
         return found
 
 
 def open_old(daemons: Daemons, markers: int, kept: int, age_s: float) -> dict[str, float]:
-    """Returns how long it took until they were gone, the p99 of `get` before and meanwhile, and the sizes."""
-    daemon = daemons("old")
-    daemon.start(prefix=("env", f"PYTHONPATH={code_of(LATEST, daemons.home)}"))
+    """Returns how long it took until they were gone, the sizes, and how long `get` took meanwhile: here, and by turns
+    at a daemon of that release, which drops nothing."""
+    daemon, released = daemons("old"), daemons("released", "idle")
+    for it in (daemon, released):
+        it.start(prefix=("env", f"PYTHONPATH={code_of(LATEST, daemons.home)}"))
+        with it.connect(60) as node:
+            node.put_many((b"live:%d" % number, SESSION) for number in range(1000))
     with daemon.connect(60) as node:
-        node.put_many((b"live:%d" % number, SESSION) for number in range(1000))
         keys = (b"session:" + Random(number).randbytes(16).hex().encode() for number in range(markers))
         node.put_many(((key, b"v") for key in keys), ttl=1)
     wait_until(lambda: not holds_expired(daemon), 1800, "the values to be erased")
-    found = {
-        "p99_before_ms": median(p99_ms(daemon) for _ in range(10)),
-        "bytes_before": status(daemon)["disk_bytes"],
-    }
+    found = {"bytes_before": status(daemon)["disk_bytes"]}
     daemon.terminate()
     began_s, meanwhile = time.monotonic(), []
     daemon.launch(prefix=forgetful(kept, age_s))
     wait_until(lambda: daemon.out.read_text().endswith("\n"), 600, "the upgrade")
     found["upgrade_s"] = time.monotonic() - began_s
     while (left := status(daemon)["markers"]) is None or left > kept:
-        meanwhile.append(p99_ms(daemon))
-        print(f"{time.monotonic() - began_s:5.0f} s: {left} markers, p99 {meanwhile[-1]:.2f} ms", flush=True)
+        meanwhile.append((*tails_ms(daemon), *tails_ms(released)))
+        told = "p99 {:.2f}, p99.9 {:.2f} ms; released {:.2f}, {:.2f} ms".format(*meanwhile[-1])
+        print(f"{time.monotonic() - began_s:5.0f} s: {left} markers, {told}", flush=True)
         until(time.monotonic() + age_s / 20)
-    found |= {"gone_s": time.monotonic() - began_s, "p99_meanwhile_ms": median(meanwhile), "markers": left}
-    found["p99_after_ms"] = median(p99_ms(daemon) for _ in range(10))
+    found |= {"gone_s": time.monotonic() - began_s, "markers": left}
+    names = "p99_ms", "p999_ms", "released_p99_ms", "released_p999_ms"
+    found |= zip(names, map(median, zip(*meanwhile, strict=True)), strict=True)
     daemon.terminate()
     found["shrunk_s"] = timed(daemon.start)
     return found | {"bytes_after": (daemon.folder / "store.sqlite").stat().st_size}
@@ -204,10 +216,12 @@ def holds_expired(daemon: Daemon) -> bool:
         return database.execute(query).fetchone()[0] is not None
 
 
-def p99_ms(daemon: Daemon) -> float:
+def tails_ms(daemon: Daemon) -> tuple[float, float]:
+    """The p99 and the p99.9 of `get`."""
     with daemon.connect(60) as node:
         took_s = [timed(lambda it=it: node.get(b"live:%d" % (it % 1000))) for it in range(5000)]
-    return 1000 * quantiles(took_s, n=100)[-1]
+    cuts_s = quantiles(took_s, n=1000)
+    return 1000 * cuts_s[-10], 1000 * cuts_s[-1]
 
 
 def status(daemon: Daemon) -> dict:
