@@ -14,7 +14,7 @@ import pytest
 
 from peernode import limits as runtime_limits
 from peernode.client.errors import EXIT_CODES
-from peernode.faces.socket.methods import METHODS
+from peernode.faces.methods import METHODS
 from peernode.protocol import limits as protocol_limits
 from peernode.protocol.effects import Entry
 from peernode.protocol.errors import Fault

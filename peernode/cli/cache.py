@@ -6,9 +6,9 @@ import click
 
 from ..client.answers import CacheStats
 from ..client.bulk import REQUEST_BYTES_MAX
+from ..jsonable import as_json
 from .common import Context, Duration, client_command, plain_group
 from .keys import content_of, encoded
-from .output import as_json
 
 
 @plain_group

@@ -25,8 +25,8 @@ from ..client import Client, find_socket
 from ..client.connect import when_up
 from ..client.errors import NoDaemon, TimedOut
 from ..client.patience import Arrival, Patience
+from ..duration import AMBIGUOUS, parse_ms
 from .completion import running
-from .duration import AMBIGUOUS, parse_ms
 from .input import typed
 from .output import FORMATS, Output
 from .words import also, command_for, meant_by

@@ -8,12 +8,13 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ..client import Client, Conflict, Item
+from ..jsonable import as_json
 from .common import Context, client_command
 from .completion import KEYS
 from .folder import Skipped
 from .input import typed
 from .keys import KEYSPACE, cell, content_of, encoded, sibling_json
-from .output import as_json, iso, printable
+from .output import iso, printable
 from .report import Report
 
 if TYPE_CHECKING:

@@ -11,10 +11,11 @@ import click
 
 from ..client.answers import Event, Reply
 from ..client.errors import NotFound, PeernodeError
+from ..jsonable import as_json, jsonable
 from .children import run_for
 from .common import Context, client_command
 from .keys import content_of, encoded
-from .output import as_json, jsonable, one_line, printable
+from .output import one_line, printable
 
 
 @client_command("publish")

@@ -16,12 +16,13 @@ import click
 from ..client import Client, Conflict, NotFound, PeernodeError
 from ..client.bulk import VALUE_BYTES_MAX
 from ..client.methods import acks_wait_ms
+from ..jsonable import as_json
 from ..text import cut
 from .common import Context, Duration, client_command
 from .completion import KEYS, KEYSPACES
 from .input import typed
 from .input.typed import encoded as encoded
-from .output import as_json, iso, one_line, printable
+from .output import iso, one_line, printable
 
 if TYPE_CHECKING:
     from ..client.answers import Sibling

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
+from ..jsonable import as_json
 from .bulk import export_keys, import_keys
 from .common import Context, Duration, client_command, plain_group
 from .completion import KEYS
 from .conflicts import list_conflicts, resolve
 from .keys import KEYSPACE, delete_keys, encoded, get_key, list_keys, set_key
-from .output import as_json
 
 
 @plain_group

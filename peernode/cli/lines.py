@@ -25,8 +25,9 @@ from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from ..client import Item, NewItem
+from ..jsonable import as_json
 from .input.text import NO_UTF8, as_text, parse_document
-from .output import as_json, document
+from .output import document
 
 LINE_BYTES_MAX = 4 << 20
 """The largest value with each of its bytes escaped (\\u0000), and as much again."""

@@ -9,12 +9,12 @@ from __future__ import annotations
 import json
 import re
 import sys
-from base64 import b64encode
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from typing import Any, TextIO
+from typing import TextIO
 
+from ..jsonable import jsonable
 from ..text import columns, padded
 from ..text import one_line as one_line
 
@@ -119,27 +119,6 @@ def tell_error(
     print(f"error: {one_line(message)}", file=sys.stderr)
     if hint:
         print(f"hint: {one_line(hint)}", file=sys.stderr)
-
-
-def as_json(name: str, value: bytes) -> dict[str, str]:
-    """A field of a JSON object: `{name: text}`, or `{name_b64: base64}` if the value is no UTF-8."""
-    try:
-        return {name: value.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_b64": b64encode(value).decode()}
-
-
-def jsonable(values: Mapping[str, object]) -> dict[str, Any]:
-    """The same fields, with bytes made into text as `as_json` does."""
-    shown: dict[str, Any] = {}
-    for name, value in values.items():
-        if isinstance(value, bytes):
-            shown |= as_json(name, value)
-        elif isinstance(value, list):
-            shown[name] = [jsonable(one) if isinstance(one, dict) else one for one in value]
-        else:
-            shown[name] = value
-    return shown
 
 
 def printable(value: bytes) -> str:

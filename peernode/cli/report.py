@@ -8,8 +8,9 @@ from contextlib import contextmanager
 from typing import TextIO
 
 from ..client import Item, NewItem
+from ..jsonable import as_json
 from .folder import Skipped
-from .output import Output, as_json, printable
+from .output import Output, printable
 
 LISTED_MAX = 10_000
 """How many skipped files or keys are named. Further ones are only counted."""

@@ -10,10 +10,11 @@ import click
 
 from ..client import Client
 from ..client.answers import SyncPeer
+from ..jsonable import jsonable
 from .common import Context, client_command, plain_group
 from .completion import KEYS
 from .keys import KEYSPACE, encoded
-from .output import ago, jsonable, printable
+from .output import ago, printable
 
 
 @plain_group

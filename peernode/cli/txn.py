@@ -10,10 +10,11 @@ from typing import Any
 import click
 
 from ..client.transaction import Draft
+from ..jsonable import as_json, jsonable
 from .common import Context, client_command, client_group
 from .input import typed
 from .input.typed import encoded
-from .output import ago, as_json, jsonable, printable
+from .output import ago, printable
 
 PAIR = "K=V"
 TRANSACTION_BYTES_MAX = 8 << 20

@@ -9,12 +9,13 @@ from typing import Any
 import click
 
 from ..client import Change, Changes
+from ..jsonable import as_json
 from .children import run_for
 from .common import Command, Context, Duration, client_command
 from .completion import KEYS
 from .input import typed
 from .keys import KEYSPACE, encoded
-from .output import as_json, document, printable
+from .output import document, printable
 
 SETTLE_MS = 200
 BURST_S_MAX = 10.0

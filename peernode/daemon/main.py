@@ -44,7 +44,7 @@ from .last_words import StartError, is_damage, last_words
 from .mending import mend
 from .neighbours import ask_beside_foreign, hint_at_others
 from .own_address import LOOPBACK, own_host
-from .redis_port import open_redis
+from .ports import open_redis
 from .serve import Setup, serve
 from .supervisor import notify, notify_pause
 from .telling import say, tell

@@ -14,7 +14,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from peernode.client import Client, PeernodeError, find_socket
-from peernode.faces.socket.methods import METHODS
+from peernode.faces.methods import METHODS
 from peernode.sharing import FOLDER, group_number, is_trusted, share
 
 from .daemons import Daemon, Daemons, daemons_in, environment

@@ -21,7 +21,7 @@ import msgspec
 
 import peernode
 from peernode.client.errors import from_answer
-from peernode.faces.socket.methods import METHODS
+from peernode.faces.methods import METHODS
 
 MADE_BY_THE_LIBRARY = (
     "Events",

@@ -18,7 +18,7 @@ from peernode.cli.operate import clock_text, held_back_text
 from peernode.client import Item, NewItem, NoDaemon, PeernodeError, bulk
 from peernode.client.methods import Request, milliseconds
 from peernode.client.wire import Wire
-from peernode.faces.socket.params import read
+from peernode.faces.params import read
 from peernode.limits import MESSAGE_BYTES_MAX
 from peernode.protocol import limits
 from peernode.protocol.inputs import PutMany

@@ -12,7 +12,7 @@ import pytest
 from peernode.cli.input import text
 from peernode.cli.input.formats import open_source
 from peernode.client import NewItem, PeernodeError
-from peernode.daemon.redis_port import read_password
+from peernode.daemon.ports import read_password
 
 CONSUL = """[
 	{

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from peernode.cli.duration import parse_ms
 from peernode.cli.input import typed
+from peernode.duration import parse_ms
 from peernode.net.address import split_address
 from peernode.protocol.identity.tickets import Ticket, parse
 

@@ -26,9 +26,9 @@ from peernode.api.names import name_of
 from peernode.api.notices import Subscription
 from peernode.api.params import NoParams
 from peernode.api.vacancies import vacancies
+from peernode.faces.methods import METHODS, Answer, Method
+from peernode.faces.params import read
 from peernode.faces.socket.connection import Client
-from peernode.faces.socket.methods import METHODS, Answer, Method
-from peernode.faces.socket.params import read
 from peernode.faces.socket.server import Clients
 from peernode.limits import CLIENTS_BYTES_MAX, ENTRY_OVERHEAD_BYTES, RECEIVE_BYTES_MAX
 from peernode.protocol.effects import Entry, MemberChanged

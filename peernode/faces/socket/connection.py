@@ -27,7 +27,7 @@ from ...limits import (
     RECEIVE_BYTES_MAX,
 )
 from ...readiness import HANG_UP, READ, WRITE, has_hung_up
-from .methods import call
+from ..methods import call
 from .rpc import NOTIFICATION, RESPONSE, Cut, Message, Messages, as_text, complaint, encode, response
 
 if TYPE_CHECKING:

@@ -1,4 +1,4 @@
-"""Reads parameters as clients of the socket send them: by name or by position, in the types of any language."""
+"""Reads parameters as clients send them: by name or by position, in the types of any language."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import Annotated, Any, TypeVar, get_args, get_origin
 
 import msgspec
 
-from ...api.params import Params
+from ..api.params import Params
 
 P = TypeVar("P", bound=Params)
 Conversion = Callable[[object], object]

@@ -11,11 +11,11 @@ import msgspec
 
 from peernode.protocol.errors import Refused
 
-from ...api.api import Api
-from ...api.notices import Outlet
-from ...api.params import Answer, Params
-from ...api.session import in_session
-from ...catalogue import CATALOGUE, FOR_TESTS
+from ..api.api import Api
+from ..api.notices import Outlet
+from ..api.params import Answer, Params
+from ..api.session import in_session
+from ..catalogue import CATALOGUE, FOR_TESTS
 from .params import read
 
 
