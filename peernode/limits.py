@@ -223,3 +223,28 @@ DISK_TROUBLE_S = 60.0
 
 STANDSTILL_S = 0.5
 """A process that has read no request for so long stood still: a client that hung up meanwhile has given up."""
+
+HTTP_CLIENTS_MAX = 512
+"""Connections of HTTP. Further ones are closed at once."""
+
+HTTP_STREAMS_MAX = 256
+"""Those of them that are streams, which never end: the rest is left for probes and requests."""
+
+HTTP_HEAD_BYTES_MAX = 32 * 1024
+"""The line and the headers of a request that are waited for. The id of a stream names each node that has written."""
+
+HTTP_WAIT_S = 75.0
+"""For the head of a request, for its body, and for a client to take a piece of an answer. Longer than the minute
+after which Prometheus scrapes again, and for which proxies keep a connection."""
+
+HTTP_LINGER_S = 1.0
+"""How long what a refused client still sends is dropped, so that it can read the refusal."""
+
+HTTP_SEND_BUFFER_BYTES = 64 * 1024
+"""What the kernel holds for a client that does not read; and from this size on a stream gathers no more."""
+
+HTTP_BEAT_S = 10.0
+"""A stream with nothing to tell sends a comment so often."""
+
+METERED_MEMBERS_MAX = 64
+"""With more, /metrics has no series for each: those of all nodes together grow with the square."""

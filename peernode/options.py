@@ -32,3 +32,8 @@ class RunOptions:
     """The keyspace behind the number of a database, where it is another than usual."""
     redis_locks: tuple[str, ...] = ()
     """Patterns of keys that are locks of the cluster."""
+    http: str | None = None
+    """Where HTTP is served; None: nowhere."""
+    http_token_file: Path | None = None
+    http_hosts: tuple[str, ...] = ()
+    """Further names under which it may be asked."""

@@ -421,12 +421,21 @@ class Queries:
         """Whether a transaction has committed; None: that is not known here, or not any more."""
         return self._parts.transactions.commit.voter.records.outcome_of(txid)
 
+    def stamps_in_doubt(self) -> list[int]:
+        """Of the transactions on which this node has voted, and whose outcome it does not know."""
+        return [record.header.stamp for record in self._parts.transactions.commit.voter.records.in_doubt()]
+
     # Events
 
     @property
     def events_heard(self) -> Mapping[StreamId, int]:
         """Up to which number each publisher's events were handed on."""
         return self._parts.events.hearing.heads
+
+    @property
+    def event_counts(self) -> tuple[int, int]:
+        """How many events have come in this run, and how many were given up."""
+        return self._parts.events.window.happened, self._parts.events.hearing.lost
 
     @property
     def window(self) -> Window:

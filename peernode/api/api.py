@@ -16,7 +16,7 @@ from peernode.protocol.wire.fields import Head
 
 from ..engine.runtime import Runtime
 from .leases import Leases
-from .notices import Subscription
+from .notices import Outlet, Subscription
 from .ttl_cache import Cache
 
 if TYPE_CHECKING:
@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from peernode.protocol.effects import Entry
 
     from .kv import Item
+    from .meter import Meter
     from .tracking import Tracking
     from .watch import Watch
 
@@ -56,6 +57,9 @@ class Api:
         """Who is told of changes of keys."""
         self.tracking: Tracking | None = None
         """Who keeps what was read; None: nobody has yet."""
+        self.meter: Meter | None = None
+        self.streams: set[Outlet] = set()
+        """Those of the HTTP face."""
 
     @property
     def uptime_ms(self) -> int:

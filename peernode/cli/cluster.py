@@ -13,7 +13,7 @@ import click
 from ..sandbox import ClusterError, LocalCluster
 from ..sandbox.cluster import NODES_DEFAULT, NODES_MAX
 from ..sandbox.logs import read
-from ..sandbox.node import CUT
+from ..sandbox.node import CUT, FACES
 from ..sandbox.process import INTERRUPTS
 from .common import Context, Duration, NumberType, client_command, plain_group
 from .input import typed
@@ -48,7 +48,8 @@ def cluster() -> None:
     help=f"How many. Default: {NODES_DEFAULT}, later all.",
 )
 @click.option("--redis", is_flag=True, help="Each also serves clients of Redis, at a port of its own.")
-def up(context: Context, count: int | None, redis: bool) -> None:
+@click.option("--http", is_flag=True, help="The same for HTTP: probes, metrics, keys.")
+def up(context: Context, count: int | None, redis: bool, http: bool) -> None:
     """Let n1 to nN run and see each other.
 
     Starts what does not run and resumes what is paused; nodes beyond N stay as they are, and so do faults. When it
@@ -61,7 +62,7 @@ def up(context: Context, count: int | None, redis: bool) -> None:
     """
     local = cluster_of(context)
     with one_interrupt():
-        local.up(count, redis=redis)
+        local.up(count, redis=redis, http=http)
     show(context, local)
     option = "" if local.name == "dev" else f" --cluster {local.name}"
     context.note(f"try: peernode set greeting hello --node n1{option}; end: peernode cluster down{option}")
@@ -256,19 +257,19 @@ def show(context: Context, local: LocalCluster) -> None:
     elif context.output.form == "jsonl":
         context.output.lines(nodes)
     else:
-        has_redis = any(node["redis"] for node in nodes)
+        faces = [face for face in FACES if any(node.get(face) for node in nodes)]
         rows = [
             (
                 node["name"],
                 node["state"],
                 node["pid"] or "-",
                 node["address"] or "-",
-                *([node["redis"] or "-"] if has_redis else []),
+                *(node.get(face) or "-" for face in faces),
                 faults_text(node["faults"]),
             )
             for node in nodes
         ]
-        columns = ("NAME", "STATE", "PID", "ADDRESS", *(["REDIS"] if has_redis else []), "FAULTS")
+        columns = ("NAME", "STATE", "PID", "ADDRESS", *map(str.upper, faces), "FAULTS")
         context.output.table(columns, rows)
 
 

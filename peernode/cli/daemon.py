@@ -59,6 +59,17 @@ from .output import tell_error
     "--redis-locks", multiple=True, metavar="PATTERN", help="Keys that are locks of the cluster: 'lock:*'."
 )
 @click.option(
+    "--http",
+    is_flag=False,
+    flag_value="127.0.0.1",
+    metavar="[H:P]",
+    help="Serve probes, metrics and keys. Default: port 7750.",
+)
+@click.option(
+    "--http-token-file", type=click.Path(path_type=Path), metavar="F", help="What its clients have to say."
+)
+@click.option("--http-host", "http_hosts", multiple=True, metavar="NAME", help="A name under which they ask.")
+@click.option(
     "--tag",
     "tags",
     multiple=True,
@@ -88,6 +99,9 @@ def run(
     redis_password_file: Path | None,
     redis_databases: dict[int, str],
     redis_locks: tuple[str, ...],
+    http: str | None,
+    http_token_file: Path | None,
+    http_hosts: tuple[str, ...],
     tags: dict[str, str],
     no_voter: bool,
     cluster: str,
@@ -125,6 +139,9 @@ def run(
         redis_password_file,
         redis_databases,
         redis_locks,
+        http,
+        http_token_file,
+        http_hosts,
     )
     return daemon.run(options)
 

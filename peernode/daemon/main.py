@@ -31,6 +31,7 @@ from ..engine.faults import FAULTS_VARIABLE, FaultPoint, FaultsError
 from ..engine.folder import Folder, FolderError, members_in
 from ..engine.runtime import Runtime
 from ..engine.world import MachineClock, RealWorld, World
+from ..faces.http.setup import TAG as HTTP_TAG
 from ..faces.socket.server import open_listener as open_local
 from ..limits import STRANGERS_MAX
 from ..log import Log
@@ -40,11 +41,12 @@ from ..net.listener import open_listener
 from ..options import RunOptions
 from ..sharing import group_number, make_folder, share, shared_path
 from .enrol import NotAllowed, change_cluster, found_cluster, join_cluster, read_ticket, ticket_for
+from .http_face import answering_probes
 from .last_words import StartError, is_damage, last_words
 from .mending import mend
 from .neighbours import ask_beside_foreign, hint_at_others
 from .own_address import LOOPBACK, own_host
-from .ports import open_redis
+from .ports import open_http, open_redis
 from .serve import Setup, serve
 from .supervisor import notify, notify_pause
 from .telling import say, tell
@@ -131,6 +133,10 @@ async def run(options: RunOptions, world: World) -> bool:
         listener = await listen(options, folder)
         host, port = listener.getsockname()[:2]
         advertised = advertised_address(options, port)
+        http = open_http(options)
+        tags = options.tags if http is None else {HTTP_TAG: http.tag} | options.tags
+        if why := objection(tags):
+            raise StartError(why, "--http takes one of the tags", code=2)
         listens_at = join_address(host, port)
         log.debug("daemon.listening", address=listens_at)
         has_lost_store = folder.has_lost_store
@@ -139,7 +145,8 @@ async def run(options: RunOptions, world: World) -> bool:
                 f"{folder.database} is gone: this node has lost its keys, and gets those that other members hold"
             )
         notify(STATUS="joining" if options.seeds or options.ticket else "starting")
-        seeds, is_new = await enrol(options, folder, listens_at, world, log)
+        async with answering_probes(http):
+            seeds, is_new = await enrol(options, folder, listens_at, world, log)
         follows = advertised is None and host in ANY_HOST
         if follows:
             host = own_host((*(folder.others() or ()), *seeds))
@@ -151,8 +158,8 @@ async def run(options: RunOptions, world: World) -> bool:
         redis = open_redis(options)
         local = open_socket(local_path, group)
         setup = Setup(folder, keys, name, address, listener, local, str(local_path), seeds)
-        setup.is_shared, setup.redis = group is not None, redis
-        setup.tags, setup.votes, setup.faults = options.tags, options.votes, faults
+        setup.is_shared, setup.redis, setup.http = group is not None, redis, http
+        setup.tags, setup.votes, setup.faults = tags, options.votes, faults
         setup.has_lost_store = has_lost_store
         registration = registry.Registration(
             pid=os.getpid(),

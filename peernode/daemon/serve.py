@@ -21,6 +21,7 @@ from peernode.protocol.types import NodeId
 
 from ..api import cache, event, members, watch
 from ..api.api import Api
+from ..api.meter import Meter
 from ..engine.checks import Checks
 from ..engine.faults import FaultPoint
 from ..engine.folder import Folder
@@ -29,6 +30,7 @@ from ..engine.losses import Losses
 from ..engine.others import keep_others
 from ..engine.runtime import Runtime
 from ..engine.world import World
+from ..faces.http.setup import Setup as HttpSetup
 from ..faces.programs import serve_program
 from ..faces.redis.server import serve as serve_redis
 from ..faces.redis.setup import Setup as RedisSetup
@@ -42,6 +44,7 @@ from ..store.reader import Reader
 from ..store.writer import StorageFull, Writer
 from ..version import VERSION
 from .begin import Beginning, SilentRuntime, await_room
+from .http_face import start_http
 from .own_address import follow_own_address
 from .store_thread import start_thread
 from .supervisor import keep_notified, notify
@@ -70,6 +73,7 @@ class Setup:
     is_shared: bool = False
     """Whether a group may use the local socket, too."""
     redis: RedisSetup | None = None
+    http: HttpSetup | None = None
     restore: Callable[[], sockets.socket | None] | None = None
     """Returns a new local socket if the file of the old one is gone."""
 
@@ -91,7 +95,9 @@ async def serve(
     def serve_reads(silent: Node, nursery: trio.Nursery) -> SilentRuntime:
         mute = SilentRuntime(silent, setup.keys, setup.folder, contexts, reader, world, log, nursery)
         if setup.local is not None:
-            nursery.start_soon(serve_clients, setup.local, open_api(mute, setup), log, setup.is_shared)
+            api = open_api(mute, setup)
+            nursery.start_soon(serve_clients, setup.local, api, log, setup.is_shared)
+            start_http(nursery, setup.http, api)
         return mute
 
     try:
@@ -121,8 +127,9 @@ async def serve(
         return runtime.starts_again
     finally:
         setup.listener.close()
-        if setup.redis is not None:
-            setup.redis.listener.close()
+        for face in (setup.redis, setup.http):
+            if face is not None:
+                face.listener.close()
         reader.close()
         if runtime is not None:
             runtime.close()
@@ -153,6 +160,7 @@ def start_tasks(
         nursery.start_soon(serve_clients, setup.local, api, runtime.log, setup.is_shared, setup.restore)
         if setup.redis is not None:
             nursery.start_soon(serve_redis, setup.redis, api, runtime.log)
+        start_http(nursery, setup.http, api)
     runtime.dispatch(Start(setup.seeds, setup.has_lost_store, setup.folder.others()))
     nursery.start_soon(keep_others, runtime, setup.folder)
     if setup.on_moved is not None:
@@ -164,6 +172,7 @@ def start_tasks(
 
 def open_api(runtime: Runtime, setup: Setup) -> Api:
     api = Api(runtime, setup.local_path, str(setup.folder.path), setup.listener.getsockname()[:2])
+    api.meter = None if setup.http is None else Meter(runtime)
     cache.follow(api)
     members.follow(api)
     event.follow(api)

@@ -34,6 +34,10 @@ class Disk:
         return min(self._syncs_s)
 
     @property
+    def last_sync_s(self) -> float:
+        return self._syncs_s[-1]
+
+    @property
     def is_slow(self) -> bool:
         return self.sync_s > DISK_SLOW_S and self._now_s() < self._synced_s + DISK_TROUBLE_S
 

@@ -166,9 +166,14 @@ def _is_host(host: str) -> bool:
 def is_loopback(address: str, port: int) -> bool:
     """Whether this address means `port` on this very machine. Raises ValueError."""
     host, given = split_address(address)
-    return given == port and (host in ("localhost", "::1") or host.startswith("127."))
+    return given == port and is_own_machine(host)
 
 
 def join_address(host: str, port: int) -> str:
     host = host.removeprefix("::ffff:")  # so a socket for both families shows an IPv4 address
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+
+
+def is_own_machine(host: str) -> bool:
+    """Whether no other machine reaches what listens there."""
+    return host in ("localhost", "::1") or host.startswith("127.")

@@ -12,6 +12,7 @@ import signal
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import compress
 from pathlib import Path
 
 from .. import registry
@@ -19,7 +20,7 @@ from ..client import Client
 from ..limits import LATE_MS_MAX
 from . import launch, paths
 from .errors import ClusterError
-from .node import CUT, Faults, Node, NodeView
+from .node import CUT, FACES, Faults, Node, NodeView
 from .process import POLL_S, Process, await_end, end
 from .state import Roster, Way, locked
 
@@ -63,11 +64,11 @@ class LocalCluster:
 
     # Processes
 
-    def up(self, count: int | None = None, *, redis: bool = False) -> None:
+    def up(self, count: int | None = None, *, redis: bool = False, http: bool = False) -> None:
         """Start or resume n1 to n`count`, and wait until they see each other.
 
-        Without a number all that exist, at first three. `redis`: each serves clients of Redis from now on, at a port
-        that it keeps; those that run without one are started again.
+        Without a number all that exist, at first three. `redis`, `http`: each serves such clients from now on, at a
+        port that it keeps; those that run without one are started again.
         """
         with self._work() as state, _undone_on_failure(state):
             wanted = count or len(state.nodes) or NODES_DEFAULT
@@ -78,11 +79,11 @@ class LocalCluster:
             state.adopt()
             nodes = list(state.nodes.values())[:wanted]
             _resume(state, [node for node in nodes if node.state == "paused"])
-            if redis:
-                new = [node for node in nodes if node.redis_port is None]
+            for face in compress(FACES, (redis, http)):
+                new = [node for node in nodes if face not in node.ports]
                 _end(new)
                 for node in new:
-                    node.redis_port = launch.free_port()
+                    node.ports[face] = launch.free_port()
             self._start(state, [node for node in nodes if node.state != "running"])
             launch.await_met(state, [node for node in state.nodes.values() if node.state == "running"])
 

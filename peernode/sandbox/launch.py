@@ -134,8 +134,8 @@ def _launch(state: Roster, node: Node, options: tuple[str, ...], environment: di
     own = {"PEERNODE_HOME": str(registry.home()), "PEERNODE_FAULTS": str(node.faults)}
     command = [sys.executable, "-P", "-m", "peernode", "run", "--cluster", state.cluster]
     command += ["--name", node.name, "--listen", "127.0.0.1:0", *options]
-    if node.redis_port is not None:
-        command += ["--redis", f"127.0.0.1:{node.redis_port}"]
+    for face in node.ports:
+        command += [f"--{face}", str(node.address_of(face))]
     with uninterrupted():
         node.process = spawn(command, {**kept, **own, **environment}, node.log)
         state.save()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, TypedDict
 
@@ -12,6 +12,10 @@ from .process import Process
 
 CUT = 100
 """The `loss` of a cut, in percent: nothing gets through."""
+
+
+FACES = ("redis", "http")
+"""What a node serves at a port of its own, if it is asked to: each is an option of `run`."""
 
 
 class Faults(NamedTuple):
@@ -25,7 +29,7 @@ class Faults(NamedTuple):
 class NodeView(TypedDict):
     """A node as `cluster status` shows it. `state` is running, paused, dead or stopped.
 
-    `redis`: where it serves clients of Redis; None: nowhere. `faults`: what becomes of what others send to it,
+    `redis`, `http`: where it serves such clients; None: nowhere. `faults`: what becomes of what others send to it,
     by their names: `{"n1": {"loss": 100, "late_ms": 0}}`.
     """
 
@@ -33,6 +37,7 @@ class NodeView(TypedDict):
     pid: int | None
     address: str
     redis: str | None
+    http: str | None
     socket: str
     data_dir: str
     state: str
@@ -47,7 +52,11 @@ class Node:
     folder: Path
     process: Process | None = None
     address: str = ""
-    redis_port: int | None = None
+    ports: dict[str, int] = field(default_factory=dict)
+    """At which it serves, by the names in FACES."""
+
+    def address_of(self, face: str) -> str | None:
+        return f"127.0.0.1:{self.ports[face]}" if face in self.ports else None
 
     @property
     def state(self) -> str:

@@ -21,7 +21,7 @@ from typing import Self
 
 from .. import registry
 from .errors import ClusterError
-from .node import CUT, Faults, Node, NodeView
+from .node import CUT, FACES, Faults, Node, NodeView
 from .process import POLL_S, Process
 
 LOCK_PATIENCE_S = 120.0
@@ -51,8 +51,8 @@ class Roster:
             content = json.loads(state.file.read_text())
             for name, (pid, started, address) in content["nodes"].items():
                 process = None if pid is None else Process(int(pid), str(started))
-                redis_port = content.get("redis", {}).get(name)
-                state.nodes[name] = Node(name, folder / name, process, address, redis_port)
+                ports = {face: int(content[face][name]) for face in FACES if name in content.get(face, {})}
+                state.nodes[name] = Node(name, folder / name, process, address, ports)
             state.faults = {
                 (one, other): Faults(*faults) for one, other, *faults in content.get("faults", ())
             }
@@ -77,9 +77,12 @@ class Roster:
             for node in self.nodes.values()
         }
         self.folder.mkdir(parents=True, exist_ok=True)
-        redis = {node.name: node.redis_port for node in self.nodes.values() if node.redis_port is not None}
+        ports = {
+            face: {it.name: it.ports[face] for it in self.nodes.values() if face in it.ports}
+            for face in FACES
+        }
         faults = [(*way, *faults) for way, faults in self.faults.items()]
-        write(self.file, {"nodes": nodes, "faults": faults, "redis": redis})
+        write(self.file, {"nodes": nodes, "faults": faults, **ports})
 
     @property
     def cluster(self) -> str:
@@ -111,7 +114,8 @@ class Roster:
             name=node.name,
             pid=node.process.pid if node.process is not None and state in ("running", "paused") else None,
             address=node.address,
-            redis=f"127.0.0.1:{node.redis_port}" if node.redis_port is not None else None,
+            redis=node.address_of("redis"),
+            http=node.address_of("http"),
             socket=str(node.socket),
             data_dir=str(node.folder),
             state=state,

@@ -77,6 +77,7 @@ class Window:
         self.floors: dict[StreamId, int] = {}
         """For each stream that is followed: up to which number nothing is here any more."""
         self.readers: dict[Reader, None] = {}
+        self.happened = 0
 
     @property
     def end(self) -> int:
@@ -89,6 +90,7 @@ class Window:
     def add(self, entry: Happening | Missing) -> None:
         self._entries.append(entry)
         self._bytes += entry.size
+        self.happened += isinstance(entry, Happening)
         if isinstance(entry, Missing) and entry.first <= self.floors.get(entry.stream, -1) + 1:
             self.floors[entry.stream] = entry.last
         while self._bytes > EVENTS_KEPT_BYTES_MAX:

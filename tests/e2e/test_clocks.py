@@ -16,34 +16,9 @@ from peernode.client import Client, PeernodeError
 
 from ..waiting import wait_until
 from .daemons import Daemon, Daemons
-from .patched import patched
+from .wrong_clock import Clock
 
-FAKE = """
-import time
-real_ns, offset_file = time.time_ns, {path!r}
-def time_ns():
-    with open(offset_file) as file:
-        return real_ns() + int(float(file.read()) * 1e9)
-time.time_ns = time_ns
-"""
 AGREE_MS = 250
-
-
-class Clock:
-    """The wall clock of one daemon, off by what a file says."""
-
-    def __init__(self, folder: Path, name: str, off_s: float) -> None:
-        self._file = folder / f"{name}.clock"
-        self.set(off_s)
-
-    def set(self, off_s: float) -> None:
-        aside = self._file.with_suffix(".new")
-        aside.write_text(str(off_s))
-        aside.rename(self._file)
-
-    @property
-    def prefix(self) -> tuple[str, ...]:
-        return patched(FAKE.format(path=str(self._file)))
 
 
 def cluster(daemons: Daemons, tmp_path: Path, *off_s: float) -> tuple[list[Daemon], list[Clock]]:

@@ -7,10 +7,8 @@ import os
 import re
 import shutil
 import sqlite3
-import subprocess
 import time
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -19,6 +17,7 @@ from peernode.client import Client, PeernodeError
 
 from ..waiting import wait_until
 from .daemons import Daemon, Daemons
+from .full_disk import fill, small_disk
 from .patched import patched
 from .system_calls import Call, read_calls, traced
 
@@ -113,7 +112,7 @@ def test_a_full_disk_refuses_writes_and_nothing_else(daemons: Daemons) -> None:
                 stored |= {b"from b": b"while a was full", b"after": b"there is space again"}
                 for client in (on_a, on_b):
                     wait_until(lambda c=client: contents(c) == stored, timeout_s=20)
-                assert on_a.call("node.health") == {"healthy": True, "reasons": []}
+                wait_until(lambda: on_a.call("node.health") == {"healthy": True, "reasons": []})
 
             a.kill()
             a.start()
@@ -202,34 +201,6 @@ def test_a_disk_is_full_until_it_has_room(daemons: Daemons) -> None:
         "warning store.failed",
         "info store.works",
     ]
-
-
-@contextmanager
-def small_disk(folder: Path) -> Iterator[None]:
-    """A file system of 2 MiB in the place of the folder."""
-    folder.mkdir(parents=True)
-    options = ["-t", "tmpfs", "-o", "size=2m,mode=0700", "tmpfs", str(folder)]
-    mounted = subprocess.run(["mount", *options], capture_output=True, text=True, check=False)
-    if mounted.returncode != 0:
-        pytest.skip(f"a small file system cannot be mounted: {mounted.stderr.strip()}")
-    try:
-        yield
-    finally:
-        subprocess.run(["umount", str(folder)], check=True)
-
-
-def fill(client: Client) -> dict[bytes, bytes]:
-    """Write until nothing fits any more: the writes that were acknowledged."""
-    stored: dict[bytes, bytes] = {}
-    for number in range(1000):
-        key, value = f"fill/{number}".encode(), bytes([number % 256]) * 8000
-        try:
-            client.put(key, value)
-        except PeernodeError as error:
-            assert error.code == "storage_full"
-            return stored
-        stored[key] = value
-    raise AssertionError("the disk did not fill up")
 
 
 def refused_put(client: Client) -> PeernodeError:

@@ -1,4 +1,4 @@
-"""What the options say about this face, and its port."""
+"""What the options say about this face."""
 
 from __future__ import annotations
 
@@ -17,18 +17,3 @@ class Setup:
     databases: dict[int, str] = field(default_factory=dict)
     locks: tuple[str, ...] = ()
     """Patterns of keys that are locks of the cluster."""
-
-
-def open_listener(host: str, port: int) -> socket.socket:
-    """Listen on an address of this machine. Raises OSError."""
-    (family, kind, protocol, _, address), *_ = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    listener = socket.socket(family, kind, protocol)
-    try:
-        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        listener.bind(address)
-        listener.listen(1024)
-    except OSError:
-        listener.close()
-        raise
-    listener.setblocking(False)
-    return listener

@@ -21,6 +21,7 @@ class ReadyGets:
     def __init__(self, api: Api) -> None:
         self._answers: Answers[msgspec.Raw] = Answers(api)
         api.on_read = self._keep
+        self._meter = api.meter
 
     def find(self, message: Any) -> msgspec.Raw | None:
         """The answer to a request, where it is ready: as our own clients ask, without a word too many."""
@@ -30,11 +31,14 @@ class ReadyGets:
                 return None
             if len(asked) > 2:
                 return None
-            return self._answers.find(
+            found = self._answers.find(
                 DEFAULT_KEYSPACE if len(asked) == 1 else asked["keyspace"], asked["key"]
             )
         except (TypeError, ValueError, KeyError, AttributeError):
             return None  # the method will see what was meant
+        if found is not None and self._meter is not None:
+            self._meter.answered_at_once(method)
+        return found
 
     def _keep(self, keyspace: str, entry: Entry, view: Item) -> Item:
         packed = encode(view)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from ..daemons import Daemons
-from ..test_durability import small_disk
+from ..full_disk import small_disk
 from .resp import Raw
 from .servers import free_port
 

@@ -1,0 +1,126 @@
+"""One connection of HTTP/1.1, which h11 parses: each wait has its end, and each buffer its bound."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from http import HTTPStatus
+from math import inf
+
+import h11
+import trio
+
+from peernode.protocol.errors import Refused
+from peernode.protocol.limits import VALUE_BYTES_MAX
+
+from ...limits import HTTP_HEAD_BYTES_MAX, HTTP_LINGER_S, HTTP_WAIT_S, RECEIVE_BYTES_MAX
+from .messages import Problem, Response
+
+ALWAYS = {
+    "cache-control": "no-cache",
+    "content-security-policy": "default-src 'none'; frame-ancestors 'none'; sandbox",
+    "cross-origin-resource-policy": "same-origin",
+    "x-content-type-options": "nosniff",
+}
+"""Whatever users have stored, no browser takes it for a page or a script."""
+
+TOO_LARGE = Refused("too_large", f"a value has at most {VALUE_BYTES_MAX} bytes")
+
+
+class Gone(Exception):
+    """The client has hung up, or has kept the daemon waiting for too long."""
+
+
+class Connection:
+    """Each method raises Gone; those that read raise Problem, too."""
+
+    def __init__(self, stream: trio.SocketStream) -> None:
+        self._stream = stream
+        self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=HTTP_HEAD_BYTES_MAX)
+        self._is_head = False
+
+    async def head(self) -> h11.Request:
+        """The next request, without its body."""
+        self._is_head = False
+        event = await self._next(trio.current_time() + HTTP_WAIT_S)
+        if not isinstance(event, h11.Request):
+            raise Gone
+        self._is_head = event.method == b"HEAD"
+        return event
+
+    async def body(self, length: int) -> bytes:
+        """`length`: what the head has announced; 0 if nothing."""
+        if length > VALUE_BYTES_MAX:
+            raise Problem(TOO_LARGE)
+        if self._h11.they_are_waiting_for_100_continue:
+            await self._send(h11.InformationalResponse(status_code=HTTPStatus.CONTINUE, headers=[]))
+        body, until_s = bytearray(), trio.current_time() + HTTP_WAIT_S
+        while isinstance(event := await self._next(until_s), h11.Data):
+            body += event.data
+            if len(body) > VALUE_BYTES_MAX:
+                raise Problem(TOO_LARGE)
+        return bytes(body)
+
+    async def respond(self, response: Response) -> bool:
+        """Returns whether another request may follow."""
+        headers = ALWAYS | {"content-type": response.media, **response.headers}
+        if response.stream is None and response.status != HTTPStatus.NOT_MODIFIED:
+            headers["content-length"] = str(len(response.body))
+        if response.stream is not None or self._h11.their_state is not h11.DONE:
+            headers["connection"] = "close"
+        status = HTTPStatus(response.status)
+        head = h11.Response(status_code=status, reason=status.phrase, headers=list(headers.items()))
+        if response.stream is not None and not self._is_head:
+            await self._send(head)
+            await self._follow(response)
+            return False
+        body = [h11.Data(response.body)] if response.body and not self._is_head else []
+        await self._send(head, *body, h11.EndOfMessage())
+        if self._h11.our_state is not h11.DONE or self._h11.their_state is not h11.DONE:
+            await self._linger()
+            return False
+        self._h11.start_next_cycle()
+        return True
+
+    async def _follow(self, response: Response) -> None:
+        assert response.stream is not None
+        async with trio.open_nursery() as nursery:
+
+            async def until_hung_up() -> None:
+                await self._drop_input()
+                nursery.cancel_scope.cancel()
+
+            nursery.start_soon(until_hung_up)
+            with suppress(Gone):
+                await response.stream(lambda piece: self._send(h11.Data(piece)))
+            nursery.cancel_scope.cancel()
+
+    async def _linger(self) -> None:
+        """Closing over unread bytes would reset the connection before the client has read why (RFC 9112, 9.6)."""
+        with trio.move_on_after(HTTP_LINGER_S), suppress(trio.BrokenResourceError):
+            await self._stream.send_eof()
+            await self._drop_input()
+
+    async def _drop_input(self) -> None:
+        with suppress(Gone):
+            while await self._receive(inf):
+                pass
+
+    async def _next(self, until_s: float) -> object:
+        try:
+            while (event := self._h11.next_event()) is h11.NEED_DATA:
+                self._h11.receive_data(await self._receive(until_s))
+        except h11.RemoteProtocolError as error:
+            refused = Refused("invalid", f"that is no HTTP/1.1, or too much of it: {str(error)[:100]}")
+            raise Problem(refused, error.error_status_hint) from None
+        return event
+
+    async def _receive(self, until_s: float) -> bytes:
+        with trio.move_on_at(until_s), suppress(trio.BrokenResourceError):
+            return await self._stream.receive_some(min(RECEIVE_BYTES_MAX, HTTP_HEAD_BYTES_MAX))
+        raise Gone
+
+    async def _send(self, *events: h11.Event) -> None:
+        with trio.move_on_after(HTTP_WAIT_S), suppress(trio.BrokenResourceError):
+            await self._stream.send_all(b"".join(self._h11.send(event) or b"" for event in events))
+            return
+        raise Gone

@@ -1,0 +1,108 @@
+"""Accepts connections, lets requests in, and finds their routes."""
+
+from __future__ import annotations
+
+from http import HTTPStatus
+from urllib.parse import parse_qsl, unquote_to_bytes
+
+import h11
+import trio
+
+from peernode.protocol.errors import Refused
+
+from ...api.api import Api
+from ...limits import HTTP_CLIENTS_MAX, HTTP_SEND_BUFFER_BYTES
+from .connection import Connection, Gone
+from .messages import Problem, Request, Response, invalid
+from .node import before_joining
+from .routes import KEY, ROUTES, Route
+from .setup import Setup
+
+
+async def serve(setup: Setup, api: Api | None) -> None:
+    """Serve until cancelled. `api` None: there is no node yet, and only the probes are answered."""
+    places = trio.CapacityLimiter(HTTP_CLIENTS_MAX)
+
+    async def welcome(stream: trio.SocketStream) -> None:
+        if places.available_tokens:
+            async with places:
+                stream.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_SNDBUF, HTTP_SEND_BUFFER_BYTES)
+                await converse(setup, api, Connection(stream))
+
+    listener = trio.SocketListener(trio.socket.from_stdlib_socket(setup.listener.dup()))
+    await trio.serve_listeners(welcome, [listener])
+
+
+async def converse(setup: Setup, api: Api | None, connection: Connection) -> None:
+    try:
+        goes_on = True
+        while goes_on:
+            try:
+                response = await answer(setup, api, connection)
+            except Problem as problem:
+                response = problem.response()
+            try:
+                goes_on = await connection.respond(response)
+            finally:
+                response.on_end()
+    except Gone:
+        return
+
+
+async def answer(setup: Setup, api: Api | None, connection: Connection) -> Response:
+    """Nothing of a body is read before its sender is let in."""
+    head = await connection.head()
+    headers = headers_of(head)
+    path, _, query = head.target.decode("ascii").partition("?")
+    route, key = route_of(head.method.decode("ascii"), path)
+    if not route.is_probe:
+        check_sender(setup, headers)
+    body = await connection.body(int(headers.get("content-length", 0)))
+    if api is None:
+        return before_joining(route.path)
+    return await route.answer(api, Request(key, query_of(route, query), headers, body))
+
+
+def headers_of(head: h11.Request) -> dict[str, str]:
+    """Several of one name are one list (RFC 9110, 5.3)."""
+    found: dict[str, list[str]] = {}
+    for name, value in head.headers:
+        found.setdefault(name.decode("ascii"), []).append(value.decode("latin-1"))
+    return {name: ", ".join(values) for name, values in found.items()}
+
+
+def route_of(verb: str, path: str) -> tuple[Route, bytes]:
+    """And the key that the path names."""
+    key, keys_at = b"", KEY.removesuffix("{key}")
+    if path.startswith(keys_at) and path != keys_at:
+        path, key = KEY, unquote_to_bytes(path.removeprefix(keys_at))
+    routes = {route.verb: route for route in ROUTES if route.path == (path.rstrip("/") or "/")}
+    if not routes:
+        raise Problem(
+            Refused("not_found", f"there is nothing at {path[:100]}", "/openapi.json lists what is")
+        )
+    if (route := routes.get("GET" if verb == "HEAD" else verb)) is None:
+        allowed = ", ".join([*routes, "HEAD"])
+        refused = Refused("invalid", f"{path} takes {allowed}")
+        raise Problem(refused, HTTPStatus.METHOD_NOT_ALLOWED, {"allow": allowed})
+    return route, key
+
+
+def check_sender(setup: Setup, headers: dict[str, str]) -> None:
+    if not setup.is_meant(host := headers.get("host", "localhost")):
+        hint = "ask for its address, or start it with --http-host NAME"
+        refused = Refused("not_allowed", f"this daemon does not go by the name {host[:100]}", hint)
+        raise Problem(refused, HTTPStatus.MISDIRECTED_REQUEST)
+    if not setup.lets_in(headers.get("authorization", "")):
+        hint = "send that of --http-token-file: Authorization: Bearer TOKEN"
+        refused = Refused("not_allowed", "the token is missing or wrong", hint)
+        raise Problem(refused, HTTPStatus.UNAUTHORIZED, {"www-authenticate": 'Basic realm="peernode"'})
+
+
+def query_of(route: Route, query: str) -> dict[str, bytes]:
+    """A misspelt `ttl` must not store a key for ever. Routes without any take what scrapers and probes add."""
+    pairs = parse_qsl(query, keep_blank_values=True, encoding="latin-1")
+    for name, _ in pairs:
+        if name not in route.query and route.query:
+            raise invalid(f"there is no parameter {name[:100]!r}", f"there are: {', '.join(route.query)}")
+    return {name: value.encode("latin-1") for name, value in pairs if name in route.query}

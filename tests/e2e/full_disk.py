@@ -1,0 +1,40 @@
+"""A disk that is small enough to be filled."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from peernode.client import Client, PeernodeError
+
+
+@contextmanager
+def small_disk(folder: Path) -> Iterator[None]:
+    """A file system of 2 MiB in the place of the folder."""
+    folder.mkdir(parents=True)
+    options = ["-t", "tmpfs", "-o", "size=2m,mode=0700", "tmpfs", str(folder)]
+    mounted = subprocess.run(["mount", *options], capture_output=True, text=True, check=False)
+    if mounted.returncode != 0:
+        pytest.skip(f"a small file system cannot be mounted: {mounted.stderr.strip()}")
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", str(folder)], check=True)
+
+
+def fill(client: Client) -> dict[bytes, bytes]:
+    """Write until nothing fits any more: the writes that were acknowledged."""
+    stored: dict[bytes, bytes] = {}
+    for number in range(1000):
+        key, value = f"fill/{number}".encode(), bytes([number % 256]) * 8000
+        try:
+            client.put(key, value)
+        except PeernodeError as error:
+            assert error.code == "storage_full"
+            return stored
+        stored[key] = value
+    raise AssertionError("the disk did not fill up")

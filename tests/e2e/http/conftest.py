@@ -1,0 +1,24 @@
+"""One cluster for the tests of a file that break nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from ..daemons import daemons_in
+from .web import Web
+
+
+@pytest.fixture(scope="module")
+def webs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Web, Web]]:
+    with daemons_in(tmp_path_factory.mktemp("http")) as daemons:
+        first = Web(daemons("a")).start()
+        second = Web(daemons("b")).start("--seed", first.daemon.address)
+        daemons.meet()
+        yield first, second
+
+
+@pytest.fixture
+def web(webs: tuple[Web, Web]) -> Web:
+    return webs[0]

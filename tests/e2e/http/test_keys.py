@@ -1,0 +1,175 @@
+"""Keys as resources, and their changes and events as streams."""
+
+from __future__ import annotations
+
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+from pathlib import Path
+from urllib.parse import quote
+
+import pytest
+
+from peernode.limits import HTTP_STREAMS_MAX
+
+from ...waiting import wait_until
+from .web import Web
+
+
+@pytest.mark.parametrize("key", [b"a/b", "größe ?#%+".encode(), b"\xff\x00", b"..", b"end/"])
+def test_a_key_is_the_same_as_for_other_clients(webs: tuple[Web, Web], key: bytes) -> None:
+    """Written by one node, and read by the other with the token: at once, and never as a page."""
+    path, value = f"/v1/kv/{quote(key, safe='')}", b"<script>alert(1)</script>\xff"
+    written = webs[0].ask("PUT", path, value, content_type="text/html")
+    found = webs[1].get(f"{path}?after={written.headers['peernode-token']}")
+
+    assert (found.body, found.headers["etag"]) == (value, f'"{written.json["version"]}"')
+    assert found.headers["content-type"] == "application/octet-stream"
+    assert found.headers["x-content-type-options"] == "nosniff"
+    with webs[1].daemon.connect() as node:
+        assert node.get(key).value == value
+    assert [webs[1].ask(verb, path).status for verb in ("DELETE", "GET", "DELETE")] == [200, 404, 404]
+
+
+@pytest.mark.parametrize("keyspace", ["default", "voted"])
+def test_conditions_hold(web: Web, keyspace: str) -> None:
+    """If-Match and If-None-Match, also where voters decide."""
+    with web.daemon.connect() as node:
+        node.create_keyspace("voted", policy="coordinated")
+    path = f"/v1/kv/conditional?keyspace={keyspace}"
+    assert web.ask("PUT", path, b"0", if_match="*").status == 412
+    old = web.ask("PUT", path, b"1", if_none_match="*").headers["etag"]
+    new = web.ask("PUT", path, b"2", if_match=f'"other", {old}').headers["etag"]
+
+    for condition in ({"if_none_match": "*"}, {"if_match": old}, {"if_match": f"W/{new}"}, {"if_match": ""}):
+        assert web.ask("PUT", path, b"3", **condition).status == 412, condition
+    assert web.ask("DELETE", path, if_match=old).status == 412
+    assert web.get(path, if_none_match=old).body == b"2"
+    assert web.get(path, if_none_match=f"{old}, W/{new}").status == 304
+    assert web.ask("DELETE", path, if_match=new).status == 200
+
+
+def test_no_update_is_lost_with_if_match(web: Web) -> None:
+    """Four clients add one each, ten times, and try again where another was faster."""
+    web.ask("PUT", "/v1/kv/sum", b"0")
+
+    def add_one() -> bool:
+        found = web.get("/v1/kv/sum")
+        return (
+            web.ask("PUT", "/v1/kv/sum", b"%d" % (int(found.body) + 1), if_match=found.headers["etag"]).status
+            == 200
+        )
+
+    with ThreadPoolExecutor(4) as threads:
+        list(threads.map(lambda _: wait_until(add_one, 30), range(40)))
+    assert web.get("/v1/kv/sum").body == b"40"
+
+
+def test_a_counter_that_has_counted_is_modified(web: Web) -> None:
+    """A cache that asks again gets the new count."""
+    with web.daemon.connect() as node:
+        node.incr("hits")
+        etag = web.get("/v1/kv/hits").headers["etag"]
+        node.incr("hits")
+    assert web.get("/v1/kv/hits", if_none_match=etag).body == b"2"
+
+
+@pytest.mark.parametrize(("ttl", "seconds"), [("30", 30), ("5m", 300), ("1.5+hours", 5400)])
+def test_a_ttl_is_read_as_in_the_shell(web: Web, ttl: str, seconds: int) -> None:
+    """A bare number is seconds."""
+    web.ask("PUT", f"/v1/kv/brief?ttl={ttl}", b"")
+    assert seconds - 20 < int(web.get("/v1/kv/brief").headers["peernode-expires-in-ms"]) / 1000 <= seconds
+
+
+def test_pages_have_each_key_once(web: Web) -> None:
+    """What is no UTF-8 comes in base64, as in the shell."""
+    keys = [f"page/{number:02}" for number in range(25)]
+    with web.daemon.connect() as node:
+        node.put_many((key, b"\xff") for key in keys)
+    found, after = [], ""
+    while after is not None:
+        page = web.get(f"/v1/kv?prefix=page/&limit=10&after={after}").json
+        found, after = found + page["items"], page["next"]
+
+    assert [(item["key"], item["value_b64"]) for item in found] == [(key, "/w==") for key in keys]
+
+
+def test_one_connection_takes_many_requests(web: Web) -> None:
+    """Also after an answer without a body, and after a refusal."""
+    with closing(HTTPConnection("127.0.0.1", web.port, timeout=20)) as connection:
+        connection.connect()
+        sock, answers = connection.sock, []
+        for verb, body in (("GET", None), ("PUT", iter([b"in ", b"chunks"])), ("HEAD", None), ("GET", None)):
+            connection.request(verb, "/v1/kv/kept", body)
+            answers.append((connection.getresponse().read()[-9:], connection.sock is sock))
+
+    assert answers[2:] == [(b"", True), (b"in chunks", True)]
+
+
+def test_a_watch_goes_on_at_another_node(webs: tuple[Web, Web]) -> None:
+    """Behind its last id: what was written and deleted meanwhile comes, and nothing comes twice."""
+    with webs[0].daemon.connect() as node:
+        node.put("w/old", "1")
+        with webs[0].stream("/v1/watch?prefix=w/") as stream:
+            first = stream.next()
+            node.put("w/live", "two\n\nlines")
+            second = stream.next()
+        node.delete("w/old")
+        with webs[1].stream("/v1/watch?prefix=w/", last_event_id=stream.last_id) as stream:
+            third = stream.next()
+
+    assert [(kind, told["key"], told.get("value")) for kind, told in (first, second, third)] == [
+        ("put", "w/old", "1"),
+        ("put", "w/live", "two\n\nlines"),
+        ("delete", "w/old", None),
+    ]
+
+
+def test_events_go_on_at_another_node(webs: tuple[Web, Web]) -> None:
+    """Also for a reader that was gone before its first event."""
+    with webs[0].daemon.connect() as node:
+        node.publish("news", "before")
+        with webs[0].stream("/v1/events?pattern=news") as stream:
+            pass
+        heard = []
+        for web, data in zip((*webs, webs[0]), ("one", "two", "three"), strict=True):
+            node.publish("news", data)
+            with web.stream("/v1/events?pattern=news", last_event_id=stream.last_id) as stream:
+                heard.append(stream.next()[1]["data"])
+
+    assert heard == ["one", "two", "three"]
+
+
+def resident_mb(web: Web) -> float:
+    return int(Path(f"/proc/{web.daemon.pid}/statm").read_text().split()[1]) * 4096 / 1e6
+
+
+def test_readers_that_do_not_read_cost_no_memory(web: Web) -> None:
+    """100 have nothing to hear, and 10 leave 10 MB unread each. Then these get the last value."""
+
+    def write_much(node) -> None:
+        for number in range(100):
+            node.put("much", f"{number:05}" * 20_000)
+
+    with web.daemon.connect() as node, ExitStack() as streams:
+        streams.enter_context(web.stream("/v1/watch?prefix=much"))  # the last changes are kept once, for all
+        write_much(node)
+        before_mb = resident_mb(web)
+        for _ in range(100):
+            streams.enter_context(web.stream("/v1/events?pattern=nothing"))
+        slow = [streams.enter_context(web.stream("/v1/watch?prefix=much")) for _ in range(10)]
+        write_much(node)
+        node.put("much", "last")
+
+        assert resident_mb(web) < before_mb + 20
+        for stream in slow:
+            wait_until(lambda it=stream: it.next()[1]["value"] == "last", 60)
+
+
+def test_streams_leave_room_for_probes(web: Web) -> None:
+    """And the place of a reader that has hung up is free at once."""
+    with ExitStack() as streams:
+        for _ in range(HTTP_STREAMS_MAX):
+            streams.enter_context(web.stream("/v1/events?pattern=nothing"))
+        assert (web.get("/v1/events").status, web.get("/livez").status) == (429, 200)
+    wait_until(lambda: web.ask("HEAD", "/v1/events").status == 200, 5)

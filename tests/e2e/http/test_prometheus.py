@@ -1,0 +1,143 @@
+"""A real Prometheus with the files of docs/monitoring/, in which only the times are shorter."""
+
+from __future__ import annotations
+
+import json
+import re
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+
+from ...waiting import wait_until
+from ..daemons import Daemons, cut
+from ..full_disk import fill, small_disk
+from ..wrong_clock import Clock
+from .web import Web
+
+DOCS = Path(__file__).parents[3] / "docs"
+FILES = DOCS / "monitoring"
+pytestmark = pytest.mark.skipif(
+    not (shutil.which("prometheus") and shutil.which("promtool")), reason="there is no Prometheus here"
+)
+
+
+@contextmanager
+def prometheus(folder: Path, first: Web) -> Iterator[Callable[[str], list[Any]]]:
+    """Yields a function that returns the series of an expression."""
+    rules = re.sub(r"for: \w+", "for: 0s", (FILES / "alerts.yml").read_text()).replace("[5m]", "[2s]")
+    config = (FILES / "prometheus.yml").read_text().replace("15s", "300ms").replace(":7750", f":{first.port}")
+    (folder / "alerts.yml").write_text(rules)
+    (folder / "prometheus.yml").write_text(config)
+    web = Web(first.daemon)
+    options = [f"--config.file={folder}/prometheus.yml", f"--storage.tsdb.path={folder}/series"]
+
+    def query(expression: str) -> list[Any]:
+        with suppress(ConnectionError):
+            if (found := web.get(f"/api/v1/query?query={quote(expression)}")).status != 503:
+                return found.json["data"]["result"]
+        return []
+
+    with (folder / "prometheus.log").open("w") as log:
+        server = subprocess.Popen(
+            ["prometheus", *options, f"--web.listen-address=127.0.0.1:{web.port}"], stderr=log
+        )
+    try:
+        yield query
+    finally:
+        server.kill()
+        server.wait()
+
+
+@pytest.mark.timeout(180)
+def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> None:
+    """Three nodes are found by one. Each panel of the dashboard has something to show."""
+    a, b, c = (Web(daemons(name)) for name in "abc")
+    clock, fired = Clock(tmp_path, "b", 0), set()
+    cut(a.daemon)
+    a.start()
+    with small_disk(c.daemon.folder), prometheus(tmp_path, a) as query, a.daemon.connect() as node:
+
+        def fires(alert: str, at: str) -> None:
+            wait_until(
+                lambda: query(f'ALERTS{{alertname="{alert}",node="{at}",alertstate="firing"}}'), 30, alert
+            )
+            fired.add(alert)
+
+        try:
+            b.start("--seed", a.daemon.address, prefix=clock.prefix)
+            c.start("--seed", a.daemon.address)
+            daemons.meet()
+            node.create_keyspace("voted", policy="coordinated", voters=["a", "b", "c"])
+            wait_until(
+                lambda: len(query("peernode_keyspace_failure_tolerance == 1")) == 3, 60, "three targets"
+            )
+            for panel in json.loads((FILES / "grafana.json").read_text())["panels"]:
+                wait_until(lambda it=panel: query(it["targets"][0]["expr"]), 20, panel["title"])
+            wait_until(lambda: not query("ALERTS"), 20, "no alert")
+
+            cut(a.daemon, b.daemon, c.daemon)
+            fires("PeernodeIsolated", "a")
+            assert (a.get("/livez").status, a.get("/readyz").status) == (200, 200)
+            cut(a.daemon)
+            wait_until(lambda: not query("ALERTS"), 60, "no alert again")
+
+            clock.set(600)
+            fires("PeernodeClockSuspect", "b")
+            with c.daemon.connect() as on_c:
+                fill(on_c)
+            node.put_many((f"more/{number}", "v" * 8000) for number in range(50))
+            fires("PeernodeDiskFull", "c")
+            fires("PeernodeBehind", "c")
+            assert (c.get("/livez").status, c.get("/readyz").status) == (200, 503)
+        finally:
+            if c.daemon.process is not None:
+                c.daemon.kill()
+        fires("PeernodeMemberDead", "a")
+        fires("PeernodeNoFailureTolerance", "a")
+
+    assert fired == set(re.findall(r"alert: (\w+)", (FILES / "alerts.yml").read_text()))
+
+
+def test_a_disk_that_fills_up_is_told_a_day_before(tmp_path: Path) -> None:
+    """Of two that lose 1 GB an hour, the one with 20 left."""
+    series = [
+        {"series": f'peernode_disk_free_bytes{{instance="{name}"}}', "values": f"{gb}e9-17e6x130"}
+        for name, gb in (("small", 20), ("large", 40))
+    ]
+    labels = 'ALERTS{alertname="PeernodeDiskFull",alertstate="firing",instance="small",severity="critical"}'
+    expected = {"expr": "ALERTS", "eval_time": "2h", "exp_samples": [{"labels": labels, "value": 1}]}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [expected]}
+    (tmp_path / "test.yml").write_text(
+        json.dumps({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]})
+    )
+
+    subprocess.run(["promtool", "test", "rules", tmp_path / "test.yml"], check=True)
+
+
+def test_metrics_are_clean_true_and_told(web: Web) -> None:
+    """For promtool; for three reads, of which the socket has two ready; and in the guide."""
+    with web.daemon.connect() as node:
+        node.put("k", "v")
+        node.publish("news", "")
+        assert [node.get("k").value for _ in range(3)] == [b"v"] * 3
+    web.get("/v1/kv/none")
+    text = wait_until(lambda: "tombstones" in (found := web.get("/metrics").body.decode()) and found)
+
+    subprocess.run(["promtool", "check", "metrics"], input=text, text=True, check=True)
+    for line in (
+        'requests_total{code="ok",method="kv.get"} 3.0',
+        'requests_total{code="not_found",method="kv.get"} 1.0',
+        'request_duration_seconds_count{method="kv.get"} 4.0',
+        'members{state="alive"} 2.0',
+        "keys 1.0",
+    ):
+        assert f"\npeernode_{line}\n" in text
+    told = (DOCS / "http.md").read_text().partition("## Metrics")[2].partition("\n## ")[0]
+    rows = "".join(re.findall(r"(?m)^\| (`.*?) \|", told))
+    assert set(re.findall(r"`(\w+)`", rows)) == set(re.findall(r"# TYPE peernode_(\w+)", text))
