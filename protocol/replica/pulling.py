@@ -51,7 +51,7 @@ class Pulling(msgspec.Struct):
     asked: int = 0
     """The last chunk that may come."""
     ahead: int = 0
-    """How many more than the next one are asked for, so that the peer reads while this node merges."""
+    """How many more than the next one a joiner asks for, so that its peer reads while it merges."""
     staged: list[CommitNumber] = []
     """The commits of the last chunks, until they are durable."""
     staged_max: int = SYNC_STAGED_MAX

@@ -457,11 +457,12 @@ class Sync(Part):
         above = self._above if ask.audits else EVERYTHING if ask.compares else 0
         pulling = self._pulling = Pulling(ask.link, node, self._sessions, now_s, now_s, above)
         established = self._established[ask.link]
-        pulling.run, pulling.ahead = established.run, int(established.version >= AHEAD_SINCE)
+        pulling.run = established.run
         pulling.asked_s = pulling.heard_s = turn.now.steady_s
         pulling.anew = self.late.written_anew
         if self._replica.blank is not None:
             pulling.staged_max = FIRST_SYNC_STAGED_MAX
+            pulling.ahead = int(established.version >= AHEAD_SINCE)
         pulling.started_at, pulling.compares = self._vector_for(ask), ask.compares
         if not (ask.named or above):
             pulling.folds = frozenset(filter(is_fold, pulling.started_at))

@@ -102,7 +102,7 @@ def test_a_reader_gets_the_cut_in_chunks_it_asks_for() -> None:
     (one,) = payloads(rig.receive(B, B.says(pull(9))), Chunk)
     rig.handle(Put(None, "default", b"later", b""))
     rig.commit()
-    assert payloads(rig.receive(B, B.says(More(9, 0)), B.says(More(9, 2)), B.says(More(8, 1))), Chunk) == []
+    assert payloads(rig.receive(B, B.says(More(9, 0)), B.says(More(9, 3)), B.says(More(8, 1))), Chunk) == []
     (two,) = payloads(rig.receive(B, B.says(More(9, 1))), Chunk)
     assert isinstance(one, Chunk) and isinstance(two, Chunk)
     keys = [[row.key for group in chunk.groups for row in group.rows] for chunk in (one, two)]
@@ -115,6 +115,20 @@ def test_a_reader_gets_the_cut_in_chunks_it_asks_for() -> None:
         False,
     )
     assert (two.index, two.lineage, two.cut, two.position, two.last) == (1, 1, None, None, True)
+
+
+def test_a_joiner_may_ask_for_one_chunk_more() -> None:
+    """Both come, and each further question brings one."""
+    rig = Rig(sync_rows_max=1).start()
+    rig.join(B)
+    for n in range(6):
+        rig.handle(Put(None, "default", b"%d" % n, b""))
+    rig.commit()
+    asked = [pull(9), More(9, 2), More(9, 3), More(9, 3)]
+
+    came = [[chunk.index for chunk in payloads(rig.receive(B, B.says(it)), Chunk)] for it in asked]
+
+    assert came == [[0], [1, 2], [3], []]
 
 
 def test_a_peer_that_asks_for_late_stamps_gets_them_again() -> None:

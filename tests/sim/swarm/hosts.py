@@ -6,6 +6,7 @@ from collections import deque
 from dataclasses import dataclass, field, replace
 from itertools import count
 
+from peernode.protocol.clock import JUMP_HOLD_S
 from peernode.protocol.config import Config
 from peernode.protocol.effects import Stage
 from peernode.protocol.inputs import Event
@@ -166,5 +167,7 @@ def folding_plan(seed: int) -> Plan:
 
 
 def wrong_clock_plan(seed: int) -> Plan:
-    """The same sizes, one clock that is far off."""
-    return Plan(nodes=2 + seed % 4, quiet_s=40, restore_every_s=1e9, jump_ms=1000, wrong_clock_ms=900_000)
+    """The same sizes, one clock that is far off. Of two nodes none erases until a clock that was set is believed."""
+    nodes = 2 + seed % 4
+    quiet_s = JUMP_HOLD_S + 10 if nodes == 2 else 40
+    return Plan(nodes=nodes, quiet_s=quiet_s, restore_every_s=1e9, jump_ms=1000, wrong_clock_ms=900_000)
