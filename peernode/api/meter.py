@@ -7,6 +7,7 @@ from collections import Counter, defaultdict
 from time import perf_counter
 from typing import Any
 
+from peernode.protocol.effects import Entry, Stage
 from peernode.protocol.errors import Refused
 
 from ..engine.runtime import Runtime
@@ -36,7 +37,10 @@ class Meter:
         self.durations: defaultdict[str, Durations] = defaultdict(Durations)
         self.commits = Durations()
         self.member_changes: Counter[str] = Counter()
-        runtime.on_stored.append(lambda _: self.commits.add(runtime.disk.last_sync_s))
+        self.entries = 0
+        """That were stored, whoever wrote them."""
+        self._disk = runtime.disk
+        runtime.on_stored.append(self._stored)
         runtime.on_member_changed.append(lambda change: self.member_changes.update([change.state]))
 
     def timed(self, method: str, answer: Answer[Any]) -> Answer[Any]:
@@ -54,3 +58,7 @@ class Meter:
         """With an answer that was ready, which takes less than a look at the clock is worth."""
         self.requests[method, OK] += 1
         self.durations[method].counts[0] += 1
+
+    def _stored(self, stages: tuple[Stage, ...]) -> None:
+        self.commits.add(self._disk.last_sync_s)
+        self.entries += sum(type(row) is Entry for stage in stages for row in stage.rows)

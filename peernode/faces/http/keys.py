@@ -1,4 +1,4 @@
-"""/v1/kv: a key is a resource, its value the body, its version the ETag (RFC 9110, 13)."""
+"""/v1/kv and /v1/conflicts: a key is a resource, its value the body, its version the ETag (RFC 9110, 13)."""
 
 from __future__ import annotations
 
@@ -50,6 +50,19 @@ async def delete(api: Api, request: Request) -> Response:
     if not deleted["deleted"]:
         raise Problem(not_found(request.key))
     return Response(as_document(deleted), headers={"peernode-token": deleted["token"]})
+
+
+async def conflicts(api: Api, request: Request) -> Response:
+    """A page of the keys that were written on several nodes at once, each with its versions."""
+    return Response(as_document(await ask(api, "kv.conflicts", params_of(request, "kv.conflicts"))))
+
+
+async def resolve(api: Api, request: Request) -> Response:
+    """Settle one: `take` one of its versions, or else the body."""
+    params = params_of(request, "kv.resolve") | {"key": request.key}
+    if request.body:
+        params["value"] = request.body
+    return Response(as_document(await ask(api, "kv.resolve", params)))
 
 
 async def read(api: Api, key: bytes, params: dict[str, Any]) -> Any:

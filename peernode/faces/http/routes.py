@@ -11,10 +11,10 @@ from ...api.api import Api
 from ...version import VERSION
 from ..methods import METHODS
 from ..params import plain_fields
-from . import keys, metrics, node, streams
+from . import dashboard, keys, metrics, node, streams
 from .messages import BYTES, EVENTS, JSON, PROBLEM, TEXT, Request, Response, as_document
 
-KEY = "/v1/kv/{key}"
+KEY = "{key}"
 
 
 class Route(NamedTuple):
@@ -36,6 +36,10 @@ async def openapi(api: Api, request: Request) -> Response:
 
 WRITING = ("keyspace", "acks", "acks_wait_ms", "after")
 ROUTES = (
+    Route("GET", "/", dashboard.page, dashboard.HTML),
+    Route("GET", "/page.css", dashboard.style, dashboard.CSS),
+    Route("GET", "/page.js", dashboard.script, dashboard.SCRIPT),
+    Route("GET", "/v1/overview", dashboard.overview),
     Route("GET", "/livez", node.livez, TEXT, is_probe=True),
     Route("GET", "/readyz", node.readyz, TEXT, is_probe=True),
     Route("GET", "/metrics", metrics.metrics, TEXT),
@@ -45,9 +49,13 @@ ROUTES = (
     Route("GET", "/v1/members", node.members),
     Route("GET", "/v1/sd/prometheus", node.targets),
     Route("GET", "/v1/kv", keys.list_keys, JSON, "kv.scan", ("keyspace", "prefix", "after", "limit")),
-    Route("GET", KEY, keys.get, BYTES, "kv.get", ("keyspace", "level", "max_lag_ms", "after")),
-    Route("PUT", KEY, keys.put, JSON, "kv.put", ("ttl", *WRITING)),
-    Route("DELETE", KEY, keys.delete, JSON, "kv.delete", WRITING),
+    Route("GET", "/v1/kv/{key}", keys.get, BYTES, "kv.get", ("keyspace", "level", "max_lag_ms", "after")),
+    Route("PUT", "/v1/kv/{key}", keys.put, JSON, "kv.put", ("ttl", *WRITING)),
+    Route("DELETE", "/v1/kv/{key}", keys.delete, JSON, "kv.delete", WRITING),
+    Route(
+        "GET", "/v1/conflicts", keys.conflicts, JSON, "kv.conflicts", ("keyspace", "prefix", "after", "limit")
+    ),
+    Route("PUT", "/v1/conflicts/{key}", keys.resolve, JSON, "kv.resolve", ("keyspace", "take", "context")),
     Route(
         "GET", "/v1/watch", streams.watch, EVENTS, "kv.watch", ("keyspace", "prefix", "changes_only", "from")
     ),
@@ -73,7 +81,7 @@ def operation(route: Route) -> dict[str, Any]:
     return {
         "operationId": route.answer.__name__,
         "summary": " ".join((route.answer.__doc__ or "").split()),
-        "parameters": [key, *query] if route.path == KEY else query,
+        "parameters": [key, *query] if route.path.endswith(KEY) else query,
         **({"requestBody": {"content": {BYTES: {}}}} if route.verb == "PUT" else {}),
         "responses": {
             "200": {"description": "Done.", "content": {route.media: {}}},

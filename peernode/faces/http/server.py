@@ -73,16 +73,17 @@ def headers_of(head: h11.Request) -> dict[str, str]:
 
 def route_of(verb: str, path: str) -> tuple[Route, bytes]:
     """And the key that the path names."""
-    key, keys_at = b"", KEY.removesuffix("{key}")
-    if path.startswith(keys_at) and path != keys_at:
-        path, key = KEY, unquote_to_bytes(path.removeprefix(keys_at))
+    key = b""
+    for begin in {route.path.removesuffix(KEY) for route in ROUTES if route.path.endswith(KEY)}:
+        if path.startswith(begin) and path != begin:
+            path, key = begin + KEY, unquote_to_bytes(path.removeprefix(begin))
     routes = {route.verb: route for route in ROUTES if route.path == (path.rstrip("/") or "/")}
     if not routes:
         raise Problem(
             Refused("not_found", f"there is nothing at {path[:100]}", "/openapi.json lists what is")
         )
     if (route := routes.get("GET" if verb == "HEAD" else verb)) is None:
-        allowed = ", ".join([*routes, "HEAD"])
+        allowed = ", ".join([*routes, "HEAD"] if "GET" in routes else routes)
         refused = Refused("invalid", f"{path} takes {allowed}")
         raise Problem(refused, HTTPStatus.METHOD_NOT_ALLOWED, {"allow": allowed})
     return route, key

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-import shutil
 import subprocess
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -17,14 +16,18 @@ import pytest
 from ...waiting import wait_until
 from ..daemons import Daemons, cut
 from ..full_disk import fill, small_disk
+from ..redis.servers import need
 from ..wrong_clock import Clock
 from .web import Web
 
 DOCS = Path(__file__).parents[3] / "docs"
 FILES = DOCS / "monitoring"
-pytestmark = pytest.mark.skipif(
-    not (shutil.which("prometheus") and shutil.which("promtool")), reason="there is no Prometheus here"
-)
+
+
+@pytest.fixture(autouse=True)
+def programs() -> None:
+    need("prometheus", "prometheus")
+    need("promtool", "prometheus")
 
 
 @contextmanager

@@ -22,11 +22,11 @@ def free_port() -> int:
         return int(probe.getsockname()[1])
 
 
-def need(program: str) -> str:
-    """The path of a program from Debian's packages redis and redis-tools. CI has them."""
+def need(program: str, package: str = "redis") -> str:
+    """The path of a program from a package of Debian. CI has them."""
     found = shutil.which(program)
     if found is None and not os.environ.get("CI"):
-        pytest.skip(f"{program} is not installed: apt-get install redis")
+        pytest.skip(f"{program} is not installed: apt-get install {package}")
     assert found is not None, f"{program} is missing"
     return found
 

@@ -1,0 +1,52 @@
+"""The dashboard: the files of page/, and all that it shows of a node in one answer."""
+
+from __future__ import annotations
+
+from functools import cache
+from importlib.resources import files
+
+from ...api.api import Api
+from .asking import ask
+from .messages import Request, Response, as_document
+
+HTML, CSS, SCRIPT = (f"text/{kind}; charset=utf-8" for kind in ("html", "css", "javascript"))
+POLICY = (
+    "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
+    "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
+)
+"""With the last one no text can become markup, not even by a mistake of the page."""
+PARTS = {"status": "node.status", "health": "node.health", "members": "members.list", "sync": "sync.status"}
+
+
+async def page(api: Api, request: Request) -> Response:
+    """The dashboard."""
+    return Response(content("index.html"), HTML, headers={"content-security-policy": POLICY})
+
+
+async def style(api: Api, request: Request) -> Response:
+    """Its style."""
+    return Response(content("page.css"), CSS)
+
+
+async def script(api: Api, request: Request) -> Response:
+    """Its script."""
+    return Response(content("page.js"), SCRIPT)
+
+
+async def overview(api: Api, request: Request) -> Response:
+    """What it shows: `status`, `health`, `members`, `sync`, the names of `keyspaces`, and `counts` for rates."""
+    assert api.meter is not None
+    found = {name: await ask(api, method, {}) for name, method in PARTS.items()}
+    keyspaces = (*api.node.keyspaces(), *api.node.keyspaces_in_use(api.now()))
+    traffic = api.runtime.traffic
+    counts = {
+        "entries": api.meter.entries,
+        "events": api.node.event_counts[0],
+        "bytes": traffic.sent + traffic.received,
+    }
+    return Response(as_document(found | {"keyspaces": [it.name for it in keyspaces], "counts": counts}))
+
+
+@cache
+def content(name: str) -> bytes:
+    return files(__package__).joinpath("page", name).read_bytes()

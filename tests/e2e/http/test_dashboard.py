@@ -1,0 +1,74 @@
+"""The dashboard in a real browser."""
+
+from __future__ import annotations
+
+import pytest
+
+from ...waiting import wait_until
+from ..daemons import Daemons, cut
+from ..redis.packages.installed import INSTALL_S_MAX
+from .browser import Browser, browser_at, write_at_once
+from .web import Web
+
+MARKUP = '<img src=x onerror="alert(1)">/</script>&amp;'
+
+
+def check_looks(browser: Browser) -> None:
+    """Light on a desk, dark on a narrow phone."""
+    for scheme, width in (("dark", 320), ("light", 1200)):
+        browser(f"page.emulateMedia({{colorScheme: '{scheme}'}})")
+        browser(f"page.setViewportSize({{width: {width}, height: 800}})")
+        assert browser("violations()") == []
+        assert browser("page.evaluate('document.documentElement.scrollWidth')") == width
+
+
+@pytest.mark.timeout(INSTALL_S_MAX + 120)
+def test_a_visit(daemons: Daemons) -> None:
+    """Markup stays text, a conflict is settled by keyboard, a death is shown, and so is a restart."""
+    web, b = Web(daemons("a")), daemons("b")
+    a = web.daemon
+    cut(a)
+    cut(b)
+    web.start()
+    b.start("--seed", a.address)
+    write_at_once(MARKUP, {a: "of a", b: MARKUP}, [a, b])
+    with browser_at(web.port) as browser:
+        with a.connect() as node:
+            node.put_many([(MARKUP, MARKUP + "long" * 100), (b"\xff", b"\x00\xfe")])
+            node.put_many((f"many/{number:02}", "v") for number in range(30))
+            browser.shows("#verdict", "All is well")
+            wait_until(
+                lambda: node.publish("news", MARKUP) and MARKUP in browser("page.innerText('#events')"), 20
+            )
+            browser.shows("#keys", MARKUP)
+            browser.shows("#conflicts pre", MARKUP)
+            assert browser("page.locator('img').count()") == 0
+            check_looks(browser)
+
+            browser("page.click('#next')")
+            browser.shows("#keys", "\\xff")
+            browser("page.fill('#prefix', 'many/07')")
+            wait_until(lambda: browser("page.locator('#keys code').allInnerTexts()") == ["many/07"])
+
+            def tab() -> str:
+                browser("page.keyboard.press('Tab')")
+                return browser("page.evaluate('document.activeElement.ariaLabel')") or ""
+
+            wait_until(lambda: " of b for " in tab())
+            browser("page.keyboard.press('Enter')")
+            browser.shows("#conflicts", "None")
+            assert node.get(MARKUP, keyspace="settings").value == MARKUP.encode()
+
+        b.kill()
+        browser.shows("#members .dead", "dead")
+        browser.shows("#troubles code", "peernode forget b")
+        check_looks(browser)
+        a.kill()
+        browser.shows("#link", "not connected")
+        web.start()
+        browser.shows("#link", "live")
+        with a.connect() as node:
+            wait_until(
+                lambda: node.publish("again", "") and "again" in browser("page.innerText('#events')"), 20
+            )
+        assert browser("errors") == []
