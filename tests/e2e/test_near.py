@@ -269,7 +269,7 @@ def test_a_daemon_of_an_earlier_release(daemons: Daemons) -> None:
 
 KNOWS_NO_TRACKING = """
 from peernode.api import kv, tracking
-from peernode.faces.socket import methods
+from peernode.faces import methods
 
 class KvGet(kv.Params, frozen=True):
     key: bytes

@@ -41,7 +41,7 @@ DONE = re.compile(r"\n?\x1e(\d+)\x1e\n")
 
 
 README, GUIDE, OPERATING, SOCKET = "README.md", "docs/guide.md", "docs/operating.md", "docs/socket.md"
-REDIS = "docs/redis.md"
+REDIS, HTTP = "docs/redis.md", "docs/http.md"
 GUIDE_PAGES = [
     f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / GUIDE).read_text(), re.M)
 ]
@@ -52,6 +52,7 @@ SECTIONS: dict[str, tuple[str | None, ...]] = {
     OPERATING: ("Other machines", "As a service", "Backup"),
     SOCKET: ("Python, with nothing but msgpack", "Node.js"),
     REDIS: ("Start",),
+    HTTP: ("Start",),
 }
 """What these tests run of each page."""
 AT_HOME = "export HOME=$PWD; unset PEERNODE_HOME XDG_STATE_HOME"
@@ -93,12 +94,15 @@ def test_guide(tmp_path: Path) -> None:
             shell.run("bin/peernode cluster down --purge")
 
 
-def test_redis(tmp_path: Path) -> None:
-    """redis-cli writes through one node, and reads through another."""
-    need("redis-cli")
+@pytest.mark.parametrize(
+    ("page", "client", "package"), [(REDIS, "redis-cli", "redis"), (HTTP, "curl", "curl")]
+)
+def test_other_clients(tmp_path: Path, page: str, client: str, package: str) -> None:
+    """redis-cli writes through one node, and reads through another. So does curl."""
+    need(client, package)
     with shell_in(tmp_path) as shell:
         try:
-            play(REDIS, "Start", shell, {})
+            play(page, "Start", shell, {})
         finally:
             shell.run("bin/peernode cluster down --purge")
 
