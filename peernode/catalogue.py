@@ -94,3 +94,6 @@ CATALOGUE = {
 }
 FOR_TESTS = {"faults.reload"}
 """Only a daemon with a fault point has them: see engine/faults.py."""
+
+REPORT_TOPIC = "peernode-report"
+"""A request to it is answered by each daemon itself: see api/report.py."""

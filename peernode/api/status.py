@@ -83,7 +83,12 @@ def clock_view(api: Api) -> Clock:
 
 
 def health(api: Api, _: NoParams, answer: Answer[Health]) -> None:
-    """Healthy means: writes work in every keyspace, no member is stalled, suspect or dead, and all hold the same."""
+    reasons = reasons_for_concern(api)
+    answer({"healthy": not reasons, "reasons": reasons})
+
+
+def reasons_for_concern(api: Api) -> list[str]:
+    """None where writes work in every keyspace, no member is stalled, suspect or dead, and all hold the same."""
     reasons = [
         f"{member.record.name} is {member.state}: {member.why}"
         for member in api.node.members.values()
@@ -110,7 +115,7 @@ def health(api: Api, _: NoParams, answer: Answer[Health]) -> None:
             f"the disk is slow: each write waits {api.runtime.disk.sync_s:.1f} s for it, in {api.data_dir}"
         )
     reasons += [f"{trouble}; when that is known: peernode health --seen" for trouble in troubles(api)]
-    answer({"healthy": not reasons, "reasons": reasons})
+    return reasons
 
 
 def skew_text(api: Api, skew: Skew) -> str:

@@ -6,18 +6,26 @@ import click
 
 from ..client.answers import Clock
 from .common import Context, client_command
+from .everybody import rows_of, show_health, show_status
 from .output import ago, one_line
+
+ALL = click.option("--all", "of_all", is_flag=True, help="Of each member, as it tells itself.")
 
 
 @client_command("status")
-def status(context: Context) -> None:
+@ALL
+def status(context: Context, of_all: bool) -> None:
     """This node in one view: who it is, what it holds, whom it sees.
 
     \b
     peernode status
     peernode status --json
+    peernode status --all
     """
     with context.connect() as node:
+        if of_all:
+            show_status(context.output, rows_of(node))
+            return
         found = node.status()
     if context.output.is_json:
         context.output.document(found)
@@ -73,7 +81,8 @@ def held_back_text(clock: Clock) -> str:
 
 @client_command("health")
 @click.option("--seen", is_flag=True, help="Tell no more of what this node's disk has lost until now.")
-def health(context: Context, seen: bool) -> int:
+@ALL
+def health(context: Context, seen: bool, of_all: bool) -> int:
     """Exit 0 when writes work and every member is well, else 8 and the reasons.
 
     \b
@@ -82,6 +91,9 @@ def health(context: Context, seen: bool) -> int:
     with context.connect() as node:
         for trouble in node.call("store.seen")["seen"] if seen else ():
             context.output.say(f"seen: {one_line(trouble)}")
+        if of_all:
+            show_health(context.output, rows := rows_of(node))
+            return 0 if all(row["healthy"] for row in rows) else 8
         found = node.health()
     if context.output.is_json:
         context.output.document(found)

@@ -19,7 +19,7 @@ from peernode.protocol.node import Node
 from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
 from peernode.protocol.types import NodeId
 
-from ..api import cache, event, members, watch
+from ..api import cache, event, members, report, watch
 from ..api.api import Api
 from ..api.meter import Meter
 from ..engine.checks import Checks
@@ -156,6 +156,7 @@ def start_tasks(
     nursery.start_soon(runtime.arrivals.serve)
     if setup.local is not None:
         api = open_api(runtime, setup)
+        report.follow(api)
         nursery.start_soon(cache.clean_up, api)
         nursery.start_soon(serve_clients, setup.local, api, runtime.log, setup.is_shared, setup.restore)
         if setup.redis is not None:

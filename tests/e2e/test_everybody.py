@@ -1,0 +1,42 @@
+"""`status --all` and `health --all`."""
+
+from __future__ import annotations
+
+import json
+
+from ..waiting import wait_until
+from .daemons import Daemons
+from .wrong_clock import Clock
+
+
+def test_one_node_tells_what_only_another_knows(daemons: Daemons) -> None:
+    """The clock of b is set, which a does not notice; then c dies, and keeps its row."""
+    clock = Clock(daemons.home, "b", 0)
+    a = daemons("a").start()
+    daemons("b").start("--seed", a.address, prefix=clock.prefix)
+    c = daemons("c").start("--seed", a.address)
+    daemons.meet()
+
+    def asked(*command: str) -> tuple[int, dict[str, dict]]:
+        done = daemons.command("--node", "a", *command, "--all", "--json")
+        return done.returncode, {row["name"]: row for row in json.loads(done.stdout)}
+
+    with a.connect() as node:
+        node.put("k", "v", acks=2)
+    wait_until(lambda: asked("health")[0] == 0, 30)
+    assert {name: row["keys"] for name, row in asked("status")[1].items()} == {"a": 1, "b": 1, "c": 1}
+
+    clock.set(600)
+    wait_until(lambda: "clock is off" in str(asked("health")[1]["b"]["reasons"]), 30)
+    assert (asked("health")[0], asked("status")[0], "clock" in str(asked("health")[1]["a"])) == (8, 0, False)
+
+    c.kill()
+    wait_until(lambda: a.state_of("c") == "dead")
+    table = daemons.command("--node", "a", "status", "--all").stdout.splitlines()
+    assert [line.split()[:2] for line in table] == [
+        ["NAME", "STATE"],
+        ["a", "alive"],
+        ["b", "alive"],
+        ["c", "dead"],
+    ]
+    assert "(and 1 more: health --all)" in table[2]
