@@ -225,7 +225,7 @@ STANDSTILL_S = 0.5
 """A process that has read no request for so long stood still: a client that hung up meanwhile has given up."""
 
 HTTP_CLIENTS_MAX = 512
-"""Connections of HTTP. Further ones are closed at once."""
+"""Connections of HTTP. For one more the oldest that asks nothing is closed; if there is none, the new one."""
 
 HTTP_STREAMS_MAX = 256
 """Those of them that are streams, which never end: the rest is left for probes and requests."""

@@ -39,7 +39,7 @@ def rows_of(node: Client) -> list[Row]:
 
 
 def row_of(member: Member, report: Row | None) -> Row:
-    why = SILENT if member["state"] == "alive" else f"it is {member['state']}: {member['why']}"
+    why = SILENT if member["state"] == "alive" else f"{member['name']} is {member['state']}: {member['why']}"
     told = report or dict.fromkeys(FIELDS) | {"version": member["version"], "reasons": [why]}
     return {
         "name": member["name"],

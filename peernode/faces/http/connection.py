@@ -38,6 +38,11 @@ class Connection:
         self._h11 = h11.Connection(h11.SERVER, max_incomplete_event_size=HTTP_HEAD_BYTES_MAX)
         self._is_head = False
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether no whole head of a request is here."""
+        return self._h11.their_state is h11.IDLE
+
     async def head(self) -> h11.Request:
         """The next request, without its body."""
         self._is_head = False

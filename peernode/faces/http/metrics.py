@@ -28,6 +28,7 @@ from .messages import Request, Response
 if TYPE_CHECKING:
     from ...client.answers import Status
 
+OPEN_METRICS = "application/openmetrics-text"
 Labels = TypeVar("Labels", bound=tuple[str, ...])
 """The values of the labels of one series."""
 
@@ -43,7 +44,8 @@ async def metrics(api: Api, request: Request) -> Response:
         of_store(api, status),
     )
     registry.register(Found([family for some in (*of_all, of_voting(api), of_use(api)) for family in some]))
-    encode, media = choose_encoder(request.headers.get("accept", ""))
+    # The library would copy a version that the client names into the type of the answer.
+    encode, media = choose_encoder(OPEN_METRICS if OPEN_METRICS in request.headers.get("accept", "") else "")
     return Response(encode(registry), media)
 
 

@@ -21,13 +21,18 @@ from .setup import Setup
 
 async def serve(setup: Setup, api: Api | None) -> None:
     """Serve until cancelled. `api` None: there is no node yet, and only the probes are answered."""
-    places = trio.CapacityLimiter(HTTP_CLIENTS_MAX)
+    scopes: dict[Connection, trio.CancelScope] = {}
 
     async def welcome(stream: trio.SocketStream) -> None:
-        if places.available_tokens:
-            async with places:
-                stream.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_SNDBUF, HTTP_SEND_BUFFER_BYTES)
-                await converse(setup, api, Connection(stream))
+        if len(scopes) >= HTTP_CLIENTS_MAX:  # those who ask nothing must not keep a probe out
+            if (idle := next((it for it in scopes if it.is_idle), None)) is None:
+                return
+            scopes.pop(idle).cancel()
+        stream.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_SNDBUF, HTTP_SEND_BUFFER_BYTES)
+        connection = Connection(stream)
+        with scopes.setdefault(connection, trio.CancelScope()):
+            await converse(setup, api, connection)
+        scopes.pop(connection, None)
 
     listener = trio.SocketListener(trio.socket.from_stdlib_socket(setup.listener.dup()))
     await trio.serve_listeners(welcome, [listener])

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from base64 import b64encode
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from random import Random
 from urllib.parse import quote
@@ -13,6 +13,7 @@ import pytest
 
 from peernode.faces.http.node import target_of
 from peernode.faces.http.routes import KEY, ROUTES
+from peernode.limits import HTTP_CLIENTS_MAX
 from peernode.protocol.limits import VALUE_BYTES_MAX
 
 from ...waiting import wait_until
@@ -66,16 +67,38 @@ def test_a_refusal_names_the_way_out(web: Web, verb: str, target: str, status: i
         (b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000000\r\n\r\n", 413),
         (b"GET / HTTP/1.1\r\nHost: localhost\r\nCookie: " + b"x" * 100_000, 431),
         (b"\x16\x03\x01\x02\x00", 400),
+        (b"PUT /v1/kv/k HTTP/1.1\r\nHost: localhost\r\nContent-Length: " + b"9" * 5000 + b"\r\n\r\n", 400),
+        (
+            b"GET /metrics HTTP/1.0\r\nAccept: application/openmetrics-text;version=1.0\xa0.0\r\n\r\n",
+            200,
+        ),
+        (b"GET /livez HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: h2c\r\n\r\n", 200),
         (b"GET /livez HTTP/1.0\r\n\r\n", 200),
         (b"PUT /v1/kv/k HTTP/1.1\r\nHost: [::1]:1\r\nContent-Length: 5\r\nExpect: 100-continue\r\n\r\n", 100),
     ],
-    ids=["a gigabyte", "endless headers", "https", "an old client", "one that asks first"],
+    ids=[
+        "a gigabyte",
+        "endless headers",
+        "https",
+        "an endless length",
+        "an odd format",
+        "one that wants HTTP/2",
+        "an old client",
+        "one that asks first",
+    ],
 )
 def test_the_answer_waits_for_no_more(web: Web, sent: bytes, status: int) -> None:
     """Nothing else is sent, and the connection stays open."""
     with web.connect() as sock:
         sock.sendall(sent)
         assert sock.recv(12) == b"HTTP/1.1 %d" % status
+
+
+def test_idle_connections_keep_nobody_out(web: Web) -> None:
+    """The oldest one gives way."""
+    with ExitStack() as socks:
+        oldest, *_ = (socks.enter_context(web.connect()) for _ in range(HTTP_CLIENTS_MAX + 10))
+        assert (web.get("/livez").status, oldest.recv(1)) == (200, b"")
 
 
 def test_a_body_without_a_length_is_bounded_too(web: Web) -> None:
