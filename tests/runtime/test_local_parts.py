@@ -133,7 +133,7 @@ def test_readiness_is_told_alike_on_every_system(
 def test_a_client_takes_little_memory(pair: tuple[socket.socket, socket.socket]) -> None:
     """A thousand may stay connected for weeks, and most ask for little at a time."""
     unused: Any = None
-    api = cast(Api, SimpleNamespace(runtime=SimpleNamespace(on_stored=[], on_decided=[])))
+    api = cast(Api, SimpleNamespace(meter=None, runtime=SimpleNamespace(on_stored=[], on_decided=[])))
     clients = Clients(unused, api, unused, unused)
     tracemalloc.start()
     client = Client(pair[0], clients)
@@ -157,7 +157,7 @@ async def subscribed(
     theirs.settimeout(10)
     subscriptions: dict[Subscription, None] = {}
     runtime = SimpleNamespace(faults=None, burst=nullcontext(), on_stored=[], on_decided=[])
-    api = cast(Api, SimpleNamespace(runtime=runtime, cache_subscriptions=subscriptions))
+    api = cast(Api, SimpleNamespace(meter=None, runtime=runtime, cache_subscriptions=subscriptions))
     unused: Any = None
     clients = Clients(unused, api, unused, unused)
     nursery.start_soon(clients.serve_waiting)

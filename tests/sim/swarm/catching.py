@@ -20,7 +20,7 @@ LIKELY = {
     "CutsAtTheEnd": 5,
     "LeavesTheDead": 36,
     "last_cover": 4,
-    "nothing_struck": 9,
+    "nothing_struck": 21,
     "runs_stay": 18,
     "PullsNothing": 5,
     "SeesNothingAcrossGaps": 5,

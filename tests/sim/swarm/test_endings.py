@@ -91,4 +91,4 @@ def test_a_wrong_rule_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> N
     check, wrong = (MARKERS | COUNTERS)[name]
     plan = ending_plan if name in MARKERS else counting_plan
     monkeypatch.setattr(*wrong)
-    assert_one_trips(name, check, range(20), lambda seed: Endings(seed, plan(seed)).run())
+    assert_one_trips(name, check, range(40), lambda seed: Endings(seed, plan(seed)).run())
