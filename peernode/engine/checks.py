@@ -9,6 +9,7 @@ from collections.abc import Callable
 from math import inf
 from pathlib import Path
 from sqlite3 import DatabaseError, OperationalError
+from typing import TypeGuard
 
 import trio
 
@@ -23,6 +24,11 @@ Finding = int | DamagedRow | DatabaseError
 
 LAST_ANSWERS_S = 0.3
 """How long those who have asked get to hear of damage, before the run ends."""
+
+
+def is_damage(found: Finding) -> TypeGuard[DamagedRow | DatabaseError]:
+    """An OperationalError says nothing of what is stored."""
+    return not isinstance(found, int | OperationalError)
 
 
 class Checks:
@@ -61,7 +67,7 @@ class Checks:
                 found = await self._check()
                 for hear in asking:
                     hear(found)
-                if not isinstance(found, int | OperationalError):  # that one says nothing of what is stored
+                if is_damage(found):
                     await trio.sleep(LAST_ANSWERS_S)
                     raise found
         finally:

@@ -30,6 +30,9 @@ class Losses:
             at = datetime.fromtimestamp(wall_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             self._keep((*self.told, f"{at}: {what}")[-LOSSES_MAX:])
 
+    def take_back(self, what: str) -> None:
+        self._keep(tuple(line for line in self.told if not line.endswith(f": {what}")))
+
     def seen(self) -> None:
         self._keep(())
 

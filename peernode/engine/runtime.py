@@ -57,7 +57,7 @@ from ..net.unanswered import Unanswered
 from ..store.committer import Broken, Committer, NotStored, Outcome, Stored
 from ..store.reader import Reader
 from .certificates import certify
-from .checks import Checks, Finding
+from .checks import Checks, Finding, is_damage
 from .dials import dial
 from .disk import Disk
 from .faults import FaultPoint
@@ -315,13 +315,17 @@ class Runtime:
     def _altered(self, altered: Altered) -> None:
         """The index may hide rows. If it does not, they are gone: damaged ones do not count either.
 
-        Peers notice that by comparing, and mend it.
+        Peers notice that by comparing, and mend it. Without any it is noted at once, as the tally is corrected
+        now: a run that ends before the check does would leave no trace of it.
         """
         gone = -altered.keys - len(self.damaged)
+        loss = f"{gone} keys are gone from the disk"
+        if gone > 0 and not self.folder.has_others:
+            self.losses.note(loss, self.world.now().wall_ms)
 
         def hear(found: Finding) -> None:
-            if isinstance(found, int) and gone > 0 and not self.folder.has_others:
-                self.losses.note(f"{gone} keys are gone from the disk", self.world.now().wall_ms)
+            if is_damage(found):  # the rebuild tells what it cannot save
+                self.losses.take_back(loss)
 
         if self.checks is not None:
             self.checks.ask(hear, is_fresh=True)

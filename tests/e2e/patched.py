@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import sys
 
 RUN = """
@@ -14,4 +15,14 @@ main(sys.argv[5:])
 
 def patched(code: str) -> tuple[str, ...]:
     """A prefix for `Daemon.start` and `Daemon.launch`: the code runs first, in the daemon's own process."""
-    return (sys.executable, "-P", "-c", code + RUN)
+    return (sys.executable, "-P", "-c", _read_first(code) + RUN)
+
+
+def _read_first(code: str) -> str:
+    """The same code, which fails where it replaces something that is not there: else it would change nothing."""
+    lines = []
+    for statement in ast.parse(code).body:
+        targets = statement.targets if isinstance(statement, ast.Assign) else []
+        lines += [ast.unparse(it) for it in targets if isinstance(it, ast.Attribute)]
+        lines.append(ast.unparse(statement))
+    return "\n".join(lines)

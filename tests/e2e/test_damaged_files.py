@@ -19,11 +19,13 @@ from .patched import patched
 from .test_altered import edit
 
 NOT_AT_START = "from peernode.engine import checks; checks.CHECK_AT_START_BYTES_MAX = 0\n"
-NOT_BY_ITSELF = """
-from peernode.engine import checks; checks.Checks.begin = lambda self: None
-from peernode.protocol.replica.replica import Replica; Replica.count_on = lambda self, turn: None
+ONLY_COUNTS = "from peernode.engine import checks; checks.Checks.begin = lambda self: None\n"
+NOT_BY_ITSELF = f"""{ONLY_COUNTS}
+from peernode.protocol.replica.tallying import Tallying; Tallying.count_on = lambda self, turn: None
 """
 """As where the damage comes while the daemon runs, and nothing has met it yet."""
+
+NEVER_CHECKS = "from peernode.engine import checks; checks.Checks.ask = lambda *_, **__: None"
 
 NO_ROOM = """
 from peernode.store import rebuild
@@ -99,6 +101,16 @@ def test_a_large_store_is_checked_while_it_serves(daemons: Daemons) -> None:
     wait_until(lambda: "and is rebuilt" in a.log.read_text() and listed(a) == HELD, 30)
 
 
+def test_keys_that_an_index_hid_are_no_loss(daemons: Daemons) -> None:
+    """The census misses them, and the check that follows finds out why."""
+    a = filled(daemons)
+    hide_keys(a)
+    a.launch(prefix=patched(ONLY_COUNTS))
+    wait_until(lambda: "and is rebuilt" in a.log.read_text() and listed(a) == HELD, 30)
+    with a.connect() as node:
+        assert ("store.altered" in a.log.read_text(), "are gone" in str(node.health())) == (True, False)
+
+
 @pytest.mark.parametrize("command", [("backup",), ("kv", "export")], ids=" ".join)
 def test_what_may_be_short_is_not_saved(daemons: Daemons, command: tuple[str, ...]) -> None:
     """There is no file, and the next attempt has everything."""
@@ -124,6 +136,18 @@ def test_rows_that_are_gone_are_told(daemons: Daemons) -> None:
     with a.start().connect() as node:
         wait_until(lambda: "7 keys are gone from the disk" in str(node.health()))
     assert daemons.command("backup", "-").returncode == 0
+
+
+def test_a_loss_is_told_though_the_run_ends_before_its_check(daemons: Daemons) -> None:
+    """The next run would find nothing amiss: the tally is right again."""
+    a = filled(daemons)
+    edit(a.folder / "store.sqlite", "DELETE FROM entry WHERE rowid <= 7")
+    with a.start(prefix=patched(NEVER_CHECKS)).connect() as node:
+        wait_until(lambda: "store.altered" in a.log.read_text())
+        node.put("stores", "the tally")
+    a.kill()
+    with a.start().connect() as node:
+        assert "7 keys are gone from the disk" in str(node.health())
 
 
 def test_keys_of_a_page_that_is_lost_are_not_taken_for_absent(daemons: Daemons) -> None:
