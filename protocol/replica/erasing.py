@@ -54,7 +54,8 @@ class Erasing(Part):
         # Where a clock was corrected backwards, what is written from now on may end before that time.
         self._replica.erased_ms = min(self._replica.erased_ms, self._replica.tally.swept_ms)
         if self._staged is None and not self._replica.is_behind and not self._older():
-            self._erase(turn, min(self.confirmed_ms(turn.now), self._replica.tally.swept_ms))
+            unseen = (pending.erasable_ms - 1 for pending in self._replica.under_way)
+            self._erase(turn, min(self.confirmed_ms(turn.now), self._replica.tally.swept_ms, *unseen))
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
         """Some of what was stored may have ended on its way to the disk."""
@@ -62,6 +63,7 @@ class Erasing(Part):
         ends = [it.expires_ms for it in timed if not it.is_counter]
         if ends:
             self._replica.erased_ms = min(self._replica.erased_ms, min(ends) - 1)
+            self._durable_ms = min(self._durable_ms, min(ends) - 1)
             self._next_ms = min(self._next_ms, *ends)
         if self._staged is not None and self._staged <= number:
             self._staged, self._durable_ms = None, self._replica.erased_ms

@@ -66,6 +66,8 @@ class Horizons:
         self.of = {horizon.keyspace: horizon for horizon in stored}
         self.ending: set[int] = set()
         """The keyspaces in which markers end, here or elsewhere."""
+        self.ending_elsewhere: set[int] = set()
+        """Those that a caller of the roll has named: the entries that say so may be the last to come."""
         self.age_ms = int(age_s * 1000)
         self._changed: dict[int, None] = {}
 
@@ -99,9 +101,16 @@ class Horizons:
     def outlives(self, entry: Entry, marker: Entry) -> bool:
         """Whether a counter would lose against a marker only because its author had dropped that, and so began from
         nothing. Then it has to go here, too."""
-        if entry.renewed != BEFORE_ALL or entry.keyspace not in self.ending:
+        is_ending = entry.keyspace in self.ending or entry.keyspace in self.ending_elsewhere
+        if entry.renewed != BEFORE_ALL or not is_ending:
             return False
         return over_ms(marker) + self.age_ms // 2 < stamp_ms(entry.hlc) and outranks(marker, entry)
+
+    def is_stale(self, entry: Entry, time_ms: int) -> bool:
+        """Whether a counter behind an end or a delete is so old that a later marker may have come and gone."""
+        horizon = self.of.get(entry.keyspace) if entry.renews and entry.is_counter else None
+        is_old = horizon is not None and BEFORE_ALL < entry.set_at <= horizon.stamp
+        return is_old and stamp_ms(entry.hlc) + self.age_ms // 2 < time_ms
 
     def seal(self, turn: Turn) -> None:
         for keyspace in self._changed:

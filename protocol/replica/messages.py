@@ -123,10 +123,11 @@ class Chunk(Payload, frozen=True):
     seq): everything in the cut before it was sent. `renews`: those of each group, or none at all.
 
     The first piece also tells since when its sender may hold what the reader never had (`parted`, see parting.py),
-    and whether it `calls` the roll. Then the rows are followed by pieces of the `roll`, and by its `end`.
+    and whether it `calls` the roll. Then it names the keyspaces in which markers are `ending`, and the rows are
+    followed by pieces of the `roll`, and by its `end`.
     """
 
-    later_fields = 5
+    later_fields = 6
     session: Counter
     index: Counter
     lineage: Counter
@@ -139,6 +140,7 @@ class Chunk(Payload, frozen=True):
     calls: bool = False
     roll: tuple[Call, ...] = ()
     end: RollEnd | None = None
+    ending: tuple[Counter, ...] = ()
 
     def entries(self) -> Iterator[tuple[Origin, list[Entry]]]:
         """Those of each origin."""

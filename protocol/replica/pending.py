@@ -92,3 +92,5 @@ class Pending(msgspec.Struct):
     """When the first of its entries expires, or of those that they replace: no sweep goes past that before."""
     compared_ms: int = NEVER_MS
     """The same for those that still count in the row digest."""
+    erasable_ms: int = NEVER_MS
+    """When the first of its values ends. It may have ended already."""

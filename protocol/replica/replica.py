@@ -182,10 +182,15 @@ class Replica(Origins, Part):
 
     def is_late(self, entry: Entry) -> bool:
         """Whether a marker that was dropped here may have superseded an entry that comes."""
-        return is_before(entry, self.horizons.of) and self.known((entry.keyspace, entry.key)) in (
-            None,
-            self.blank,
-        )
+        is_stale = self.horizons.is_stale(entry, self.tally.swept_ms)
+        if not (is_stale or is_before(entry, self.horizons.of)):
+            return False
+        known = self.known((entry.keyspace, entry.key))
+        if isinstance(
+            known, Entry
+        ):  # a counter that was begun from nothing ranks below all that was before it
+            return is_stale and known.renewed == BEFORE_ALL and known.hlc > entry.hlc
+        return known in (None, self.blank)
 
     @property
     def under_way(self) -> list[Pending]:
@@ -325,6 +330,9 @@ class Replica(Origins, Part):
             row = HeadRow(node, lineage, coverage.head, coverage.beyond, coverage.gone)
             turn.stage(row, can_wait=bool(pending.entries))
         self.horizons.seal(turn)
+        if pending.erasable_ms <= self.latest_erased_ms:  # the next run has to find it, too
+            self.erased_ms = min(self.erased_ms, pending.erasable_ms - 1)
+            turn.stage(MarkRow(ERASED_MARK, self.erased_ms.to_bytes(8, "big")), can_wait=True)
         if pending.entries or pending.dropped:
             turn.stage(MarkRow(HLC_MARK, self._clock.last.to_bytes(8, "big")), can_wait=True)
             turn.stage(MarkRow(TALLY_MARK, self.tally.encode()), can_wait=True)
@@ -430,6 +438,8 @@ class Replica(Origins, Part):
             pending.vanished.append(current)
         if entry.expires_ms:
             self._hold_sweeps(pending, entry)
+            if entry.expires_ms < pending.erasable_ms and entry.value is not None and not entry.is_counter:
+                pending.erasable_ms = entry.expires_ms
         if current is not None and current.expires_ms:
             self._hold_sweeps(pending, current)
         size = row_bytes(entry)

@@ -13,7 +13,7 @@ such a key has had. It lives if one of them is named, and ends if none is and on
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import takewhile
 from math import inf
 
@@ -74,9 +74,10 @@ class Returning(Part):
     def is_striking(self) -> bool:
         return self._striking is not None
 
-    def expect(self) -> Roll:
+    def expect(self, ending: Iterable[int]) -> Roll:
         """A session begins that will end with a roll. It may take several until one counts."""
         self._replica.on_met = self._met
+        self._replica.horizons.ending_elsewhere = set(ending)
         return Roll()
 
     def make_way(self, turn: Turn, origin: Origin, entries: list[Entry], cut: Vector) -> None:

@@ -213,7 +213,9 @@ class Serving(Part):
         chunk = Chunk(session.number, session.index, lineage, groups, None, position, last, renews)
         if session.index == 0:
             parted = self._parted(self._links[link].peer) if self._reads_rolls(link) else 0
-            chunk = replace(chunk, cut=session.cut, parted=parted, calls=walk.calling is not None)
+            chunk = replace(chunk, cut=session.cut, parted=parted)
+            if walk.calling is not None:
+                chunk = replace(chunk, calls=True, ending=tuple(sorted(self._replica.horizons.ending)))
         self._send(turn, link, session, chunk)
 
     def _call(self, turn: Turn, link: LinkId, session: Session, calling: Calling) -> None:

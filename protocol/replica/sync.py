@@ -272,7 +272,7 @@ class Sync(Part):
             return
         if chunk.cut is not None:
             pulling.cut, pulling.parted = as_vector(chunk.cut), chunk.parted
-            pulling.roll = self.returning.expect() if chunk.calls and not pulling.above else None
+            pulling.roll = self.returning.expect(chunk.ending) if chunk.calls and not pulling.above else None
             if not (
                 chunk.last or pulling.folds <= pulling.cut.keys()
             ):  # it may be sending all that these stand for

@@ -34,10 +34,12 @@ def counting_plan(seed: int) -> Plan:
     )
 
 
-@pytest.mark.parametrize("seed", [0, 1, 2, 3, 469, 519])
+@pytest.mark.parametrize("seed", [0, 1, 2, 3, 142, 469, 513, 519, 637, 766])
 def test_markers_end_and_nothing_else(seed: int) -> None:
-    """See endings.py, which plays more seeds. What they have found is in test_traps.py; in 469 a roll ended
-    an entry that it had named, in 519 a tick cut a link and left a heartbeat due."""
+    """See endings.py, which plays more seeds. What they have found is in test_traps.py; in 469 a roll ended an entry
+    that it had named, in 519 a tick cut a link and left a heartbeat due. In 142, 513 and 766 a counter won where a
+    marker was gone, and lost where it was not. In 637 a value was stored behind its end, and the run ended before it
+    was erased."""
     Endings(seed).run()
 
 
