@@ -12,7 +12,6 @@ from .primaries import PRIMARIES
 from .stalls import STALLS
 from .swarm import Swarm
 
-SEEDS = range(4)
 DRILLS_AND_SIZES = [
     (drill, nodes) for drill, sizes in (DRILLS | STALLS | NAMING | PRIMARIES).items() for nodes in sizes
 ]
@@ -26,7 +25,7 @@ DRILLS_AND_SIZES = [
 def test_drill(drill: Drill, nodes: int, request: pytest.FixtureRequest) -> None:
     """What its docstring says, whatever the seed."""
     given = request.config.getoption("--swarm-seed")
-    for seed in SEEDS if given is None else [given]:
+    for seed in range(request.config.getoption("--drill-seeds")) if given is None else [given]:
         try:
             drill(Swarm(seed, Plan(nodes=nodes, faults_s=0, tells_acks=seed % 2 == 0)))
         except Violation as violation:

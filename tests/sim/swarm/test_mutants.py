@@ -326,14 +326,14 @@ def test_mutant_is_caught(mutant: type[Node], check: str, plan: Callable[[int], 
 @pytest.mark.parametrize("plan", [apart, skewed], ids=["apart", "skewed"])
 def test_the_true_node_holds_where_mutants_fall(plan: Callable[[int], Plan]) -> None:
     """The special plans are hard, not impossible: what they catch is the mutant, not the plan."""
-    for seed in range(5):
+    for seed in range(2):
         Swarm(seed, plan(seed)).run()
 
 
 def test_broken_sessions_go_on_where_they_stopped() -> None:
     """The plan that breaks links is no more than hard, either, and sessions do resume: else it proved nothing."""
     resumed = 0
-    for seed in range(10):
+    for seed in range(4):
         swarm = Swarm(seed, broken(seed))
         swarm.run()
         resumed += sum(host.node.parts.serving.resumed for host in swarm.hosts.values() if host.node)

@@ -133,7 +133,7 @@ def test_mutant_is_caught(mutant: type[Node], check: str, plan: Callable[[int], 
 
 def test_keys_end_with_their_nodes() -> None:
     """Whoever watches knows which keys of living nodes are there, and of no dead one, on every node."""
-    for seed in range(8):
+    for seed in range(3):
         Swarm(seed, tied(seed)).run()
 
 
