@@ -38,6 +38,7 @@ CATALOGUE = {
     "api.info": ASK.by("status.info"),
     "node.status": ASK.by("status.status"),
     "node.health": ASK.by("status.health"),
+    "node.log": ASK._replace(of_node=True).by("log.log"),
     "node.tags": Kind(of_node=True).by("tags.tags"),
     "members.list": ASK.by("members.list_all"),
     "members.subscribe": ASK,

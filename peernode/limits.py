@@ -248,3 +248,32 @@ HTTP_BEAT_S = 10.0
 
 METERED_MEMBERS_MAX = 64
 """With more, /metrics has no series for each: those of all nodes together grow with the square."""
+
+# What operators ask for
+
+TRAIL_BYTES_MAX = 6 << 20
+"""What a node remembers of its last entries for `trace`: 20,000 that came one by one, 60,000 that came in groups."""
+
+TRAIL_MARKS_TOLD_MAX = 200
+"""How much of that it tells of one key: the latest."""
+
+LOG_LINES_KEPT = 1000
+"""The last lines of the log, for `logs`: days of a quiet node, and 4 MB at the very most."""
+
+LOG_PAGE_CHARS_MAX = 48_000
+"""Lines in one answer: those of 64 members have to fit into the answers to one request."""
+
+EXAMINATION_S = 2.0
+"""How long a node tries its disk and its ways to others for `doctor`, which waits for 4 s."""
+
+EXAMINED_MEMBERS_MAX = 64
+"""Members that it dials for that, at once; first those that are not alive."""
+
+EXAMINATION_ASKERS_MAX = 100
+"""Those who wait for one examination. More get no answer."""
+
+DISK_ROOM_BYTES_LOW = 256 << 20
+"""With less room, and less than a tenth, `doctor` calls a disk nearly full."""
+
+IN_DOUBT_LONG_MS = 10_000
+"""A transaction that is in doubt for longer is stuck: voters that reach each other finish one in a few seconds."""

@@ -9,9 +9,12 @@ from __future__ import annotations
 import json
 import select
 import sys
+from collections import deque
 from collections.abc import Callable
 from datetime import UTC, datetime
-from typing import TextIO
+from typing import NamedTuple, TextIO
+
+from .limits import LOG_LINES_KEPT
 
 LEVELS = ("debug", "info", "warning", "error")
 LINE_CHARS_MAX = 4000
@@ -36,11 +39,21 @@ WARNINGS = frozenset(
 PLAIN = frozenset("abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ0123456789-_.:/[]")
 
 
+class Line(NamedTuple):
+    at_ms: int
+    level: str
+    event: str
+    fields: dict[str, str]
+
+
 class Log:
     """Writes the log. `wall_ms` returns the time, so that a simulated daemon logs simulated time."""
 
     def __init__(self, level: str, wall_ms: Callable[[], int], out: TextIO | None = None) -> None:
         self._least, self._wall_ms, self._out = LEVELS.index(level), wall_ms, out or sys.stderr
+        self.kept: deque[Line] = deque(maxlen=LOG_LINES_KEPT)
+        """The last ones, also those that its reader had no room for."""
+        self.written, self.began_ms = 0, wall_ms()
         self._lost = 0
         self._repeated: dict[str, tuple[int, int]] = {}
         """For each repeated warning: when it was logged last, and how often it has happened since."""
@@ -81,19 +94,29 @@ class Log:
     def _write(self, level: str, name: str, fields: dict[str, str]) -> None:
         if LEVELS.index(level) < self._least:
             return
+        chars_max = LINE_CHARS_MAX // (len(fields) or 1)
+        line = Line(self._wall_ms(), level, name, {it: text[:chars_max] for it, text in fields.items()})
+        self.kept.append(line)
+        self.written += 1
         if not _has_room(self._out):
             self._lost += 1
             return
         if self._lost:
             lost, self._lost = self._lost, 0
-            self._write("warning", "log.lost", {"lines": str(lost)})
-        when = datetime.fromtimestamp(self._wall_ms() / 1000, UTC).isoformat(timespec="milliseconds")
-        text = " ".join(f"{field}={_quoted(value)}" for field, value in fields.items())
-        line = f"{when.removesuffix('+00:00')}Z {level} {name} {text}".rstrip()
+            self._print(line_of(line.at_ms, "warning", "log.lost", {"lines": str(lost)}))
+        self._print(line_of(line.at_ms, level, name, fields))
+
+    def _print(self, line: str) -> None:
         try:
             print(line[:LINE_CHARS_MAX], file=self._out, flush=True)
         except (BrokenPipeError, OSError):
             pass  # nobody reads the log any more: no reason to stop serving
+
+
+def line_of(at_ms: int, level: str, event: str, fields: dict[str, str]) -> str:
+    when = datetime.fromtimestamp(at_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    text = " ".join(f"{field}={_quoted(value)}" for field, value in fields.items())
+    return f"{when.removesuffix('+00:00')}Z {level} {event} {text}".rstrip()
 
 
 def _has_room(out: TextIO) -> bool:

@@ -37,3 +37,5 @@ class RunOptions:
     http_token_file: Path | None = None
     http_hosts: tuple[str, ...] = ()
     """Further names under which it may be asked."""
+    places: dict[str, str] = field(default_factory=dict)
+    """Of those above that were set in a file: which, and the line."""

@@ -190,6 +190,20 @@ class Synced(Effect, frozen=True):
     rows: int
 
 
+class Fetched(Effect, frozen=True):
+    """A sync session with this peer has brought these entries, and they are staged."""
+
+    peer: NodeId
+    entries: tuple[Entry, ...]
+
+
+class Outranked(Effect, frozen=True, gc=False):
+    """An entry has come, and has lost against the one that is here."""
+
+    entry: Entry
+    by: Entry
+
+
 class Altered(Effect, frozen=True):
     """A census has found something else on the disk than was written there: so many keys more."""
 

@@ -268,6 +268,16 @@ class Queries:
         return tally.durable.entries - tally.durable.keys if tally.is_counted else None
 
     @property
+    def written(self) -> int:
+        """The number of its last entry."""
+        return self._parts.replica.own_head
+
+    @property
+    def expired(self) -> int:
+        """How many keys have expired since its last run ended."""
+        return self._parts.replica.tally.expired
+
+    @property
     def rolls(self) -> int:
         """How many it has called to their end, for members that were behind."""
         return self._parts.serving.rolls

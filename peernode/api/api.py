@@ -16,6 +16,7 @@ from peernode.protocol.wire.fields import Head
 
 from ..engine.runtime import Runtime
 from .leases import Leases
+from .meter import Meter, RedisCounts
 from .notices import Outlet, Subscription
 from .ttl_cache import Cache
 
@@ -25,7 +26,6 @@ if TYPE_CHECKING:
     from peernode.protocol.effects import Entry
 
     from .kv import Item
-    from .meter import Meter
     from .tracking import Tracking
     from .watch import Watch
 
@@ -58,6 +58,9 @@ class Api:
         self.tracking: Tracking | None = None
         """Who keeps what was read; None: nobody has yet."""
         self.meter: Meter | None = None
+        self.requests = 0
+        """Calls of methods, by whatever face."""
+        self.redis = RedisCounts()
         self.streams: set[Outlet] = set()
         """Those of the HTTP face."""
 

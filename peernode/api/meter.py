@@ -1,4 +1,4 @@
-"""Counts and times what happens in a node, for /metrics. Without that face there is no meter, and no cost."""
+"""Counts and times what happens in a node, for /metrics. Without that face there is no `Meter`, and no cost."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from time import perf_counter
 from typing import Any
 
-from peernode.protocol.effects import Entry, Stage
+from peernode.protocol.effects import Stage
 from peernode.protocol.errors import Refused
 
 from ..engine.runtime import Runtime
@@ -28,6 +28,19 @@ class Durations:
         self.sum_s += took_s
 
 
+class RedisCounts:
+    """What clients of Redis have done, since one of them has last asked to count anew."""
+
+    def __init__(self) -> None:
+        self.calls: Counter[str] = Counter()
+        self.failed_calls: Counter[str] = Counter()
+        """How often each command was called, and how often with an error."""
+        self.hits = self.misses = 0
+        """Keys that commands which only read have found, and have not."""
+        self.expired_before = 0
+        """How many keys had expired on this node when the counting began."""
+
+
 class Meter:
     """All since the start of the daemon."""
 
@@ -37,8 +50,6 @@ class Meter:
         self.durations: defaultdict[str, Durations] = defaultdict(Durations)
         self.commits = Durations()
         self.member_changes: Counter[str] = Counter()
-        self.entries = 0
-        """That were stored, whoever wrote them."""
         self._disk = runtime.disk
         runtime.on_stored.append(self._stored)
         runtime.on_member_changed.append(lambda change: self.member_changes.update([change.state]))
@@ -61,4 +72,3 @@ class Meter:
 
     def _stored(self, stages: tuple[Stage, ...]) -> None:
         self.commits.add(self._disk.last_sync_s)
-        self.entries += sum(type(row) is Entry for stage in stages for row in stage.rows)

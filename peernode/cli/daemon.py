@@ -3,16 +3,27 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import click
 
 from ..options import RunOptions
 from .common import JSON, OUTPUT, Context, Inheriting, client_command
-from .input import typed
+from .input import settings, typed
 from .output import tell_error
 
 
 @click.command("run", cls=Inheriting, params=[OUTPUT, JSON])
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path),
+    metavar="F",
+    envvar="PEERNODE_CONFIG",
+    is_eager=True,
+    expose_value=False,
+    callback=settings.load,
+    help="A TOML file with any of these options.",
+)
 @click.option(
     "--name",
     metavar="N",
@@ -86,28 +97,7 @@ from .output import tell_error
     help="Which folder of daemons. Default: dev.",
 )
 @click.option("--log-level", type=click.Choice(["debug", "info", "warning", "error"]), default="info")
-def run(
-    name: str | None,
-    seeds: tuple[str, ...],
-    ticket: str | None,
-    listen: str | None,
-    advertise: str | None,
-    data_dir: Path | None,
-    socket: Path | None,
-    socket_group: str | None,
-    redis: str | None,
-    redis_password_file: Path | None,
-    redis_databases: dict[int, str],
-    redis_locks: tuple[str, ...],
-    http: str | None,
-    http_token_file: Path | None,
-    http_hosts: tuple[str, ...],
-    tags: dict[str, str],
-    no_voter: bool,
-    cluster: str,
-    log_level: str,
-    output: str | None,
-) -> int:
+def run(output: str | None, no_voter: bool, **given: Any) -> int:
     """Run a node in the foreground. No option is needed.
 
     An empty folder and no seed: a new cluster. With --seed: joins that cluster, without a ticket where a
@@ -121,29 +111,8 @@ def run(
     from .. import daemon
 
     is_json = output in ("json", "jsonl")
-    options = RunOptions(
-        name,
-        cluster,
-        seeds,
-        ticket,
-        listen,
-        advertise,
-        data_dir,
-        socket,
-        tags,
-        log_level,
-        not no_voter,
-        socket_group,
-        is_json,
-        redis,
-        redis_password_file,
-        redis_databases,
-        redis_locks,
-        http,
-        http_token_file,
-        http_hosts,
-    )
-    return daemon.run(options)
+    places = settings.places_in(click.get_current_context())
+    return daemon.run(RunOptions(**given, votes=not no_voter, is_json=is_json, places=places))
 
 
 @client_command("init")

@@ -2,52 +2,28 @@
 
 from __future__ import annotations
 
-import json
-from contextlib import suppress
 from typing import Any
 
-from ..catalogue import REPORT_TOPIC
 from ..client import Client
 from ..client.answers import Member
+from ..client.reports import Figures, ask_all, why_silent
 from .output import Output, ago, one_line
 
-FIELDS = {
-    "version": str,
-    "uptime_ms": int,
-    "keys": int,
-    "digest": str,
-    "disk_bytes": int,
-    "behind": int,
-    "reasons": list,
-}
 COLUMNS = ("NAME", "STATE", "VERSION", "UP", "KEYS", "DIGEST", "DISK", "BEHIND", "WRONG")
-SILENT = "it does not answer: it may be busy, or of a version that knows no --all"
 
 Row = dict[str, Any]
 
 
 def rows_of(node: Client) -> list[Row]:
     """One for each member that has not left. Where one does not answer, what only it knows is None."""
-    reports = {}
-    for reply in node.request(REPORT_TOPIC):
-        with suppress(ValueError, TypeError, KeyError):  # any program may answer to a topic
-            report = json.loads(reply.data or b"")
-            reports[report["id"]] = {name: kind(report[name]) for name, kind in FIELDS.items()}
-    return [
-        row_of(member, reports.get(member["id"])) for member in node.members() if member["state"] != "left"
-    ]
+    return [row_of(member, figures) for member, figures in ask_all(node, "figures")]
 
 
-def row_of(member: Member, report: Row | None) -> Row:
-    why = SILENT if member["state"] == "alive" else f"{member['name']} is {member['state']}: {member['why']}"
-    told = report or dict.fromkeys(FIELDS) | {"version": member["version"], "reasons": [why]}
-    return {
-        "name": member["name"],
-        "id": member["id"],
-        "state": member["state"],
-        "healthy": not told["reasons"],
-        **told,
-    }
+def row_of(member: Member, figures: Figures | None) -> Row:
+    unknown = dict.fromkeys(Figures.__annotations__)
+    told = figures or unknown | {"version": member["version"], "reasons": [why_silent(member)]}
+    known = {"name": member["name"], "id": member["id"], "state": member["state"]}
+    return {**known, "healthy": not told["reasons"], **told}
 
 
 def show_status(output: Output, rows: list[Row]) -> None:
@@ -65,9 +41,12 @@ def cells_of(row: Row) -> tuple[object, ...]:
             f"{row['disk_bytes'] >> 20} MiB",
             row["behind"],
         )
+    return row["name"], row["state"], row["version"], *figures, wrong_with(row)
+
+
+def wrong_with(row: Row) -> str:
     first, *others = row["reasons"] or ["-"]
-    wrong = f"{first} (and {len(others)} more: health --all)" if others else first
-    return row["name"], row["state"], row["version"], *figures, wrong
+    return f"{first} (and {len(others)} more: health --all)" if others else str(first)
 
 
 def show_health(output: Output, rows: list[Row]) -> None:

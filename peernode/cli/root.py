@@ -12,6 +12,7 @@ import sys
 from contextlib import suppress
 from importlib import import_module
 from io import TextIOWrapper
+from itertools import cycle
 
 import click
 
@@ -24,7 +25,7 @@ from .words import option_for
 GROUPS: dict[str, dict[str, tuple[str, str]]] = {
     "start": {
         "run init": ("daemon", "run a node, which makes or joins a cluster; only make one"),
-        "demo": ("demo", "see three nodes on this machine at work"),
+        "demo service": ("demo service", "see three nodes at work; print a systemd unit"),
     },
     "keys": {
         "set get del ls": ("keys", "write, read and delete keys, list them in order"),
@@ -43,22 +44,22 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "cluster": ("cluster", "several nodes on this machine, to be broken: up, kill, cut"),
     },
     "messages": {
-        "publish subscribe": ("events", "events by topic, to every node, in order"),
-        "request reply": ("events", "ask everybody who answers to a topic"),
+        "publish subscribe request reply": ("events", "events by topic; ask all who answer"),
     },
     "operate": {
-        "status health": ("operate", "this node in one view; health: exit 0 if all is well"),
+        "status health top": ("operate operate top", "in one view; exit 0 if all is well; rates"),
+        "doctor logs trace": ("doctor logs trace", "what mends it; all logs; the way of a write"),
         "backup restore": ("backup", "all that the cluster holds, into one file and back"),
         "sync": ("sync", "whether all nodes hold the same; skip: go on alone"),
         "help version completion": ("about", "explain a command; the version; TAB in shells"),
     },
 }
-"""The commands of each group, with their module and their line in the help."""
+"""The commands of each group, with their module, or that of each, and their line in the help."""
 MODULES = {
     name: module
     for group in GROUPS.values()
-    for names, (module, _) in group.items()
-    for name in names.split()
+    for names, (modules, _) in group.items()
+    for name, module in zip(names.split(), cycle(modules.split()))
 }
 
 

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import errno
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from sqlite3 import DatabaseError
 
@@ -42,6 +43,18 @@ class StartError(Exception):
     def __init__(self, message: str, hint: str = "", code: int = 1) -> None:
         super().__init__(message)
         self.hint, self.code = hint, code
+        self.options: tuple[str, ...] = ()
+        """The fields of `RunOptions` that may be at fault, the likeliest first."""
+
+
+@contextmanager
+def blaming(*options: str) -> Iterator[None]:
+    """A StartError in here is about these options, so that it can name their place in a file."""
+    try:
+        yield
+    except StartError as error:
+        error.options += options
+        raise
 
 
 def last_words(error: BaseException, folder: Callable[[], Path]) -> tuple[int, str, str] | None:

@@ -42,7 +42,7 @@ from ..options import RunOptions
 from ..sharing import group_number, make_folder, share, shared_path
 from .enrol import NotAllowed, change_cluster, found_cluster, join_cluster, read_ticket, ticket_for
 from .http_face import answering_probes
-from .last_words import StartError, is_damage, last_words
+from .last_words import StartError, blaming, is_damage, last_words
 from .mending import mend
 from .neighbours import ask_beside_foreign, hint_at_others
 from .own_address import LOOPBACK, own_host
@@ -94,6 +94,9 @@ def run_daemon(options: RunOptions) -> int:
         if (told := last_words(error, partial(folder_path, options))) is None:
             raise
         code, message, hint = told
+        blamed = error.options if isinstance(error, StartError) else ()
+        if place := next(filter(None, map(options.places.get, blamed)), None):
+            message = f"{place}: {message}"
         notify(STATUS=message)
         if options.is_json:
             named = {"code": ERROR_CODES.get(code, "internal"), "message": message, "hint": hint}
@@ -122,15 +125,17 @@ async def run(options: RunOptions, world: World) -> bool:
     Returns whether to start it again at once. Raises StartError or Halted.
     """
     name = node_name(options)
-    if why := objection(options.tags):
-        raise StartError(why, code=2)
+    with blaming("tags"):
+        if why := objection(options.tags):
+            raise StartError(why, code=2)
     group = shared_group(options)
     allow_many_files()
     log = Log(options.log_level, lambda: world.now().wall_ms)
     faults = open_faults()
     path = folder_path(options)
     with opened(path) as folder:
-        listener = await listen(options, folder)
+        with blaming("listen"):
+            listener = await listen(options, folder)
         host, port = listener.getsockname()[:2]
         advertised = advertised_address(options, port)
         http = open_http(options)
@@ -258,7 +263,8 @@ async def enrol(
     options: RunOptions, folder: Folder, listens_at: str, world: World, log: Log
 ) -> tuple[tuple[str, ...], bool]:
     """Make the folder a member if it is not. Returns the seeds to dial and whether the cluster is new."""
-    seeds = tuple(spelt(seed) for seed in options.seeds)
+    with blaming("seeds"):
+        seeds = tuple(spelt(seed) for seed in options.seeds)
     is_new = not folder.is_enrolled and options.ticket is None and not seeds
     try:
         if folder.is_enrolled and change_cluster(folder, options.ticket, seeds, registry.running()):
@@ -273,7 +279,8 @@ async def enrol(
             tell_cluster_key(folder)
             hint_at_others(options, folder.path, registry.running())
         elif not folder.is_enrolled and options.ticket is not None:
-            ticket = read_ticket(options.ticket)
+            with blaming("ticket"):
+                ticket = read_ticket(options.ticket)
             # Two machines may have the same address in networks of their own: it leads to nobody but us.
             addresses = tuple(it for it in seeds or ticket.addresses if not reaches(it, listens_at))
             folder.wants_to_join(addresses)
@@ -284,7 +291,8 @@ async def enrol(
             await join_cluster(folder, ticket, ticket.addresses, seeds, world, log)
     except NotAllowed as refused:
         folder.wants_to_join(())
-        raise StartError(str(refused), refused.hint, code=7) from None
+        with blaming("ticket", "seeds"):
+            raise StartError(str(refused), refused.hint, code=7) from None
     return tuple(dict.fromkeys((*seeds, *folder.seeds()))), is_new
 
 
@@ -327,6 +335,7 @@ async def listen(options: RunOptions, folder: Folder) -> trio.socket.SocketType:
     )
 
 
+@blaming("advertise")
 def advertised_address(options: RunOptions, port: int) -> str | None:
     """The address that others are to dial, if the operator has named one."""
     if options.advertise is None:
@@ -341,6 +350,7 @@ def advertised_address(options: RunOptions, port: int) -> str | None:
     return join_address(*told)
 
 
+@blaming("socket_group")
 def shared_group(options: RunOptions) -> int | None:
     """The number of the group that may use the local socket, too."""
     try:
@@ -349,6 +359,7 @@ def shared_group(options: RunOptions) -> int | None:
         raise StartError(f"--socket-group: {error}", code=2) from None
 
 
+@blaming("socket")
 def open_socket(path: Path, group: int | None) -> socket.socket:
     try:
         if group is not None:
@@ -377,12 +388,7 @@ def opened(path: Path) -> Iterator[Folder]:
     """The locked data folder. What is made above it is for this user alone, whatever the umask."""
     mask = os.umask(0o077)
     try:
-        folder = Folder(path)
-    except FolderError as error:
-        raise StartError(str(error)) from None
-    except OSError as error:
-        hint = "set PEERNODE_HOME to a folder on a local disk that this user may write to"
-        raise StartError(f"cannot use the folder {path}: {error.strerror}", hint) from None
+        folder = open_folder(path)
     finally:
         os.umask(mask)
     if folder.was_open:
@@ -395,6 +401,18 @@ def opened(path: Path) -> Iterator[Folder]:
         folder.close()
 
 
+@blaming("data_dir")
+def open_folder(path: Path) -> Folder:
+    try:
+        return Folder(path)
+    except FolderError as error:
+        raise StartError(str(error)) from None
+    except OSError as error:
+        hint = "set PEERNODE_HOME to a folder on a local disk that this user may write to"
+        raise StartError(f"cannot use the folder {path}: {error.strerror}", hint) from None
+
+
+@blaming("cluster")
 def folder_path(options: RunOptions) -> Path:
     if options.data_dir is not None:
         return options.data_dir.absolute()
@@ -420,6 +438,7 @@ def with_name(options: RunOptions) -> RunOptions:
     return options
 
 
+@blaming("name")
 def node_name(options: RunOptions) -> str:
     """The name asked for, else the host's, changed where a name may not be like that."""
     name = options.name

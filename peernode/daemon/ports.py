@@ -12,7 +12,7 @@ from ..faces.redis import setup as redis
 from ..net.address import is_own_machine, join_address, split_address
 from ..options import RunOptions
 from ..pasted import as_utf8
-from .last_words import StartError
+from .last_words import StartError, blaming
 from .telling import say
 
 PASSWORD_BYTES_MAX = 1024
@@ -33,6 +33,7 @@ REDIS = Port("--redis", "password", redis.DEFAULT_PORT, "Redis")
 HTTP = Port("--http", "token", http.DEFAULT_PORT, "another node")
 
 
+@blaming("redis", "redis_password_file", "redis_databases", "redis_locks")
 def open_redis(options: RunOptions) -> redis.Setup | None:
     """Open it; None: nobody asked for it. Raises StartError."""
     if options.redis is None:
@@ -43,6 +44,7 @@ def open_redis(options: RunOptions) -> redis.Setup | None:
     return redis.Setup(listener, password, options.redis_databases, options.redis_locks)
 
 
+@blaming("http", "http_token_file", "http_hosts")
 def open_http(options: RunOptions) -> http.Setup | None:
     """The same."""
     if options.http is None:
@@ -57,7 +59,8 @@ def open_http(options: RunOptions) -> http.Setup | None:
         try:
             names.add(split_address(address)[0])
         except ValueError as error:
-            raise StartError(f"--http-host: {error}", code=2) from None
+            with blaming("http_hosts"):
+                raise StartError(f"--http-host: {error}", code=2) from None
     return http.Setup(listener, token, frozenset(it.lower().removesuffix(".") for it in names))
 
 
@@ -69,7 +72,8 @@ def open_port(port: Port, address: str, secret_file: Path | None) -> tuple[socke
         raise StartError(f"{port.option}: {error}", code=2) from None
     secret, file_option = None, f"{port.option}-{port.secret}-file"
     if secret_file is not None:
-        secret = read_password(secret_file, file_option)
+        with blaming(file_option.removeprefix("--").replace("-", "_")):
+            secret = read_password(secret_file, file_option)
     elif not is_own_machine(host):
         text = f"{port.option} {address}: other machines reach that, and there is no {port.secret}"
         raise StartError(text, f"add {file_option} F, or listen on 127.0.0.1", code=2)

@@ -21,6 +21,7 @@ from peernode.protocol.types import NodeId
 
 from ..api import cache, event, members, report, watch
 from ..api.api import Api
+from ..api.examination import Examiner
 from ..api.meter import Meter
 from ..engine.checks import Checks
 from ..engine.faults import FaultPoint
@@ -32,7 +33,6 @@ from ..engine.runtime import Runtime
 from ..engine.world import World
 from ..faces.http.setup import Setup as HttpSetup
 from ..faces.programs import serve_program
-from ..faces.redis.server import serve as serve_redis
 from ..faces.redis.setup import Setup as RedisSetup
 from ..faces.socket.server import serve as serve_clients
 from ..limits import CLOSE_WAIT_S, FIRST_SYNC_S, NOT_READY_MAX_S, NOT_READY_S
@@ -156,10 +156,16 @@ def start_tasks(
     nursery.start_soon(runtime.arrivals.serve)
     if setup.local is not None:
         api = open_api(runtime, setup)
-        report.follow(api)
+        examiner = Examiner(api)
+        report.follow(api, examiner)
+        nursery.start_soon(examiner.run)
         nursery.start_soon(cache.clean_up, api)
         nursery.start_soon(serve_clients, setup.local, api, runtime.log, setup.is_shared, setup.restore)
         if setup.redis is not None:
+            from ..faces.redis.server import (
+                serve as serve_redis,
+            )  # a node without it is smaller, and starts sooner
+
             nursery.start_soon(serve_redis, setup.redis, api, runtime.log)
         start_http(nursery, setup.http, api)
     runtime.dispatch(Start(setup.seeds, setup.has_lost_store, setup.folder.others()))

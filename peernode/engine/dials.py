@@ -14,6 +14,7 @@ import trio
 from peernode.protocol.effects import Dial, DialOutcome
 from peernode.protocol.errors import Fault, RemoteFault
 from peernode.protocol.inputs import DialFailed, Probed
+from peernode.protocol.types import NodeId
 
 from ..limits import HANDSHAKE_S
 from ..net.address import STREAM_ERRORS, DialError, connect
@@ -24,6 +25,8 @@ from ..net.tls import peer_of
 
 if TYPE_CHECKING:
     from .runtime import Runtime
+
+DIAL_ERRORS = (DialError, RemoteFault, *STREAM_ERRORS)
 
 
 class Unheard(DialError):
@@ -41,18 +44,10 @@ async def dial(runtime: Runtime, wanted: Dial) -> None:
     except Unheard as error:
         _failed(runtime, wanted, error.outcome, error.detail)
         await runtime.unanswered.keep(wanted.address, error.sock)
-    except DialError as error:
-        _failed(runtime, wanted, error.outcome, error.detail)
-    except RemoteFault as fault:
-        runtime.node.refused[fault.fault] += 1
-        _failed(runtime, wanted, outcome_of(fault), str(fault))
-    except STREAM_ERRORS as error:
-        cause = error.__cause__ or error
-        if stranger := who_else(cause):
-            outcome = DialOutcome.FAULT if wanted.node is None else DialOutcome.STRANGER
-            _failed(runtime, wanted, outcome, f"{stranger} is there")
-        else:
-            _failed(runtime, wanted, DialOutcome.STALLED, f"connected, then: {cause}")
+    except DIAL_ERRORS as error:
+        if isinstance(error, RemoteFault):
+            runtime.node.refused[error.fault] += 1
+        _failed(runtime, wanted, *_meaning(error, wanted))
     else:
         if reached is None:
             return
@@ -63,6 +58,32 @@ async def dial(runtime: Runtime, wanted: Dial) -> None:
             runtime.dispatch(Probed(wanted.address, greeted.established.peer, greeted.established.run))
         else:
             await runtime.run_link(stream, greeted, wanted.address, seed=wanted.node is None)
+
+
+async def why_not_reached(runtime: Runtime, address: str, node: NodeId, patience_s: float) -> str:
+    """Dial a member, and hang up; the node hears nothing of it. Empty: it has answered."""
+    wanted = Dial(address, node, patience_s, probe=True)
+    try:
+        if (reached := await _reach(runtime, wanted)) is not None:
+            with trio.move_on_after(patience_s):
+                await hang_up(reached[0], b"")
+    except DIAL_ERRORS as error:
+        if isinstance(error, Unheard):
+            error.sock.close()
+        return _meaning(error, wanted)[1]
+    return ""
+
+
+def _meaning(error: Exception, wanted: Dial) -> tuple[DialOutcome, str]:
+    """Of one of DIAL_ERRORS."""
+    if isinstance(error, DialError):
+        return error.outcome, error.detail
+    if isinstance(error, RemoteFault):
+        return outcome_of(error), str(error)
+    cause = error.__cause__ or error
+    if stranger := who_else(cause):
+        return DialOutcome.FAULT if wanted.node is None else DialOutcome.STRANGER, f"{stranger} is there"
+    return DialOutcome.STALLED, f"connected, then: {cause}"
 
 
 async def _reach(runtime: Runtime, wanted: Dial) -> tuple[Stream, Greeted] | None:

@@ -30,7 +30,7 @@ from typing import TypeVar
 from peernode.protocol.identity.certificates import Chain, from_pem, to_pem
 from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.replica.first_sync import FIRST_MARK, First
-from peernode.protocol.types import Grant
+from peernode.protocol.types import Grant, NodeId
 
 from ..store.commits import counts
 from ..store.schema import open_reader
@@ -104,6 +104,13 @@ class Folder:
     def grant(self) -> Grant:
         """The certificates of an enrolled folder."""
         return Grant(_needed(self.chain_file, read_chain), _needed(self.path / "issuing.pem", read_chain))
+
+    def check(self, node: NodeId) -> None:
+        """Read again what the next start of this node needs. Raises FolderError or OSError where that would fail."""
+        _refuse_others(self.path, "folder", "chmod 700")
+        if _needed(self.key_file, read_key).node_id != node:
+            raise FolderError(f"{self.key_file} is the key of another node; put its own back")
+        self.grant()
 
     def enrol(self, grant: Grant, members: tuple[str, ...] = ()) -> None:
         """Store certificates and the addresses of members: from now on this folder belongs to a member."""

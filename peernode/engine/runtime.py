@@ -24,12 +24,14 @@ from peernode.protocol.effects import (
     Disconnect,
     Effect,
     Farewell,
+    Fetched,
     Halt,
     Invalidated,
     LogLine,
     MemberChanged,
     NewChanges,
     NewEvents,
+    Outranked,
     Reply,
     Send,
     Stage,
@@ -63,6 +65,7 @@ from .disk import Disk
 from .faults import FaultPoint
 from .folder import Folder
 from .losses import Losses
+from .trail import Trail
 from .world import World
 
 LAG_DECAY = 0.9
@@ -114,6 +117,7 @@ class Runtime:
         self.checks: Checks | None = None
         self.losses = Losses(folder, log)
         self.disk = Disk(folder.path, log, trio.current_time)
+        self.trail = Trail(keys.node_id, lambda: self.node.time_ms(world.now()))
         self.damaged, self.damage_seen = reader.damaged, set[Slot]()
         """Keys whose rows are damaged, and those of which a person knows that."""
         self.refusing_seeds: dict[str, str] = {}
@@ -166,6 +170,8 @@ class Runtime:
             Disconnect: self._disconnect,
             MemberChanged: self._member_changed,
             Synced: self._synced,
+            Fetched: self.trail.fetched,
+            Outranked: self.trail.outranked,
             Altered: self._altered,
             Invalidated: self._invalidated,
             NewChanges: self._new_changes,
@@ -241,6 +247,7 @@ class Runtime:
             case Stored(stages, size, sync_s):
                 self.disk.stored(size, sync_s)
                 self._reader.committed(stages)
+                self.trail.stored(stages)
                 for hear in self.on_stored:
                     hear(stages)
                 self.dispatch(Durable(stages[-1].number))

@@ -51,6 +51,7 @@ def call(
     if method is None:
         answer(Refused("unknown_method", f"there is no method {name!r}", "api.info lists the methods"))
         return
+    api.requests += 1
     if api.meter is not None:
         answer = api.meter.timed(name, answer)
     if not (is_owner or CATALOGUE[name].is_shared):

@@ -22,7 +22,7 @@ from typing import TypeGuard
 import msgspec
 
 from ..clock import COUNTER_BITS, HybridClock
-from ..effects import Dropped, Entry, HeadRow, MarkRow
+from ..effects import Dropped, Entry, HeadRow, MarkRow, Outranked
 from ..errors import Refused
 from ..keyspaces.names import COUNTERS, SYSTEM_KEYSPACE, Keyspaces
 from ..life import BEFORE_ALL
@@ -251,6 +251,7 @@ class Replica(Origins, Part):
                     self.folds.note(entry.key, entry.value, is_durable=False)
                 merged += 1
             else:
+                turn.do(Outranked(entry, current))
                 self.on_lost(entry, current)
                 if self.on_met is not None:
                     self.on_met(entry, current)

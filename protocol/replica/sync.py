@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from ..clock import AHEAD_MAX_MS, stamp_ms
 from ..config import Config
-from ..effects import Entry, MarkRow, Synced
+from ..effects import Entry, Fetched, MarkRow, Synced
 from ..errors import Fault, Refused, RemoteFault
 from ..limits import FIRST_SYNC_STAGED_MAX, FOLDS_TOLD_MAX, ORIGINS_MAX, ORIGINS_SPARE
 from ..part import Hear, Part, by_link
@@ -319,7 +319,10 @@ class Sync(Part):
             entries = self.late.without_markers(entries)
         if pulling.roll is not None:
             self.returning.make_way(turn, origin, entries, pulling.cut)
-        pulling.rows += self._replica.merge(turn, origin, entries, covered_too=pulling.above > 0)
+        staged = len(turn.rows)
+        if merged := self._replica.merge(turn, origin, entries, covered_too=pulling.above > 0):
+            pulling.rows += merged
+            turn.do(Fetched(pulling.node, tuple(row for row in turn.rows[staged:] if type(row) is Entry)))
         pulling.held_back = pulling.held_back or origin in self._replica.held_back
 
     def _note_given(self, turn: Turn, pulling: Pulling) -> None:

@@ -76,6 +76,8 @@ class Tally:
         self.census = Census()
         self.is_counted = False
         """Whether there was one."""
+        self.expired = 0
+        """How many keys it has taken out."""
         self._ending = ending
         self.as_of_ms = 0
         self._next_ms = 0
@@ -108,6 +110,7 @@ class Tally:
                     break
                 last_ms = entry.expires_ms
                 self._add(entry, TallySum(-item_hash(entry), -1))
+                self.expired += not is_hidden(entry)
             self._next_ms = store.next_expiry(time_ms) or NEVER_MS
         self.swept_ms = time_ms
 

@@ -1,8 +1,9 @@
-"""`status --all` and `health --all`."""
+"""`status --all`, `health --all` and `top`."""
 
 from __future__ import annotations
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 
 from ..waiting import wait_until
 from .daemons import Daemons
@@ -40,3 +41,15 @@ def test_one_node_tells_what_only_another_knows(daemons: Daemons) -> None:
         ["c", "dead"],
     ]
     assert "(and 1 more: health --all)" in table[2]
+
+
+def test_top_tells_who_writes(daemons: Daemons) -> None:
+    """One writes, and both store it."""
+    a, _ = daemons.start("ab")
+    with ThreadPoolExecutor(1) as pool, a.connect() as node:
+        top = pool.submit(daemons.command, "--node", "b", "top", "--every", "300ms", "--count", "2", "--json")
+        while not top.done():
+            node.put("k", "v", acks=1)
+    _, rows = map(json.loads, top.result().stdout.splitlines())
+    rates = {row["name"]: (row["written_per_s"] > 0, row["stored_per_s"] > 0) for row in rows}
+    assert rates == {"a": (True, True), "b": (False, True)}

@@ -46,7 +46,7 @@ LOCAL = ("", "--cluster nosuch")
 ALONE = ("", "")
 BAD_DURATION = "--timeout soon"
 
-STREAMS = ("watch", "members watch", "subscribe", "reply", "cluster logs")
+STREAMS = ("watch", "members watch", "subscribe", "reply", "logs", "cluster logs")
 """They print a document a line, and may say something before they fail."""
 ANSWERS = ("del", "kv del", "cache del", "request")
 """They answer with a count or a list also when that is a failure."""
@@ -107,6 +107,11 @@ WAYS: dict[str, Ways] = {
     "backup": Ways("{new_file}", None, "{file}/below"),
     "restore": Ways("{file}", None, "{new_file}"),
     "health": Ways("", None, BAD_DURATION),
+    "doctor": Ways("", None, BAD_DURATION),
+    "logs": Ways("--all -n 2", None, "--level loud"),
+    "top": Ways("--every 10ms", None, "--count 0"),
+    "trace": Ways("{key}", "nosuch", "{long}"),
+    "service": Ways("run --name a", None, "get k", *ALONE),
     "sync status": Ways("--keys k", None, BAD_DURATION),
     "sync skip": Ways("", None, BAD_DURATION),
     "help": Ways("set", None, "nosuch", *ALONE),

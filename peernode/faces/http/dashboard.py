@@ -6,6 +6,7 @@ from functools import cache
 from importlib.resources import files
 
 from ...api.api import Api
+from ...api.concerns import concerns
 from .asking import ask
 from .messages import Request, Response, as_document
 
@@ -15,7 +16,7 @@ POLICY = (
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
 )
 """With the last one no text can become markup, not even by a mistake of the page."""
-PARTS = {"status": "node.status", "health": "node.health", "members": "members.list", "sync": "sync.status"}
+PARTS = {"status": "node.status", "members": "members.list", "sync": "sync.status"}
 
 
 async def page(api: Api, request: Request) -> Response:
@@ -34,16 +35,19 @@ async def script(api: Api, request: Request) -> Response:
 
 
 async def overview(api: Api, request: Request) -> Response:
-    """What it shows: `status`, `health`, `members`, `sync`, the names of `keyspaces`, and `counts` for rates."""
-    assert api.meter is not None
+    """What it shows: `status`, `members`, `sync`, `troubles` with what mends them, the names of `keyspaces`, and
+    `counts` for rates."""
     found = {name: await ask(api, method, {}) for name, method in PARTS.items()}
     keyspaces = (*api.node.keyspaces(), *api.node.keyspaces_in_use(api.now()))
     traffic = api.runtime.traffic
     counts = {
-        "entries": api.meter.entries,
+        "entries": api.runtime.trail.entries,
         "events": api.node.event_counts[0],
         "bytes": traffic.sent + traffic.received,
     }
+    found["troubles"] = [
+        ". To mend it, ".join(filter(None, (it["text"], it["mend"]))) for it in concerns(api)
+    ]
     return Response(as_document(found | {"keyspaces": [it.name for it in keyspaces], "counts": counts}))
 
 

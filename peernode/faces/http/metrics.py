@@ -19,7 +19,7 @@ from peernode.protocol.membership.table import State
 from peernode.protocol.types import node_text
 
 from ...api.api import Api
-from ...api.keyspace import voter_view
+from ...api.keyspace import able_voters
 from ...api.meter import BOUNDS_S, Durations
 from ...limits import METERED_MEMBERS_MAX
 from .asking import ask
@@ -107,6 +107,7 @@ def of_store(api: Api, status: Status) -> Iterator[Metric]:
     yield gauge("keys", "Keys that have a value.", status["keys"])
     if status["markers"] is not None:
         yield gauge("tombstones", "Markers of keys that were deleted or have expired.", status["markers"])
+    yield counter("expired_keys", "Keys that have expired.", api.node.expired)
     yield gauge("store_bytes", "The size of the database.", status["disk_bytes"])
     yield gauge("store_writable", "Whether the store takes writes.", status["store"] == "ok")
     with suppress(OSError):  # the folder may be gone
@@ -119,9 +120,8 @@ def of_store(api: Api, status: Status) -> Iterator[Metric]:
 def of_voting(api: Api) -> Iterator[Metric]:
     spare: dict[tuple[str, ...], float] = {}
     for keyspace in api.node.keyspaces():
-        if voters := [voter_view(api, voter) for voter in api.node.voters(keyspace.id)]:
-            able = sum(voter["state"] == State.ALIVE.value and voter["has_store"] for voter in voters)
-            spare[keyspace.name,] = able - majority(len(voters))
+        if voters := api.node.voters(keyspace.id):
+            spare[keyspace.name,] = able_voters(api, keyspace.id) - majority(len(voters))
     yield gauge(
         "keyspace_failure_tolerance",
         "How many more voters may fail; below 0 too many have.",
@@ -142,6 +142,10 @@ def of_use(api: Api) -> Iterator[Metric]:
         "requests", "Calls of methods, by the socket and by HTTP.", api.meter.requests, "method", "code"
     )
     yield histogram("request_duration_seconds", "How long they took.", durations, "method")
+    commands = {(name,): count for name, count in api.redis.calls.items()}
+    yield counter("redis_commands", "Commands of clients of Redis.", commands, "command")
+    yield counter("redis_hits", "Keys that their reads have found.", api.redis.hits)
+    yield counter("redis_misses", "Keys that they have not found.", api.redis.misses)
     events, lost = api.node.event_counts
     yield counter("events", "Events that have reached this node.", events)
     yield counter("events_lost", "Events that were published, and never came.", lost)

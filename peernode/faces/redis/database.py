@@ -61,6 +61,12 @@ class Database:
             raise failure(found)
         if self._node.is_staged_at((keyspace, key)):
             face.has_to_wait = True
+        if face.counted_key is not None and face.counted_key is not key:
+            face.counted_key = key
+            if found is None:
+                face.counts.misses += 1
+            else:
+                face.counts.hits += 1
         return found
 
     def string(self, key: bytes) -> Entry | None:

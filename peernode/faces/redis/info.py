@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.protocol.types import node_text
 
+from ...api.meter import RedisCounts
 from ...limits import CACHE_BYTES_MAX, CLIENTS_MAX
 from .command import Command, container
 from .connection import VERSION
@@ -119,6 +120,7 @@ def persistence(session: Session) -> dict[str, object]:
         "rdb_last_bgsave_status": "ok",
         "aof_enabled": 1,
         "aof_last_write_status": "err" if session.face.api.runtime.why_full() else "ok",
+        "aof_last_fsync_usec": round(session.face.api.runtime.disk.last_sync_s * 1e6),
     }
 
 
@@ -127,6 +129,10 @@ def stats(session: Session) -> dict[str, object]:
     return {
         "total_connections_received": face.connections - face.connections_told,
         "total_commands_processed": face.requests,
+        "expired_keys": face.api.node.expired - face.counts.expired_before,
+        "evicted_keys": 0,
+        "keyspace_hits": face.counts.hits,
+        "keyspace_misses": face.counts.misses,
         "pubsub_channels": len({slot for it in face.sessions.values() for slot in it.subscribed}),
     }
 
@@ -137,12 +143,12 @@ def cpu(_: Session) -> dict[str, object]:
 
 
 def commandstats(session: Session) -> dict[str, object]:
-    face = session.face
+    counts = session.face.counts
     return {
         f"cmdstat_{name}": (
-            f"calls={count},usec=0,usec_per_call=0.00,rejected_calls=0,failed_calls={face.failed_calls[name]}"
+            f"calls={count},usec=0,usec_per_call=0.00,rejected_calls=0,failed_calls={counts.failed_calls[name]}"
         )
-        for name, count in face.calls.items()
+        for name, count in counts.calls.items()
     }
 
 
@@ -216,8 +222,8 @@ def config_set(session: Session, arguments: list[bytes]) -> bytes:
 def resetstat(session: Session, _: list[bytes]) -> bytes:
     face = session.face
     face.connections_told, face.requests = face.connections, 0
-    face.calls.clear()
-    face.failed_calls.clear()
+    face.counts = face.api.redis = RedisCounts()
+    face.counts.expired_before = face.api.node.expired
     return OK
 
 

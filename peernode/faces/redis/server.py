@@ -7,7 +7,6 @@ commit. Answers that tell of that wait for the disk; a connection's answers alwa
 from __future__ import annotations
 
 import socket
-from collections import Counter
 from contextlib import suppress
 
 import trio
@@ -54,9 +53,9 @@ class Face(Rounds[Connection]):
         """What CONFIG SET may change."""
         self.connections = self.connections_told = self.requests = 0
         """How many there were, and how many connections when somebody began to count anew."""
-        self.calls: Counter[str] = Counter()
-        self.failed_calls: Counter[str] = Counter()
-        """How often each command was called, and how often with an error."""
+        self.counts = api.redis
+        self.counted_key: bytes | None = None
+        """While a command only reads: the last key that was a hit or a miss. It may look at one several times."""
         self.too_large = (
             f"ERR the request is too large: a value has at most {VALUE_BYTES_MAX} bytes here; "
             "keep larger ones in files, and their names here"

@@ -115,15 +115,19 @@ class Session:
 
     def run(self, command: Command, arguments: list[bytes]) -> bytes | Later:
         assert command.run is not None
-        self.face.calls[command.name] += 1
+        face = self.face
+        face.counts.calls[command.name] += 1
+        face.counted_key = b"" if command.keys[0] and not command.writes else None
         try:
-            locks = self.face.locks
+            locks = face.locks
             answer = (locks and locks.run(self, command, arguments)) or command.run(self, arguments)
         except Failure as failure:
-            self.face.failed_calls[command.name] += 1
+            face.counts.failed_calls[command.name] += 1
             return error(str(failure))
-        if self.face.changed.hears_clients:
-            self.face.changed.ran(self, command, arguments)
+        finally:
+            face.counted_key = None
+        if face.changed.hears_clients:
+            face.changed.ran(self, command, arguments)
         return answer
 
     def _put_off(self, command: Command, arguments: list[bytes]) -> bytes:

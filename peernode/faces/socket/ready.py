@@ -21,7 +21,7 @@ class ReadyGets:
     def __init__(self, api: Api) -> None:
         self._answers: Answers[msgspec.Raw] = Answers(api)
         api.on_read = self._keep
-        self._meter = api.meter
+        self._api = api
 
     def find(self, message: Any) -> msgspec.Raw | None:
         """The answer to a request, where it is ready: as our own clients ask, without a word too many."""
@@ -36,8 +36,10 @@ class ReadyGets:
             )
         except (TypeError, ValueError, KeyError, AttributeError):
             return None  # the method will see what was meant
-        if found is not None and self._meter is not None:
-            self._meter.answered_at_once(method)
+        if found is not None:
+            self._api.requests += 1
+            if self._api.meter is not None:
+                self._api.meter.answered_at_once(method)
         return found
 
     def _keep(self, keyspace: str, entry: Entry, view: Item) -> Item:

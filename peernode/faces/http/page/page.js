@@ -69,12 +69,8 @@ function duration(ms) {
 
 // The parts of the page
 
-function showHealth({ health, members }) {
-  const mends = members.filter((it) => it.state === "dead").map((it) => [
-    `${it.name} is dead`, `. Start it again; if it is gone for good: peernode forget ${it.name}`,
-  ]);
-  const reasons = health.reasons.map((it) => it + (mends.find(([begin]) => it.startsWith(begin))?.[1] ?? ""));
-  showTroubles(health.healthy ? "All is well" : "Something is wrong", reasons);
+function showHealth({ troubles }) {
+  showTroubles(troubles.length ? "Something is wrong" : "All is well", troubles);
 }
 
 function showTroubles(verdict, reasons) {

@@ -1,0 +1,115 @@
+"""What is wrong with this node or its cluster, as far as that is known without looking: `health` tells it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from peernode.protocol.clock import SUSPECT_MS
+from peernode.protocol.membership.table import State
+from peernode.protocol.queries import Skew
+from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
+
+from .api import Api
+from .members import live_names
+from .names import name_of
+from .store import troubles
+from .vacancies import vacancies
+
+if TYPE_CHECKING:
+    from ..client.reports import Concern
+
+CLOCKS_NAMED_MAX = 5
+RENAME = "restart all but one with their old folder: peernode run --name OTHER --data-dir FOLDER"
+ISOLATED = (
+    "this node is isolated, no other member answers: look at this machine's network; "
+    "if the others have new addresses, name one: peernode join H:P"
+)
+DIFFERS = (
+    "{name} and this node hold different entries, though neither lacks a write: they exchange what differs"
+)
+MENDED = (
+    "{name} and this node held different entries until a moment ago; now both have the same. "
+    "If that happens again, look at their disks"
+)
+MENDS = {
+    State.DEAD: "start it again; if it is gone for good: peernode forget {name}",
+    State.STALLED: "its process stands still, or its machine is overloaded: look there (ps, top)",
+    State.SUSPECT: "see whether its machine is on and has a network; on that machine: peernode doctor",
+}
+SET_CLOCK = "let a time service set the clock that is wrong: timedatectl set-ntp true"
+MOVE_FOLDER = "stop the node, move its folder to a faster disk, and start it with --data-dir"
+
+
+def problem(check: str, about: str, text: str, mend: str = "") -> Concern:
+    return {"check": check, "about": about, "text": text, "mend": mend, "level": "problem"}
+
+
+def warning(check: str, about: str, text: str, mend: str = "") -> Concern:
+    """Nothing is broken yet, or it may be meant so."""
+    return {**problem(check, about, text, mend), "level": "warning"}
+
+
+def reasons_for_concern(api: Api) -> list[str]:
+    return [concern["text"] for concern in concerns(api)]
+
+
+def concerns(api: Api) -> Iterator[Concern]:
+    """None where writes work in every keyspace, no member is stalled, suspect or dead, and all hold the same."""
+    me = api.node.config.name
+    if api.node.is_isolated:
+        yield problem("members", f"{me} alone", ISOLATED)
+    yield from of_members(api)
+    if (skew := api.node.skew).is_suspect:
+        yield problem("clock", me, skew_text(api, skew), SET_CLOCK)
+    doubts = [OUT_OF_TOUCH] if api.node.awaits_first_sync else []
+    for refusal in filter(None, [*doubts, api.node.why_no_origin]):
+        yield problem("sync", me, f"{refusal.message}; {refusal.hint}")
+    for refusal in api.node.keyspaces_refused():
+        yield problem("keyspaces", refusal.message, f"{refusal.message}; {refusal.hint}")
+    for it in vacancies(api):
+        yield problem("keyspaces", it.keyspace, f"{it.told}; {it.hint}")
+    for node, is_mended in api.node.differing.items():
+        name = name_of(api, node)
+        yield problem(
+            "sync", " and ".join(sorted((me, name))), (MENDED if is_mended else DIFFERS).format(name=name)
+        )
+    yield from of_disk(api)
+
+
+def of_members(api: Api) -> Iterator[Concern]:
+    for member in api.node.members.values():
+        if member.state in MENDS:
+            name = member.record.name
+            text = f"{name} is {member.state}: {member.why}"
+            yield problem("members", name, text, MENDS[member.state].format(name=name))
+    for name in sorted(name for name, count in live_names(api).items() if count > 1):
+        yield problem("members", f"{name} twice", f"several members are named {name}: {RENAME}")
+
+
+def of_disk(api: Api) -> Iterator[Concern]:
+    me = api.node.config.name
+    if why := api.runtime.why_full():
+        text = f"the store takes no writes, or small ones only: {why}"
+        yield problem("disk", f"{me} full", text, f"free space on the disk of {api.data_dir}")
+    if api.runtime.disk.is_slow:
+        yield slow_disk(api, api.runtime.disk.sync_s)
+    for trouble in troubles(api):
+        yield problem("disk", f"{me} {trouble}", f"{trouble}; when that is known: peernode health --seen")
+
+
+def slow_disk(api: Api, sync_s: float) -> Concern:
+    text = f"the disk is slow: each write waits {sync_s:.1f} s for it, in {api.data_dir}"
+    return problem("disk", f"{api.node.config.name} slow", text, MOVE_FOLDER)
+
+
+def skew_text(api: Api, skew: Skew) -> str:
+    if skew.jump_ms:
+        return f"this machine's clock is off: it was set by {skew.jump_ms / 1000:+.1f} s while this node ran"
+    if skew.is_disputed:
+        others = sorted(
+            (name_of(api, node), ms) for node, ms in skew.offsets_ms.items() if abs(ms) > SUSPECT_MS
+        )
+        offsets = ", ".join(f"{name} {ms / 1000:+.1f} s" for name, ms in others[:CLOCKS_NAMED_MAX])
+        return f"clocks differ from this machine's ({offsets}), and no majority says which is right: compare `date`"
+    return f"this machine's clock is off: the cluster's time differs by {skew.correction_ms / 1000:+.1f} s"

@@ -1,0 +1,167 @@
+"""What `peernode doctor` has each node try out: it dials all members, syncs a file, and reads its keys again.
+
+So it finds what does no harm yet, and will with the next restart or the next link that breaks.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from pathlib import Path
+from time import perf_counter
+from typing import TYPE_CHECKING
+
+import trio
+
+from peernode.protocol.clock import stamp_ms
+from peernode.protocol.commit.transaction import majority
+from peernode.protocol.membership.table import Member, State
+from peernode.protocol.types import node_text
+
+from ..engine.dials import why_not_reached
+from ..engine.folder import FolderError
+from ..limits import (
+    DISK_ROOM_BYTES_LOW,
+    DISK_SLOW_S,
+    EXAMINATION_ASKERS_MAX,
+    EXAMINATION_S,
+    EXAMINED_MEMBERS_MAX,
+    IN_DOUBT_LONG_MS,
+)
+from ..net.address import join_address, resolved
+from ..net.interfaces import reaches
+from .api import Api
+from .concerns import concerns, problem, slow_disk, warning
+from .keyspace import able_voters
+from .names import name_of
+
+if TYPE_CHECKING:
+    from ..client.reports import Concern, Examination
+
+SYNCS = 2
+"""The quickest of so many counts: any disk is slow once."""
+
+
+class Examiner:
+    """One examination at a time, however many ask for it."""
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+        self._asking: list[Callable[[Examination], None]] = []
+        self._is_asked = trio.Event()
+        self._disk_thread = trio.CapacityLimiter(1)
+
+    def ask(self, hear: Callable[[Examination], None]) -> None:
+        if len(self._asking) < EXAMINATION_ASKERS_MAX:
+            self._asking.append(hear)
+            self._is_asked.set()
+
+    async def run(self) -> None:
+        while True:
+            await self._is_asked.wait()
+            found = await self._examine()
+            self._is_asked, asking, self._asking = trio.Event(), self._asking, []
+            for hear in asking:
+                hear(found)
+
+    async def _examine(self) -> Examination:
+        api = self._api
+        found: Examination = {"concerns": [], "dials": {}, "is_here": False}
+        others = [it for it in api.node.members.values() if it.state is not State.LEFT]
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._try_folder, found)
+            nursery.start_soon(self._try_own_address, found)
+            for member in sorted(others, key=lambda it: it.state is State.ALIVE)[:EXAMINED_MEMBERS_MAX]:
+                nursery.start_soon(self._try_dial, member, found)
+        found["concerns"][:0] = [*concerns(api), *of_voting(api), *of_spreading(api)]
+        return found
+
+    async def _try_dial(self, member: Member, found: Examination) -> None:
+        why = await why_not_reached(self._api.runtime, member.record.address, member.node, EXAMINATION_S / 2)
+        found["dials"][node_text(member.node)] = why
+
+    async def _try_own_address(self, found: Examination) -> None:
+        with trio.move_on_after(EXAMINATION_S):
+            addresses = await resolved(self._api.node.record.address)
+            found["is_here"] = any(reaches(it, join_address(*self._api.listen)) for it in addresses)
+
+    async def _try_folder(self, found: Examination) -> None:
+        """In a thread: a disk may hang."""
+        with trio.move_on_after(EXAMINATION_S) as waited:
+            found["concerns"] += await trio.to_thread.run_sync(
+                lambda: list(of_folder(self._api)), abandon_on_cancel=True, limiter=self._disk_thread
+            )
+        if waited.cancelled_caught:
+            found["concerns"].append(slow_disk(self._api, EXAMINATION_S / SYNCS))
+
+
+def of_folder(api: Api) -> Iterator[Concern]:
+    folder, me = api.runtime.folder, api.node.config.name
+    try:
+        folder.check(api.node.node_id)
+    except (FolderError, OSError) as error:
+        yield problem("key files", me, f"it will not start again as it is: {error}")
+    if len(api.node.members) and folder.cluster_key_file.exists():
+        text = f"the key of the whole cluster lies in {api.data_dir}"
+        mend = "move cluster.key to a safe place: no daemon needs it, and only it can expel members"
+        yield warning("key files", f"{me} cluster.key", text, mend)
+    with suppress(OSError):  # what keeps it from writing is told by the store, or by the check above
+        total, _, free = shutil.disk_usage(folder.path)
+        if free < min(DISK_ROOM_BYTES_LOW, total // 10):
+            text = f"the disk is nearly full: {free >> 20} MiB are free"
+            yield problem("disk", f"{me} full", text, f"free space on the disk of {api.data_dir}")
+        if (sync_s := time_sync_s(folder.path)) > DISK_SLOW_S:
+            yield slow_disk(api, sync_s)
+
+
+def time_sync_s(folder: Path) -> float:
+    """Raises OSError."""
+    took_s = []
+    with tempfile.TemporaryFile(dir=folder, buffering=0) as file:
+        for _ in range(SYNCS):
+            began_s = perf_counter()
+            file.write(b"\0")
+            os.fsync(file.fileno())
+            took_s.append(perf_counter() - began_s)
+    return min(took_s)
+
+
+def of_voting(api: Api) -> Iterator[Concern]:
+    node = api.node
+    members = 1 + sum(it.state is not State.LEFT for it in node.members.values())
+    for keyspace in node.keyspaces():
+        voters, name = node.voters(keyspace.id), keyspace.name
+        able, needed = able_voters(api, keyspace.id), majority(len(voters))
+        name_three = f"peernode keyspace voters {name} A,B,C"
+        if voters and able < needed:
+            text = f"the keyspace {name} takes no writes: {able} of its {len(voters)} voters are there"
+            yield problem(
+                "keyspaces", name, text, f"start the others; peernode keyspace show {name} names them"
+            )
+        elif len(voters) == 1 and members > 1:
+            text = f"one voter decides on the keyspace {name}: it stands still without {name_of(api, voters[0].node)}"
+            mend = name_three if members > 2 else f"add a third machine, and then: {name_three}"
+            yield (problem if members > 2 else warning)("keyspaces", name, text, mend)
+        elif able == needed and len(voters) > 1:
+            text = (
+                f"the keyspace {name} stands still if one more voter fails: {able} of {len(voters)} are there"
+            )
+            yield warning("keyspaces", name, text, "start the others" if able < len(voters) else name_three)
+    ages_ms = [node.time_ms(api.now()) - stamp_ms(stamp) for stamp in node.stamps_in_doubt()]
+    if stuck := [age_ms for age_ms in ages_ms if age_ms > IN_DOUBT_LONG_MS]:
+        text = f"transactions in doubt lock their keys: {len(stuck)}, the oldest for {max(stuck) // 1000} s"
+        mend = "they end when most of their voters reach each other; peernode txn list shows which"
+        yield problem("transactions", "", text, mend)
+
+
+def of_spreading(api: Api) -> Iterator[Concern]:
+    me = api.node.config.name
+    for name in sorted({name_of(api, node) for node in api.node.held_back}):
+        text = f"writes of {name} have to wait, as their stamps lie in the future"
+        yield problem("clock", f"{name} ahead", text, f"look at the clock of {name}: date")
+    for address, why in api.runtime.refusing_seeds.items():
+        text = f"the seed {address} refuses this node: {why}"
+        yield warning("ports", f"{me} {address}", text, "take it out of --seed")

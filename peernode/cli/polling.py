@@ -1,0 +1,38 @@
+"""For commands that ask again and again, and outlive a restart of their daemon."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+from ..client import Client
+from ..client.errors import NoDaemon, PeernodeError, TimedOut
+from .common import Context
+
+T = TypeVar("T")
+
+ANSWERS_S = 1.5
+"""How long a round waits for a member that is silent."""
+
+
+def polled(context: Context, ask: Callable[[Client], T], pause_s: Callable[[T], float]) -> Iterator[T]:
+    """The answers, for ever. Raises PeernodeError if the first has none, TimedOut when a given --timeout is over."""
+    until_s = time.monotonic() + context.timeout_s if context.has_end else float("inf")
+    has_begun = is_away = False
+    while time.monotonic() < until_s:
+        try:
+            with context.connect() as node:
+                while time.monotonic() < until_s:
+                    answer = ask(node)
+                    node.timeout_s, has_begun, is_away = ANSWERS_S, True, False
+                    yield answer
+                    time.sleep(max(0.0, min(pause_s(answer), until_s - time.monotonic())))
+        except PeernodeError as error:
+            if not has_begun or not (isinstance(error, NoDaemon | TimedOut) or error.retryable):
+                raise
+            if not is_away:
+                context.output.say(f"{error.message}; waiting for it")
+            is_away = True
+            time.sleep(ANSWERS_S / 5)
+    raise TimedOut(f"{context.timeout_s:g} s are over")

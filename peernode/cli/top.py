@@ -1,0 +1,111 @@
+"""top: what all members are doing, each second."""
+
+from __future__ import annotations
+
+import io
+import shutil
+import sys
+from contextlib import redirect_stdout
+from itertools import islice, pairwise
+
+import click
+
+from ..text import cut
+from .common import Context, Duration, client_command
+from .everybody import Row, rows_of, wrong_with
+from .output import Output
+from .polling import polled
+
+COLUMNS = (
+    "NAME",
+    "STATE",
+    "KEYS",
+    "CALLS/S",
+    "WRITES/S",
+    "STORED/S",
+    "IN/S",
+    "OUT/S",
+    "CPU",
+    "SYNC",
+    "LAG",
+    "BEHIND",
+    "WRONG",
+)
+RATES = ("requests", "written", "stored", "received_bytes", "sent_bytes", "cpu_ms")
+"""Figures that count from the start of a daemon. Each is told for a second, too, as NAME_per_s."""
+CLEAR = "\x1b[H\x1b[J"
+
+
+@client_command("top")
+@click.option(
+    "--every", "every_ms", type=Duration(), default="1s", metavar="1s", help="From one table to the next."
+)
+@click.option(
+    "-n",
+    "--count",
+    type=click.IntRange(1),
+    metavar="N",
+    help="End after so many. Default: 1, in a terminal none.",
+)
+def top(context: Context, every_ms: int, count: int | None) -> None:
+    """The rates of all members, anew each second, until Ctrl-C.
+
+    CALLS are those of clients, WRITES a node's own entries, STORED those of all. SYNC is how long a commit waits for
+    the disk, LAG how late the event loop is, BEHIND how many writes a node lacks.
+
+    \b
+    peernode top
+    peernode top --count 1 --json
+    """
+    is_live = sys.stdout.isatty() and not context.output.is_json
+    samples = pairwise(polled(context, rows_of, lambda _: every_ms / 1000))
+    for before, now in islice(samples, count or (None if is_live else 1)):
+        earlier = {row["id"]: row for row in before}
+        rows = [row | rates_of(row, earlier.get(row["id"])) for row in now]
+        if context.output.is_json:
+            context.output.lines([rows])
+        elif is_live and count != 1:
+            print(CLEAR + fitted(context.output, rows), flush=True)
+        else:
+            context.output.table(COLUMNS, [cells_of(row) for row in rows])
+            sys.stdout.flush()
+
+
+def rates_of(row: Row, before: Row | None) -> Row:
+    """None where it has not answered both times, or was restarted in between."""
+    is_known = before is not None and None not in (row["uptime_ms"], before["uptime_ms"])
+    if before is None or not is_known or (passed_ms := row["uptime_ms"] - before["uptime_ms"]) <= 0:
+        return {f"{name}_per_s": None for name in RATES}
+    return {f"{name}_per_s": round(max(0, row[name] - before[name]) * 1000 / passed_ms, 1) for name in RATES}
+
+
+def cells_of(row: Row) -> tuple[object, ...]:
+    rates = ["-"] * len(RATES)
+    if row["cpu_ms_per_s"] is not None:
+        *counts, cpu_ms = (row[f"{name}_per_s"] for name in RATES)
+        rates = [*map(short, counts), f"{cpu_ms / 10:.0f}%"]
+    keys, *others = ["-"] * 4
+    if row["keys"] is not None:
+        keys, others = row["keys"], [f"{row['sync_ms']:.1f}ms", f"{row['loop_lag_ms']:.0f}ms", row["behind"]]
+    return row["name"], row["state"], keys, *rates, *others, wrong_with(row)
+
+
+def short(number: float) -> str:
+    for size, unit in ((1e6, "M"), (1e3, "k")):
+        if number >= size:
+            return f"{number / size:.1f}{unit}"
+    return f"{number:.0f}"
+
+
+def fitted(output: Output, rows: list[Row]) -> str:
+    """As much as the terminal shows. What is wrong stands below the table, where it has the whole width."""
+    with redirect_stdout(io.StringIO()) as table:
+        output.table(COLUMNS[:-1], [cells_of(row)[:-1] for row in rows])
+        if wrong := [(row["name"], reason) for row in rows for reason in row["reasons"]]:
+            print()
+            output.table(("NAME", "WRONG"), wrong)
+    width, height = shutil.get_terminal_size()
+    return "\n".join(cut(line, width) for line in table.getvalue().splitlines()[: height - 1])
+
+
+COMMANDS = {"top": top}

@@ -1,0 +1,172 @@
+"""trace: the way of the last writes of a key through all nodes, put together from what each remembers."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Iterator
+from typing import TypedDict
+
+import click
+
+from ..client.answers import Member
+from ..client.errors import NotFound
+from ..client.reports import KeyTrail, Step, Write, ask_all, why_silent
+from ..jsonable import jsonable
+from .common import Context, client_command
+from .input import typed
+from .keys import KEYSPACE
+from .output import ago, iso, one_line, printable
+
+Trails = list[tuple[Member, KeyTrail | None]]
+
+TEXTS = {
+    "taken": "took it, and had it on its disk",
+    "stored": "on its disk",
+    "fetched": "on its disk, fetched from {cause}",
+    "lost": "it came, and lost against {cause}",
+    "replaced": "replaced by {cause}",
+    "erased": "expired, and its value erased",
+    "dropped": "dropped from its disk, as it was over",
+    "holds": "has it, for longer than it remembers",
+    "skipped": "never had it: a later write came first",
+    "held back": "holds it back: its stamp lies in the future there",
+    "lacks": "has not got it",
+    "forgotten": "does not have it, and does not remember so far back",
+    "silent": "unknown; {cause}",
+}
+"""What may have become of a write on a node. The first seven have a time."""
+
+
+class Station(TypedDict):
+    node: str
+    what: str
+    at_ms: int | None
+    cause: str | None
+
+
+class Way(TypedDict):
+    """`held_by`: the nodes on which it is the current version."""
+
+    version: str
+    what: str
+    by: str | None
+    at_ms: int
+    held_by: list[str]
+    steps: list[Station]
+
+
+@client_command("trace")
+@click.argument("key")
+@KEYSPACE
+@click.option("--version", metavar="V", callback=typed.version, help="Only this write.")
+@click.option(
+    "-n", "--limit", type=click.IntRange(1), default=3, metavar="N", help="The last so many. Default: 3."
+)
+def trace(context: Context, key: str, keyspace: str | None, version: str | None, limit: int) -> None:
+    """The way of the last writes of a key: who took each, when each node had it, and what replaced it.
+
+    A node remembers the last 20,000 to 60,000 writes, until it is restarted. Times are those of the cluster.
+
+    \b
+    peernode trace color
+    peernode trace color --limit 10 --json
+    """
+    wanted, keyspace = typed.encoded(key), keyspace or "default"
+    with context.connect() as node:
+        node.call("kv.scan", keyspace=keyspace, prefix=wanted, limit=1)  # refuses what is no key or keyspace
+        trails = ask_all(node, "trail", keyspace=keyspace, key=b64encode(wanted).decode())
+    ways = [way for way in ways_of(trails) if version in (None, way["version"])][-limit:]
+    if not ways:
+        silent = "; ".join(why_silent(member) for member, trail in trails if trail is None)
+        which = "any write" if version is None else f"the write {version}"
+        raise NotFound(f"no node remembers {which} of {printable(wanted)!r}", hint=silent)
+    if context.output.is_json:
+        context.output.document(jsonable({"key": wanted, "keyspace": keyspace, "writes": ways}))
+    else:
+        print("\n\n".join("\n".join(map(one_line, lines_of(way, ways_of(trails)))) for way in ways))
+
+
+def ways_of(trails: Trails) -> list[Way]:
+    """Of all writes that any node remembers, the earliest first."""
+    writes = {it["version"]: it for _, trail in trails if trail for it in trail["writes"]}
+    return [way_of(write, trails) for write in sorted(writes.values(), key=lambda it: it["order"][-1])]
+
+
+def way_of(write: Write, trails: Trails) -> Way:
+    steps = [station for member, trail in trails for station in stations_of(write, member, trail)]
+    steps.sort(key=lambda it: (it["what"] != "taken", it["at_ms"] is None, it["at_ms"] or 0))
+    version = write["version"]
+    held_by = [member["name"] for member, trail in trails if trail and trail["holds"] == version]
+    return Way(
+        version=version,
+        what=write["what"],
+        by=write["by"],
+        at_ms=write["at_ms"],
+        held_by=held_by,
+        steps=steps,
+    )
+
+
+def stations_of(write: Write, member: Member, trail: KeyTrail | None) -> Iterator[Station]:
+    name = member["name"]
+    if trail is None:
+        yield Station(node=name, what="silent", at_ms=None, cause=why_silent(member))
+        return
+    steps: dict[str, Step] = {}
+    for step in (it for it in trail["steps"] if it["version"] == write["version"]):
+        steps.setdefault(step["what"], step)  # what has lost comes again until it is covered
+    if not steps.keys() & {"stored", "fetched", "lost"}:
+        yield Station(node=name, what=without_arrival(write, trail), at_ms=None, cause=None)
+    for what, step in steps.items():
+        is_author = what == "stored" and name == write["by"]
+        yield Station(
+            node=name, what="taken" if is_author else what, at_ms=step["at_ms"], cause=step["cause"]
+        )
+
+
+def without_arrival(write: Write, trail: KeyTrail) -> str:
+    """What became of a write on a node that does not remember its coming."""
+    if trail["holds"] == write["version"]:
+        return "holds"
+    if write["at_ms"] <= trail["since_ms"]:
+        return "forgotten"
+    if any(supersedes(it, write) for it in trail["writes"]):
+        return "skipped"
+    return "held back" if write["by"] in trail["held_back"] else "lacks"
+
+
+def supersedes(later: Write, write: Write) -> bool:
+    """A count only takes the place of an earlier count of its node."""
+    if "count" in (later["what"], write["what"]) and (later["what"], later["by"]) != (
+        write["what"],
+        write["by"],
+    ):
+        return False
+    return later["order"] > write["order"]
+
+
+def lines_of(way: Way, all_ways: list[Way]) -> Iterator[str]:
+    called = {it["version"]: f"the {title_of(it)}" for it in all_ways}
+    now = f"; now on {', '.join(way['held_by'])}" if way["held_by"] else ""
+    yield f"{title_of(way, with_day=True)}, version {way['version']}{now}"
+    width = max(len(step["node"]) for step in way["steps"])
+    for step in way["steps"]:
+        after = "" if step["at_ms"] is None else later_by(step["at_ms"] - way["at_ms"])
+        text = TEXTS.get(step["what"], step["what"]).format(
+            cause=called.get(step["cause"] or "", step["cause"])
+        )
+        yield f"  {step['node']:<{width}}  {after:>8}  {text}"
+
+
+def title_of(way: Way, *, with_day: bool = False) -> str:
+    when = iso(way["at_ms"]) or ""
+    return f"{way['what']} by {way['by'] or 'the voters'} at {when if with_day else when.partition('T')[2]}"
+
+
+def later_by(ms: int) -> str:
+    if abs(ms) < 1000:
+        return f"{ms:+} ms"
+    return f"{ms / 1000:+.1f} s" if ms < 120_000 else f"+{ago(ms)}"
+
+
+COMMANDS = {"trace": trace}

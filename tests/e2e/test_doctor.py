@@ -1,0 +1,87 @@
+"""`doctor` finds each fault that is caused here, and nothing once its advice was followed."""
+
+from __future__ import annotations
+
+import json
+
+from ..waiting import wait_until
+from .daemons import Daemons
+from .hosts import hosts
+from .patched import patched
+from .wrong_clock import Clock
+
+SLOW_SYNC = "import os, threading; os.fsync = lambda _: threading.Event().wait(0.3)"
+LITTLE_ROOM = "import shutil; shutil.disk_usage = lambda _: (10**11, 0, 10**8)"
+OLDER = "from peernode.daemon import serve; serve.VERSION = '0.1.9'"
+
+
+def found(daemons: Daemons, level: str = "problem") -> dict[str, dict]:
+    """The last finding of each check."""
+    done = daemons.command("--node", "a", "doctor", "--json")
+    told = json.loads(done.stdout)
+    assert done.returncode == (0 if told["healthy"] else 8)
+    return {it["check"]: it for it in told["findings"] if it["level"] == level}
+
+
+def test_faults_that_only_one_machine_knows_of(daemons: Daemons) -> None:
+    """None of them stops a write yet."""
+    clock = Clock(daemons.home, "b", 0)
+    a = daemons("a").start()
+    b = daemons("b").start("--seed", a.address, prefix=clock.prefix)
+    c = daemons("c").start("--seed", a.address, prefix=patched(OLDER))
+    daemons.meet()
+    wait_until(lambda: not found(daemons), 30)
+    warnings = found(daemons, "warning")
+    assert ("0.1.9 on c" in warnings["versions"]["text"], warnings["key files"]["nodes"]) == (True, ["a"])
+
+    clock.set(600)
+    (c.folder / "node.key").chmod(0o644)
+    assert (
+        daemons.command(
+            "--node", "a", "keyspace", "create", "bank", "--policy", "coordinated", "--voters", "b"
+        ).returncode
+        == 0
+    )
+    wait_until(lambda: set(found(daemons)) == {"clock", "key files", "keyspaces"}, 30)
+    problems = found(daemons)
+    assert (problems["clock"]["nodes"], problems["key files"]["nodes"]) == (["b"], ["c"])
+    assert f"chmod 600 {c.folder}/node.key" in problems["key files"]["text"]
+    assert problems["keyspaces"]["mend"] == "peernode keyspace voters bank A,B,C"
+
+    b.kill()
+    wait_until(lambda: a.state_of("b") == "dead")
+    text = daemons.command("--node", "a", "doctor").stdout
+    assert (
+        text.count("b is dead"),
+        "-> start it again; if it is gone for good: peernode forget b" in text,
+    ) == (1, True)
+    assert ("bank takes no writes" in text, text.endswith("examined: a, c (2 of 3)\n")) == (True, True)
+
+
+def test_disks_are_tried_while_nobody_writes(daemons: Daemons) -> None:
+    """`health` knows of neither."""
+    a = daemons("a").start()
+    b = daemons("b").start("--seed", a.address, prefix=patched(f"{SLOW_SYNC}\n{LITTLE_ROOM}"))
+    daemons.meet()
+    told = json.loads(daemons.command("--node", "a", "doctor", "--json").stdout)["findings"]
+    of_b = [it["text"].partition(":")[0] for it in told if (it["check"], it["nodes"]) == ("disk", ["b"])]
+    assert sorted(of_b) == ["the disk is nearly full", "the disk is slow"]
+    assert {it.name for it in b.folder.iterdir() if it.name.startswith("tmp")} == set()
+
+
+def test_a_firewall_and_a_wrong_address_are_told_apart(daemons: Daemons) -> None:
+    """All three are linked, since each of the two can dial a."""
+    with hosts(3) as places:
+        a = daemons("a").start(listen=f"{places[0].address}:7755", prefix=places[0].prefix)
+        places[1].let_nobody_in()
+        daemons("b").start("--seed", a.address, listen=f"{places[1].address}:7755", prefix=places[1].prefix)
+        c, there = daemons("c"), {"listen": f"{places[2].address}:7755", "prefix": places[2].prefix}
+        c.start("--seed", a.address, "--advertise", "10.77.0.99:7755", **there)
+        wait_until(lambda: {"ports", "address"} <= set(found(daemons)), 30)
+        problems = found(daemons)
+        assert (problems["ports"]["nodes"], "firewall" in problems["ports"]["text"]) == (["a", "c"], True)
+        assert problems["address"]["mend"].startswith("restart c with --advertise")
+        places[1].reject()
+        c.terminate()
+        c.start(**there)
+        wait_until(lambda: not found(daemons), 30)
