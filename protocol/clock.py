@@ -87,7 +87,7 @@ class ClusterTime:
 
     def time_ms(self, now: Instant) -> int:
         """Cluster time, in milliseconds since 1970."""
-        return int(self._base_ms + self.correction_ms + now.steady_s * 1000)
+        return int(self._base_ms + self.correction_ms + (now.boot_s or now.mono_s) * 1000)
 
     def confirmed_ms(self, now: Instant, members: int) -> int:
         """The time that the clocks of more than half of so many members have reached; 0: too few are known."""
@@ -207,9 +207,13 @@ class HybridClock:
             self.observe(stamp)
         return is_sane
 
+    def last_sane(self, now: Instant) -> int:
+        """The latest stamp that may be merged now."""
+        return (self.time.time_ms(now) + AHEAD_MAX_MS + 1 << COUNTER_BITS) - 1
+
     def is_ahead(self, stamp: int, now: Instant) -> bool:
         """Whether a stamp is so far in the future that it must not be merged yet."""
-        return stamp_ms(stamp) > self.time.time_ms(now) + AHEAD_MAX_MS
+        return stamp > self.last_sane(now)
 
 
 def stamp_ms(stamp: int) -> int:

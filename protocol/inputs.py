@@ -104,7 +104,7 @@ class Moved(Event, frozen=True):
     address: str
 
 
-class Put(Event, frozen=True):
+class Put(Event, frozen=True, gc=False):
     """Write a key. Answered by `Written` or `Refused`. The conditions are judged by this node alone.
 
     `acks`: answer when so many other members hold it durably, or refuse after `acks_wait_ms`. `request_id`: a second
@@ -131,6 +131,12 @@ class Put(Event, frozen=True):
     """In a `manual` keyspace: cover what a reader has seen who was told this, and no other version."""
     holder: object = None
     """With `while_alive`: the key also ends when this `HangUp` comes, unless it was written anew."""
+
+    @property
+    def has_wishes(self) -> bool:
+        """Whether it asks for more than that the value is stored, for ever or for a time."""
+        is_plain = self.if_version is None and self.request_id is None and self.context is None
+        return not is_plain or self.if_absent or self.acks > 0 or self.in_memory or self.while_alive
 
 
 class HangUp(Event, frozen=True):

@@ -138,6 +138,8 @@ class Keyspaces:
         """The name of each keyspace that was ever created, by the text of its id."""
         self._used: dict[int, str] = {}
         """The names of keyspaces that were written without a definition."""
+        self._resolved: dict[str, Definition] = {}
+        """What clean names were last found to mean, without doubt: each request asks for that."""
         self.epochs = Epochs()
         self.doubt: Refused | None = None
         """Why this node cannot know yet what was written elsewhere; None: it can. Until then no name counts as one
@@ -151,6 +153,7 @@ class Keyspaces:
         if key.startswith(MARK):
             self.epochs.note(key, value)
             return
+        self._resolved.clear()
         name = key[: -ID_BYTES - 1].decode(errors="replace")
         if int.from_bytes(key[-ID_BYTES:], "big") & USED:
             self._note_used(name, key, value)
@@ -179,7 +182,7 @@ class Keyspaces:
     def lacks_name(self, keyspace: Definition) -> bool:
         """Whether nothing that is stored tells the name of this keyspace, and there is room for it."""
         is_known = (
-            keyspace.id in self._used or keyspace.id in self._by_id or keyspace.name == DEFAULT_KEYSPACE
+            keyspace.name == DEFAULT_KEYSPACE or keyspace.id in self._used or keyspace.id in self._by_id
         )
         return not is_known and len(self._used) < KEYSPACES_MAX
 
@@ -217,7 +220,18 @@ class Keyspaces:
 
     def resolve(self, name: str) -> Definition | Refused:
         """The keyspace that a name means, or why it is refused."""
-        name = self.spelt(name)
+        if self.doubt is not None:
+            return self._resolve(self.spelt(name))
+        if (known := self._resolved.get(name)) is not None:
+            return known
+        meant = self._resolve(self.spelt(name))
+        if isinstance(meant, Definition) and name == normalize("NFC", name).strip():
+            if len(self._resolved) >= KEYSPACES_REMEMBERED_MAX:
+                self._resolved.clear()
+            self._resolved[name] = meant
+        return meant
+
+    def _resolve(self, name: str) -> Definition | Refused:
         if name in self._names and name not in self._named:
             return _named_by_id(name, self._names[name])
         is_sure = name in self._named or name == DEFAULT_KEYSPACE
@@ -228,7 +242,8 @@ class Keyspaces:
 
         Here the id of a keyspace will do, too, also of one that was dropped.
         """
-        return self._meaning(self.spelt(name))
+        meant = self._resolved.get(name) or self.resolve(name)
+        return meant if isinstance(meant, Definition) else self._meaning(self.spelt(name))
 
     def _meaning(self, name: str) -> Definition | Refused:
         if name in self._named:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from functools import lru_cache
 from hashlib import blake2b
 
@@ -42,11 +42,12 @@ def renewals_in(entries: Iterable[Entry]) -> Renewals:
     return tuple((entry.seq, entry.renews) for entry in entries if entry.renews)
 
 
-def from_rows(origin: Origin, rows: Iterable[Row], renewals: Renewals = ()) -> Iterator[Entry]:
-    renewed = dict(renewals)
-    for row in rows:
-        renews = renewed.get(row.seq, 0)
-        yield Entry(row.keyspace, row.key, row.hlc, *origin, row.seq, row.value, row.expires_ms, renews)
+def from_rows(origin: Origin, rows: Iterable[Row], renewals: Renewals = ()) -> list[Entry]:
+    (node, lineage), renews = origin, dict(renewals).get
+    return [
+        Entry(it.keyspace, it.key, it.hlc, node, lineage, it.seq, it.value, it.expires_ms, renews(it.seq, 0))
+        for it in rows
+    ]
 
 
 def row_bytes(entry: Entry) -> int:
@@ -63,6 +64,8 @@ def over_ms(entry: Entry) -> int:
 
 def outranks(entry: Entry, other: Entry) -> bool:
     """Whether an entry replaces another one of its key."""
+    if entry.hlc != other.hlc and not (entry.renews or other.renews):  # then their ranks begin with that
+        return entry.hlc > other.hlc
     return (entry.rank, *_content(entry)) > (other.rank, *_content(other))
 
 
@@ -74,9 +77,13 @@ def _content(entry: Entry) -> tuple[bool, int, bytes]:
     return entry.value is None, -(entry.expires_ms or NEVER_MS), entry.value or b""
 
 
-def item_hash(entry: Entry) -> int:
+def item_hash(entry: Entry, with_value: bool = True) -> int:
     """What a live entry adds to the content digest: 128 bits over keyspace, key, value and version."""
-    return _hash_with(entry, entry.value or b"")
+    hashed = _begun.copy()  # half as dear as a new one
+    hashed.update(_encode((entry.keyspace, entry.key, entry.hlc, entry.node, entry.lineage, entry.seq)))
+    if with_value and entry.value:
+        hashed.update(entry.value)
+    return _as_number(hashed.digest())
 
 
 def row_hash(entry: Entry, hashed: int) -> int:
@@ -85,26 +92,20 @@ def row_hash(entry: Entry, hashed: int) -> int:
     What expires counts without its value, as nodes drop that at different times (see erasing.py).
     """
     if entry.expires_ms:
-        return _hash_with(entry, b"") ^ entry.expires_ms << 1
+        return item_hash(entry, with_value=False) ^ entry.expires_ms << 1
     return hashed ^ (entry.value is None)
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _begun = blake2b(digest_size=16, person=b"pn/item")
-
-
-def _hash_with(entry: Entry, value: bytes) -> int:
-    hashed = _begun.copy()  # half as dear as a new one
-    hashed.update(_encode((entry.keyspace, entry.key, entry.hlc, entry.node, entry.lineage, entry.seq)))
-    hashed.update(value)
-    return int.from_bytes(hashed.digest(), "big")
+_as_number = int.from_bytes
 
 
 def version_text(entry: Entry) -> str:
     """The version as text. Equal texts mean the same write."""
-    return f"{entry.hlc:x}-{_short(entry.node)}-{entry.lineage:x}-{entry.seq:x}"
+    return _version_form(entry.node, entry.lineage) % (entry.hlc, entry.seq)
 
 
 @lru_cache(MEMBERS_MAX)
-def _short(node: NodeId) -> str:
-    return node_text(node)[:16]
+def _version_form(node: NodeId, lineage: int) -> str:
+    return f"%x-{node_text(node)[:16]}-{lineage:x}-%x"

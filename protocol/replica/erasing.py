@@ -59,8 +59,10 @@ class Erasing(Part):
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
         """Some of what was stored may have ended on its way to the disk."""
-        timed = [it for it in self._replica.current if it.expires_ms and it.value is not None]
-        ends = [it.expires_ms for it in timed if not it.is_counter]
+        current = self._replica.current
+        ends = [
+            it.expires_ms for it in current if it.expires_ms and it.value is not None and not it.is_counter
+        ]
         if ends:
             self._replica.erased_ms = min(self._replica.erased_ms, min(ends) - 1)
             self._durable_ms = min(self._durable_ms, min(ends) - 1)

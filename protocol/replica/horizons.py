@@ -106,6 +106,11 @@ class Horizons:
             return False
         return over_ms(marker) + self.age_ms // 2 < stamp_ms(entry.hlc) and outranks(marker, entry)
 
+    def is_near(self, entry: Entry) -> bool:
+        """False for what is certainly not late, which is nearly all."""
+        horizon = self.of.get(entry.keyspace)
+        return horizon is not None and (entry.renews or entry.hlc <= horizon.stamp) != 0
+
     def is_stale(self, entry: Entry, time_ms: int) -> bool:
         """Whether a counter behind an end or a delete is so old that a later marker may have come and gone."""
         horizon = self.of.get(entry.keyspace) if entry.renews and entry.is_counter else None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from itertools import islice
+from operator import attrgetter
 from typing import Annotated
 
 import msgspec
@@ -147,7 +148,7 @@ class Chunk(Payload, frozen=True):
         renews = iter(self.renews)
         for group in self.groups:
             origin = (NodeId(group.node), group.lineage)
-            yield origin, list(from_rows(origin, group.rows, next(renews, ())))
+            yield origin, from_rows(origin, group.rows, next(renews, ()))
 
 
 class More(Payload, frozen=True):
@@ -180,12 +181,12 @@ def batches_of(lineage: int, first: int, entries: list[Entry], *, confirm: bool)
     newest = {(entry.keyspace, entry.key): entry for entry in entries}
     pieces: list[list[Entry]] = [[]]
     size = 0
-    for entry in sorted(newest.values(), key=lambda entry: entry.seq):
-        if pieces[-1] and size + row_bytes(entry) > BATCH_BYTES_MAX:
+    for entry in sorted(newest.values(), key=attrgetter("seq")):
+        size += (entry_bytes := row_bytes(entry))
+        if size > BATCH_BYTES_MAX and pieces[-1]:
             pieces.append([])
-            size = 0
+            size = entry_bytes
         pieces[-1].append(entry)
-        size += row_bytes(entry)
     ends = [*(piece[-1].seq for piece in pieces[:-1]), entries[-1].seq]
     starts = [first, *(end + 1 for end in ends)]
     return [

@@ -14,6 +14,7 @@ from .tally import TallySum
 
 GROUP_BYTES = 16
 """The hidden rows of one counter, or of the versions of one key, have at least so much of their keys in common."""
+_GROUPED = frozenset((COUNTERS, VERSIONS))
 
 
 class Block(msgspec.Struct, frozen=True, array_like=True):
@@ -47,26 +48,32 @@ class Overlay:
         self.definitions: set[bytes] = set()
         """The keys among them that say what names of keyspaces mean. They hold only when they are stored."""
 
-    def add(self, slot: Slot, staged: Staged) -> None:
-        self.by_slot[slot] = staged
-        if slot[0] in (COUNTERS, VERSIONS):
-            self._groups.setdefault((slot[0], slot[1][:GROUP_BYTES]), set()).add(slot[1])
-        elif slot[0] == SYSTEM_KEYSPACE:
-            self.definitions.add(slot[1])
+    def add(self, entry: Entry, number: CommitNumber) -> None:
+        self.by_slot[entry.keyspace, entry.key] = Staged(number, entry)
+        if entry.keyspace in _GROUPED:
+            self._groups.setdefault((entry.keyspace, entry.key[:GROUP_BYTES]), set()).add(entry.key)
+        elif entry.keyspace == SYSTEM_KEYSPACE:
+            self.definitions.add(entry.key)
 
-    def release(self, slot: Slot, number: CommitNumber) -> None:
-        """This commit is durable. A later one may have a newer entry."""
-        staged = self.by_slot.get(slot)
-        if staged is None or staged.number != number:
-            return
-        del self.by_slot[slot]
-        if slot[0] in (COUNTERS, VERSIONS):
-            group = (slot[0], slot[1][:GROUP_BYTES])
-            self._groups[group].remove(slot[1])
-            if not self._groups[group]:
-                del self._groups[group]
-        elif slot[0] == SYSTEM_KEYSPACE:
-            self.definitions.remove(slot[1])
+    def release(self, entries: list[Entry], number: CommitNumber) -> list[bytes]:
+        """This commit is durable; a later one may have newer entries. Returns its keys of the hidden keyspace."""
+        by_slot = self.by_slot
+        for entry in entries:
+            staged = by_slot.get(slot := (entry.keyspace, entry.key))
+            if staged is not None and staged.number == number:
+                del by_slot[slot]
+                if entry.keyspace in _GROUPED:
+                    self._ungroup(entry)
+        defining = [it.key for it in entries if it.keyspace == SYSTEM_KEYSPACE]
+        if defining:
+            self.definitions -= {key for key in defining if (SYSTEM_KEYSPACE, key) not in by_slot}
+        return defining
+
+    def _ungroup(self, entry: Entry) -> None:
+        group = (entry.keyspace, entry.key[:GROUP_BYTES])
+        self._groups[group].remove(entry.key)
+        if not self._groups[group]:
+            del self._groups[group]
 
     def rows(self, keyspace: int, begin: bytes) -> dict[bytes, Entry]:
         """The hidden rows whose keys begin so, whoever wrote them."""

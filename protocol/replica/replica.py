@@ -17,11 +17,12 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 from typing import TypeGuard
 
 import msgspec
 
-from ..clock import COUNTER_BITS, HybridClock
+from ..clock import HybridClock
 from ..effects import Dropped, Entry, HeadRow, MarkRow, Outranked
 from ..errors import Refused
 from ..keyspaces.names import COUNTERS, SYSTEM_KEYSPACE, Keyspaces
@@ -36,7 +37,7 @@ from .horizons import Horizons, is_before
 from .messages import Batch, Horizon
 from .moments import Moments
 from .origins import Origins
-from .pending import Overlay, Pending, Staged
+from .pending import Overlay, Pending
 from .store import DamagedRow, Origin, Store, damaged_row
 from .tally import Tally
 from .voids import Voids
@@ -123,7 +124,7 @@ class Replica(Origins, Part):
         renews: int = 0,
     ) -> Entry:
         """The same for who has just read the `newest` entry."""
-        if current is not None and not self.voids.is_void(current):
+        if current is not None and current.hlc > self._clock.last and not self.voids.is_void(current):
             self._clock.observe(current.hlc)
         return self._write(turn, slot, current, value, self._clock.tick(turn.now), expires_ms, renews)
 
@@ -153,7 +154,10 @@ class Replica(Origins, Part):
         staged = self.overlay.by_slot.get(slot)
         if staged is not None:
             return staged.entry
-        return None if slot in self.overlay.dropped else self._stored(slot)
+        try:
+            return None if slot in self.overlay.dropped else self._store.get(*slot)
+        except DamagedRow:
+            return None  # any intact version is better than a damaged one
 
     def known(self, slot: Slot) -> Entry | Refused | None:
         """The same for who decides by it: refused where the row is damaged, or there may be one that has not come."""
@@ -182,6 +186,8 @@ class Replica(Origins, Part):
 
     def is_late(self, entry: Entry) -> bool:
         """Whether a marker that was dropped here may have superseded an entry that comes."""
+        if not self.horizons.is_near(entry):
+            return False
         is_stale = self.horizons.is_stale(entry, self.tally.swept_ms)
         if not (is_stale or is_before(entry, self.horizons.of)):
             return False
@@ -227,26 +233,29 @@ class Replica(Origins, Part):
         """
         self.advance(turn, origin, 0)  # known from its first row on, not only when its head moves
         covered = self.reached[origin]
-        observed = min(self._clock.last, self._clock.time.time_ms(turn.now) << COUNTER_BITS)
+        clock, now, covered_top = self._clock, turn.now, covered.top
+        sane = 0 if self.voids.is_any else clock.last_sane(now)
         merged = top = 0
         for entry in entries:
-            if covered.has(entry.seq) and not covered_too:
+            if entry.seq <= covered_top and covered.has(entry.seq) and not covered_too:
                 continue
-            if entry.hlc > observed and not self._is_mergeable(entry, turn.now):
+            if clock.last < entry.hlc <= sane:
+                clock.last = entry.hlc
+            elif entry.hlc > sane and not self._is_mergeable(entry, now):
                 self._hold_back(turn, origin, entry)
                 break  # whatever its author wrote later is further ahead still
-            if entry.value is not None and 0 < entry.expires_ms <= self.erased_ms and not entry.is_counter:
+            if 0 < entry.expires_ms <= self.erased_ms and entry.value is not None and not entry.is_counter:
                 entry = msgspec.structs.replace(entry, value=None)
             current = self.newest((entry.keyspace, entry.key))
             if current is None:
                 self.note_news(entry)
             if current is None or self._beats(turn, entry, current):
                 self._stage(turn, entry, current)
-                if current is not None and current.is_counter:
+                if current is not None and current.expires_ms and current.is_counter:
                     self.on_counter_replaced((entry.keyspace, entry.key))
                 if covered_too and covered.has(entry.seq):
                     self.untold(turn, entry.keyspace)
-                top = max(top, entry.seq)
+                top = entry.seq if entry.seq > top else top
                 if entry.keyspace == SYSTEM_KEYSPACE:  # the cut of this very session may name it
                     self.folds.note(entry.key, entry.value, is_durable=False)
                 merged += 1
@@ -266,12 +275,10 @@ class Replica(Origins, Part):
         origin = (author, batch.lineage)
         if self.is_behind or batch.first <= self.judged.get(origin, -1):
             return False
-        entries, covered = (
-            list(from_rows(origin, batch.rows, batch.renews)),
-            self.reached.get(origin, NOTHING),
-        )
+        entries, covered = from_rows(origin, batch.rows, batch.renews), self.reached.get(origin, NOTHING)
         if self.horizons.of and any(self.is_late(it) and not covered.has(it.seq) for it in entries):
             return False  # only a session tells whether its giver is behind
+        self._store.expect([(it.keyspace, it.key) for it in entries if it.seq > covered.head])
         self.merge(turn, origin, entries)
         held = self.held_back.get(origin)
         if held is not None and held.seq <= batch.last:
@@ -290,13 +297,13 @@ class Replica(Origins, Part):
         for walk in self.walks.values():
             walk.broken = walk.broken or walk.needs(entry)
         pending, slot = self._commit_of(turn), (entry.keyspace, entry.key)
-        pending.change += self.tally.remove(entry)
+        self.tally.replace(entry, None)
         self._hold_sweeps(pending, entry)
         pending.dropped.append(entry)
         if entry.keyspace == COUNTERS and entry.value is not None:
             pending.vanished.append(entry)
         if staged := self.overlay.by_slot.get(slot):
-            self.overlay.release(slot, staged.number)
+            self.overlay.release([entry], staged.number)
         self.overlay.dropped[slot] = turn.number
         turn.stage(Dropped(*slot))
 
@@ -327,6 +334,7 @@ class Replica(Origins, Part):
         if self._current is None:
             return
         pending, self._current = self._current, None
+        pending.change = self.tally.seal()
         for (node, lineage), coverage in pending.covered.items():
             row = HeadRow(node, lineage, coverage.head, coverage.beyond, coverage.gone)
             turn.stage(row, can_wait=bool(pending.entries))
@@ -364,8 +372,8 @@ class Replica(Origins, Part):
                 self._dropped(entry, pending.number)
             self.current += pending.entries
             self.vanished += pending.vanished
-            for entry in pending.entries:
-                self._drop_staged((entry.keyspace, entry.key), pending.number)
+            for key in self.overlay.release(pending.entries, pending.number):
+                self._define(key)
         self.durable.update(covered)
         for origin, coverage in covered.items():
             if self.top_of(origin) <= coverage.head:
@@ -414,27 +422,27 @@ class Replica(Origins, Part):
         *,
         can_wait: bool = False,
     ) -> Entry:
-        entry = Entry(*slot, hlc, *self.origin, self.next_seq, value, expires_ms, renews)
-        self.next_seq += 1
-        self._stage(turn, entry, current, can_wait=can_wait)
-        pending = self._commit_of(turn)
+        (keyspace, key), (node, lineage), seq = slot, (origin := self.origin), self.next_seq
+        entry = Entry(keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews)
+        self.next_seq = seq + 1
+        pending = self._stage(turn, entry, current, can_wait)
         pending.own.append(entry)
-        gone = self.reached.get(self.origin, NOTHING).gone
-        pending.covered[self.origin] = self.reached[self.origin] = Coverage(entry.seq, (), gone)
-        self.ahead[self.origin] = None
+        pending.covered[origin] = self.reached[origin] = Coverage(
+            seq, (), self.reached.get(origin, NOTHING).gone
+        )
+        self.ahead[origin] = None
         return entry
 
-    def _stage(self, turn: Turn, entry: Entry, current: Entry | None, *, can_wait: bool = False) -> None:
-        slot = (entry.keyspace, entry.key)
+    def _stage(self, turn: Turn, entry: Entry, current: Entry | None, can_wait: bool = False) -> Pending:
         if current is not None:
-            for walk in self.walks.values():
+            for walk in self.walks.values() if self.walks else ():
                 walk.replaced(current, entry)
             if current.node != entry.node:
                 self.on_replaced(entry, current)
             if self.on_met is not None:
                 self.on_met(entry, current)
-        pending = self._commit_of(turn)
-        pending.change += self.tally.replace(current, entry)
+        pending = self._current or self._commit_of(turn)
+        self.tally.replace(current, entry)
         if entry.value is None and entry.keyspace == COUNTERS and current is not None:
             pending.vanished.append(current)
         if entry.expires_ms:
@@ -447,8 +455,9 @@ class Replica(Origins, Part):
         pending.size += size
         self._staged_bytes += size
         pending.entries.append(entry)
-        self.overlay.add(slot, Staged(turn.number, entry))
+        self.overlay.add(entry, turn.number)
         turn.stage(entry, can_wait=can_wait)
+        return pending
 
     def _hold_sweeps(self, pending: Pending, entry: Entry) -> None:
         if self.tally.as_of_ms < entry.expires_ms < pending.compared_ms:
@@ -463,29 +472,23 @@ class Replica(Origins, Part):
         if entry.live_at(self.tally.swept_ms):
             self.current.append(msgspec.structs.replace(entry, value=None, expires_ms=0, renews=0))
 
-    def _drop_staged(self, slot: Slot, number: CommitNumber) -> None:
-        self.overlay.release(slot, number)
-        if slot[0] == SYSTEM_KEYSPACE:
-            entry = self._stored(slot)
-            value, stamp = (entry.value, entry.hlc) if entry is not None else (None, 0)
-            self._keyspaces.note(slot[1], value, stamp)
-            self.folds.note(slot[1], value, is_durable=True)
-            if self.horizons.note(slot[1], value):
-                self.tally.recount()
+    def _define(self, key: bytes) -> None:
+        """An entry of the hidden keyspace is stored."""
+        entry = None
+        with suppress(DamagedRow):
+            entry = self._store.get(SYSTEM_KEYSPACE, key)
+        value, stamp = (entry.value, entry.hlc) if entry is not None else (None, 0)
+        self._keyspaces.note(key, value, stamp)
+        self.folds.note(key, value, is_durable=True)
+        if self.horizons.note(key, value):
+            self.tally.recount()
 
     def _beats(self, turn: Turn, entry: Entry, other: Entry) -> bool:
         """Whether an entry replaces another one: the later version wins, but a void entry loses against any other."""
-        voids = self.voids.is_void(entry), self.voids.is_void(other)
-        if voids[0] != voids[1]:
-            return voids[1]
+        if self.voids.is_any and (is_void := self.voids.is_void(other)) != self.voids.is_void(entry):
+            return is_void
         for counter, marker in ((entry, other), (other, entry)) if entry.renews or other.renews else ():
             if self.horizons.outlives(counter, marker):
                 self.forgotten(turn, marker)
                 return counter is entry
         return outranks(entry, other)
-
-    def _stored(self, slot: Slot) -> Entry | None:
-        try:
-            return self._store.get(*slot)
-        except DamagedRow:
-            return None  # any intact version is better than a damaged one

@@ -53,6 +53,7 @@ class TallySum(msgspec.Struct, frozen=True):
 
 
 NOTHING = TallySum()
+_NO_WORTH = (0, 0, 0, 0)
 
 
 def is_hidden(entry: Entry) -> bool:
@@ -72,7 +73,9 @@ class Tally:
         )
         self.durable = TallySum(int.from_bytes(digest, "big"), keys)
         """Its row digest and its entries are only right once there was a census."""
-        self.staged = self.durable
+        self._sealed = self.durable
+        self._digest = self._keys = self._rows = self._entries = 0
+        """What this turn has changed so far. The modulus would cost more than a few bits."""
         self.census = Census()
         self.is_counted = False
         """Whether there was one."""
@@ -86,18 +89,29 @@ class Tally:
     def counts(self, entry: Entry | None) -> bool:
         return entry is not None and entry.live_at(self.swept_ms) and not is_hidden(entry)
 
-    def replace(self, old: Entry | None, new: Entry) -> TallySum:
-        """Note that `new` is staged in place of `old`. Returns the change."""
-        change = self._worth(new, old)
-        self.staged += change
-        self.census.note(new, change)
-        return change
+    @property
+    def staged(self) -> TallySum:
+        return self._sealed + TallySum(self._digest, self._keys, self._rows, self._entries)
 
-    def remove(self, old: Entry) -> TallySum:
-        """Note that an entry is dropped. Returns the change."""
-        change = NOTHING - self._worth(old)
-        self.staged += change
-        self.census.note(old, change)
+    def replace(self, old: Entry | None, new: Entry | None) -> None:
+        """Note that `new` is staged in place of `old`. None: there was nothing, or it is dropped."""
+        digest, keys, rows, entries = _NO_WORTH if new is None else self._worth(new)
+        if old is not None:
+            less = self._worth(old)
+            digest, keys, rows, entries = digest - less[0], keys - less[1], rows - less[2], entries - less[3]
+        self._digest += digest
+        self._keys += keys
+        self._rows += rows
+        self._entries += entries
+        entry = old if new is None else new
+        assert entry is not None
+        self.census.note(entry, digest, keys, rows, entries)
+
+    def seal(self) -> TallySum:
+        """End a turn, and return what it has changed."""
+        change = TallySum(self._digest, self._keys, self._rows, self._entries)
+        self._sealed += change
+        self._digest = self._keys = self._rows = self._entries = 0
         return change
 
     def expire(self, store: Store, time_ms: int) -> None:
@@ -142,26 +156,26 @@ class Tally:
 
     def roll_back(self) -> None:
         """Forget what was staged, as it was not stored."""
-        self.staged = self.durable
+        self.seal()
+        self._sealed = self.durable
         self.recount()
 
     def count_on(self, store: Store, staged: Iterable[Entry], dropped: Iterable[Slot]) -> TallySum | None:
         """Go on with the census. At its end the tally is what was found; returns by how much it was wrong."""
         for entry in self.census.read_on(store, staged, dropped):
-            self.census.count(entry, self._worth(entry))
+            self.census.count(entry, TallySum(*self._worth(entry)))
         if not self.census.is_complete:
             return None
         wrong = self.census.found - self.staged
-        self.staged += wrong
+        self._sealed += wrong
         self.durable += wrong
         self.is_counted = True
         return wrong
 
     def encode(self) -> bytes:
         """The tally with everything staged, to be stored in the commit that makes it true."""
-        return msgspec.msgpack.encode(
-            (self.staged.digest.to_bytes(16, "big"), self.staged.keys, self.swept_ms)
-        )
+        sealed = self._sealed
+        return msgspec.msgpack.encode((sealed.digest.to_bytes(16, "big"), sealed.keys, self.swept_ms))
 
     def _add(self, entry: Entry, change: TallySum) -> None:
         if not is_hidden(entry):
@@ -169,28 +183,24 @@ class Tally:
 
     def _change(self, entry: Entry, change: TallySum) -> None:
         self.durable += change
-        self.staged += change
-        self.census.note(entry, change)
+        self._sealed += change
+        self.census.note(entry, change.digest, change.keys, change.rows, change.entries)
 
     def _is_compared(self, entry: Entry) -> bool:
         """Of an entry of a keyspace in which markers end."""
         return entry.expires_ms > self.as_of_ms if entry.expires_ms else entry.value is not None
 
-    def _worth(self, entry: Entry, old: Entry | None = None) -> TallySum:
-        """What an entry adds, in place of `old`."""
-        counts = not is_hidden(entry)  # `old` has the same key
+    def _worth(self, entry: Entry) -> tuple[int, int, int, int]:
+        """What an entry adds: the fields of a `TallySum`."""
+        counts = 1 if entry.key and entry.keyspace not in HIDDEN else 0
+        if not entry.expires_ms and entry.value is not None:
+            hashed = item_hash(entry)
+            return hashed if counts else 0, counts, hashed, counts
         is_live = counts and entry.live_at(self.swept_ms)
         hashed = item_hash(entry) if is_live or not entry.expires_ms else 0
-        is_kept = entry.keyspace not in self._ending
-        rows = row_hash(entry, hashed) if is_kept or self._is_compared(entry) else 0
-        digest, keys = (hashed, 1) if is_live else (0, 0)
-        if old is not None:
-            hashed = item_hash(old)
-            rows -= row_hash(old, hashed) if is_kept or self._is_compared(old) else 0
-            if counts and old.live_at(self.swept_ms):
-                digest, keys = digest - hashed, keys - 1
-        # Sums are taken by the modulus, as that costs less than each change.
-        return TallySum(digest, keys, rows, int(counts and old is None))
+        is_compared = entry.keyspace not in self._ending or self._is_compared(entry)
+        rows = row_hash(entry, hashed) if is_compared else 0
+        return (hashed, 1, rows, 1) if is_live else (0, 0, rows, counts)
 
 
 class Census:
@@ -205,17 +215,14 @@ class Census:
         """The row digest of the keys of each bucket."""
         self._last = FIRST_SLOT
         """All up to this one was counted."""
+        self.is_complete = False
 
-    @property
-    def is_complete(self) -> bool:
-        return self._last == LAST_SLOT
-
-    def note(self, entry: Entry, change: TallySum) -> None:
+    def note(self, entry: Entry, digest: int, keys: int, rows: int, entries: int) -> None:
         """Something changes at an entry's key. It matters if that was counted already."""
         if self.is_complete:  # what was found has been compared
-            self._buckets[bucket_of(entry.key)] += change.rows
+            self._buckets[bucket_of(entry.key)] += rows
         elif (entry.keyspace, entry.key) <= self._last:
-            self.count(entry, change)
+            self.count(entry, TallySum(digest, keys, rows, entries))
 
     def count(self, entry: Entry, change: TallySum) -> None:
         self.found += change
@@ -231,6 +238,7 @@ class Census:
             if len(found) >= CENSUS_ROWS_MAX or size >= CENSUS_BYTES_MAX:
                 self._last = (entry.keyspace, entry.key)
                 break
+        self.is_complete = self._last == LAST_SLOT
         for slot in dropped:
             found.pop(slot, None)
         for entry in staged:

@@ -17,10 +17,7 @@ class Voids:
         self._has_voters = has_voters
         self._bounds: dict[Origin, int] = {}
         """For each lineage of which something is void: the latest stamp that is not."""
-
-    def __len__(self) -> int:
-        """Of how many lineages something is void."""
-        return len(self._bounds)
+        self.is_any = False
 
     def declare(self, node: NodeId, bounds: Iterable[tuple[int, int]]) -> bool:
         """Note that a node has declared its entries of these lineages with later stamps void.
@@ -34,6 +31,7 @@ class Voids:
         lineages = sorted(lineage for author, lineage in self._bounds if author == node)
         for lineage in lineages[:-VOIDED_MAX]:  # as its author does
             del self._bounds[node, lineage]
+        self.is_any = bool(self._bounds)
         return self._bounds != before
 
     def declare_only(self, node: NodeId, bounds: Iterable[tuple[int, int]]) -> None:

@@ -110,7 +110,8 @@ class Admission(Part):
         self.tick(turn)
 
     def _admit(self, carry_out: Take, turn: Turn, request: Admitted) -> None:
-        if not self._waiting and self._is_due(turn, request):
+        is_open = self._is_settled and turn.now.mono_s >= self._first.expected_s
+        if not self._waiting and (is_open or self._is_due(turn, request)):
             self._carry_out(turn, carry_out, request)
         elif len(self._waiting) < WRITES_WAITING_MAX or isinstance(request, HangUp):
             self._waiting.append((carry_out, request))

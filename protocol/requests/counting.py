@@ -87,7 +87,7 @@ class Counting(Part):
         return {Count: self.count}
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
-        for row in self._replica.current:
+        for row in self._replica.current if self._resting else ():
             resting = self._resting.get(row.key[:ROWS_BYTES]) if row.keyspace == COUNTERS else None
             if resting is not None and row.key not in resting.moving:
                 del self._resting[row.key[:ROWS_BYTES]]

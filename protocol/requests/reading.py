@@ -260,6 +260,8 @@ def read_page(
 
 def seen_as(entry: Entry, store: Store, time_ms: int, hides: Callable[[Entry], bool]) -> Entry | None:
     """What clients see under the key of a stored entry; None: nothing. Raises DamagedRow."""
+    if not entry.expires_ms:
+        return entry if entry.value is not None and entry.key else None
     if entry.is_versioned:
         return shown(entry, store)
     is_seen = entry.live_at(time_ms) and not entry.is_lease and not hides(entry)

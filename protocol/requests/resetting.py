@@ -72,7 +72,7 @@ class Resetting(Part):
         """Stage a set, or with `value` None a delete."""
         replica = self._replica
         current = replica.newest(slot)
-        if current is None or not current.is_counter:
+        if current is None or not (current.expires_ms and current.is_counter):
             return replica.put_over(turn, slot, current, value, ends_ms)
         time_ms, generation = self._time_ms(turn.now), generation_of(current)
         is_covered = not self._older(COVERS_SINCE)

@@ -109,7 +109,7 @@ class Writing(Part):
 
     def events(self) -> Mapping[type, Take]:
         return {
-            Put: self.write,
+            Put: self.put,
             PutMany: self.write,
             Delete: self.write,
             Touch: self.touch,
@@ -128,6 +128,20 @@ class Writing(Part):
     def wants_confirmation(self) -> bool:
         """Whether other members are to say at once that they hold our entries."""
         return bool(self._waiting)
+
+    def put(self, turn: Turn, put: Put) -> None:
+        """One without wishes is decided already, where the last write wins."""
+        keyspace = self._keyspaces.resolve(put.keyspace)
+        if isinstance(keyspace, Refused) or keyspace.policy != LWW or put.has_wishes:
+            self.write(turn, put)
+        elif refusal := check_item(put.key, put.value, put.ttl_ms) or self.why_not():
+            turn.reply_after_commit(put.ref, refusal)
+        else:
+            ends_ms = self._time.time_ms(turn.now) + put.ttl_ms if put.ttl_ms else 0
+            keep_name(turn, self._replica, self._keyspaces, keyspace)
+            turn.reply_after_commit(
+                put.ref, Written((self._put(turn, (keyspace.id, put.key), put.value, ends_ms),))
+            )
 
     def write(self, turn: Turn, write: Write) -> None:
         """Carry out a write, or have it coordinated."""

@@ -99,7 +99,7 @@ def test_declarations_of_one_member_are_bounded() -> None:
     for first in range(1, 100, VOIDED_MAX):
         voided = [(lineage, 1) for lineage in range(first, first + VOIDED_MAX)]
         rig.receive(MALLORY, MALLORY.announces(first, voided=voided))
-    assert len(rig.node.parts.replica.voids) == VOIDED_MAX
+    assert len(rig.node.parts.replica.voids._bounds) == VOIDED_MAX
 
 
 def test_who_is_forgotten_again_and_again_does_not_contradict_each_time() -> None:
