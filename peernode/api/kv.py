@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
@@ -182,48 +183,58 @@ class Listing(Lag):
 
 
 def put(api: Api, params: KvPut, answer: Answer[PutAnswer], outlet: Outlet) -> None:
-    if params.lives is not None and params.ttl_ms is not None:
+    is_tied = params.lives is not None
+    if is_tied and params.ttl_ms is not None:
         answer(Refused("invalid", "a key lives for a time or while its node does, not both"))
         return
-    if params.silence_ms is not None and params.lives is None:
+    if params.silence_ms is not None and not is_tied:
         text = "a silence is for keys that live as long as their node"
         answer(Refused("invalid", text, "add while: node, in the shell --while-alive"))
         return
-    is_conditional = params.if_absent or params.if_version is not None
-
-    def reply(outcome: Outcome) -> None:
-        match outcome:
-            case Written():
-                version = version_text(outcome.entry)
-                answer({"version": version, "decided": "local"} if is_conditional else {"version": version})
-            case Committed():
-                answer({"version": stamp_text(outcome.stamp)})
-            case Conflicted() if params.if_absent and params.if_version is None:
-                answer(msgspec.structs.replace(conflict(api, outcome), code="exists"))
-            case _:
-                answer(refusal_of(api, outcome, params.keyspace))
-
-    api.dispatch(
+    holder = outlet if params.lives == "connection" else None
+    api.runtime.dispatch(
         Put(
-            keeping(api, reply),
+            partial(put_done, api, params, answer),
             params.keyspace,
             params.key,
             params.value,
-            ttl_ms=params.ttl_ms,
-            if_version=params.if_version,
-            if_absent=params.if_absent,
-            acks=params.acks,
-            acks_wait_ms=params.acks_wait_ms,
-            request_id=params.request_id,
-            in_memory=params.durability == "memory",
-            while_alive=params.lives is not None,
-            silence_s=-(-(params.silence_ms or 0) // 1000),
-            context=params.context,
-            holder=outlet if params.lives == "connection" else None,
+            params.ttl_ms,
+            params.if_version,
+            params.if_absent,
+            params.acks,
+            params.acks_wait_ms,
+            params.request_id,
+            params.durability == "memory",
+            is_tied,
+            -(-params.silence_ms // 1000) if params.silence_ms else 0,
+            params.context,
+            holder,
         )
     )
-    if params.lives == "connection":
-        outlet.tie(HangUp, lambda: api.dispatch(HangUp(outlet)))
+    if holder is not None:
+        outlet.tie(HangUp, partial(api.dispatch, HangUp(outlet)))
+
+
+def put_done(api: Api, params: KvPut, answer: Answer[PutAnswer], outcome: Outcome) -> None:
+    if isinstance(outcome, Written):
+        version, is_conditional = (
+            version_text(outcome.entries[0]),
+            params.if_absent or params.if_version is not None,
+        )
+        answer({"version": version, "decided": "local"} if is_conditional else {"version": version})
+    else:
+        keeping(api, partial(put_not_local, api, params, answer))(outcome)
+
+
+def put_not_local(api: Api, params: KvPut, answer: Answer[PutAnswer], outcome: Outcome) -> None:
+    """Voters have decided, or it was refused."""
+    match outcome:
+        case Committed():
+            answer({"version": stamp_text(outcome.stamp)})
+        case Conflicted() if params.if_absent and params.if_version is None:
+            answer(msgspec.structs.replace(conflict(api, outcome), code="exists"))
+        case _:
+            answer(refusal_of(api, outcome, params.keyspace))
 
 
 def get(api: Api, params: KvGet, answer: Answer[Item]) -> None:
@@ -240,28 +251,33 @@ def get(api: Api, params: KvGet, answer: Answer[Item]) -> None:
             )
             return
 
-    def read() -> Item | Refused:
-        found, lag = api.node.get(params.keyspace, key, api.now()), judged or lag_here(api, params.keyspace)
-        if found is None:
-            return with_lag(not_found(key), lag)
-        if isinstance(found, Refused):
-            return found
-        if isinstance(found, Shown) and found.is_undecided:
-            return undecided(api, found, params.keyspace)
-        view: Item = {**item_view(api, found), **lag}
-        return view if params.after is not None or params.track else api.on_read(params.keyspace, found, view)
-
+    read = partial(read_here, api, params.keyspace, key, judged, params.after is None and not params.track)
     if api.node.is_staged(params.keyspace, key):
         api.dispatch(Barrier(lambda _: answer(read)))
     else:
         answer(read())
 
 
+def read_here(
+    api: Api, keyspace: str, key: bytes, judged: Lag | None = None, may_keep: bool = True
+) -> Item | Refused:
+    """What this node's disk has. `may_keep`: nothing will be added to the answer, so a face may give it again."""
+    found, lag = api.node.get(keyspace, key, api.now()), judged or lag_here(api, keyspace)
+    if found is None:
+        return with_lag(not_found(key), lag)
+    if isinstance(found, Refused):
+        return found
+    if isinstance(found, Shown) and found.is_undecided:
+        return undecided(api, found, keyspace)
+    view: Item = {**item_view(api, found), **lag} if lag else item_view(api, found)
+    return api.on_read(keyspace, found, view) if may_keep else view
+
+
 def item_view(api: Api, entry: Entry) -> Item:
     return {
         "value": entry.value,
         "version": version_of(api, entry),
-        "modified_ms": stamp_ms(entry.hlc if entry.is_counter else entry.set_at),
+        "modified_ms": stamp_ms(entry.set_at if entry.renews and not entry.is_counter else entry.hlc),
         "origin": name_of(api, entry.node),
         "expires_in_ms": left_ms(api, entry),
     }

@@ -65,9 +65,9 @@ class Meter:
 
         return lambda outcome: answer((lambda: noted(outcome())) if callable(outcome) else noted(outcome))
 
-    def answered_at_once(self, method: str) -> None:
-        """With an answer that was ready, which takes less than a look at the clock is worth."""
-        self.requests[method, OK] += 1
+    def answered_at_once(self, method: str, code: str = OK) -> None:
+        """It has waited for nothing, and took less than a look at the clock is worth."""
+        self.requests[method, code] += 1
         self.durations[method].counts[0] += 1
 
     def _stored(self, stages: tuple[Stage, ...]) -> None:

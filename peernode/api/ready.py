@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Iterable
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
+
+import msgspec
 
 from peernode.protocol.effects import Entry, Stage
 from peernode.protocol.keyspaces.names import SYSTEM_KEYSPACE
@@ -24,7 +26,7 @@ A = TypeVar("A")
 """An answer in the format of a face."""
 
 
-class Kept(NamedTuple, Generic[A]):
+class Kept(msgspec.Struct, Generic[A], frozen=True, gc=False):
     """`name` is that of the node which wrote the entry, as the answer tells it: a member may get another one."""
 
     answer: A
@@ -63,24 +65,27 @@ class Answers(Generic[A]):
         slot = entry.keyspace, entry.key
         if entry.expires_ms or isinstance(entry, Shown) or len(keyspace) > KEYSPACE_CHARS_MAX:
             return
-        if self._api.node.with_primary(keyspace) is not None:
-            return
-        if len(self._keyspaces) >= KEYSPACES_MAX:
-            self._keyspaces.clear()
-        self._forget(slot)
-        kept = Kept(answer, entry.node, name_of(self._api, entry.node), size + len(entry.key))
-        self._keyspaces[keyspace], self._kept[slot] = entry.keyspace, kept
-        self._bytes += kept.size + ANSWER_OVERHEAD_BYTES
+        if self._keyspaces.get(keyspace) != entry.keyspace:
+            if self._api.node.with_primary(keyspace) is not None:
+                return
+            if len(self._keyspaces) >= KEYSPACES_MAX:
+                self._keyspaces.clear()
+            self._keyspaces[keyspace] = entry.keyspace
+        if slot in self._kept:
+            self._forget(slot)
+        size += len(entry.key) + ANSWER_OVERHEAD_BYTES
+        self._kept[slot] = Kept(answer, entry.node, name_of(self._api, entry.node), size)
+        self._bytes += size
         while self._bytes > ANSWERS_BYTES_MAX:
             self._forget(next(iter(self._kept)))
 
     def _forget(self, slot: Slot) -> None:
         if (kept := self._kept.pop(slot, None)) is not None:
-            self._bytes -= kept.size + ANSWER_OVERHEAD_BYTES
+            self._bytes -= kept.size
 
     def _drop(self, stages: Iterable[Stage]) -> None:
         """Drop what these rows make untrue."""
-        for stage in stages:
+        for stage in stages if self._kept or self._keyspaces else ():
             for row in stage.rows:
                 if isinstance(row, Entry):
                     self._forget((row.keyspace, row.key))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from base64 import urlsafe_b64decode
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -39,29 +40,24 @@ def in_session(call: MethodFunction, after: str, *, reads: bool) -> MethodFuncti
 
     def begin(api: Api, params: Params, answer: Answer[Any], *outlet: Outlet) -> None:
         token: str | None = getattr(params, after)
-        in_results = token is not None or not reads
-
-        def tell(outcome: object) -> None:
-            if callable(outcome):
-                answer(lambda: with_token(api, outcome(), in_results))
-            else:
-                answer(with_token(api, outcome, in_results))
-
-        def go_on(outcome: Outcome) -> None:
-            if isinstance(outcome, Done):
-                call(api, params, tell, *outlet)
-            else:
-                tell(outcome)
-
+        tell = partial(tell_with_token, api, answer, token is not None or not reads)
         heads = heads_of(token) if token else ()
-        if isinstance(heads, Refused):
-            answer(heads)
-        elif heads:
-            api.dispatch(Await(go_on, heads, writes=not reads))
-        else:
+        if not heads:
             call(api, params, tell, *outlet)
+        elif isinstance(heads, Refused):
+            answer(heads)
+        else:
+            go_on = partial(when_there, partial(call, api, params, tell, *outlet), tell)
+            api.dispatch(Await(go_on, heads, writes=not reads))
 
     return begin
+
+
+def when_there(call: Callable[[], None], tell: Answer[Any], outcome: Outcome) -> None:
+    if isinstance(outcome, Done):
+        call()
+    else:
+        tell(outcome)
 
 
 def heads_of(token: str) -> tuple[Head, ...] | Refused:
@@ -75,6 +71,18 @@ def heads_of(token: str) -> tuple[Head, ...] | Refused:
     except (msgspec.MsgspecError, ValueError):
         hint = "a token is in answers as `token`; in Python node.token() returns one, and put() a version"
         return Refused("invalid", "`after` is not the token of an answer", hint)
+
+
+def tell_with_token(api: Api, answer: Answer[Any], in_results: bool, outcome: object) -> None:
+    answer(
+        partial(made_with_token, api, outcome, in_results)
+        if callable(outcome)
+        else with_token(api, outcome, in_results)
+    )
+
+
+def made_with_token(api: Api, make: Callable[[], object], in_results: bool) -> object:
+    return with_token(api, make(), in_results)
 
 
 def with_token(api: Api, outcome: object, in_results: bool) -> object:

@@ -36,8 +36,7 @@ class MachineClock(trio.abc.Clock):
     def start_clock(self) -> None:
         pass
 
-    def current_time(self) -> float:
-        return time.monotonic()
+    current_time = staticmethod(time.monotonic)
 
     def deadline_to_sleep_time(self, deadline: float) -> float:
         return deadline - time.monotonic()

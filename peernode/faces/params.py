@@ -16,15 +16,17 @@ Conversion = Callable[[object], object]
 
 PLAIN = (bytes, str, int, bool)
 """A parameter that is of one of these, and comes as such, is what it seems."""
+_AS_THEY_COME = (bytes,)
+"""Else msgspec takes a text for base64."""
 
 
 def read(kind: type[P], params: object) -> P:
     """Check what a client sent. Raises msgspec.ValidationError or TypeError, which say what is wrong."""
-    given, plain = by_name(kind, params), plain_fields(kind)
-    for name, value in given.items():
-        if type(value) is not plain.get(name):
-            return msgspec.convert(mended(kind, given), kind)
-    return msgspec.convert(given, kind)
+    given = by_name(kind, params)
+    try:
+        return msgspec.convert(given, kind, builtin_types=_AS_THEY_COME)
+    except msgspec.ValidationError:
+        return msgspec.convert(mended(kind, given), kind)
 
 
 def mended(kind: type[Params], given: dict[str, Any]) -> dict[str, Any]:

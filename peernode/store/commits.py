@@ -8,7 +8,7 @@ behind, which proves nothing.
 
 from __future__ import annotations
 
-from contextlib import suppress
+import os
 from pathlib import Path
 
 NAME = "commits"
@@ -24,12 +24,15 @@ class Count:
     """The one file. Makes it if it is not there, and removes those with lower numbers."""
 
     def __init__(self, folder: Path) -> None:
-        *older, (self.number, self._file) = counts(folder).items() or [(0, folder / f"{NAME}.0")]
-        for _, file in older:
-            file.unlink()
-        self._file.touch(mode=0o600)
+        *older, (self.number, file) = counts(folder).items() or [(0, folder / f"{NAME}.0")]
+        for _, other in older:
+            other.unlink()
+        file.touch(mode=0o600)
+        self._file, self._begin = str(file), str(folder / f"{NAME}.")
 
     def set(self, number: int) -> None:
-        with suppress(OSError):  # a full disk: then it lags behind, as after a power cut
-            self._file = self._file.rename(self._file.with_name(f"{NAME}.{number}"))
-            self.number = number
+        try:
+            os.rename(self._file, renamed := f"{self._begin}{number}")  # noqa: PTH104 - a Path costs more than the call
+        except OSError:
+            return  # a full disk: then it lags behind, as after a power cut
+        self._file, self.number = renamed, number

@@ -147,4 +147,4 @@ class ThreadCommitter:
 
 
 def _size(stage: Stage) -> int:
-    return sum(len(row.value or b"") for row in stage.rows if isinstance(row, Entry))
+    return sum([len(row.value) for row in stage.rows if isinstance(row, Entry) and row.value])

@@ -36,6 +36,7 @@ from .schema import (
 NOBODY: Origin = (NodeId(b""), 0)
 """The origin of a row whose origin number is unknown. No checksum fits it, so the row counts as damaged."""
 MARKERS = f"INDEXED BY entry_marker WHERE {IS_MARKER} AND"
+BY_SLOT = f"SELECT {ENTRY_COLUMNS} FROM entry WHERE keyspace = ? AND key = ?"
 KEYS_AT_ONCE = 256
 """Of one query. Before 3.32 SQLite takes 999 parameters (https://sqlite.org/limits.html#max_variable_number)."""
 Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int]
@@ -58,12 +59,12 @@ class Reader:
 
     def get(self, keyspace: int, key: bytes) -> Entry | None:
         slot = (keyspace, key)
-        cached = self._cache.get(slot)
-        if cached is not None or slot in self._missing:
+        if (cached := self._cache.entries.get(slot)) is not None:
+            self._cache.entries.move_to_end(slot)
             return cached
-        row = self._connection.execute(
-            f"SELECT {ENTRY_COLUMNS} FROM entry WHERE keyspace = ? AND key = ?", slot
-        ).fetchone()
+        if slot in self._missing:
+            return None
+        row = self._connection.execute(BY_SLOT, slot).fetchone()
         if row is None:
             if len(self._missing) == MISSING_MAX:
                 self._missing.clear()
@@ -74,15 +75,21 @@ class Reader:
         return entry
 
     def expect(self, slots: Iterable[Slot]) -> None:
-        wanted = sorted(islice(slots, MISSING_MAX))  # in their order, so that no page is read twice
+        unknown = (slot for slot in slots if slot not in self._cache.entries and slot not in self._missing)
+        wanted = sorted(islice(unknown, MISSING_MAX))  # in their order, so that no page is read twice
         if len(self._missing) + len(wanted) > MISSING_MAX:
             self._missing.clear()
-        for keyspace, of_one in groupby(wanted, itemgetter(0)):
+        for keyspace, of_one in groupby(wanted if len(wanted) > 1 else (), itemgetter(0)):
             while keys := [key for _, key in islice(of_one, KEYS_AT_ONCE)]:
-                query = f"SELECT key FROM entry WHERE keyspace = ? AND key IN ({'?,' * (KEYS_AT_ONCE - 1)}?)"
-                padded = keys + keys[-1:] * (KEYS_AT_ONCE - len(keys))  # one statement for all sizes
-                found = {key for (key,) in self._connection.execute(query, (keyspace, *padded))}
-                self._missing.update((keyspace, key) for key in keys if key not in found)
+                self._look_up(keyspace, keys)
+
+    def _look_up(self, keyspace: int, keys: list[bytes]) -> None:
+        """Only which are missing: the others may be large."""
+        places = 1 << (len(keys) - 1).bit_length()  # few statements for all sizes
+        query = f"SELECT key FROM entry WHERE keyspace = ? AND key IN ({'?,' * (places - 1)}?)"
+        padded = keys + keys[-1:] * (places - len(keys))
+        found = {key for (key,) in self._connection.execute(query, (keyspace, *padded))}
+        self._missing.update([(keyspace, key) for key in keys if key not in found])
 
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, damaged: list[bytes] | None = None
@@ -277,26 +284,20 @@ class EntryCache:
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_left = bytes_max
-        self._entries: OrderedDict[Slot, Entry] = OrderedDict()  # what was used last is last
-
-    def get(self, slot: Slot) -> Entry | None:
-        entry = self._entries.get(slot)
-        if entry is not None:
-            self._entries.move_to_end(slot)
-        return entry
+        self.entries: OrderedDict[Slot, Entry] = OrderedDict()  # what was used last is last
 
     def forget(self, slot: Slot) -> None:
-        if (entry := self._entries.pop(slot, None)) is not None:
+        if (entry := self.entries.pop(slot, None)) is not None:
             self._bytes_left += _size(entry)
 
     def keep(self, slot: Slot, entry: Entry) -> None:
-        replaced = self._entries.pop(slot, None)
-        if replaced is not None:
-            self._bytes_left += _size(replaced)
-        self._entries[slot] = entry
-        self._bytes_left -= _size(entry)
+        replaced = self.entries.pop(slot, None)
+        self.entries[slot] = entry
+        self._bytes_left -= (
+            _size(entry) if replaced is None else len(entry.value or b"") - len(replaced.value or b"")
+        )
         while self._bytes_left < 0:
-            _, oldest = self._entries.popitem(last=False)
+            _, oldest = self.entries.popitem(last=False)
             self._bytes_left += _size(oldest)
 
 

@@ -312,7 +312,7 @@ def entry_checksum(
     """The checksum of an entry: CRC-32 over all its columns. `renews` counts where there is something to renew."""
     columns = (keyspace, key, node, lineage, seq, hlc, expires, value is None)
     try:
-        return crc32(value or b"", row_checksum(*columns, renews) if renews else row_checksum(*columns))
+        return crc32(value or b"", crc32(_encode((*columns, renews) if renews else columns)))
     except TypeError:  # one wrong bit has made text of the value, or a number
         return 1 << 32
 
@@ -324,4 +324,7 @@ def is_sealed(row: tuple[object, ...]) -> bool:
 
 def row_checksum(*columns: object) -> int:
     """The checksum of a row of any other table."""
-    return crc32(msgspec.msgpack.encode(columns))
+    return crc32(_encode(columns))
+
+
+_encode = msgspec.msgpack.encode

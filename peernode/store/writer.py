@@ -8,11 +8,15 @@ last successful sync left. That holds for checkpoints, too: see wal.py.
 
 from __future__ import annotations
 
+import os
 import sqlite3
 import time
 from collections.abc import Iterable, Sequence
+from functools import cache
 from itertools import chain
 from pathlib import Path
+
+from msgspec.structs import astuple
 
 from peernode.protocol.effects import Dropped, Entry, HeadRow, MarkRow, RecordRow, Stage
 from peernode.protocol.replica.coverage import encode_ranges
@@ -62,7 +66,7 @@ class Writer:
         self._connection.execute("PRAGMA temp_store=MEMORY")
         places_max = self._connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
         self._block_rows = [rows for rows in BLOCK_ROWS if rows * ENTRY_PLACES.count("?") <= places_max]
-        self._files = path, path.with_name(f"{path.name}-wal")
+        self._files = str(path), f"{path}-wal"
         self._inodes: list[int] = []
         """The inode numbers of these files, as of the first commit."""
         self._size = 0
@@ -97,7 +101,7 @@ class Writer:
         self.wal.close()
 
     def _check_files(self) -> None:
-        (database, size), (wal, _) = (inode_and_size(path) for path in self._files)
+        (database, size), (wal, _) = map(inode_and_size, self._files)
         found = [database, wal]
         self._inodes = self._inodes or found
         if found != self._inodes:
@@ -133,18 +137,17 @@ class Writer:
         marks = {COMMITS_MARK: (self._commits + 1).to_bytes(8, "big")}
         for stage in stages:
             for row in stage.rows:
-                match row:
-                    case Entry():
-                        entries[row.keyspace, row.key] = row
-                    case HeadRow():
-                        heads[row.node, row.lineage] = row
-                    case MarkRow():
-                        marks[row.name] = row.value
-                    case Dropped():
-                        entries.pop((row.keyspace, row.key), None)
-                        dropped.append((row.keyspace, row.key))
-                    case RecordRow():
-                        self._write_record(row)
+                if isinstance(row, Entry):
+                    entries[row.keyspace, row.key] = row
+                elif isinstance(row, MarkRow):
+                    marks[row.name] = row.value
+                elif isinstance(row, HeadRow):
+                    heads[row.node, row.lineage] = row
+                elif isinstance(row, Dropped):
+                    entries.pop((row.keyspace, row.key), None)
+                    dropped.append((row.keyspace, row.key))
+                else:
+                    self._write_record(row)
         # Markers of expired values get new rows, side by side: so whole pages become free, not half of each.
         ended: list[tuple[object, ...]] = []
         others: list[tuple[object, ...]] = []
@@ -165,11 +168,12 @@ class Writer:
     ) -> None:
         done = 0
         for size in self._block_rows:
-            whole = len(rows) - (len(rows) - done) % size
-            if whole > done:
-                blocks = [[*chain(*rows[at : at + size])] for at in range(done, whole, size)]
-                self._connection.executemany(statement.format(between.join([places] * size)), blocks)
-                done = whole
+            if done == len(rows):
+                return
+            while len(rows) - done >= size:
+                block = [*chain.from_iterable(rows[done : done + size])]
+                self._connection.execute(statement_of(statement, places, between, size), block)
+                done += size
 
     def _write_head(self, origin: Origin, head: int, beyond: bytes, gone: int) -> None:
         self._connection.execute(
@@ -187,29 +191,10 @@ class Writer:
             )
 
     def _as_columns(self, entry: Entry) -> tuple[object, ...]:
-        origin = self._id(entry.origin)
-        checksum = entry_checksum(
-            entry.keyspace,
-            entry.key,
-            entry.node,
-            entry.lineage,
-            entry.seq,
-            entry.hlc,
-            entry.expires_ms,
-            entry.value,
-            entry.renews,
-        )
-        return (
-            entry.keyspace,
-            entry.key,
-            origin,
-            entry.seq,
-            entry.hlc,
-            entry.expires_ms,
-            checksum,
-            entry.value,
-            entry.renews,
-        )
+        keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews = astuple(entry)
+        origin = self._origins.get((node, lineage)) or self._id((node, lineage))
+        checksum = entry_checksum(keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews)
+        return keyspace, key, origin, seq, hlc, expires_ms, checksum, value, renews
 
     def _id(self, origin: Origin) -> int:
         if origin not in self._origins:
@@ -222,10 +207,15 @@ class Writer:
         return self._origins[origin]
 
 
-def inode_and_size(path: Path) -> tuple[int, int]:
+@cache
+def statement_of(statement: str, places: str, between: str, rows: int) -> str:
+    return statement.format(between.join([places] * rows))
+
+
+def inode_and_size(path: str) -> tuple[int, int]:
     """Of a file; 0 and 0: there is none."""
     try:
-        found = path.stat()
+        found = os.stat(path)  # noqa: PTH116 - a Path costs more than the call
     except FileNotFoundError:
         return 0, 0
     return found.st_ino, found.st_size

@@ -28,10 +28,14 @@ from ...limits import (
 )
 from ...readiness import HANG_UP, READ, WRITE, has_hung_up
 from ..methods import call
-from .rpc import NOTIFICATION, RESPONSE, Cut, Message, Messages, as_text, complaint, encode, response
+from .rpc import NOTIFICATION, REQUEST, Cut, Message, Messages, as_text, complaint, encode, response
 
 if TYPE_CHECKING:
     from .server import Clients
+
+_TEXTS = (str, bytes)
+UNCOUNTED_BYTES_MAX = 1024
+"""So little of a client is left out of the sum of all, which would else change twice for each request."""
 
 
 class Client:
@@ -154,7 +158,8 @@ class Client:
 
         The ready answers to all that one read can bring take some milliseconds: they need no look at the clock.
         """
-        is_late, find = self._clients.is_round_over(), self._clients.ready.find
+        gets = self._clients.ready
+        reads = gets.reads if not self._clients.is_round_over() else -1
         try:
             self._messages.feed(chunk)
             while self.has_room():
@@ -162,11 +167,11 @@ class Client:
                 if came is None:
                     return
                 message, size = came
-                if (ready := find(message)) is not None:
-                    self._say((RESPONSE, message[1], None, ready))
+                if (ready := gets.answer(message)) is not None:
+                    self._say(ready)
                 else:
                     self._handle(message, size)
-                if is_late or (ready is None and self._clients.is_round_over()):
+                if (ready is None or gets.reads != reads) and self._clients.is_round_over():
                     break
         except Cut as cut:
             self._cut(cut)
@@ -179,12 +184,18 @@ class Client:
                 self._watch()
 
     def _handle(self, message: Any, size: int) -> None:
-        match message:
-            case [0, int(number), str() | bytes() as method, params]:
+        if type(message) is list and len(message) == 4:
+            kind, number, method, params = message
+            if kind == REQUEST and isinstance(number, int) and isinstance(method, _TEXTS):
                 self._in_flight += 1
                 self._held_bytes += size
-                answer = partial(self._answer, number, size)
-                call(self._clients.api, as_text(method), params, answer, self._outlet, self._is_owner)
+                name, answer = (
+                    method if type(method) is str else as_text(method),
+                    partial(self._answer, number, size),
+                )
+                call(self._clients.api, name, params, answer, self._outlet, self._is_owner)
+                return
+        match message:
             case [2, str() | bytes() as method, _]:
                 self._clients.log.event("client.notification_ignored", method=as_text(method))
             case [1, int(), _, _]:
@@ -236,9 +247,10 @@ class Client:
 
     def _count_held(self) -> None:
         """Tell the others, once for all that was taken or sent."""
-        if (change := self._held_bytes - self._counted_bytes) != 0:
-            self._counted_bytes = self._held_bytes
-            self._clients.hold(change)
+        counted = self._held_bytes if self._held_bytes > UNCOUNTED_BYTES_MAX else 0
+        if counted != self._counted_bytes or self._needs_room:
+            self._clients.hold(counted - self._counted_bytes)
+            self._counted_bytes = counted
 
     # Endings
 

@@ -1,4 +1,5 @@
-"""Answers to `kv.get` that are sent again as they are (see api/ready.py)."""
+"""The commonest request, `kv.get` of a key and no more, needs no check and no session. Mostly its answer is ready, as
+the bytes that the socket sends (see api/ready.py)."""
 
 from __future__ import annotations
 
@@ -7,12 +8,15 @@ from typing import Any, cast
 import msgspec
 
 from peernode.protocol.effects import Entry
+from peernode.protocol.errors import Refused
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 
 from ...api.api import Api
-from ...api.kv import Item
+from ...api.kv import Item, read_here
+from ...api.meter import OK
 from ...api.ready import Answers
-from .rpc import encode
+from ...api.session import with_token
+from .rpc import RESPONSE, Message, encode, response
 
 
 class ReadyGets:
@@ -20,27 +24,38 @@ class ReadyGets:
 
     def __init__(self, api: Api) -> None:
         self._answers: Answers[msgspec.Raw] = Answers(api)
-        api.on_read = self._keep
-        self._api = api
+        self._api, api.on_read = api, self._keep
+        self.reads = 0
+        """How many answers were not ready, and so took their time."""
 
-    def find(self, message: Any) -> msgspec.Raw | None:
-        """The answer to a request, where it is ready: as our own clients ask, without a word too many."""
+    def answer(self, message: Any) -> Message | None:
+        """The answer to a request as our own clients ask, without a word too many. None: it is for the method."""
         try:
-            kind, _, method, (asked,) = message
-            if method != "kv.get" or kind != 0:
+            kind, number, method, (asked,) = message
+            if method != "kv.get" or kind != 0 or len(asked) > 2:
                 return None
-            if len(asked) > 2:
-                return None
-            found = self._answers.find(
-                DEFAULT_KEYSPACE if len(asked) == 1 else asked["keyspace"], asked["key"]
-            )
+            keyspace, key = DEFAULT_KEYSPACE if len(asked) == 1 else asked["keyspace"], asked["key"]
+            found = self._answers.find(keyspace, key)
         except (TypeError, ValueError, KeyError, AttributeError):
             return None  # the method will see what was meant
-        if found is not None:
-            self._api.requests += 1
-            if self._api.meter is not None:
-                self._api.meter.answered_at_once(method)
-        return found
+        if found is None:
+            is_clean = type(key) is bytes and type(keyspace) is str and type(number) is int
+            return self._read(number, keyspace, key) if is_clean else None
+        self._api.requests += 1
+        if self._api.meter is not None:
+            self._api.meter.answered_at_once(method)
+        return RESPONSE, number, None, found
+
+    def _read(self, number: int, keyspace: str, key: bytes) -> Message | None:
+        api = self._api
+        if api.node.is_staged(keyspace, key):
+            return None
+        found = read_here(api, keyspace, key)
+        self.reads += 1
+        api.requests += 1
+        if api.meter is not None:
+            api.meter.answered_at_once("kv.get", found.code if isinstance(found, Refused) else OK)
+        return response(number, with_token(api, found, False) if isinstance(found, Refused) else found)
 
     def _keep(self, keyspace: str, entry: Entry, view: Item) -> Item:
         packed = encode(view)

@@ -94,7 +94,7 @@ class Clients(Rounds[Client]):
     def hold(self, size: int) -> None:
         """Count `size` more bytes as held, or fewer if it is negative: then clients that wait for room may go on."""
         self.held_bytes += size
-        if size < 0 and self._to_resume:
+        if size <= 0 and self._to_resume:
             self._room.unpark()
 
     def close_soon(self, client: Client) -> None:
