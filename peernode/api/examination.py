@@ -31,7 +31,7 @@ from ..limits import (
     EXAMINED_MEMBERS_MAX,
     IN_DOUBT_LONG_MS,
 )
-from ..net.address import join_address, resolved
+from ..net.address import is_own_machine, join_address, resolved
 from ..net.interfaces import reaches
 from .api import Api
 from .concerns import concerns, problem, slow_disk, warning
@@ -104,7 +104,7 @@ def of_folder(api: Api) -> Iterator[Concern]:
         folder.check(api.node.node_id)
     except (FolderError, OSError) as error:
         yield problem("key files", me, f"it will not start again as it is: {error}")
-    if len(api.node.members) and folder.cluster_key_file.exists():
+    if api.node.members and not is_own_machine(api.listen[0]) and folder.cluster_key_file.exists():
         text = f"the key of the whole cluster lies in {api.data_dir}"
         mend = "move cluster.key to a safe place: no daemon needs it, and only it can expel members"
         yield warning("key files", f"{me} cluster.key", text, mend)

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from peernode.protocol.membership.table import State
 from peernode.protocol.types import node_text
 
+from .. import interpreter
 from ..catalogue import CATALOGUE, FOR_TESTS
 from ..version import VERSION
 from .api import Api
@@ -37,6 +38,8 @@ def status(api: Api, _: NoParams, answer: Answer[Status]) -> None:
             "cluster_id": api.runtime.keys.cluster_id.hex(),
             "version": VERSION,
             "protocol": node.config.protocol_max,
+            "python": interpreter.version(),
+            "slow_python": interpreter.is_slow(),
             "state": "leaving" if node.is_leaving else "isolated" if node.is_isolated else "alive",
             "address": node.record.address,
             "members": dict(states),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from ..client.answers import Clock
+from ..interpreter import ADVICE
 from .common import Context, client_command
 from .everybody import rows_of, show_health, show_status
 from .output import ago, one_line
@@ -53,6 +54,7 @@ def status(context: Context, of_all: bool) -> None:
         "loop lag": f"{found['loop_lag_ms']:.1f} ms",
         "refused": refused or "-",
         "version": f"{found['version']} (protocol {found['protocol']})",
+        "python": f"{found['python']}, {ADVICE}" if found.get("slow_python") else found.get("python", ""),
         "socket": found["socket"],
         "folder": found["data_dir"],
     }

@@ -146,6 +146,9 @@ class Status(TypedDict):
     cluster_id: str
     version: str
     protocol: int
+    python: str
+    slow_python: bool
+    """Whether that was built without optimizations."""
     state: Literal["alive", "isolated", "leaving"]
     address: str
     members: dict[str, int]

@@ -118,7 +118,7 @@ def open_writer(path: Path, say: Say = lambda text: None) -> sqlite3.Connection:
         raise sqlite3.NotSupportedError(f"{lacks}: run peernode with another Python, such as that of uv")
     _take_rebuilt(path)
     renew(path.with_name(f"{path.name}-wal"))
-    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=64)
+    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=160)
     connection.text_factory = _text
     try:
         connection.execute(f"PRAGMA page_size={PAGE_BYTES}")

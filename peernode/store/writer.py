@@ -41,9 +41,12 @@ ENTRY_PLACES = "(?, ?, ?, ?, ?, ?, ?, ?, ?)"
 DELETE_ENTRY = "DELETE FROM entry WHERE {}"
 SLOT_PLACES = "(keyspace = ? AND key = ?)"
 
-BLOCK_ROWS = (512, 256, 128, 64, 32, 16, 8, 4, 2, 1)
-"""Rows of one statement. After each the thread waits for the interpreter, up to 5 ms while the main one has it
-(https://docs.python.org/3/library/sys.html#sys.setswitchinterval): so there are few."""
+REPLACE_MARK = "REPLACE INTO mark (name, value, checksum) VALUES {}"
+
+BLOCK_ROWS = (512, 256, 128, 64)
+"""Rows of one statement; what is left has one of its own size. After each the thread waits for the interpreter, up to
+5 ms while the main one has it (https://docs.python.org/3/library/sys.html#sys.setswitchinterval): so there are
+few."""
 
 
 class StorageFull(Exception):
@@ -158,22 +161,19 @@ class Writer:
         self._in_blocks(UPSERT_ENTRY, ENTRY_PLACES, ", ", others)
         for origin, head in heads.items():
             self._write_head(origin, head.head, encode_ranges(head.beyond), head.gone)
-        self._connection.executemany(
-            "INSERT OR REPLACE INTO mark (name, value, checksum) VALUES (?, ?, ?)",
-            [(*mark, row_checksum(*mark)) for mark in marks.items()],
+        self._in_blocks(
+            REPLACE_MARK, "(?, ?, ?)", ", ", [(*mark, row_checksum(*mark)) for mark in marks.items()]
         )
 
     def _in_blocks(
         self, statement: str, places: str, between: str, rows: Sequence[tuple[object, ...]]
     ) -> None:
         done = 0
-        for size in self._block_rows:
-            if done == len(rows):
-                return
-            while len(rows) - done >= size:
-                block = [*chain.from_iterable(rows[done : done + size])]
-                self._connection.execute(statement_of(statement, places, between, size), block)
-                done += size
+        while left := len(rows) - done:
+            size = next((size for size in self._block_rows if size <= left), left)
+            block = [*chain.from_iterable(rows[done : done + size])]
+            self._connection.execute(statement_of(statement, places, between, size), block)
+            done += size
 
     def _write_head(self, origin: Origin, head: int, beyond: bytes, gone: int) -> None:
         self._connection.execute(

@@ -9,6 +9,8 @@ import sys
 import tempfile
 from pathlib import Path
 
+from peernode import interpreter
+
 from . import coordinated, growth, measures, near
 from .measures import Bench, sync_us
 from .results import spread
@@ -65,7 +67,8 @@ def read_options() -> argparse.Namespace:
 
 def circumstances(bench: Bench) -> str:
     return (
-        f"{platform.system()} {platform.release()}, {os.cpu_count()} CPUs, Python {platform.python_version()}; "
+        f"{platform.system()} {platform.release()}, {os.cpu_count()} CPUs, Python {platform.python_version()}"
+        f"{f', {interpreter.ADVICE}' * interpreter.is_slow()}; "
         f"{bench.rounds} rounds, median [range]. To append 200 bytes and sync them takes "
         f"{spread(sync_us(bench.home))} us here.\n"
     )

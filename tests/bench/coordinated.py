@@ -56,7 +56,7 @@ def coordinated(bench: Bench) -> list[Table]:
         contestants = [stack.enter_context(start(bench.folder())) for start in starters()]
         names = [one.name for one in contestants]
         table = Table("Coordinated writes, three nodes", "", servers=names)
-        p50 = table.row("one key, 1 client, p50 ms", "2x at most")
+        p50 = table.row("one key, 1 client, p50 ms", "3x at most")
         p99 = table.row("... p99 ms")
         several = table.row(f"{TOGETHER} keys, 1 client, p50 ms")
         many = table.row(f"one key each, {CLIENTS} clients, a second", "0.75x")

@@ -49,9 +49,10 @@ class Shape:
 SHAPES = (Shape(1, 1), Shape(50, 1), Shape(1, 16), Shape(1, 100))
 AIMS = {
     ("get", SHAPES[0]): "0.6x",
-    ("get", SHAPES[1]): "0.6x",
+    ("get", SHAPES[1]): "0.7x",
     ("get", SHAPES[3]): "0.45x",
     ("set", SHAPES[1]): "0.33x",
+    ("set", SHAPES[3]): "0.2x",
 }
 
 
@@ -107,7 +108,19 @@ def rates(bench: Bench) -> list[Table]:
                     ]
                     for kind, server, drive in in_turn(drives, bench.rounds):
                         rate(bench, row, kind, server, drive)
+        row = table.row(f"the first `get` after a write, {SHAPES[-1].label}")
+        for kind, (server,) in in_turn(servers, bench.rounds):
+            first_gets(row, kind, server)
     return [table]
+
+
+def first_gets(row: Row, kind: Kind, server: Server) -> None:
+    """Each key once, so that no answer is ready."""
+    load(kind, server, KEYS)
+    with drive_of(kind, server, "get", SHAPES[-1]) as drive, noting(row, kind, server) as answers:
+        for _ in range(KEYS // SHAPES[-1].depth):
+            drive.run_once()
+        answers.append(KEYS)
 
 
 def drive_of(kind: Kind, server: Server, operation: str, shape: Shape) -> AbstractContextManager[Drive]:
@@ -122,14 +135,24 @@ def requests_of(kind: Kind, operation: str) -> list[Request]:
 
 def rate(bench: Bench, row: Row, kind: Kind, server: Server, drive: Drive) -> None:
     drive.run(bench.seconds * WARM_SHARE)
-    began = time.perf_counter(), cpu_s(server.pid), time.process_time()
-    answers = drive.run(bench.seconds)
-    ended = time.perf_counter(), cpu_s(server.pid), time.process_time()
+    with noting(row, kind, server) as answers:
+        answers.append(drive.run(bench.seconds))
     drive.finish()
-    elapsed_s, server_s, client_s = (end - start for start, end in zip(began, ended, strict=True))
-    row.add("a second", kind.name, answers / elapsed_s)
-    row.add("CPU us each", kind.name, server_s / answers * 1e6)
-    row.add("client us each", kind.name, client_s / answers * 1e6)
+
+
+@contextmanager
+def noting(row: Row, kind: Kind, server: Server) -> Iterator[list[int]]:
+    """Add to the row what the block has cost. That adds to the list how many answers it got."""
+    answers: list[int] = []
+    began = time.perf_counter(), cpu_s(server.pid), time.process_time()
+    yield answers
+    ended = time.perf_counter(), cpu_s(server.pid), time.process_time()
+    elapsed_s, server_s, client_s = (
+        (end - start) / sum(answers) for start, end in zip(began, ended, strict=True)
+    )
+    row.add("a second", kind.name, 1 / elapsed_s)
+    row.add("CPU us each", kind.name, server_s * 1e6)
+    row.add("client us each", kind.name, client_s * 1e6)
 
 
 def load(kind: Kind, server: Server, keys: int) -> float:

@@ -20,11 +20,15 @@ from .results import Table
 
 DURABLE = ("--save", "", "--appendonly", "yes", "--appendfsync", "always")
 OURS, THEIRS = "peernode", "Redis"
+SPREAD = ("-c", "50", "-P", "16", "-r", "100000")
+"""Without `-r` all requests are for one key."""
 CASES = {
     "`GET`, 50 clients": (("-t", "get", "-c", "50"), 60_000, "0.5x"),
     "`GET`, 50 clients, 16 at once": (("-t", "get", "-c", "50", "-P", "16"), 200_000, "0.35x"),
     "`SET`, 50 clients": (("-t", "set", "-c", "50"), 20_000, "0.3x"),
     "`SET`, 50 clients, 16 at once": (("-t", "set", "-c", "50", "-P", "16"), 60_000, ""),
+    "`SET` of 100,000 keys, 50 clients, 16 at once": (("-t", "set", *SPREAD), 60_000, "0.3x"),
+    "`GET` of these": (("-t", "get", *SPREAD), 200_000, "0.5x"),
     "`INCR`, 50 clients": (("-t", "incr", "-c", "50"), 20_000, ""),
 }
 """What redis-benchmark is told, how many requests it sends, and what is aimed at."""

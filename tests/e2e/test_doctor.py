@@ -31,8 +31,7 @@ def test_faults_that_only_one_machine_knows_of(daemons: Daemons) -> None:
     c = daemons("c").start("--seed", a.address, prefix=patched(OLDER))
     daemons.meet()
     wait_until(lambda: not found(daemons), 30)
-    warnings = found(daemons, "warning")
-    assert ("0.1.9 on c" in warnings["versions"]["text"], warnings["key files"]["nodes"]) == (True, ["a"])
+    assert "0.1.9 on c" in found(daemons, "warning")["versions"]["text"]
 
     clock.set(600)
     (c.folder / "node.key").chmod(0o644)
@@ -85,3 +84,4 @@ def test_a_firewall_and_a_wrong_address_are_told_apart(daemons: Daemons) -> None
         c.terminate()
         c.start(**there)
         wait_until(lambda: not found(daemons), 30)
+        assert found(daemons, "warning")["key files"]["mend"].startswith("move cluster.key")
