@@ -9,6 +9,7 @@ import sys
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from .. import registry
 from .common import JSON, OUTPUT, Inheriting
@@ -99,7 +100,7 @@ def check(context: click.Context, words: tuple[str, ...]) -> None:
             f"{words[0]!r} is none of the commands that stay: {', '.join(STAYING)}", context
         )
     with command.make_context(words[0], list(words[1:]), root) as parsed:
-        if parsed.get_parameter_source("ticket") is click.core.ParameterSource.COMMANDLINE:
+        if parsed.get_parameter_source("ticket") is ParameterSource.COMMANDLINE:
             way = (
                 "put it into the file of --config"
                 if words[0] == "run"

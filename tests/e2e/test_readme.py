@@ -26,6 +26,8 @@ from pathlib import Path
 
 import pytest
 
+from peernode.cli.daemon import run
+
 from ..waiting import wait_until
 from .daemons import Daemons, environment
 from .redis.servers import need
@@ -40,16 +42,18 @@ JOB_NOTICE = re.compile(r"^(\[\d+\]|.*\bKilled\b).*\n", re.MULTILINE)
 DONE = re.compile(r"\n?\x1e(\d+)\x1e\n")
 
 
+LOOKING = "docs/looking.md"
 README, GUIDE, OPERATING, SOCKET = "README.md", "docs/guide.md", "docs/operating.md", "docs/socket.md"
 REDIS, HTTP = "docs/redis.md", "docs/http.md"
 GUIDE_PAGES = [
     f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / GUIDE).read_text(), re.M)
 ]
 SECTIONS: dict[str, tuple[str | None, ...]] = {
+    LOOKING: (None,),
     README: ("Quick start",),
     GUIDE: ("To begin", "Breaking it on purpose"),
     **dict.fromkeys(GUIDE_PAGES, (None,)),
-    OPERATING: ("Other machines", "As a service", "Backup"),
+    OPERATING: ("Other machines", "A file of settings", "As a service", "Backup"),
     SOCKET: ("Python, with nothing but msgpack", "Node.js"),
     REDIS: ("Start",),
     HTTP: ("Start",),
@@ -65,11 +69,11 @@ def test_every_block_is_run() -> None:
         README,
         *(str(page.relative_to(ROOT)) for it in ("docs", "docs/guide") for page in (ROOT / it).glob("*.md")),
     ]
-    run = {
+    played = {
         page: [b for section in sections for b in blocks_of(page, section)]
         for page, sections in SECTIONS.items()
     }
-    assert run == {page: blocks_of(page) for page in pages}
+    assert played == {page: blocks_of(page) for page in pages}
 
 
 def test_quick_start(tmp_path: Path) -> None:
@@ -107,6 +111,27 @@ def test_other_clients(tmp_path: Path, page: str, client: str, package: str) -> 
             shell.run("bin/peernode cluster down --purge")
 
 
+def test_looking_into_a_cluster(tmp_path: Path) -> None:
+    """Its first block starts one."""
+    with shell_in(tmp_path) as shell:
+        try:
+            play(LOOKING, None, shell, {})
+        finally:
+            shell.run("bin/peernode cluster down --purge")
+
+
+def test_a_file_of_settings(tmp_path: Path) -> None:
+    """Each setting of the example is one."""
+    (block,) = blocks_of(OPERATING, "A file of settings")
+    (file := tmp_path / "node.toml").write_text("\n".join(block.lines))
+    options = run.make_context("run", ["--config", str(file)]).params
+    assert (options["tags"], options["data_dir"], len(options["seeds"])) == (
+        {"zone": "shop"},
+        tmp_path / "data",
+        2,
+    )
+
+
 def test_other_machines(tmp_path: Path) -> None:
     """Who comes from another machine needs a ticket, and gets in with it."""
     with shell_in(tmp_path) as shell:
@@ -121,8 +146,9 @@ def test_service(tmp_path: Path) -> None:
     with shell_in(tmp_path) as shell:
         shell.run(f"{command} &")
         assert shell.run("bin/peernode health") == "healthy\n"
-    if shutil.which("systemd-analyze"):
-        (tmp_path / "peernode.service").write_text(text)
+        printed = shell.run("bin/peernode service run --tag 'note=100% \"so\"'")
+    for either in (text, printed) if shutil.which("systemd-analyze") else ():
+        (tmp_path / "peernode.service").write_text(either)
         check = ["systemd-analyze", "verify", str(tmp_path / "peernode.service")]
         done = subprocess.run(check, capture_output=True, text=True, check=False)
         assert (done.returncode, done.stderr) == (0, "")

@@ -110,5 +110,5 @@ def fields_of(answer: object) -> set[str]:
     if not isinstance(answer, dict):
         return set()
     return set(answer).union(
-        *(fields_of(answer[name]) for name in answer.keys() - {"members", "tags", "offsets_ms"})
+        *(fields_of(answer[name]) for name in answer.keys() - {"members", "tags", "offsets_ms", "fields"})
     )
