@@ -71,6 +71,9 @@ class Queries:
         """Whoever refuses a peer outside of the node counts that here."""
         self.is_staged_at = parts.replica.is_staged
         """As `is_staged`, where the keyspace is known by its id."""
+        self.latest = parts.counting.latest
+        """What clients will see under a key of an lww keyspace when all that is staged is stored. Who tells it has to
+        `Confirm` first. Nothing comes between this and an event that is dispatched at once."""
 
     # Itself
 
@@ -206,13 +209,6 @@ class Queries:
     def newest(self, keyspace: int, key: bytes) -> Entry | None:
         """What stands under a key, also if it is a marker, or has still to be stored."""
         return self._parts.replica.newest((keyspace, key))
-
-    def latest(self, keyspace: int, key: bytes, time_ms: int) -> Entry | Refused | None:
-        """What clients will see under a key of an lww keyspace when all that is staged is stored.
-
-        Who tells it has to `Confirm` first. Nothing comes between this and an event that is dispatched at once.
-        """
-        return self._parts.counting.latest((keyspace, key), time_ms)
 
     def staged_in(self, keyspace: int) -> list[Entry]:
         """What is on its way to the disk in a keyspace."""

@@ -162,7 +162,8 @@ class Replica(Origins, Part):
     def known(self, slot: Slot) -> Entry | Refused | None:
         """The same for who decides by it: refused where the row is damaged, or there may be one that has not come."""
         try:
-            return (self.newest(slot) if self.is_staged(slot) else self._store.get(*slot)) or self.blank
+            is_staged = slot in self.overlay.by_slot or slot in self.overlay.dropped
+            return (self.newest(slot) if is_staged else self._store.get(*slot)) or self.blank
         except DamagedRow:
             return damaged_row(slot[1])
 

@@ -145,8 +145,10 @@ class Counting(Part):
     def latest(self, slot: Slot, time_ms: int) -> Entry | Refused | None:
         """What clients would see under a key of an lww keyspace if all that is staged were stored."""
         newest = self._replica.known(slot)
-        if isinstance(newest, Refused):
+        if newest is None or isinstance(newest, Refused):
             return newest
+        if not newest.expires_ms:
+            return newest if newest.value is not None and newest.key else None
         if not self._replica.lives(newest, time_ms):
             return None
         if not newest.is_counter:

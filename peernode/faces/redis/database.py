@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 
 HASH = b"\xffhash\xa9\x1d\x83"
 """How the value of a hash begins. No text does."""
+MARK = HASH[0]
 
 
 class Database:
@@ -55,11 +56,12 @@ class Database:
 
     def find(self, key: bytes) -> Entry | None:
         """What stands under a key, of whatever kind. Raises Failure."""
-        face, keyspace = self._face, self.id
-        found = self._node.latest(keyspace, key, face.time_ms)
+        face = self._face
+        slot = (self._id if self._round == face.round else self.id), key
+        found = self._node.latest(slot, face.time_ms)
         if isinstance(found, Refused):
             raise failure(found)
-        if self._node.is_staged_at((keyspace, key)):
+        if self._node.is_staged_at(slot):
             face.has_to_wait = True
         if face.counted_key is not None and face.counted_key is not key:
             face.counted_key = key
@@ -72,7 +74,7 @@ class Database:
     def string(self, key: bytes) -> Entry | None:
         """The same, where it has to be a string. Raises Failure."""
         found = self.find(key)
-        if found is not None and kind_of(found) != "string":
+        if found is not None and found.value and found.value[0] == MARK and kind_of(found) != "string":
             raise Failure(WRONG_TYPE)
         return found
 
@@ -164,7 +166,7 @@ class Database:
     def _write(self, key: bytes, value: bytes | None, ends_ms: int = 0, *, renews: bool = False) -> None:
         self._may_write(RENEWING_SINCE if renews else 1)
         write = Overwrite(self._face.commit.hear, self.name, key, value, ends_ms, renews)
-        self._face.api.dispatch(write)
+        self._face.api.runtime.dispatch(write)
 
     def _may_write(self, since: int) -> None:
         refusal = (self.id and self._doubt) or self._node.why_no_writes(since)

@@ -7,6 +7,7 @@ connection goes on. The texts of errors are those of Redis (networking.c: proces
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 
 from peernode.protocol.limits import VALUE_BYTES_MAX
@@ -22,10 +23,13 @@ ARGUMENT_BYTES = 64
 STRANGER_ARGUMENTS_MAX, STRANGER_BULK_BYTES_MAX = 10, 16 * 1024
 """Before a client has said the password."""
 
-STAR, DOLLAR = b"*$"
+STAR, DOLLAR, ZERO = b"*$0"
 LENGTHS = {b"%d" % number: number for number in range(2048)}
 """Looking a number up is quicker than reading it."""
 SHORT_LINE_BYTES = 8
+SHORT = re.compile(rb"\*[1-9]\r\n(?:\$\d{1,3}\r\n[^\r]{0,999}+\r\n){1,9}+").match
+"""What most requests look like. Cut at its line ends it is one, if the numbers in it are right."""
+BULK_HEADS = [b"$%d" % length for length in range(1000)]
 ESCAPES = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
 
 
@@ -80,6 +84,13 @@ class Requests:
 
     def next(self) -> list[bytes] | Oversized | None:
         """The next request, None if it has not come yet. Raises ProtocolError."""
+        if not self._missing and (short := SHORT(self._buffer, self._at)) is not None:
+            lines = short[0].split(b"\r\n")
+            arguments = lines[2::2]
+            heads = [*map(BULK_HEADS.__getitem__, map(len, arguments))]
+            if heads == lines[1:-1:2] and len(arguments) == lines[0][1] - ZERO:
+                self._at = short.end()
+                return arguments
         while not self._missing:
             if self._at == len(self._buffer):
                 return None
@@ -187,7 +198,7 @@ class Requests:
 def whole(text: bytes) -> int | None:
     """A whole number of 64 bits, written as Redis wants it: without blanks, plus or leading zeros."""
     digits = text.removeprefix(b"-")
-    if not digits.isdigit() or len(digits) > 19 or (digits[0] == 48 and text != b"0"):
+    if not digits.isdigit() or len(digits) > 19 or (digits[0] == ZERO and text != b"0"):
         return None
     number = int(text)
     return number if -(1 << 63) <= number < 1 << 63 else None

@@ -96,7 +96,7 @@ class Session:
                 return self._refuse(f"ERR unknown subcommand '{shown(arguments[1])}'. Try {name} HELP.")
             command = part
         self.last = command.name
-        if not command.takes(len(arguments)):
+        if len(arguments) != command.arity and not command.takes(len(arguments)):
             why = f"wrong number of arguments for '{command.name}' command"
             if command.name == "exec":
                 self.leave_transaction()

@@ -174,3 +174,20 @@ def test_no_number_is_given_out_twice(port: int, redis: Raw) -> None:
     assert [b":%d\r\n" % number for number in range(1, len(told) + 1)] == sorted(
         told, key=lambda it: int(it[1:])
     )
+
+
+def test_info_counts_hits_misses_and_expired_keys(redis: Raw) -> None:
+    """Only what reads is a hit or a miss, once for each key."""
+    redis.ask(
+        ("CONFIG", "RESETSTAT"), ("SET", "a", "1"), ("HSET", "h", "f", "v"), ("SET", "short", "v", "PX", 1)
+    )
+    redis.ask(
+        ("GET", "a"),
+        ("MGET", "a", "b", "c"),
+        ("HGETALL", "h"),
+        ("TTL", "nosuch"),
+        ("INCR", "n"),
+        ("KEYS", "*"),
+    )
+    wait_until(lambda: b"expired_keys:1\r" in redis("INFO", "stats"))
+    assert b"keyspace_hits:3\r\nkeyspace_misses:3\r\n" in redis("INFO", "stats")

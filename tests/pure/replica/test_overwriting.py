@@ -16,7 +16,7 @@ KEY = b"k"
 
 def value(rig: Rig) -> bytes | None:
     """What is seen under the key before it is stored."""
-    found = rig.node.queries.latest(DEFAULT, KEY, rig.node.queries.time_ms(rig.now))
+    found = rig.node.queries.latest((DEFAULT, KEY), rig.node.queries.time_ms(rig.now))
     assert not isinstance(found, Refused)
     return found.value if found is not None else None
 

@@ -64,7 +64,7 @@ class Tallies:
     def shown(self, host: Host, key: bytes) -> Entry | None:
         assert host.node is not None
         time_ms = host.node.queries.time_ms(self._swarm.instant(host))
-        found = host.node.queries.latest(define(KEYSPACE).id, key, time_ms)
+        found = host.node.queries.latest((define(KEYSPACE).id, key), time_ms)
         return found if isinstance(found, Entry) else None
 
     def at_quiet(self, *, is_exact: bool) -> None:
