@@ -144,12 +144,12 @@ def of_voting(api: Api) -> Iterator[Concern]:
         elif len(voters) == 1 and members > 1:
             text = f"one voter decides on the keyspace {name}: it stands still without {name_of(api, voters[0].node)}"
             mend = name_three if members > 2 else f"add a third machine, and then: {name_three}"
-            yield (problem if members > 2 else warning)("keyspaces", name, text, mend)
+            yield warning("keyspaces", name, text, mend)
         elif able == needed and len(voters) > 1:
             text = (
                 f"the keyspace {name} stands still if one more voter fails: {able} of {len(voters)} are there"
             )
-            yield warning("keyspaces", name, text, "start the others" if able < len(voters) else name_three)
+            yield warning("keyspaces", name, text, "start the others")
     ages_ms = [node.time_ms(api.now()) - stamp_ms(stamp) for stamp in node.stamps_in_doubt()]
     if stuck := [age_ms for age_ms in ages_ms if age_ms > IN_DOUBT_LONG_MS]:
         text = f"transactions in doubt lock their keys: {len(stuck)}, the oldest for {max(stuck) // 1000} s"

@@ -41,11 +41,11 @@ def test_faults_that_only_one_machine_knows_of(daemons: Daemons) -> None:
         ).returncode
         == 0
     )
-    wait_until(lambda: set(found(daemons)) == {"clock", "key files", "keyspaces"}, 30)
+    wait_until(lambda: set(found(daemons)) == {"clock", "key files"}, 30)
     problems = found(daemons)
     assert (problems["clock"]["nodes"], problems["key files"]["nodes"]) == (["b"], ["c"])
     assert f"chmod 600 {c.folder}/node.key" in problems["key files"]["text"]
-    assert problems["keyspaces"]["mend"] == "peernode keyspace voters bank A,B,C"
+    assert found(daemons, "warning")["keyspaces"]["mend"] == "peernode keyspace voters bank A,B,C"
 
     b.kill()
     wait_until(lambda: a.state_of("b") == "dead")

@@ -147,8 +147,8 @@ class Things(Mapping[str, str]):
         self._cluster, self._folder = cluster, folder
         cluster.up(NODES)
         self.node = cluster.connect("n1")
-        self.node.create_keyspace("bank", "coordinated", voters=["n1", "n2"])
-        self.node.create_keyspace("stock", "primary", voters=["n1", "n2"])
+        self.node.create_keyspace("bank", "coordinated", voters=["n1"])
+        self.node.create_keyspace("stock", "primary", voters=["n1"])
         self.node.create_keyspace("notes", "manual")
         self._number = count()
         self._staying, self._left, self._forgotten = (cycle(LEAVING) for _ in range(3))
