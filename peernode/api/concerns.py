@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 from peernode.protocol.clock import SUSPECT_MS
@@ -90,12 +92,20 @@ def of_members(api: Api) -> Iterator[Concern]:
 def of_disk(api: Api) -> Iterator[Concern]:
     me = api.node.config.name
     if why := api.runtime.why_full():
-        text = f"the store takes no writes, or small ones only: {why}"
-        yield problem("disk", f"{me} full", text, f"free space on the disk of {api.data_dir}")
+        yield full_disk(api, f"the store takes no writes, or small ones only: {why}")
     if api.runtime.disk.is_slow:
         yield slow_disk(api, api.runtime.disk.sync_s)
     for trouble in troubles(api):
         yield problem("disk", f"{me} {trouble}", f"{trouble}; when that is known: peernode health --seen")
+
+
+def full_disk(api: Api, text: str) -> Concern:
+    room = ""
+    with suppress(OSError):  # the folder may be gone
+        total, _, free = shutil.disk_usage(api.runtime.folder.path)
+        room = f" ({free >> 20} of {total >> 20} MiB are free, the store takes {api.runtime.store_bytes()[0] >> 20})"
+    mend = f"free space on the disk of {api.data_dir}{room}; the node needs no restart"
+    return problem("disk", f"{api.node.config.name} full", text, mend)
 
 
 def slow_disk(api: Api, sync_s: float) -> Concern:

@@ -32,10 +32,10 @@ from ..limits import (
     IN_DOUBT_LONG_MS,
 )
 from ..net.address import is_own_machine, join_address, resolved
-from ..net.interfaces import reaches
+from ..net.interfaces import hosts_that_lead_out, reaches
 from .api import Api
-from .concerns import concerns, problem, slow_disk, warning
-from .keyspace import able_voters
+from .concerns import concerns, full_disk, problem, slow_disk, warning
+from .keyspace import able_voters, voter_view
 from .names import name_of
 
 if TYPE_CHECKING:
@@ -69,11 +69,12 @@ class Examiner:
 
     async def _examine(self) -> Examination:
         api = self._api
-        found: Examination = {"concerns": [], "dials": {}, "is_here": False}
+        found: Examination = {"concerns": [], "dials": {}, "is_here": False, "hosts": hosts_that_lead_out()}
         others = [it for it in api.node.members.values() if it.state is not State.LEFT]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._try_folder, found)
             nursery.start_soon(self._try_own_address, found)
+            nursery.start_soon(self._try_catching_up, found)
             for member in sorted(others, key=lambda it: it.state is State.ALIVE)[:EXAMINED_MEMBERS_MAX]:
                 nursery.start_soon(self._try_dial, member, found)
         found["concerns"][:0] = [*concerns(api), *of_voting(api), *of_spreading(api)]
@@ -88,6 +89,16 @@ class Examiner:
             addresses = await resolved(self._api.node.record.address)
             found["is_here"] = any(reaches(it, join_address(*self._api.listen)) for it in addresses)
 
+    async def _try_catching_up(self, found: Examination) -> None:
+        """A node that is only busy stores something meanwhile."""
+        api, stored = self._api, self._api.runtime.trail.entries
+        if writes_lacking(api):
+            await trio.sleep(EXAMINATION_S)
+            if (lacking := writes_lacking(api)) and api.runtime.trail.entries == stored:
+                text = f"it lacks writes that others have ({lacking}), and stores none: what is read there may be old"
+                mend = "mend its disk, its clock or its links; then it catches up by itself"
+                found["concerns"].append(problem("sync", f"{api.node.config.name} behind", text, mend))
+
     async def _try_folder(self, found: Examination) -> None:
         """In a thread: a disk may hang."""
         with trio.move_on_after(EXAMINATION_S) as waited:
@@ -98,6 +109,12 @@ class Examiner:
             found["concerns"].append(slow_disk(self._api, EXAMINATION_S / SYNCS))
 
 
+def writes_lacking(api: Api) -> int:
+    """Of the living member that is furthest ahead."""
+    alive = (it.node for it in api.node.members.values() if it.state is State.ALIVE)
+    return max((api.node.lag(node).behind for node in alive), default=0)
+
+
 def of_folder(api: Api) -> Iterator[Concern]:
     folder, me = api.runtime.folder, api.node.config.name
     try:
@@ -105,14 +122,13 @@ def of_folder(api: Api) -> Iterator[Concern]:
     except (FolderError, OSError) as error:
         yield problem("key files", me, f"it will not start again as it is: {error}")
     if api.node.members and not is_own_machine(api.listen[0]) and folder.cluster_key_file.exists():
-        text = f"the key of the whole cluster lies in {api.data_dir}"
-        mend = "move cluster.key to a safe place: no daemon needs it, and only it can expel members"
+        text = f"{api.data_dir}/cluster.key is the root of the whole cluster, and no daemon needs it"
+        mend = "move it to a safe place off this machine: you need it only to expel a member"
         yield warning("key files", f"{me} cluster.key", text, mend)
     with suppress(OSError):  # what keeps it from writing is told by the store, or by the check above
         total, _, free = shutil.disk_usage(folder.path)
         if free < min(DISK_ROOM_BYTES_LOW, total // 10):
-            text = f"the disk is nearly full: {free >> 20} MiB are free"
-            yield problem("disk", f"{me} full", text, f"free space on the disk of {api.data_dir}")
+            yield full_disk(api, "the disk is nearly full")
         if (sync_s := time_sync_s(folder.path)) > DISK_SLOW_S:
             yield slow_disk(api, sync_s)
 
@@ -135,12 +151,16 @@ def of_voting(api: Api) -> Iterator[Concern]:
     for keyspace in node.keyspaces():
         voters, name = node.voters(keyspace.id), keyspace.name
         able, needed = able_voters(api, keyspace.id), majority(len(voters))
+        away = ", ".join(
+            it["name"] for it in (voter_view(api, one) for one in voters) if it["state"] != "alive"
+        )
+        bring_back = (
+            f"bring back {away}: see `members` above" if away else f"see: peernode keyspace show {name}"
+        )
         name_three = f"peernode keyspace voters {name} A,B,C"
         if voters and able < needed:
             text = f"the keyspace {name} takes no writes: {able} of its {len(voters)} voters are there"
-            yield problem(
-                "keyspaces", name, text, f"start the others; peernode keyspace show {name} names them"
-            )
+            yield problem("keyspaces", name, text, bring_back)
         elif len(voters) == 1 and members > 1:
             text = f"one voter decides on the keyspace {name}: it stands still without {name_of(api, voters[0].node)}"
             mend = name_three if members > 2 else f"add a third machine, and then: {name_three}"
@@ -149,7 +169,7 @@ def of_voting(api: Api) -> Iterator[Concern]:
             text = (
                 f"the keyspace {name} stands still if one more voter fails: {able} of {len(voters)} are there"
             )
-            yield warning("keyspaces", name, text, "start the others")
+            yield warning("keyspaces", name, text, bring_back)
     ages_ms = [node.time_ms(api.now()) - stamp_ms(stamp) for stamp in node.stamps_in_doubt()]
     if stuck := [age_ms for age_ms in ages_ms if age_ms > IN_DOUBT_LONG_MS]:
         text = f"transactions in doubt lock their keys: {len(stuck)}, the oldest for {max(stuck) // 1000} s"

@@ -14,13 +14,13 @@ from .output import one_line
 
 CHECKS = {
     "members": "all are alive",
-    "ports": "each can dial each other one",
+    "ports": "none is closed to other members",
     "address": "each is where it says",
     "clock": "all agree",
     "versions": "all are the same",
     "key files": "in place, and private",
     "disk": "quick, and with room",
-    "sync": "none holds something else",
+    "sync": "all hold the same, or catch up",
     "keyspaces": "all can be used",
     "transactions": "none is stuck",
 }
@@ -31,7 +31,7 @@ Examined = list[tuple[Member, Examination | None]]
 
 
 class Finding(TypedDict):
-    """`nodes`: those that have found it; its words are those of the first."""
+    """`nodes`: those that have found it by themselves; its words are those of the first."""
 
     check: str
     level: Literal["problem", "warning"]
@@ -72,7 +72,10 @@ def examine(node: Client) -> Examined:
             raise
     me, *others = node.members()
     full = [concern("disk", me["name"], it, "free space on its disk") for it in node.health()["reasons"]]
-    return [(me, Examination(concerns=full, dials={}, is_here=True)), *((it, None) for it in others)]
+    return [
+        (me, Examination(concerns=full, dials={}, is_here=True, hosts=[])),
+        *((it, None) for it in others),
+    ]
 
 
 def concern(check: str, about: str, text: str, mend: str, *, is_harmless: bool = False) -> Concern:
@@ -83,8 +86,8 @@ def concern(check: str, about: str, text: str, mend: str, *, is_harmless: bool =
 
 def findings_in(examined: Examined) -> list[Finding]:
     """Each once, however many have found it."""
-    told = [([member["name"]], it) for member, found in examined if found for it in found["concerns"]]
-    told += [*of_ports(examined), *(([], it) for it in (*of_silence(examined), *of_versions(examined)))]
+    told = [it for member, found in examined if found for it in told_by(member, found, examined)]
+    told += [([], it) for it in (*of_ports(examined), *of_silence(examined), *of_versions(examined))]
     findings: dict[tuple[str, str], Finding] = {}
     for nodes, it in told:
         first = Finding(check=it["check"], level=it["level"], nodes=[], text=it["text"], mend=it["mend"])
@@ -93,30 +96,40 @@ def findings_in(examined: Examined) -> list[Finding]:
     return list(findings.values())
 
 
-def of_ports(examined: Examined) -> Iterator[tuple[list[str], Concern]]:
-    """With the nodes that have tried in vain. That a dead member cannot be dialled is no news."""
+def told_by(member: Member, found: Examination, examined: Examined) -> Iterator[tuple[list[str], Concern]]:
+    """Who is missed by one and was examined all the same is not gone: the way between the two is broken."""
+    there = {it["name"] for it, its in examined if its is not None}
+    for it in found["concerns"]:
+        if it["check"] == "members" and it["about"] in there:
+            pair = " and ".join(sorted((member["name"], it["about"])))
+            mend = "both run: mend what is said below of `ports` and `address`, or wait a moment"
+            yield [], concern("members", pair, f"{pair} do not hear each other", mend)
+        else:
+            yield [member["name"]], it
+
+
+def of_ports(examined: Examined) -> Iterator[Concern]:
+    """That a dead member cannot be dialled is no news."""
     for member, own in (it for it in examined if it[0]["state"] != "dead"):
         name, address = member["name"], member["address"]
         tried = {it["name"]: found["dials"].get(member["id"]) for it, found in examined if found}
-        failed = {dialler: why for dialler, why in tried.items() if why}
-        if not failed:
+        if not (failed := {dialler: why for dialler, why in tried.items() if why}):
             continue
-        why, port = next(iter(failed.values())), address.rpartition(":")[2]
-        is_for_all = "" not in tried.values()
-        if is_for_all and ((own and not own["is_here"]) or is_own_machine_only(member, examined)):
-            text = f"{name} tells the others to dial {address}, and is not there for them: {why}"
-            mend = f"restart {name} with --advertise HOST:{port}, naming an address at which they reach it"
-            yield list(failed), concern("address", name, text, mend)
+        why, port = (
+            f"{next(iter(failed.values()))} (tried by {', '.join(failed)})",
+            address.rpartition(":")[2],
+        )
+        if "" not in tried.values() and (
+            (own and not own["is_here"]) or is_own_machine_only(member, examined)
+        ):
+            hosts = own["hosts"] if own else []
+            has = f", but its machine has {', '.join(hosts)}" if hosts else ""
+            mend = f"restart {name} with --advertise {next(iter(hosts), 'HOST')}:{port}, or that setting in its file"
+            yield concern("address", name, f"{name} tells others to dial {address}{has}: {why}", mend)
         else:
-            back = [
-                it
-                for it in examined
-                if own and it[0]["name"] in failed and own["dials"].get(it[0]["id"]) == ""
-            ]
-            other_way = "; the other way works" if len(back) == len(failed) else ""
-            text = f"{name} cannot be dialled at {address}: {why}{other_way}"
-            mend = f"let TCP to port {port} of {name} through, from {', '.join(failed)}: firewalls, routes"
-            yield list(failed), concern("ports", name, text, mend)
+            where = "its machine, as it runs and is heard" if own else "the way, if its machine is on"
+            mend = f"let TCP to port {port} of {name} in: look at the firewall of {where} (nft list ruleset)"
+            yield concern("ports", name, f"{name} cannot be dialled at {address}: {why}", mend)
 
 
 def is_own_machine_only(member: Member, examined: Examined) -> bool:
@@ -155,9 +168,9 @@ def lines_of(findings: list[Finding], examined: list[str], members: int) -> Iter
             yield f"{it['level'].upper():<7}  {check:<{width}}  {who}{it['text']}"
             if it["mend"]:
                 yield f"{'':<7}  {'':<{width}}  -> {it['mend']}"
-    yield f"examined: {', '.join(examined) or 'nobody'}" + (
-        f" ({len(examined)} of {members})" * (len(examined) < members)
-    )
+    problems = sum(it["level"] == "problem" for it in findings)
+    some = f" ({len(examined)} of {members})" if len(examined) < members else ""
+    yield f"problems: {problems}, warnings: {len(findings) - problems}; examined: {', '.join(examined)}{some}"
 
 
 COMMANDS = {"doctor": doctor}

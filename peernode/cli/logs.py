@@ -30,6 +30,8 @@ class Reader:
         self._context, self._last, self._of_all = context, last, of_all
         self._after: dict[str, str] = {}
         self._silent: set[str] = set()
+        self.names: dict[str, str] = {}
+        """By how the log calls a peer."""
         self.width = 0
         """Of the longest name, if there are several."""
 
@@ -45,6 +47,7 @@ class Reader:
 
     def _pages_of_all(self, node: Client) -> list[tuple[str, str, LogPage]]:
         reports = ask_all(node, "log", after=self._after, last=self._last)
+        self.names |= {member["id"][:8]: member["name"] for member, _ in reports}
         self.width = max(self.width, *(len(member["name"]) for member, _ in reports))
         silent = {member["id"]: member for member, page in reports if page is None}
         for member in (silent[it] for it in silent.keys() - self._silent):
@@ -82,17 +85,20 @@ def logs(context: Context, follow: bool, of_all: bool, last: int, level: str) ->
             continue
         for name, line in sorted(lines, key=lambda it: it[1]["at_ms"]):
             if line["level"] not in LEVELS[: LEVELS.index(level)]:
-                show(context, name, line, reader.width)
+                show(context, name, line, reader)
         lines.clear()
         if not follow:
             return
 
 
-def show(context: Context, name: str, line: LogLine, width: int) -> None:
+def show(context: Context, name: str, line: LogLine, reader: Reader) -> None:
     if context.output.is_json:
         context.output.lines([{"node": name, **line}])
     else:
-        text = line_of(line["at_ms"], line["level"], line["event"], line["fields"])
+        fields = {
+            it: reader.names.get(text, text) if it == "peer" else text for it, text in line["fields"].items()
+        }
+        text, width = line_of(line["at_ms"], line["level"], line["event"], fields), reader.width
         print(one_line(f"{name:<{width}}  {text}" if width else text), flush=True)
 
 

@@ -34,6 +34,7 @@ KillMode=mixed"""
 """It ends its CMD by itself."""
 UNIT = """\
 # Save as /etc/systemd/system/{name}.service, then: systemctl enable --now {name}
+# It has only the options that were given to `peernode service`. First end the same command where it runs by hand.
 [Unit]
 Description={description}
 After={after}

@@ -26,8 +26,8 @@ COLUMNS = (
     "IN/S",
     "OUT/S",
     "CPU",
-    "SYNC",
-    "LAG",
+    "FSYNC",
+    "LOOP",
     "BEHIND",
     "WRONG",
 )
@@ -50,8 +50,9 @@ CLEAR = "\x1b[H\x1b[J"
 def top(context: Context, every_ms: int, count: int | None) -> None:
     """The rates of all members, anew each second, until Ctrl-C.
 
-    CALLS are those of clients, WRITES a node's own entries, STORED those of all. SYNC is how long a commit waits for
-    the disk, LAG how late the event loop is, BEHIND how many writes a node lacks.
+    CALLS are those of clients, WRITES a node's own entries, STORED those of all; IN and OUT bytes between nodes.
+    FSYNC is how long a commit waits for the disk, LOOP how late the event loop is, BEHIND how many writes a node
+    lacks, WRONG what `health` says there.
 
     \b
     peernode top

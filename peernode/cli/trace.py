@@ -27,11 +27,11 @@ TEXTS = {
     "replaced": "replaced by {cause}",
     "erased": "expired, and its value erased",
     "dropped": "dropped from its disk, as it was over",
-    "holds": "has it, for longer than it remembers",
+    "holds": "has it; since when it does not remember, as after a restart",
     "skipped": "never had it: a later write came first",
     "held back": "holds it back: its stamp lies in the future there",
     "lacks": "has not got it",
-    "forgotten": "does not have it, and does not remember so far back",
+    "forgotten": "has another version, or none; it does not remember so far back",
     "silent": "unknown; {cause}",
 }
 """What may have become of a write on a node. The first seven have a time."""
@@ -146,9 +146,9 @@ def supersedes(later: Write, write: Write) -> bool:
 
 
 def lines_of(way: Way, all_ways: list[Way]) -> Iterator[str]:
-    called = {it["version"]: f"the {title_of(it)}" for it in all_ways}
+    called = {it["version"]: f"{it['by'] or 'the voters'}, {it['what']} at {time_of(it)}" for it in all_ways}
     now = f"; now on {', '.join(way['held_by'])}" if way["held_by"] else ""
-    yield f"{title_of(way, with_day=True)}, version {way['version']}{now}"
+    yield f"{way['what']} by {way['by'] or 'the voters'} at {iso(way['at_ms'])}, version {way['version']}{now}"
     width = max(len(step["node"]) for step in way["steps"])
     for step in way["steps"]:
         after = "" if step["at_ms"] is None else later_by(step["at_ms"] - way["at_ms"])
@@ -158,15 +158,14 @@ def lines_of(way: Way, all_ways: list[Way]) -> Iterator[str]:
         yield f"  {step['node']:<{width}}  {after:>8}  {text}"
 
 
-def title_of(way: Way, *, with_day: bool = False) -> str:
-    when = iso(way["at_ms"]) or ""
-    return f"{way['what']} by {way['by'] or 'the voters'} at {when if with_day else when.partition('T')[2]}"
+def time_of(way: Way) -> str:
+    return (iso(way["at_ms"]) or "").partition("T")[2]
 
 
 def later_by(ms: int) -> str:
     if abs(ms) < 1000:
         return f"{ms:+} ms"
-    return f"{ms / 1000:+.1f} s" if ms < 120_000 else f"+{ago(ms)}"
+    return f"{ms / 1000:+.1f} s" if ms < 1_000_000 else f"+{ago(ms)}"
 
 
 COMMANDS = {"trace": trace}

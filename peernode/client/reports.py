@@ -97,6 +97,8 @@ class Examination(TypedDict):
     concerns: list[Concern]
     dials: dict[str, str]
     is_here: bool
+    hosts: list[str]
+    """The addresses that its machine has."""
 
 
 def ask_all(node: Client, about: str, **question: object) -> list[tuple[Member, Any]]:

@@ -12,6 +12,11 @@ from .wrong_clock import Clock
 
 SLOW_SYNC = "import os, threading; os.fsync = lambda _: threading.Event().wait(0.3)"
 LITTLE_ROOM = "import shutil; shutil.disk_usage = lambda _: (10**11, 0, 10**8)"
+TAKES_NOTHING = """
+from peernode.protocol.replica import replica, sync
+replica.Replica.merge_batch = lambda *_: False
+sync.Sync._pull = lambda self, turn, origin, wanted: self._wanted.pop(origin)
+"""
 OLDER = "from peernode.daemon import serve; serve.VERSION = '0.1.9'"
 
 
@@ -69,7 +74,7 @@ def test_disks_are_tried_while_nobody_writes(daemons: Daemons) -> None:
 
 
 def test_a_firewall_and_a_wrong_address_are_told_apart(daemons: Daemons) -> None:
-    """All three are linked, since each of the two can dial a."""
+    """Each of the two can dial a, and neither the other one."""
     with hosts(3) as places:
         a = daemons("a").start(listen=f"{places[0].address}:7755", prefix=places[0].prefix)
         places[1].let_nobody_in()
@@ -78,10 +83,24 @@ def test_a_firewall_and_a_wrong_address_are_told_apart(daemons: Daemons) -> None
         c.start("--seed", a.address, "--advertise", "10.77.0.99:7755", **there)
         wait_until(lambda: {"ports", "address"} <= set(found(daemons)), 30)
         problems = found(daemons)
-        assert (problems["ports"]["nodes"], "firewall" in problems["ports"]["text"]) == (["a", "c"], True)
-        assert problems["address"]["mend"].startswith("restart c with --advertise")
+        assert "firewall" in problems["ports"]["text"] and problems["ports"]["text"].endswith(
+            "(tried by a, c)"
+        )
+        assert problems["address"]["mend"].startswith(f"restart c with --advertise {places[2].address}:7755")
+        wait_until(
+            lambda: found(daemons).get("members", {}).get("text") == "b and c do not hear each other", 30
+        )
         places[1].reject()
         c.terminate()
         c.start(**there)
         wait_until(lambda: not found(daemons), 30)
         assert found(daemons, "warning")["key files"]["mend"].startswith("move cluster.key")
+
+
+def test_a_node_that_stays_behind_is_named(daemons: Daemons) -> None:
+    """Here it takes in nothing that others send."""
+    a = daemons("a").start()
+    daemons("b").start("--seed", a.address, prefix=patched(TAKES_NOTHING))
+    with a.connect() as node:
+        node.put("new", "v")
+    assert wait_until(lambda: found(daemons).get("sync"), 30)["nodes"] == ["b"]

@@ -70,7 +70,7 @@ def test_the_way_of_writes_across_a_partition(daemons: Daemons) -> None:
     assert replaced == {("a", later), ("b", later)}
     assert [what for node, what in steps(whole[earlier]) if node == "c"] in (["lost"], ["forgotten"])
     text = daemons.command("--node", "b", "trace", "color", "--version", earlier).stdout
-    assert (text.startswith("set by a at 20"), text.count("replaced by the set by c at")) == (True, 2)
+    assert (text.startswith("set by a at 20"), text.count("replaced by c, set at")) == (True, 2)
 
 
 def test_counts_deletes_and_decisions_of_voters_have_their_ways(daemons: Daemons) -> None:
