@@ -21,7 +21,7 @@ from .identity.tickets import TicketRow
 from .keyspaces.epochs import Successor
 from .keyspaces.names import HIDDEN, LWW, PRIMARY, SYSTEM_KEYSPACE, Definition
 from .keyspaces.voters import Voter
-from .limits import KEY_BYTES_MAX, KEYSPACES_MAX
+from .limits import KEY_BYTES_MAX, KEYSPACES_MAX, SCAN_LOOKS_MAX
 from .membership.evidence import Acks
 from .membership.record import MemberRecord
 from .membership.table import Member
@@ -191,10 +191,18 @@ class Queries:
         return self._parts.reading.owes_writes
 
     def scan(
-        self, keyspace: str, prefix: bytes, after: bytes | None, limit: int, now: Instant
+        self,
+        keyspace: str,
+        prefix: bytes,
+        after: bytes | None,
+        limit: int,
+        now: Instant,
+        looks_max: int = SCAN_LOOKS_MAX,
     ) -> Page | Refused:
         """Read a page of committed entries, in the order of their keys. `after` is the `next` of the page before."""
-        return self._parts.reading.scan(keyspace, prefix, after, limit, self._parts.time.time_ms(now))
+        return self._parts.reading.scan(
+            keyspace, prefix, after, limit, self._parts.time.time_ms(now), looks_max
+        )
 
     def undecided(
         self, keyspace: Definition, prefix: bytes, after: bytes | None, limit: int, now: Instant
@@ -256,6 +264,17 @@ class Queries:
     def content(self) -> TallySum:
         """The number of its keys, and a digest that is the same on all nodes that hold the same."""
         return self._parts.replica.tally.durable
+
+    def size_of(self, keyspace: int) -> tuple[int, int] | None:
+        """How many keys it has, staged ones too, and how many of these end at a time; None: they were not counted
+        yet.
+
+        What has expired since the last tick is among them.
+        """
+        sizes = self._parts.replica.tally.sizes
+        return (
+            None if sizes is None else (sizes[keyspace, False] + sizes[keyspace, True], sizes[keyspace, True])
+        )
 
     @property
     def markers(self) -> int | None:

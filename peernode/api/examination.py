@@ -77,7 +77,7 @@ class Examiner:
             nursery.start_soon(self._try_catching_up, found)
             for member in sorted(others, key=lambda it: it.state is State.ALIVE)[:EXAMINED_MEMBERS_MAX]:
                 nursery.start_soon(self._try_dial, member, found)
-        found["concerns"][:0] = [*concerns(api), *of_voting(api), *of_spreading(api)]
+        found["concerns"][:0] = [*concerns(api), *of_voting(api), *of_spreading(api), *of_room(api)]
         return found
 
     async def _try_dial(self, member: Member, found: Examination) -> None:
@@ -116,6 +116,7 @@ def writes_lacking(api: Api) -> int:
 
 
 def of_folder(api: Api) -> Iterator[Concern]:
+    """In a thread, so nothing here may ask the store."""
     folder, me = api.runtime.folder, api.node.config.name
     try:
         folder.check(api.node.node_id)
@@ -126,11 +127,15 @@ def of_folder(api: Api) -> Iterator[Concern]:
         mend = "move it to a safe place off this machine: you need it only to expel a member"
         yield warning("key files", f"{me} cluster.key", text, mend)
     with suppress(OSError):  # what keeps it from writing is told by the store, or by the check above
-        total, _, free = shutil.disk_usage(folder.path)
-        if free < min(DISK_ROOM_BYTES_LOW, total // 10):
-            yield full_disk(api, "the disk is nearly full")
         if (sync_s := time_sync_s(folder.path)) > DISK_SLOW_S:
             yield slow_disk(api, sync_s)
+
+
+def of_room(api: Api) -> Iterator[Concern]:
+    with suppress(OSError):  # a folder that is gone is told by its keys
+        total, _, free = shutil.disk_usage(api.runtime.folder.path)
+        if free < min(DISK_ROOM_BYTES_LOW, total // 10):
+            yield full_disk(api, "the disk is nearly full")
 
 
 def time_sync_s(folder: Path) -> float:

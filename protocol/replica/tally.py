@@ -13,6 +13,7 @@ part at a time. So it tells what is there, and not what was written. Where the t
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterable
 from zlib import crc32
 
@@ -28,6 +29,8 @@ from .store import Store
 
 FIRST_SLOT: Slot = (-1, b"")
 LAST_SLOT: Slot = (COUNTER_MAX + 1, b"")
+Shape = tuple[int, bool]
+"""The keyspace of a key, and whether it ends at a time."""
 HASH_BYTES = 4
 """How much of a row digest is told to peers."""
 
@@ -79,6 +82,8 @@ class Tally:
         self.census = Census()
         self.is_counted = False
         """Whether there was one."""
+        self.sizes: Counter[Shape] | None = None
+        """How many keys of each shape there are, staged ones too; None: that is not known until a census is over."""
         self.expired = 0
         """How many keys it has taken out."""
         self._ending = ending
@@ -106,6 +111,10 @@ class Tally:
         entry = old if new is None else new
         assert entry is not None
         self.census.note(entry, digest, keys, rows, entries)
+        if keys or entry.expires_ms or (old is not None and old.expires_ms):
+            for it, step in ((new, 1), (old, -1)):
+                if it is not None and self.counts(it):
+                    self._resize(it, step)
 
     def seal(self) -> TallySum:
         """End a turn, and return what it has changed."""
@@ -157,19 +166,20 @@ class Tally:
     def roll_back(self) -> None:
         """Forget what was staged, as it was not stored."""
         self.seal()
-        self._sealed = self.durable
+        self._sealed, self.sizes = self.durable, None
         self.recount()
 
     def count_on(self, store: Store, staged: Iterable[Entry], dropped: Iterable[Slot]) -> TallySum | None:
         """Go on with the census. At its end the tally is what was found; returns by how much it was wrong."""
         for entry in self.census.read_on(store, staged, dropped):
-            self.census.count(entry, TallySum(*self._worth(entry)))
+            self.census.count(entry, worth := TallySum(*self._worth(entry)))
+            self.census.sizes[entry.keyspace, entry.is_timed] += worth.keys
         if not self.census.is_complete:
             return None
         wrong = self.census.found - self.staged
         self._sealed += wrong
         self.durable += wrong
-        self.is_counted = True
+        self.is_counted, self.sizes = True, self.census.sizes
         return wrong
 
     def encode(self) -> bytes:
@@ -180,6 +190,14 @@ class Tally:
     def _add(self, entry: Entry, change: TallySum) -> None:
         if not is_hidden(entry):
             self._change(entry, change)
+            self._resize(entry, change.keys)
+
+    def _resize(self, entry: Entry, step: int) -> None:
+        shape = entry.keyspace, entry.is_timed
+        if self.sizes is not None:
+            self.sizes[shape] += step
+        if not self.census.is_complete and self.census.has_passed(entry):
+            self.census.sizes[shape] += step
 
     def _change(self, entry: Entry, change: TallySum) -> None:
         self.durable += change
@@ -211,17 +229,21 @@ class Census:
 
     def __init__(self) -> None:
         self.found = NOTHING
+        self.sizes: Counter[Shape] = Counter()
         self._buckets = [0] * ROW_BUCKETS
         """The row digest of the keys of each bucket."""
         self._last = FIRST_SLOT
         """All up to this one was counted."""
         self.is_complete = False
 
+    def has_passed(self, entry: Entry) -> bool:
+        return (entry.keyspace, entry.key) <= self._last
+
     def note(self, entry: Entry, digest: int, keys: int, rows: int, entries: int) -> None:
         """Something changes at an entry's key. It matters if that was counted already."""
         if self.is_complete:  # what was found has been compared
             self._buckets[bucket_of(entry.key)] += rows
-        elif (entry.keyspace, entry.key) <= self._last:
+        elif self.has_passed(entry):
             self.count(entry, TallySum(digest, keys, rows, entries))
 
     def count(self, entry: Entry, change: TallySum) -> None:

@@ -205,13 +205,21 @@ class Reading(Part):
         return isinstance(meant, Definition) and self._replica.is_staged((meant.id, key))
 
     def scan(
-        self, keyspace: str, prefix: bytes, after: bytes | None, limit: int, time_ms: int
+        self,
+        keyspace: str,
+        prefix: bytes,
+        after: bytes | None,
+        limit: int,
+        time_ms: int,
+        looks_max: int = SCAN_LOOKS_MAX,
     ) -> Page | Refused:
         meant = self._replica.blank or self._keyspaces.resolve_here(keyspace)
         if isinstance(meant, Refused):
             return meant
         self.tell_staged()  # some of it may be on the disk already
-        return read_page(self._store, meant.id, prefix, after, limit, time_ms, self._replica.hides)
+        return read_page(
+            self._store, meant.id, prefix, after, limit, time_ms, self._replica.hides, looks_max=looks_max
+        )
 
     def undecided(
         self, keyspace: Definition, prefix: bytes, after: bytes | None, limit: int, time_ms: int
@@ -231,6 +239,7 @@ def read_page(
     time_ms: int,
     hides: Callable[[Entry], bool] = lambda _: False,
     wanted: Callable[[Entry], bool] = lambda _: True,
+    looks_max: int = SCAN_LOOKS_MAX,
 ) -> Page:
     """Committed entries that have not expired, in the order of their keys, as clients see them.
 
@@ -241,7 +250,7 @@ def read_page(
     damaged: list[bytes] = []
     last, size, passed, looks = b"", 0, 0, 0
     for entry in store.scan(keyspace, prefix, after, damaged):
-        if looks >= SCAN_LOOKS_MAX:
+        if looks >= looks_max:
             return Page(items, last, damaged[:passed])
         looks += LOOKS_OF_VERSIONS if entry.is_versioned else 1
         try:

@@ -94,7 +94,7 @@ def test_a_firewall_and_a_wrong_address_are_told_apart(daemons: Daemons) -> None
         c.terminate()
         c.start(**there)
         wait_until(lambda: not found(daemons), 30)
-        assert found(daemons, "warning")["key files"]["mend"].startswith("move cluster.key")
+        assert found(daemons, "warning")["key files"]["text"].startswith(f"{a.folder}/cluster.key")
 
 
 def test_a_node_that_stays_behind_is_named(daemons: Daemons) -> None:

@@ -43,7 +43,7 @@ class Changed:
     def look(self) -> None:
         """Somebody may want to know now, or nobody any more."""
         self.hears_clients = bool(self.tracking.clients) or self.events.is_wanted
-        wanted = self.hears_clients or self._face.locks is not None or self._face.hashes.is_waiting
+        wanted = self.hears_clients or self._face.locks is not None or self._face.collections.is_waiting
         if wanted and not self.is_open:
             self._next = self._changes.end
             self._changes.enter(self)
@@ -82,7 +82,7 @@ class Changed:
             latest: dict[Slot, Entry] = {(it.keyspace, it.key): it for it in change.entries}
             for entry in latest.values():
                 if (number := numbers.get(entry.keyspace)) is not None:
-                    self._face.hashes.changed(number, entry)
+                    self._face.collections.changed(number, entry)
                     self.tracking.changed(entry)
                     self.events.changed(number, entry, change.swept_ms)
                 elif self._face.locks is not None:

@@ -8,14 +8,12 @@ from typing import TYPE_CHECKING
 from .command import Command
 from .keys import NOT_IN_RANGE
 from .numbers import integer, small
-from .reply import OK, PONG, SYNTAX, ZERO, Failure, array, bulk, number, shown, simple
+from .reply import OK, PONG, SYNTAX, VERSION, ZERO, Failure, array, bulk, number, shown, simple
 from .requests import whole
 
 if TYPE_CHECKING:
     from .session import Session
 
-VERSION = b"7.4.0"
-"""The version of Redis that clients are told. Below 7.4 some refuse client-side caching."""
 LEAST_PROTOCOL, LAST_PROTOCOL = 2, 3
 WRONG_PASSWORD = "WRONGPASS invalid username-password pair or user is disabled."
 NO_PASSWORD = (

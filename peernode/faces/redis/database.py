@@ -7,7 +7,7 @@ without a pause, which makes each of them, and each transaction, atomic on this 
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from peernode.protocol.effects import Entry
 from peernode.protocol.errors import Refused
@@ -22,9 +22,25 @@ from .reply import WRONG_TYPE, Failure
 if TYPE_CHECKING:
     from .server import Face
 
-HASH = b"\xffhash\xa9\x1d\x83"
-"""How the value of a hash begins. No text does."""
-MARK = HASH[0]
+
+class Kind(NamedTuple):
+    """Of a value with fields: what TYPE says, how it begins, and since which version members know that."""
+
+    name: str
+    mark: bytes
+    since: int
+
+
+LOOKS_MAX = 1000
+"""Entries that one page looks at, whether they live or not: some 5 ms."""
+COUNTED_BYTES_MAX = 1 << 20
+
+MARK = 0xFF
+"""No text begins so."""
+HASH = Kind("hash", b"\xffhash\xa9\x1d\x83", 1)
+SET = Kind("set", b"\xffsets\xa9\x1d\x83", 5)
+SORTED_SET = Kind("zset", b"\xffzset\xa9\x1d\x83", 5)
+KINDS = {kind.mark: kind.name for kind in (HASH, SET, SORTED_SET)}
 
 
 class Database:
@@ -93,14 +109,19 @@ class Database:
         counted = found.value if found is not None and found.is_counter else None
         return (newest.version if newest is not None else None, found is not None, counted)
 
-    def change(self, key: bytes, value: bytes) -> None:
+    def change(self, key: bytes, value: bytes, *, since: int = 1) -> None:
         """Write another value, and keep the end that the key has."""
         found = self.find(key)
-        self.put(key, value, found.expires_ms if found is not None and found.is_timed else 0)
+        self.put(key, value, found.expires_ms if found is not None and found.is_timed else 0, since=since)
 
-    def put(self, key: bytes, value: bytes, ends_ms: int = 0) -> None:
-        """Write a value that lives until `ends_ms`, 0: until it is deleted. Raises Failure."""
+    def put(self, key: bytes, value: bytes, ends_ms: int = 0, *, since: int = 1) -> None:
+        """Write a value that lives until `ends_ms`, 0: until it is deleted. Raises Failure.
+
+        `since`: the version that all members have to speak for that.
+        """
         self.check(key, value)
+        if since > 1:
+            self._may_write(since)
         self._write(key, value, ends_ms)
 
     def check(self, key: bytes, value: bytes) -> None:
@@ -129,11 +150,17 @@ class Database:
         self._may_write(1)
         self._face.api.dispatch(Count(self._face.commit.hear, self.name, key, by))
 
-    def size(self) -> tuple[int, int]:
-        """How many keys there are, and how many of them have an end. Raises Failure."""
+    def size(self) -> tuple[int, int] | None:
+        """How many keys there are, and how many of them have an end; None: a large store was not counted yet.
+
+        A small one is counted now, without what has expired a moment ago. Raises Failure.
+        """
         face, keyspace = self._face, self.id
         if (refusal := self._node.why_blank) is not None:
             raise failure(refusal)
+        if face.api.runtime.store_bytes()[1] > COUNTED_BYTES_MAX:
+            face.has_to_wait |= self._node.is_storing
+            return self._node.size_of(keyspace)
         staged = [entry.key for entry in self._node.staged_in(keyspace)]
         keys, ends = face.api.runtime.count_keys(keyspace, face.time_ms, staged)
         found = [entry for key in staged if (entry := self.find(key)) is not None]
@@ -145,7 +172,7 @@ class Database:
 
         There may be none in a page that has a next one.
         """
-        page = self._node.scan(self.name, prefix, after, limit, self._face.api.now())
+        page = self._node.scan(self.name, prefix, after, limit, self._face.api.now(), LOOKS_MAX)
         if isinstance(page, Refused):
             raise failure(page)
         if page.damaged:
@@ -177,7 +204,7 @@ class Database:
 
 def kind_of(entry: Entry) -> str:
     """What TYPE says."""
-    return "hash" if (entry.value or b"").startswith(HASH) else "string"
+    return KINDS.get((entry.value or b"")[: len(HASH.mark)], "string")
 
 
 CODES = {"unavailable": "LOADING", "storage_full": "MISCONF"}

@@ -12,10 +12,9 @@ from peernode.protocol.types import node_text
 from ...api.meter import RedisCounts
 from ...limits import CACHE_BYTES_MAX, CLIENTS_MAX
 from .command import Command, container
-from .connection import VERSION
 from .globs import compiled
 from .keyspace_events import flags_of
-from .reply import NOTHING, OK, ZERO, Failure, array, bulk
+from .reply import NOTHING, OK, VERSION, ZERO, Failure, array, bulk
 
 if TYPE_CHECKING:
     from .session import Session
@@ -163,7 +162,7 @@ def cluster(_: Session) -> dict[str, object]:
 def keyspace(session: Session) -> dict[str, object]:
     found: dict[str, object] = {}
     for place, database in enumerate(() if session.face.api.node.why_blank else session.face.databases):
-        keys, ends = database.size()
+        keys, ends = database.size() or (0, 0)
         if keys:
             found[f"db{place}"] = f"keys={keys},expires={ends},avg_ttl=0"
     return found

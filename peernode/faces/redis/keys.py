@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Iterator
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from peernode.protocol.effects import Entry
@@ -16,10 +18,12 @@ from .reply import OK, ONE, SYNTAX, ZERO, Failure, array, bulk, number, simple
 from .requests import whole
 
 if TYPE_CHECKING:
+    from random import Random
+
     from .session import Session
 
-PAGE = 1000
-"""Keys that are looked at in one go."""
+PAGE = 100
+"""Keys of one step of long work, which may delete each."""
 SCAN_COUNT = 10
 """How many keys SCAN looks at when it is not told."""
 EMBEDDED_BYTES_MAX = 44
@@ -113,9 +117,8 @@ def database_at(session: Session, text: bytes) -> Database:
     return session.face.database(found)
 
 
-def all_keys(database: Database, prefix: bytes = b"") -> Iterator[list[Entry]]:
+def all_keys(database: Database, prefix: bytes = b"", after: bytes | None = None) -> Iterator[list[Entry]]:
     """All keys, page by page."""
-    after: bytes | None = None
     while True:
         page, after = database.page(prefix, after, PAGE)
         yield page
@@ -127,30 +130,47 @@ def keys(session: Session, arguments: list[bytes]) -> bytes | Later:
     pattern, database = arguments[1], session.database
 
     def work() -> Work:
-        found: list[bytes] = []
+        found, count = bytearray(), 0
         matches = compiled(pattern).fullmatch
         for page in all_keys(database, beginning(pattern)):
-            found += [bulk(entry.key) for entry in page if matches(entry.key)]
+            some = [bulk(entry.key) for entry in page if matches(entry.key)]
+            found += b"".join(some)
+            count += len(some)
             yield
-        return array(found)
+        return b"*%d\r\n" % count + found
 
     return session.gradually(work())
 
 
-def dbsize(session: Session, _: list[bytes]) -> bytes:
-    return number(session.database.size()[0])
+def dbsize(session: Session, _: list[bytes]) -> bytes | Later:
+    def work(database: Database) -> Work:
+        count = 0
+        for page in all_keys(database):
+            count += len(page)
+            yield
+        return number(count)
+
+    size = session.database.size()
+    return session.gradually(work(session.database)) if size is None else number(size[0])
 
 
-def randomkey(session: Session, _: list[bytes]) -> bytes:
-    """Some key behind a random place: keys after a gap are found more often."""
-    database, chance = session.database, session.face.chance
-    first, _next = database.page(b"", None, PAGE)
-    if first and _next is None:
-        return bulk(chance.choice(first).key)
-    place = chance.randbytes(8)
-    later, _next = database.page(b"", place, PAGE)
-    page = later or first
-    return bulk(chance.choice(page).key) if page else session.null
+def randomkey(session: Session, _: list[bytes]) -> bytes | Later:
+    """Some key behind a random place, else behind none: keys after a gap are found more often."""
+
+    def work(database: Database, chance: Random) -> Work:
+        first, following = database.page(b"", None, PAGE)
+        later = (
+            ()
+            if following is None
+            else chain(all_keys(database, after=chance.randbytes(8)), all_keys(database))
+        )
+        for page in chain(later, [first]):
+            if page:
+                return bulk(chance.choice(page).key)
+            yield
+        return session.null
+
+    return session.gradually(work(session.database, session.face.chance))
 
 
 def scan(session: Session, arguments: list[bytes]) -> bytes:
@@ -177,7 +197,7 @@ def scan(session: Session, arguments: list[bytes]) -> bytes:
             wanted = value.lower()
     place = session.face.cursors.place(cursor) if cursor else None
     matches = compiled(pattern).fullmatch
-    page, after = session.database.page(beginning(pattern), place, min(count, PAGE))
+    page, after = session.database.page(beginning(pattern), place, count)
     found = [
         bulk(entry.key) for entry in page if matches(entry.key) and wanted in (b"", kind_of(entry).encode())
     ]
@@ -217,7 +237,7 @@ def encoding(session: Session, arguments: list[bytes]) -> bytes:
     if found is None:
         return session.null
     value = found.value or b""
-    if kind_of(found) == "hash":
+    if kind_of(found) != "string":
         return bulk(b"listpack")
     if whole(value) is not None:
         return bulk(b"int")
@@ -261,7 +281,8 @@ class Cursors:
 
     def __init__(self, most: int) -> None:
         self._most, self._last = most, 0
-        self._places: dict[int, bytes] = {}
+        self._places: OrderedDict[int, bytes] = OrderedDict()
+        """Those that were used come first, and are forgotten first."""
 
     def at(self, key: bytes) -> int:
         """A cursor for the keys behind this one."""
@@ -273,6 +294,8 @@ class Cursors:
 
     def place(self, cursor: int) -> bytes | None:
         """The key, None if that is not known any more: then the scan begins anew, and leaves nothing out."""
+        if cursor in self._places:
+            self._places.move_to_end(cursor, last=False)
         return self._places.get(cursor)
 
 

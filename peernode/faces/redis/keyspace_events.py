@@ -30,6 +30,7 @@ Event = str
 """The letter of its class, a blank, and its name."""
 
 SET, DELETED, EXPIRES, PERSISTS = "$ set", "g del", "g expire", "g persist"
+WRITTEN = {"hash": "h hset", "set": "s sadd", "zset": "z zadd"}
 
 
 def flags_of(text: str) -> str:
@@ -65,7 +66,7 @@ class KeyspaceEvents:
         version, events = self._noted.pop(slot, (None, []))
         if version != entry.version:
             named = command.events[place:][:1] or command.events[-1:]
-            is_emptied = entry.value is None and any(event[0] == "h" for event in named)
+            is_emptied = entry.value is None and any(event[0] in "hsz" for event in named)
             events = [*events, *(named or events_of(entry)), *([DELETED] if is_emptied else [])]
         self._noted[slot] = (entry.version, events)
         if len(self._noted) > NOTED_MAX:
@@ -103,5 +104,5 @@ def events_of(entry: Entry, swept_ms: int = 0) -> list[Event]:
         return [DELETED]
     if entry.renewed:
         return [EXPIRES if entry.expires_ms else PERSISTS]
-    events = ["h hset" if kind_of(entry) == "hash" else SET]
+    events = [WRITTEN.get(kind_of(entry), SET)]
     return [*events, EXPIRES] if entry.is_timed else events

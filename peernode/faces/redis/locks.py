@@ -1,6 +1,6 @@
 """Locks that are locks: keys that match `--redis-locks` are those of `peernode lock`, decided by voters.
 
-`SET KEY TOKEN NX PX MS` takes one, and the scripts of the usual packages renew and release it. Each holder has a
+`SET KEY TOKEN NX PX MS` takes one, and scripts renew and release it. Each holder has a
 higher fence than all before it: PEERNODE FENCE tells it, and what the lock protects has to refuse lower ones. By the
 clock of the cluster its holder is told that its time is over. Others wait a little longer, as clocks may err: each
 node measures by itself how long it has seen the lock unchanged (see api/lock.py).
@@ -21,23 +21,21 @@ from peernode.protocol.errors import Refused
 from ...api import lock
 from ...api.lock import Lease
 from ...limits import LOCK_TTL_MS_MAX, LOCK_TTL_MS_MIN
-from . import scripts
 from .command import Command, Later, container
 from .database import failure
 from .expiry import end_ms
 from .globs import compiled
-from .numbers import integer
+from .lock_scripts import ONLY, Copy
 from .reply import OK, ONE, ZERO, Failure, error, number
+from .scripts import Calling, calling, run
 from .strings import TIMES, options_of
 
 if TYPE_CHECKING:
     from .server import Face
     from .session import Session
 
-ONLY = (
-    "ERR this key is a lock (--redis-locks): it knows SET key token NX PX ms, GET, EXISTS, TTL, PTTL, DEL and the "
-    "scripts of lock packages, one key at a time and outside of MULTI"
-)
+STRANGER = b"\xffsomebody"
+"""Stands for who has a lock that seemed free: clocks may err, so it is taken a little after its end."""
 Then = Callable[[Found, Lease], None]
 
 
@@ -54,16 +52,9 @@ class LockCommand:
         assert isinstance(outcome, Refused)
         self.later.answer(error(str(failure(outcome))))
 
-    def take(self, token: bytes, ttl_ms: int, taken: bytes, held: bytes) -> Later:
+    def take(self, token: bytes, ttl_ms: int) -> Later:
         self.later = self.session.later()
-
-        def answer(outcome: object) -> None:
-            if isinstance(outcome, Refused) and outcome.code != "conflict":
-                self.refuse(outcome)
-            else:
-                self.later.answer(held if isinstance(outcome, Refused) else taken)
-
-        lock.take(self.api, self.name, ttl_ms, token.decode("latin-1"), answer)
+        self._take(token, ttl_ms, OK, lambda: self.later.answer(self.session.null))
         return self.later
 
     def look(self, tell: Callable[[Lease | None, int], bytes]) -> Later:
@@ -73,34 +64,92 @@ class LockCommand:
             left_ms = self._left_ms(found, lease)
             self.later.answer(tell(lease if left_ms > 0 else None, left_ms))
 
-        return self._read(then, lambda: tell(None, 0))
+        return self._read(then, lambda: self.later.answer(tell(None, 0)))
 
-    def change(self, token: bytes | None, new: Callable[[int], int]) -> Later:
-        """Let its holder hold it for another time, 0: not any more. None: whoever holds it."""
+    def release(self) -> Later:
+        """Whoever holds it."""
 
         def then(found: Found, lease: Lease) -> None:
-            left_ms = self._left_ms(found, lease)
-            if left_ms <= 0 or (token is not None and token.decode("latin-1") != lease.token):
-                self.later.answer(ZERO)
+            if self._left_ms(found, lease) > 0:
+                self._change(found, lease, 0, ONE, lambda: self._ask(then, nothing))
+            else:
+                nothing()
+
+        def nothing() -> None:
+            self.later.answer(ZERO)
+
+        return self._read(then, nothing)
+
+    def play(self, asked: Calling) -> Later:
+        """Let a script do what its holder could, or who finds it free (see lock_scripts.py)."""
+
+        def then(found: Found, lease: Lease) -> None:
+            if (left_ms := self._left_ms(found, lease)) <= 0:
+                free()
                 return
-            ttl_ms = new(left_ms)
-            changed = Lease(lease.fence)
-            if ttl_ms > 0:
-                changed = msgspec.structs.replace(lease, ttl_ms=ttl_ms, renewed=lease.renewed + 1)
-            done, again = lambda: self.later.answer(ONE), lambda: self._ask(then, lambda: ZERO)
-            lock.write(self.api, self.name, found, changed, done, again, self.refuse)
+            token = lease.token.encode("latin-1")
+            copy, answer = self._played(asked, token, left_ms)
+            if not copy.is_changed:
+                self.later.answer(answer)
+            elif copy.token is not None and (copy.token != token or not copy.left_ms):
+                self.later.answer(error(ONLY))
+            else:
+                self._change(
+                    found, lease, copy.left_ms and within(copy.left_ms), answer, lambda: self._ask(then, free)
+                )
 
-        return self._read(then, lambda: ZERO)
+        def free() -> None:
+            copy, answer = self._played(asked, None, 0)
+            if copy.token is None:
+                self.later.answer(answer)
+            elif copy.left_ms != within(copy.left_ms):
+                self.later.answer(error(wrong_time(copy.left_ms)))
+            else:
+                self._take(copy.token, copy.left_ms, answer, held)
 
-    def _read(self, then: Then, nothing: Callable[[], bytes]) -> Later:
+        def held() -> None:
+            copy, answer = self._played(asked, STRANGER, LOCK_TTL_MS_MIN)
+            self.later.answer(error(ONLY) if copy.is_changed else answer)
+
+        return self._read(then, free)
+
+    def _played(self, asked: Calling, token: bytes | None, left_ms: int) -> tuple[Copy, bytes]:
+        self.session.face.look_around()
+        copy = Copy(self.session, asked, token, left_ms)
+        try:
+            return copy, run(self.session, asked, copy.call)
+        except Failure as failed:
+            return Copy(self.session, asked, token, left_ms), error(str(failed))
+
+    def _take(self, token: bytes, ttl_ms: int, taken: bytes, held: Callable[[], None]) -> None:
+        def answer(outcome: object) -> None:
+            if not isinstance(outcome, Refused):
+                self.later.answer(taken)
+            elif outcome.code == "conflict":
+                held()
+            else:
+                self.refuse(outcome)
+
+        lock.take(self.api, self.name, ttl_ms, token.decode("latin-1"), answer)
+
+    def _change(
+        self, found: Found, lease: Lease, ttl_ms: int, done: bytes, again: Callable[[], None]
+    ) -> None:
+        """Let its holder hold it for another time, 0: not any more."""
+        changed = Lease(lease.fence)
+        if ttl_ms > 0:
+            changed = msgspec.structs.replace(lease, ttl_ms=ttl_ms, renewed=lease.renewed + 1)
+        lock.write(self.api, self.name, found, changed, lambda: self.later.answer(done), again, self.refuse)
+
+    def _read(self, then: Then, nothing: Callable[[], None]) -> Later:
         self.later = self.session.later()
         self._ask(then, nothing)
         return self.later
 
-    def _ask(self, then: Then, nothing: Callable[[], bytes]) -> None:
+    def _ask(self, then: Then, nothing: Callable[[], None]) -> None:
         def refuse(outcome: object) -> None:
             if isinstance(outcome, Refused) and outcome.code == "not_found":
-                self.later.answer(nothing())
+                nothing()
             else:
                 self.refuse(outcome)
 
@@ -122,7 +171,9 @@ def put(session: Session, key: bytes, arguments: list[bytes]) -> Later:
     if options.words != {b"NX"} or options.time is None:
         raise Failure(ONLY)
     ttl_ms = end_ms(session, "set", options.time[1], *TIMES[options.time[0]]) - session.face.time_ms
-    return LockCommand(session, key).take(arguments[2], checked(ttl_ms), OK, session.null)
+    if ttl_ms != within(ttl_ms):
+        raise Failure(wrong_time(ttl_ms))
+    return LockCommand(session, key).take(arguments[2], ttl_ms)
 
 
 def get(session: Session, key: bytes, _: list[bytes]) -> Later:
@@ -146,25 +197,11 @@ def ttl(session: Session, key: bytes, _: list[bytes]) -> Later:
 
 
 def delete(session: Session, key: bytes, _: list[bytes]) -> Later:
-    return LockCommand(session, key).change(None, lambda _: 0)
+    return LockCommand(session, key).release()
 
 
 def evaluate(session: Session, key: bytes, arguments: list[bytes]) -> Later:
-    name = arguments[1]
-    if not arguments[0].lower().startswith(b"evalsha"):
-        name = session.face.scripts.load(name)
-    script, _, given = scripts.called(session, name, arguments)
-    if script is scripts.release:
-        return LockCommand(session, key).change(given[0], lambda _: 0)
-    if script is scripts.acquire_all:
-        return LockCommand(session, key).take(given[0], checked(integer(given[1])), ONE, ZERO)
-    if script in (scripts.renew, scripts.renew_s, scripts.extend_all, scripts.extend):
-        by_ms = integer(given[1]) * (1000 if script is scripts.renew_s else 1)
-        adds = script is scripts.extend and given[2:3] in ([], [b"0"])
-        return LockCommand(session, key).change(
-            given[0], lambda left_ms: within(by_ms + (left_ms if adds else 0))
-        )
-    raise Failure(ONLY)
+    return LockCommand(session, key).play(calling(session, arguments))
 
 
 def fence(session: Session, key: bytes, _: list[bytes]) -> Later:
@@ -172,10 +209,8 @@ def fence(session: Session, key: bytes, _: list[bytes]) -> Later:
     return LockCommand(session, key).look(lambda it, _: session.null if it is None else number(it.fence))
 
 
-def checked(ttl_ms: int) -> int:
-    if not LOCK_TTL_MS_MIN <= ttl_ms <= LOCK_TTL_MS_MAX:
-        raise Failure(f"ERR a lock is held for {LOCK_TTL_MS_MIN} to {LOCK_TTL_MS_MAX} ms, not {ttl_ms}")
-    return ttl_ms
+def wrong_time(ttl_ms: int) -> str:
+    return f"ERR a lock is held for {LOCK_TTL_MS_MIN} to {LOCK_TTL_MS_MAX} ms, not {ttl_ms}"
 
 
 def within(ttl_ms: int) -> int:
@@ -207,10 +242,10 @@ class Locks:
         keys = command.keys_in(arguments)
         if not any(matches(key) for key in keys for matches in self._matches):
             return None
-        run = RUNS.get(command.name)
-        if run is None or len(keys) > 1 or session.is_atomic:
+        answer = RUNS.get(command.name)
+        if answer is None or len(keys) > 1 or session.is_atomic:
             raise Failure(ONLY)
-        return run(session, keys[0], arguments)
+        return answer(session, keys[0], arguments)
 
     def hear(self, entry: Entry) -> None:
         """A lock has changed: from now on its time runs here, for those who will want it."""

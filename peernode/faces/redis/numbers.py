@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from fractions import Fraction
+from math import isfinite
 
 from .reply import NOT_FLOAT, NOT_WHOLE, Failure
 from .requests import whole
@@ -69,3 +70,17 @@ def in_decimals(value: Fraction) -> bytes:
     sign = "-" if value < 0 else ""
     text = f"{sign}{whole_part}.{decimals:0{DECIMALS}}".rstrip("0").removesuffix(".")
     return b"0" if text == "-0" else text.encode()
+
+
+def double(text: bytes, wrong: str) -> float:
+    """A score. Raises Failure with this text."""
+    is_infinite = INFINITE.fullmatch(text) is not None
+    if not is_infinite and not (FLOAT.fullmatch(text) and isfinite(float(text))):
+        raise Failure(wrong)
+    return float(text)
+
+
+def double_text(value: float) -> bytes:
+    """With the fewest digits that are read as the same number, as since Redis 7.2."""
+    is_whole = isfinite(value) and value == int(value) and abs(value) <= MOST // 2
+    return b"%d" % value if is_whole else repr(float(value)).encode()

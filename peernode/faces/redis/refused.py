@@ -19,20 +19,17 @@ KINDS = {
         "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem "
         "lset ltrim rpop rpoplpush rpush rpushx sort sort_ro"
     ),
-    f"sorted sets are not kept here: {QUEUES}": (
-        "bzmpop bzpopmax bzpopmin zadd zcard zcount zdiff zdiffstore zincrby zinter zintercard zinterstore zlexcount "
-        "zmpop zmscore zpopmax zpopmin zrandmember zrange zrangebylex zrangebyscore zrangestore zrank zrem "
-        "zremrangebylex zremrangebyrank zremrangebyscore zrevrange zrevrangebylex zrevrangebyscore zrevrank zscan "
-        "zscore zunion zunionstore geoadd geodist geohash geopos georadius georadius_ro georadiusbymember "
-        "georadiusbymember_ro geosearch geosearchstore"
+    f"nobody waits for a member of a sorted set here: {QUEUES}": "bzmpop bzpopmax bzpopmin zmpop",
+    "sorted sets are not combined here, nor read as places: read them with ZRANGE": (
+        "zdiff zdiffstore zinter zintercard zinterstore zunion zunionstore geoadd geodist geohash geopos georadius "
+        "georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore"
     ),
     f"streams are not kept here: {QUEUES}": (
         "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim"
     ),
-    "sets are not kept here: two nodes that change one at once would undo each other's change; "
-    "use a key for each member, and SCAN MATCH to list them": (
-        "sadd scard sdiff sdiffstore sinter sintercard sinterstore sismember smembers smismember smove spop "
-        "srandmember srem sscan sunion sunionstore pfadd pfcount pfmerge"
+    "there are no estimates of counts here: use a set, or INCR": "pfadd pfcount pfmerge",
+    "fields have no time of their own here: give the hash one, or use a key for each": (
+        "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl"
     ),
     "only single bits can be read and set here: GETBIT, SETBIT, BITCOUNT": "bitfield bitfield_ro bitop bitpos",
     "this is a node of a peernode cluster, which is operated by the command `peernode`": (

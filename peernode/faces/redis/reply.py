@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+VERSION = b"7.4.0"
+"""The version of Redis that clients are told. Below 7.4 some refuse client-side caching."""
+
 OK = b"+OK\r\n"
 PONG = b"+PONG\r\n"
 QUEUED = b"+QUEUED\r\n"

@@ -23,13 +23,13 @@ from ...net.address import join_address
 from ..rounds import Rounds
 from .changed import Changed
 from .database import Database
-from .hashes import Hashes
+from .fields import Collections
 from .info import IDLE_SETTINGS
 from .keys import Cursors
 from .locks import Locks
 from .messages import Messages
 from .reply import error
-from .scripts import Loaded
+from .scripts import Scripts
 from .session import Session
 from .setup import Setup
 from .wire import Commit, Connection
@@ -62,6 +62,8 @@ class Face(Rounds[Connection]):
         )
         self.round, self.time_ms = 0, api.node.time_ms(api.now())
         self.has_to_wait = False
+        self.is_slow_request = False
+        """The last one may have taken long: its client's next one has to wait if the round is over."""
         self.unsent_bytes = self.unread_bytes = 0
         """Of all clients: answers that were not sent yet, and requests that have not come whole."""
         self.cursors = Cursors(CURSORS_MAX)
@@ -70,10 +72,10 @@ class Face(Rounds[Connection]):
         self.sessions: dict[int, Session] = {}
         self._databases: dict[int, Database] = {}
         self.messages = Messages(self, nursery)
-        self.hashes = Hashes(self)
+        self.collections = Collections(self)
         self.locks = Locks(self, setup.locks) if setup.locks else None
         self.changed = Changed(self)
-        self.scripts = Loaded()
+        self.scripts = Scripts()
 
     def has_database(self, number: int) -> bool:
         return 0 <= number < DATABASES
@@ -100,6 +102,7 @@ class Face(Rounds[Connection]):
             session.connection.close()
         self.messages.close()
         self.changed.close()
+        self.scripts.lua.close()
 
     def begin_round(self) -> None:
         super().begin_round()

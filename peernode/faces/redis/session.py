@@ -23,6 +23,8 @@ NO_AUTH = "NOAUTH Authentication required."
 class Session:
     """One client. `push` sends it something that it has not asked for, `later` gives an answer that comes later."""
 
+    commands = COMMANDS
+
     def __init__(self, face: Face, connection: Connection, number: int, address: str) -> None:
         self.face, self.connection, self.number, self.address = face, connection, number, address
         self.is_trusted = face.password is None
@@ -43,7 +45,9 @@ class Session:
         self.queue: list[tuple[Command, list[bytes]]] | None = None
         """The commands of an open transaction."""
         self.is_atomic = False
-        """The commands of a transaction run: none may wait."""
+        """The commands of a transaction or a script run: none may wait."""
+        self.scripts_since_s: float | None = None
+        """When the first script of this transaction began: all together have the time of one."""
         self.is_spoilt = False
         """One of them was refused, so none will run."""
         self.watched: dict[tuple[Database, bytes], object] = {}

@@ -13,6 +13,8 @@ from . import (
     messages,
     refused,
     scripts,
+    sets,
+    sorted_sets,
     strings,
     tracking,
     transactions,
@@ -34,6 +36,8 @@ FILES = (
     scripts,
     locks,
     hashes,
+    sets,
+    sorted_sets,
     refused,
 )
 

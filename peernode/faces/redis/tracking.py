@@ -116,7 +116,7 @@ class Tracking:
         for session, mode in self.clients.items():
             if not mode.is_broadcast or session is spared:
                 continue
-            for prefix in mode.prefixes or [b""]:
+            for prefix in mode.prefixes:
                 if entry.key.startswith(prefix):
                     self._broadcasts.setdefault(session, {}).setdefault(prefix, {})[entry.key] = None
 
@@ -184,9 +184,10 @@ def track(session: Session, arguments: list[bytes]) -> bytes:
             "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and then re-enabling "
             "it with a different mode."
         )
-    if old is not None:
-        check_prefixes(old.prefixes, mode.prefixes)
-        mode.prefixes += old.prefixes
+    known = [] if old is None else old.prefixes
+    check_prefixes(known, mode.prefixes)
+    if mode.is_broadcast:
+        mode.prefixes = list(dict.fromkeys((*(mode.prefixes or [b""]), *known)))
     tracking.begin(session, mode)
     return OK
 
@@ -262,7 +263,7 @@ def trackinginfo(session: Session, _: list[bytes]) -> bytes:
         flags = ["on", "bcast" if mode.is_broadcast else "", mode.opt.decode().lower(), said]
         flags += ["noloop" if mode.is_noloop else "", "broken_redirect" if mode.is_broken else ""]
     told = array([bulk(flag.encode()) for flag in flags if flag])
-    prefixes = (sorted(mode.prefixes) or [b""]) if mode is not None and mode.is_broadcast else []
+    prefixes = sorted(mode.prefixes) if mode is not None else []
     return session.mapping(
         {
             bulk(b"flags"): told if session.protocol == 2 else b"~" + told[1:],

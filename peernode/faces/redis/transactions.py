@@ -41,7 +41,7 @@ def execute(session: Session, _: list[bytes]) -> bytes:
         return session.null_array
     session.is_atomic = True
     answers = [session.run(command, arguments) for command, arguments in queue]
-    session.is_atomic = False
+    session.is_atomic, session.scripts_since_s = False, None
     return array([answer for answer in answers if isinstance(answer, bytes)])
 
 

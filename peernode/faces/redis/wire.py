@@ -19,6 +19,8 @@ from .session import Session
 if TYPE_CHECKING:
     from .server import Face
 
+WORK_S = 0.003
+"""After so long a command that takes many steps lets others have their turn."""
 SMALL_BYTES = 64 * 1024
 """Any client may leave so much unread."""
 NOTICES_BYTES_MAX = 32 << 20
@@ -71,6 +73,7 @@ class Connection:
         """The answer that everything else has to wait for."""
         self._work: Work | None = None
         """What is being done for it in several rounds."""
+        self._is_work_silent = False
         self._is_ending = False
         """No further request will be handled; what was said is still sent."""
         self._is_closed = False
@@ -118,20 +121,24 @@ class Connection:
         def answer(message: bytes) -> None:
             assert self._later is later, "answered twice"
             self._later = None
-            self.say(message)
+            self.say(b"" if is_silent else message)
             self._face.resume_later(self)
 
+        is_silent = bool(self.session.silent_for)
         self._later = later = Later(answer)
         return later
 
     def do(self, work: Work) -> bytes | Later:
         """Do some steps. If that was not all, the answer comes in a later round."""
+        until_s = self._face.now_s + WORK_S
         while True:
             try:
                 next(work)
             except StopIteration as done:
                 return bytes(done.value)
-            if self._face.is_round_over():
+            if self._face.now_s >= until_s:
+                if self._is_answering:
+                    self._is_work_silent = bool(self.session.silent_for)
                 self._work = work
                 self._later = Later(self.say)
                 self._face.resume_later(self)
@@ -144,7 +151,7 @@ class Connection:
             answer = self.do(work)
         except Failure as failed:
             answer = error(str(failed))
-        if isinstance(answer, bytes):
+        if isinstance(answer, bytes) and not self._is_work_silent:
             self._unsure.append(len(self._said))
             self.say(answer)
 
@@ -216,10 +223,20 @@ class Connection:
                     self._hold(len(answer))
                 while self._behind:
                     self.say(self._behind.pop(0))
+                if face.is_slow_request and self._gives_way():
+                    break
         except ProtocolError as wrong:
             self.say(error(f"ERR Protocol error: {wrong}"))
             self.end()
         face.flush_later(self)
+
+    def _gives_way(self) -> bool:
+        """Whether its next requests wait for another round."""
+        self._face.is_slow_request = False
+        if self._later is None and self._face.is_round_over():
+            self._needs_room = True
+            self._face.resume_later(self)
+        return self._needs_room
 
     def flush(self) -> None:
         """Send what was said in this round, or let it wait for its commit, and for what was said before."""

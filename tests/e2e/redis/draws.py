@@ -1,4 +1,4 @@
-"""Draws requests of tier 1: every command, every option, in right and in wrong places."""
+"""Draws requests: every command, every option, in right and in wrong places."""
 
 from __future__ import annotations
 
@@ -46,8 +46,42 @@ PATTERNS = (
 )
 SECONDS = 4102444800  # in the year 2100
 
-EXACT = ("WAIT", "SCAN")
-"""With other arguments the one might wait for ever, and the other has cursors of its own."""
+NAMES = ("a", "b", "c", "10", "9", "")
+SCORES = ("0", "1", "-1", "2.5", "1e3", "-0.25", "inf", "-inf", "+inf", "nan", "x", "")
+"""Each has the same digits in all versions of Redis."""
+BOUNDS = ("-inf", "+inf", "0", "1", "(1", "2.5", "(2.5", "-1", "x", "(inf")
+NAME_BOUNDS = ("-", "+", "[a", "(a", "[c", "(b", "[", "a")
+TERMS = (
+    "1", "-2.7", "'text'", "true", "false", "nil", "{}", "{1, 'a', {2}, nil, 3}", "KEYS", "ARGV", "ARGV[1]", "#KEYS",
+    "tonumber(ARGV[1])", "{err = 'MY error'}", "{ok = 'FINE'}", "{double = 1.5}",
+    "{map = {a = 1}}", "{set = {a = 1}}",
+    "redis.error_reply('MY error')", "redis.error_reply('x')", "redis.status_reply('FINE')", "redis.sha1hex(ARGV[1])",
+    "cjson.encode({1, 'a/b', {x = 0.1}, {}})", "cjson.encode(ARGV)", "cjson.decode('[1, null, {\"a\": [2]}]')",
+    "cjson.decode('{\"a\": null}').a == cjson.null", "cmsgpack.pack({1, 'a', 1.5, {x = -300}}, true)",
+    "{cmsgpack.unpack(cmsgpack.pack(ARGV, 7))}", "{bit.band(12, 10), bit.lshift(1, 31), bit.tohex(-2)}",
+    "bit.rshift(-1, 28)", "unknown", "nil + 1", "error('mine')", "error({err = 'MY error'})", "redis.call()",
+    "redis.call('nothing')", "redis.sha1hex()",
+    "redis.call('get')", "redis.call('multi')", "redis.call('get', {})", "redis.pcall('nothing')", "1 +",
+    "(function() made = 1 end)()", "(function() redis.call = 1 end)()", "{pcall(redis.call, 'incr', KEYS[1])}",
+    "redis.call('set', KEYS[1], 1.5)", "redis.call('incrby', KEYS[1], 3)", "redis.call('select', 1)",
+)  # fmt: skip
+IN_SCRIPTS = (
+    "GET",
+    "SET",
+    "INCRBY",
+    "MGET",
+    "DEL",
+    "TYPE",
+    "HSET",
+    "HGETALL",
+    "SISMEMBER",
+    "ZADD",
+    "ZRANGE",
+    "ZSCORE",
+)
+
+EXACT = ("WAIT", "SCAN", "EVAL", "EVAL_RO", "SPOP", "ZRANK", "ZREVRANK", "ZADD", "ZINCRBY", "ZADD alike 0")
+"""With other arguments they might wait for ever, have cursors, draw lots, or differ by the version of Redis."""
 
 
 class Draw:
@@ -95,6 +129,26 @@ class Draw:
 
     def end_s(self) -> str:
         return str(SECONDS + self.chance.randrange(5))
+
+    def names(self) -> list[str]:
+        return self.chance.choices(NAMES, k=self.chance.randint(1, 3))
+
+    def pairs(self, firsts: tuple[str, ...], seconds: tuple[str, ...]) -> list[str]:
+        return [
+            self.chance.choice(of) for _ in range(self.chance.choice((1, 1, 3))) for of in (firsts, seconds)
+        ]
+
+    def two(self, of: tuple[str, ...]) -> list[str]:
+        return [self.key(), *self.chance.choices(of, k=2)]
+
+    def script(self) -> list[str]:
+        """It returns a term, or the answer to a request."""
+        begin = self.chance.choice(("", "", "", "redis.setresp(3) "))
+        if self.chance.random() < 0.5:
+            return [f"{begin}return {self.chance.choice(TERMS)}", "1", self.key(), self.chance.choice(NAMES)]
+        name, call = self.chance.choice(IN_SCRIPTS), self.chance.choice(("call", "pcall"))
+        begin = "" if name == "HGETALL" else begin  # Lua has an order of its own for a map
+        return [f"{begin}return redis.{call}(unpack(ARGV))", "0", name, *REQUESTS[name](self)]
 
     def ends(self) -> tuple[str, ...]:
         return (
@@ -159,6 +213,40 @@ REQUESTS: dict[str, Callable[[Draw], list[str]]] = {
     "PTTL": lambda it: [it.key()],
     "EXPIRETIME": lambda it: [it.key()],
     "PEXPIRETIME": lambda it: [it.key()],
+    "HSET": lambda it: [it.key(), *it.pairs(NAMES, VALUES)],
+    "HDEL": lambda it: [it.key(), *it.names()],
+    "HGETALL": lambda it: [it.key()],
+    "HINCRBY": lambda it: [it.key(), it.names()[0], it.integer()],
+    "SADD": lambda it: [it.key(), *it.names()],
+    "SREM": lambda it: [it.key(), *it.names()],
+    "SCARD": lambda it: [it.key()],
+    "SMEMBERS": lambda it: [it.key()],
+    "SISMEMBER": lambda it: [it.key(), it.names()[0]],
+    "SMISMEMBER": lambda it: [it.key(), *it.names()],
+    "SMOVE": lambda it: [it.key(), it.key(), it.names()[0]],
+    "SPOP": lambda it: [it.key(), it.chance.choice(("0", "100", "-1", "x"))],
+    "SSCAN": lambda it: [it.key(), "0", *it.some("MATCH [a-b]"), "COUNT", "1000"],
+    **{name: lambda it: it.several() for name in ("SUNION", "SINTER", "SDIFF")},
+    **{f"{name}STORE": lambda it: [it.key(), *it.several()] for name in ("SUNION", "SINTER", "SDIFF")},
+    "SINTERCARD": lambda it: ["2", it.key(), it.key(), *it.some("LIMIT 1", "LIMIT -1")],
+    "ZADD": lambda it: [it.key(), *it.some("NX", "XX", "GT", "LT", "CH", "INCR"), *it.pairs(SCORES, NAMES)],
+    "ZINCRBY": lambda it: [it.key(), it.chance.choice(SCORES), it.names()[0]],
+    "ZREM": lambda it: [it.key(), *it.names()],
+    "ZCARD": lambda it: [it.key()],
+    "ZMSCORE": lambda it: [it.key(), *it.names()],
+    **{name: lambda it: [it.key(), it.names()[0]] for name in ("ZSCORE", "ZRANK", "ZREVRANK")},
+    "ZRANGE": lambda it: [*it.two(INTEGERS + BOUNDS), *it.some("BYSCORE", "REV", "WITHSCORES", "LIMIT 1 2")],
+    "ZREVRANGE": lambda it: [*it.two(INTEGERS), *it.some("WITHSCORES")],
+    "ZRANGEBYSCORE": lambda it: [*it.two(BOUNDS), *it.some("WITHSCORES", "LIMIT 1 -1", "LIMIT 0 1")],
+    "ZREVRANGEBYSCORE": lambda it: [*it.two(BOUNDS), *it.some("WITHSCORES", "LIMIT 1 2")],
+    "ZRANGEBYLEX": lambda it: ["alike", *it.two(NAME_BOUNDS)[1:], *it.some("LIMIT 1 2")],
+    "ZADD alike 0": lambda it: it.names()[:1],
+    "ZCOUNT": lambda it: it.two(BOUNDS),
+    "ZREMRANGEBYSCORE": lambda it: it.two(BOUNDS),
+    "ZREMRANGEBYRANK": lambda it: it.two(INTEGERS),
+    **{name: lambda it: [it.key(), *it.some("2", "0", "-1")[:1]] for name in ("ZPOPMIN", "ZPOPMAX")},
+    "EVAL": Draw.script,
+    "EVAL_RO": Draw.script,
     "KEYS": lambda it: [it.chance.choice(PATTERNS)],
     "SCAN": lambda it: [
         "0",

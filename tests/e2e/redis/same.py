@@ -26,7 +26,7 @@ SLACK = 2000
 FAR = 10**15
 """Whoever lives for so long lives as long as others."""
 TIMES = frozenset(("ttl", "pttl", "expiretime", "pexpiretime"))
-UNORDERED = frozenset(("keys", "scan"))
+UNORDERED = frozenset(("keys", "scan", "smembers", "sunion", "sinter", "sdiff", "spop", "sscan"))
 ANY = frozenset(("randomkey", "object", "time"))
 NUMBER = re.compile(rb":(\d+)\r\n")
 
@@ -38,7 +38,7 @@ def alike(request: list[str], ours: bytes, theirs: bytes) -> bool:
     name = request[0].lower()
     if name in TIMES and (mine := NUMBER.fullmatch(ours)) and (other := NUMBER.fullmatch(theirs)):
         return abs(min(FAR, int(mine[1])) - min(FAR, int(other[1]))) <= SLACK
-    if name in UNORDERED and ours[:1] == theirs[:1] == b"*":
+    if name in UNORDERED and ours[:1] == theirs[:1] and ours[:1] in b"*~":
         return sorted(ours) == sorted(theirs)
     return name in ANY and ours[:1] == theirs[:1]
 

@@ -191,3 +191,26 @@ def test_info_counts_hits_misses_and_expired_keys(redis: Raw) -> None:
     )
     wait_until(lambda: b"expired_keys:1\r" in redis("INFO", "stats"))
     assert b"keyspace_hits:3\r\nkeyspace_misses:3\r\n" in redis("INFO", "stats")
+
+
+def test_a_large_database_knows_its_size(daemons: Daemons) -> None:
+    """Whatever is written, deleted, given an end, or expires; and after a restart."""
+    port = free_port()
+    node = daemons("a").start("--redis", str(port))
+    with Raw(port) as client:
+        client.ask(*(("SET", f"k{at}", "v" * 500) for at in range(4000)))
+        client.ask(("DEL", "k0"), ("EXPIRE", "k1", 999), ("SET", "k2", "v", "EX", 999), ("PEXPIRE", "k3", 1))
+        client.ask(("INCR", "n"), ("EXPIRE", "n", 999), ("PERSIST", "k2"), ("MOVE", "k4", 1))
+        wait_until(lambda: b"db0:keys=3998,expires=2," in client("INFO", "keyspace"))
+    node.terminate()
+    node.start("--redis", str(port))
+    with Raw(port) as client:
+        assert client.ask(("SET", "k0", "again"), ("DBSIZE",))[1] == b":3999\r\n"
+        wait_until(lambda: b"db0:keys=3999,expires=2," in client("INFO", "keyspace"))
+
+
+def test_a_key_is_found_among_many_that_were_deleted(redis: Raw) -> None:
+    """By RANDOMKEY."""
+    dead = [f"{side}:{at}" for side in "az" for at in range(1500)]
+    redis.ask(("MSET", *(word for key in (*dead, "m") for word in (key, "v"))), ("DEL", *dead))
+    assert redis.ask(*[("RANDOMKEY",)] * 5) == [bulk(b"m")] * 5

@@ -1,4 +1,4 @@
-"""Hashes: as Redis answers them, and changed on two nodes at once."""
+"""Hashes as Redis answers them; hashes and sets that are changed on two nodes at once."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from pathlib import Path
 from random import Random
 
 import pytest
+
+from peernode.faces.redis.fields import DELETED_MAX
 
 from ...waiting import wait_until
 from ..daemons import Daemons, cut
@@ -67,3 +69,36 @@ def test_fields_written_on_two_nodes_at_once_all_stay(daemons: Daemons) -> None:
             wait_until(
                 lambda node=node: set(node("HKEYS", "user").split(b"\r\n")[2::2]) == wanted, what="all fields"
             )
+
+
+def test_members_added_on_two_nodes_at_once_all_stay(daemons: Daemons) -> None:
+    """Of sets and sorted sets alike; and what one has removed stays away, also behind many others."""
+    ports, nodes = (free_port(), free_port()), (daemons("n1"), daemons("n2"))
+    for node, port in zip(nodes, ports, strict=True):
+        node.faults.write_text("{}")
+        node.start("--redis", str(port), *(() if node is nodes[0] else ("--seed", nodes[0].address)))
+    with Raw(ports[0]) as one, Raw(ports[1]) as other:
+        one.ask(("SADD", "tag", "old", "kept"), ("ZADD", "due", 1, "old", 2, "kept"))
+        wait_until(lambda: other("ZCARD", "due") == b":2\r\n")
+        cut(*nodes), cut(*reversed(nodes))
+        one.ask(("SADD", "tag", "mine"), ("ZADD", "due", 3, "mine"))
+        other.ask(
+            ("SADD", "tag", "yours"),
+            ("SREM", "tag", "old"),
+            ("ZADD", "due", 0, "yours"),
+            ("ZREM", "due", "old"),
+        )
+        cut(nodes[0]), cut(nodes[1])
+
+        def agree(client: Raw) -> bool:
+            tag, due = (
+                it.split(b"\r\n")[2::2] for it in client.ask(("SMEMBERS", "tag"), ("ZRANGE", "due", 0, -1))
+            )
+            return (sorted(tag), due) == ([b"kept", b"mine", b"yours"], [b"yours", b"kept", b"mine"])
+
+        wait_until(lambda: agree(one) and agree(other))
+        other.ask(("SREM", "tag", "mine"), ("WAIT", 1, 5000))
+        many = range(2 * DELETED_MAX)
+        other.ask(("SADD", "tag", *many), ("SREM", "tag", *many), ("WAIT", 1, 5000))
+        one.ask(("SET", "last", 1), ("WAIT", 1, 5000))
+        assert [it("SCARD", "tag") for it in (one, other)] == [b":2\r\n"] * 2

@@ -1,4 +1,4 @@
-"""Locks by `--redis-locks`, and the scripts that are known."""
+"""Locks by `--redis-locks`."""
 
 from __future__ import annotations
 
@@ -49,21 +49,24 @@ def test_what_is_no_use_of_a_lock_is_refused(daemons: Daemons) -> None:
             ("SET", "lock:a", "x", "NX", "PX", "1"),
             ("SETNX", "lock:a", "x"),
             ("MGET", "lock:a", "b"),
-            ("EVAL", RELEASE, "1", "lock:a"),
+            ("EVAL", "return redis.call('set', KEYS[1], 'x')", "1", "lock:a"),
         ):
             assert client(*request).startswith(b"-ERR "), request
         assert client("SET", "other", "x") == b"+OK\r\n"
 
 
-def test_an_unknown_script_is_refused_with_a_way_out(daemons: Daemons) -> None:
-    """Any script can be loaded. The known ones run however they are laid out, the others tell what to do instead."""
+def test_any_script_of_a_holder_is_decided_by_the_voters(daemons: Daemons) -> None:
+    """It may take, prolong and release a lock, in whatever words, and do nothing else."""
     port = free_port()
-    daemons("n1").start("--redis", f"127.0.0.1:{port}")
+    daemons("n1").start("--redis", f"127.0.0.1:{port}", "--redis-locks", "lock:*")
+    take = "if redis.call('setnx', KEYS[1], ARGV[1]) == 1 then return redis.call('expire', KEYS[1], 50) end"
+    more = """local left = redis.call('pttl', KEYS[1])
+        if redis.call('get', KEYS[1]) == ARGV[1] then return redis.call('pexpire', KEYS[1], left + 50000) end"""
     with Raw(port) as client:
-        client("SET", "k", "mine")
-        assert client("EVALSHA", "0" * 40, 0) == b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
-        name = client("SCRIPT", "LOAD", "return 1").split(b"\r\n")[1]
-        assert client("SCRIPT", "EXISTS", name, "0" * 40) == b"*2\r\n:1\r\n:0\r\n"
-        assert b"peernode lock" in client("EVALSHA", name, 0)
-        laid_out = RELEASE.replace('"', "'").replace(" then", " then -- it is mine\n   ")
-        assert client("EVAL", laid_out, 1, "k", "mine") == b":1\r\n"
+        assert [client("EVAL", take, 1, "lock:a", who) for who in ("one", "other")] == [b":1\r\n", NOBODY]
+        assert [client("EVAL", more, 1, "lock:a", who) for who in ("other", "one")] == [NOBODY, b":1\r\n"]
+        assert (50 < int(client("TTL", "lock:a")[1:]) <= 100, client("DBSIZE")) == (True, b":0\r\n")
+        for thief in ("'set', KEYS[1], 'thief', 'px', 5000", "'set', 'elsewhere', 1", "'persist', KEYS[1]"):
+            assert b"this key is a lock" in client("EVAL", f"return redis.call({thief})", 1, "lock:a")
+        assert b"this key is a lock" in client("EVAL", "return redis.call('del', 'lock:a')", 0)
+        assert [client("EVAL", RELEASE, 1, "lock:a", "one") for _ in range(2)] == [b":1\r\n", b":0\r\n"]

@@ -9,5 +9,5 @@ from .same import compare
 
 @pytest.mark.parametrize("seed", [1, 2])
 def test_answers_are_those_of_redis(port: int, real: int, seed: int) -> None:
-    """Of 1,000 requests of tier 1, with all options, in both protocols, each answer has the same bytes."""
+    """Of 1,000 requests and scripts, with all options, in both protocols, each answer has the same bytes."""
     assert not compare(port, real, seed, answers=1000)

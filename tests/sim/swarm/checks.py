@@ -236,6 +236,9 @@ class Checks:
             f"T1: {host.name} counts {tally.durable.keys} keys of {len(live)}",
         )
         require(tally.durable.digest == digest, f"T1: {host.name} has a wrong digest")
+        if tally.sizes is not None and not host.node.parts.replica.under_way:
+            sizes = Counter((entry.keyspace, entry.is_timed) for entry in live)
+            require(tally.sizes == sizes, f"T1: {host.name} has wrong sizes of its keyspaces")
 
     def _check_members(self, host: Host) -> None:
         assert host.node is not None

@@ -24,6 +24,7 @@ PROGRAMS = {
     "node": sorted(path.name for path in HERE.glob("*.mjs") if path.stem not in HELPERS),
 }
 DATABASES = 15
+LOCKS = ("--redis-locks", "lock:*", "--redis-locks", "mutex:*")
 
 
 class Ended(NamedTuple):
@@ -52,8 +53,8 @@ def ended(
     home, ports = tmp_path_factory.mktemp("packages"), (free_port(), free_port())
     with daemons_in(home) as daemons:
         first, second, third = daemons("n1"), daemons("n2"), daemons("n3")
-        first.start("--redis", f"127.0.0.1:{ports[0]}", "--redis-locks", "lock:*")
-        second.start("--redis", f"127.0.0.1:{ports[1]}", "--redis-locks", "lock:*", "--seed", first.address)
+        first.start("--redis", f"127.0.0.1:{ports[0]}", *LOCKS)
+        second.start("--redis", f"127.0.0.1:{ports[1]}", *LOCKS, "--seed", first.address)
         third.start("--seed", first.address)
         running = {}
         for place, name in enumerate(PROGRAMS[request.param]):

@@ -1,0 +1,149 @@
+-- All that a script can reach, and none of it can be changed. Returns how to compile a script, and how to run one.
+-- `outside` has the functions of Python, which only these here get hold of.
+local outside, null = ...
+
+local READ_ONLY = "Attempt to modify a readonly table"
+local protocol = 2
+local guarded = {}
+
+local function guard(content, missing)
+  local view = setmetatable({}, {
+    __index = setmetatable(content, { __index = missing }),
+    __newindex = function() error(READ_ONLY, 2) end,
+    __metatable = false,
+  })
+  guarded[view] = content
+  return view
+end
+
+local function unless_guarded(change)
+  return function(changed, ...)
+    if guarded[changed] then error(READ_ONLY, 2) end
+    return change(changed, ...)
+  end
+end
+
+local function copy(library, without)
+  local copied = {}
+  for name, value in pairs(library) do
+    if name ~= without then copied[name] = value end
+  end
+  return copied
+end
+
+local function results(has_succeeded, ...)
+  if not has_succeeded then error((...), 3) end
+  return ...
+end
+
+local function with_code(text)
+  if text:sub(1, 1) ~= "-" then text = "-" .. text end
+  return text:find(" ", 1, true) and text:sub(2) or "ERR " .. text:sub(2)
+end
+
+local redis = {
+  LOG_DEBUG = 0, LOG_VERBOSE = 1, LOG_NOTICE = 2, LOG_WARNING = 3,
+  REPL_NONE = 0, REPL_AOF = 1, REPL_SLAVE = 2, REPL_REPLICA = 2, REPL_ALL = 3,
+  REDIS_VERSION = outside.version, REDIS_VERSION_NUM = outside.version_number,
+}
+
+function redis.pcall(...)
+  local _, answer = outside.ask(protocol, ...)
+  return answer
+end
+
+function redis.call(...)
+  local has_succeeded, answer = outside.ask(protocol, ...)
+  if not has_succeeded then error(answer) end
+  return answer
+end
+
+function redis.error_reply(text)
+  return { err = type(text) == "string" and with_code(text) or "ERR wrong number or type of arguments" }
+end
+
+function redis.status_reply(text)
+  return type(text) == "string" and { ok = text } or { err = "ERR wrong number or type of arguments" }
+end
+
+function redis.setresp(version)
+  if version ~= 2 and version ~= 3 then error({ err = "ERR RESP version must be 2 or 3." }) end
+  protocol = version
+end
+
+-- What a script writes always spreads, and its words may hold values, which are never logged.
+function redis.replicate_commands() return true end
+function redis.set_repl() end
+function redis.log() end
+
+local libraries = {
+  redis = redis, cjson = { null = null }, cmsgpack = {}, bit = {}, os = { clock = os.clock },
+  string = copy(string, "dump"), table = copy(table), math = copy(math), coroutine = copy(coroutine),
+}
+for name, call in pairs(outside) do
+  local library, short = name:match("^(%w+)%.(%w+)$")
+  if library then libraries[library][short] = function(...) return results(call(...)) end end
+end
+for _, name in ipairs({ "insert", "remove", "sort" }) do
+  libraries.table[name] = unless_guarded(table[name])
+end
+string.dump, getmetatable("").__metatable = nil, false
+
+local globals = { _VERSION = _VERSION, rawset = unless_guarded(rawset), setmetatable = unless_guarded(setmetatable) }
+for name in ("assert collectgarbage error gcinfo getmetatable ipairs next rawequal rawget select tonumber tostring "
+    .. "type unpack xpcall"):gmatch("%S+") do
+  globals[name] = _G[name]
+end
+for name, library in pairs(libraries) do globals[name] = guard(library) end
+globals.server = globals.redis
+
+local environment = guard(globals, function(_, name)
+  error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2)
+end)
+globals._G = environment
+
+function globals.pairs(of) return pairs(guarded[of] or of) end
+
+local function as_text(has_succeeded, first, ...)
+  local text = not has_succeeded and type(first) == "table" and rawget(first, "err")
+  return has_succeeded, type(text) == "string" and text or first, ...
+end
+
+function globals.pcall(...) return as_text(pcall(...)) end
+
+-- Bytecode is not checked, and could do anything.
+local function compile(text, name)
+  if text:byte() == 27 then return nil, "user_script:1: unexpected symbol" end
+  local compiled, why = loadstring(text, name or "@user_script")
+  return compiled and setfenv(compiled, environment), why
+end
+
+function globals.loadstring(text) return compile(text, text) end
+
+local function place()
+  for level = 2, 50 do
+    local frame = debug.getinfo(level, "Sl")
+    if frame and frame.source == "@user_script" then return tostring(frame.currentline) end
+  end
+end
+
+local function run(compiled, keys, arguments)
+  protocol, globals.KEYS, globals.ARGV = 2, keys, arguments
+  local at
+  local has_succeeded, result = xpcall(compiled, function(wrong)
+    at = place()
+    return wrong
+  end)
+  globals.KEYS, globals.ARGV = nil, nil
+  collectgarbage("restart")
+  if has_succeeded then return true, result, nil, protocol == 3 end
+  if result == "not enough memory" then collectgarbage() end
+  if type(result) == "table" then
+    result = type(rawget(result, "err")) == "string" and rawget(result, "err") or "ERR unknown error"
+  else
+    result = "ERR " .. tostring(result)
+  end
+  return false, result, at, false
+end
+
+return compile, run

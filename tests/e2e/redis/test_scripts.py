@@ -1,0 +1,76 @@
+"""Scripts that want too much. What ordinary ones answer is compared with Redis, in test_same.py."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from ...waiting import wait_until
+from ..daemons import Daemons
+from .resp import Raw
+from .servers import free_port
+
+KILLED = b"-ERR Script killed by user with SCRIPT KILL..."
+GREEDY = {
+    "loops": ("while true do end", KILLED),
+    "loops, and catches that": ("while true do pcall(function() while true do end end) end", KILLED),
+    "calls for ever": ("while true do redis.call('get', 'k') end", KILLED),
+    "backtracks": ("return string.find(string.rep('a', 5000), '.-.-.-.-.-b')", KILLED),
+    "allocates": ("local all = 'x' while true do all = all .. all end", b"-ERR "),
+    "calls itself": ("local function again() return 1 + again() end return again()", b"stack overflow"),
+    "nests a pattern": ("return string.find(string.rep('a', 3e5), string.rep('a?', 3e5))", b"-ERR "),
+    "returns itself": ("local it = {} it[1] = it return cjson.encode(it)", b"excessive nesting"),
+}
+
+
+@pytest.mark.parametrize("how", GREEDY)
+def test_a_greedy_script_ends_alone(how: str, redis: Raw) -> None:
+    """With an error; what it wrote stays, and the next one runs."""
+    script, told = GREEDY[how]
+    name = redis("SCRIPT", "LOAD", "return redis.call('get', 'k')").split(b"\r\n")[1]
+    assert told in redis("EVAL", f"redis.call('set', 'k', 'v') {script}", 0)
+    assert redis("EVALSHA", name, 0) == b"$1\r\nv\r\n"
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "return io.open('/etc/passwd')",
+        "return os.execute('true')",
+        "return python.builtins",
+        "return getfenv(0)",
+        "return loadstring('return debug')()",
+        "return assert(loadstring('\\27Lua'))",
+        "return ('').dump(pcall)",
+        "getmetatable('').__index.len = nil",
+        "rawset(redis, 'call', 1)",
+        "setmetatable(_G, nil)",
+        "table.insert(math, 1)",
+    ],
+)
+def test_a_script_reaches_nothing_else(script: str, redis: Raw) -> None:
+    """Neither the machine, nor what the next script will find."""
+    assert redis("EVAL", script, 0).startswith(b"-ERR ")
+
+
+def test_loops_hold_up_neither_others_nor_heartbeats(daemons: Daemons) -> None:
+    """In a pipeline they take turns with all else, in a transaction they share the time of one."""
+    port, loop = free_port(), ("EVAL", "while true do end", 0)
+    a = daemons("a").start("--redis", f"127.0.0.1:{port}")
+    b = daemons("b").start("--seed", a.address)
+    with Raw(port, 60) as client:
+        assert all(it.startswith(KILLED) for it in client.ask(*[loop] * 6))
+        assert client.ask(("MULTI",), *[loop] * 100, ("EXEC",))[-1].count(KILLED) == 100
+        client("EVAL", "return 1", 0)
+    assert "member.dead" not in b.log.read_text()
+    (worker,) = Path(f"/proc/{a.pid}/task/{a.pid}/children").read_text().split()
+    a.kill()
+    state = Path(f"/proc/{worker}/cmdline")
+    wait_until(lambda: not (state.exists() and state.read_text()), what="Lua to end with its daemon")
+
+
+def test_a_skipped_answer_that_comes_late_is_skipped(redis: Raw) -> None:
+    """Else it is taken for that of the next request."""
+    redis.sock.sendall(b"CLIENT REPLY SKIP\r\nWAIT 1 10\r\n")
+    assert redis("PING") == b"+PONG\r\n"
