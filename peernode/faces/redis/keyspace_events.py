@@ -1,7 +1,7 @@
 """Keyspace events: messages on `__keyspace@N__:KEY` and `__keyevent@N__:EVENT` when a key changes, on any node.
 
 What a client of this node has done has the name that Redis gives it. What came from elsewhere is told by what became
-of the key: `set`, `hset`, `incrby`, `expire`, `persist`, `del`, `expired`.
+of the key: `set`, `hset`, `sadd`, `zadd`, `incrby`, `expire`, `persist`, `del`, `expired`.
 """
 
 from __future__ import annotations

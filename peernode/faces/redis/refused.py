@@ -19,10 +19,10 @@ KINDS = {
         "blmove blmpop blpop brpop brpoplpush lindex linsert llen lmove lmpop lpop lpos lpush lpushx lrange lrem "
         "lset ltrim rpop rpoplpush rpush rpushx sort sort_ro"
     ),
-    f"nobody waits for a member of a sorted set here: {QUEUES}": "bzmpop bzpopmax bzpopmin zmpop",
-    "sorted sets are not combined here, nor read as places: read them with ZRANGE": (
-        "zdiff zdiffstore zinter zintercard zinterstore zunion zunionstore geoadd geodist geohash geopos georadius "
-        "georadius_ro georadiusbymember georadiusbymember_ro geosearch geosearchstore"
+    f"nobody waits for a member of a sorted set here: {QUEUES}": "bzmpop bzpopmax bzpopmin",
+    "there are no places here: keep coordinates in a hash": (
+        "geoadd geodist geohash geopos georadius georadius_ro georadiusbymember georadiusbymember_ro geosearch "
+        "geosearchstore"
     ),
     f"streams are not kept here: {QUEUES}": (
         "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim"

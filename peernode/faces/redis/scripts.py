@@ -14,7 +14,7 @@ from .globs import beginning, compiled
 from .keys import all_keys
 from .lua.process import Call, Lua
 from .numbers import integer
-from .reply import NOTHING, OK, ONE, ZERO, Failure, array, bulk, error, number
+from .reply import NOTHING, OK, ONE, ZERO, Failure, array, bulk, error, number, shown
 
 if TYPE_CHECKING:
     from .session import Session
@@ -25,7 +25,7 @@ NO_FUNCTIONS = "ERR there are no functions here: send the script by EVAL"
 NOT_IN_SCRIPTS = frozenset(
     ("client", "config", "script", "function", "fcall", "fcall_ro", "wait", "unwatch", "role")
 )
-NO_WRITES = re.compile(rb"#!lua\b[^\n]*\bno-writes\b")
+FLAGS = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
 WORDS = re.compile(rb"\w+|[^\w\s]")
 COMMENT = re.compile(rb"--[^\n]*")
 
@@ -43,6 +43,7 @@ class Script(NamedTuple):
     name: bytes
     text: bytes
     essence: str
+    may_write: bool
 
 
 class Calling(NamedTuple):
@@ -64,9 +65,12 @@ class Scripts:
         """Raises Failure where it is no Lua."""
         name = sha1(text).hexdigest().encode()
         if name not in self._loaded:
+            flags = flags_in(text)
             self.lua.compile(name, text)
             words = WORDS.findall(COMMENT.sub(b"", text).replace(b"'", b'"'))
-            self._loaded[name] = Script(name, text, sha1(b" ".join(words)).hexdigest())
+            self._loaded[name] = Script(
+                name, text, sha1(b" ".join(words)).hexdigest(), b"no-writes" not in flags
+            )
             self._bytes += len(text) + LOADED_OVERHEAD_BYTES
             while self._bytes > LOADED_BYTES_MAX:
                 self._bytes -= len(self._loaded.popitem(last=False)[1].text) + LOADED_OVERHEAD_BYTES
@@ -81,6 +85,19 @@ class Scripts:
         self._bytes = 0
 
 
+def flags_in(text: bytes) -> list[bytes]:
+    """Those of a first line such as `#!lua flags=no-writes`. Raises Failure."""
+    engine, *options = text.partition(b"\n")[0].split() if text.startswith(b"#!") else [b"#!lua"]
+    if engine != b"#!lua":
+        raise Failure(f"ERR Unexpected engine in script shebang: {shown(engine)}")
+    if other := [it for it in options if not it.startswith(b"flags=")]:
+        raise Failure(f"ERR Unknown lua shebang option: {shown(other[0])}")
+    flags = [flag for it in options for flag in it.removeprefix(b"flags=").split(b",") if flag]
+    if unknown := [flag for flag in flags if flag not in FLAGS]:
+        raise Failure(f"ERR Unexpected flag in script shebang: {shown(unknown[0])}")
+    return flags
+
+
 def calling(session: Session, arguments: list[bytes]) -> Calling:
     """What EVAL or one of its relatives asks for. Raises Failure."""
     command, count, scripts = arguments[0].lower(), integer(arguments[2]), session.face.scripts
@@ -91,7 +108,7 @@ def calling(session: Session, arguments: list[bytes]) -> Calling:
     script = scripts.find(arguments[1]) if command.startswith(b"evalsha") else scripts.load(arguments[1])
     if script is None:
         raise Failure("NOSCRIPT No matching script. Please use EVAL.")
-    may_write = not command.endswith(b"_ro") and not NO_WRITES.match(script.text)
+    may_write = script.may_write and not command.endswith(b"_ro")
     return Calling(script, arguments[3 : 3 + count], arguments[3 + count :], may_write)
 
 

@@ -53,9 +53,9 @@ def smove(session: Session, arguments: list[bytes]) -> bytes:
     _, source, target, name = arguments
     if not (there := members(session, source)):
         return ZERO
-    members(session, target)
+    is_new = name not in members(session, target)
     if name in there and source != target:
-        add(session, target, [name])
+        add(session, target, [name] if is_new else [])
         remove(session, source, [name])
     return ONE if name in there else ZERO
 

@@ -114,6 +114,25 @@ def zrangestore(session: Session, arguments: list[bytes]) -> bytes:
     return number(session.face.collections.replace(session, arguments[1], SORTED_SET, members))
 
 
+def zmpop(session: Session, arguments: list[bytes]) -> bytes:
+    if (keys := whole(arguments[1])) is None or keys < 1:
+        raise Failure("ERR numkeys should be greater than 0")
+    end, *options = [word.upper() for word in arguments[keys + 2 :]] or [b""]
+    if end not in (b"MIN", b"MAX") or (options and (options[0] != b"COUNT" or len(options) < 2)):
+        raise Failure(SYNTAX)
+    if (count := whole(options[1]) if options else 1) is None or count < 1:
+        raise Failure("ERR count should be greater than 0")
+    if len(options) > 2:
+        raise Failure(SYNTAX)
+    for key in arguments[2 : keys + 2]:
+        if found := ranked(session, key)[:: 1 if end == b"MIN" else -1][:count]:
+            remove(session, key, [name for _, name in found])
+            return array(
+                [bulk(key), array([array([bulk(name), as_score(session, score)]) for score, name in found])]
+            )
+    return session.null_array
+
+
 def listing(name: str, by: By | None, is_reversed: bool | None) -> Command:
     def run(session: Session, arguments: list[bytes]) -> bytes:
         pick, with_scores = range_of(arguments[2:], by, is_reversed)
@@ -174,6 +193,7 @@ COMMANDS = (
     Command(
         "zrem", -3, lambda at, it: number(remove(at, it[1], it[2:])), KEY, writes=True, events=("z zrem",)
     ),
+    Command("zmpop", -4, zmpop, key_count_at=1, writes=True, events=("z zpopmin",)),
     Command("zcard", 2, lambda at, it: number(len(scores(at, it[1]))), KEY),
     Command("zscore", 3, lambda at, it: as_score(at, scores(at, it[1]).get(it[2])), KEY),
     Command("zmscore", -3, zmscore, KEY),

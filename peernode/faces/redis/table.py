@@ -15,6 +15,7 @@ from . import (
     scripts,
     sets,
     sorted_sets,
+    sorted_sums,
     strings,
     tracking,
     transactions,
@@ -38,6 +39,7 @@ FILES = (
     hashes,
     sets,
     sorted_sets,
+    sorted_sums,
     refused,
 )
 

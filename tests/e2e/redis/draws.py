@@ -241,6 +241,17 @@ REQUESTS: dict[str, Callable[[Draw], list[str]]] = {
     "ZREVRANGEBYSCORE": lambda it: [*it.two(BOUNDS), *it.some("WITHSCORES", "LIMIT 1 2")],
     "ZRANGEBYLEX": lambda it: ["alike", *it.two(NAME_BOUNDS)[1:], *it.some("LIMIT 1 2")],
     "ZADD alike 0": lambda it: it.names()[:1],
+    **{
+        name: lambda it: [
+            "2",
+            it.key(),
+            it.key(),
+            *it.some("WEIGHTS 2 0", "AGGREGATE MAX", "WITHSCORES", "LIMIT 1"),
+        ]
+        for name in ("ZUNION", "ZINTER", "ZDIFF", "ZINTERCARD")
+    },
+    "ZUNIONSTORE": lambda it: [it.key(), "2", it.key(), it.key(), *it.some("AGGREGATE MIN")],
+    "ZMPOP": lambda it: ["2", it.key(), it.key(), *it.some("MIN", "MAX", "COUNT 2")],
     "ZCOUNT": lambda it: it.two(BOUNDS),
     "ZREMRANGEBYSCORE": lambda it: it.two(BOUNDS),
     "ZREMRANGEBYRANK": lambda it: it.two(INTEGERS),

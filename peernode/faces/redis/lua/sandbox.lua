@@ -48,12 +48,12 @@ local redis = {
 }
 
 function redis.pcall(...)
-  local _, answer = outside.ask(protocol, ...)
+  local _, answer = outside.ask(protocol, select("#", ...), { ... })
   return answer
 end
 
 function redis.call(...)
-  local has_succeeded, answer = outside.ask(protocol, ...)
+  local has_succeeded, answer = outside.ask(protocol, select("#", ...), { ... })
   if not has_succeeded then error(answer) end
   return answer
 end

@@ -69,9 +69,10 @@ class Scripts:
             return self._values.as_answer(result, protocol, is_resp3=is_resp3)
         return error(text_of(b"%b script: %b, on @user_script:%b." % (result, name, line or unknown)))
 
-    def _call(self, protocol: int, *words: object) -> tuple[bool, object]:
+    def _call(self, protocol: int, count: int, given: Any) -> tuple[bool, object]:
         """Whether the command has succeeded, and its answer."""
-        arguments = [b"%.17g" % it if type(it) in (int, float) else it for it in words]  # type: ignore[str-format]
+        words = (given[place + 1] for place in range(count))
+        arguments = [b"%.17g" % it if type(it) in (int, float) else it for it in words]
         answer = NO_WORDS
         if all(type(it) is bytes for it in arguments):
             self._daemon.sendall(msgpack.packb((CALL, arguments, protocol)))
