@@ -283,7 +283,8 @@ def test_no_module_is_dead() -> None:
     methods = {
         f"peernode.api.{(kind.function or name).partition('.')[0]}" for name, kind in CATALOGUE.items()
     }
-    waiting = ["peernode.__main__", "peernode.client", "peernode.tunnel.beside", *commands, *methods]
+    processes = ("peernode.__main__", "peernode.tunnel.beside", "peernode.faces.redis.lua.worker")
+    waiting = ["peernode.client", *processes, *commands, *methods]
     reached: set[str] = set()
     while waiting:
         name = waiting.pop()

@@ -58,10 +58,10 @@ KEEP_IDLE, KEEP_INTERVAL = (
 )
 
 
-def keep_asking(sock: trio.socket.SocketType) -> None:
+def keep_asking(sock: socket.socket | trio.socket.SocketType, every_s: int = ASK_S) -> None:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, KEEP_IDLE, ASK_S)
-    sock.setsockopt(socket.IPPROTO_TCP, KEEP_INTERVAL, ASK_S)
+    sock.setsockopt(socket.IPPROTO_TCP, KEEP_IDLE, every_s)
+    sock.setsockopt(socket.IPPROTO_TCP, KEEP_INTERVAL, every_s)
 
 
 @asynccontextmanager

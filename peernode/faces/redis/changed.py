@@ -13,10 +13,11 @@ from peernode.protocol.keyspaces.names import Definition
 from peernode.protocol.types import Slot
 
 from .command import Command
-from .keyspace_events import KeyspaceEvents
+from .keyspace_events import Event, KeyspaceEvents
 from .tracking import Tracking
 
 if TYPE_CHECKING:
+    from .database import Database
     from .server import Face
     from .session import Session
 
@@ -60,13 +61,25 @@ class Changed:
             self._wrote(session, command, keys)
         self.tracking.ran(session, command, [] if command.writes else keys)
 
+    def wrote_in(self, database: Database, key: bytes, event: Event) -> None:
+        """A command has written a key of another database than its client's."""
+        if (newest := self._staged(database, key)) is not None:
+            self.events.wrote((event,), newest, is_new=self._is_new(database, key))
+
     def _wrote(self, session: Session, command: Command, keys: list[bytes]) -> None:
-        node, keyspace = self._face.api.node, session.database.id
         for place, key in enumerate(keys):
-            newest = node.newest(keyspace, key) if node.is_staged_at((keyspace, key)) else None
-            if newest is not None:
+            if (newest := self._staged(session.database, key)) is not None:
                 self.tracking.wrote(session, newest)
-                self.events.wrote(command, place, newest)
+                named = command.events[place:][:1] or command.events[-1:]
+                self.events.wrote(named, newest, is_new=self._is_new(session.database, key))
+
+    def _staged(self, database: Database, key: bytes) -> Entry | None:
+        node = self._face.api.node
+        return node.newest(database.id, key) if node.is_staged_at((database.id, key)) else None
+
+    def _is_new(self, database: Database, key: bytes) -> bool:
+        api = self._face.api
+        return self.events.wants_new and api.node.get(database.name, key, api.now()) is None
 
     def _hear(self) -> None:
         if not self.is_open:

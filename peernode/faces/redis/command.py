@@ -39,7 +39,7 @@ class Command:
     keys: tuple[int, int, int] = (0, 0, 0)
     """(first, last, step): which arguments are keys, as COMMAND INFO tells it."""
     key_count_at: int = 0
-    """Or the argument that says how many follow."""
+    """The argument that says how many more follow."""
     writes: bool = False
     events: tuple[str, ...] = ()
     """The keyspace event of each key, behind the letter of its class, where what is written does not tell it."""
@@ -62,10 +62,9 @@ class Command:
         return count == self.arity if self.arity > 0 else count >= -self.arity
 
     def keys_in(self, arguments: list[bytes]) -> list[bytes]:
-        if at := self.key_count_at:
-            return arguments[at + 1 : at + 1 + max(0, whole(arguments[at]) or 0)]
-        first, last, step = self.keys
-        return arguments[first : (last if last >= 0 else len(arguments) + last) + 1 : step] if first else []
+        (first, last, step), at = self.keys, self.key_count_at
+        fixed = arguments[first : (last if last >= 0 else len(arguments) + last) + 1 : step] if first else []
+        return fixed + arguments[at + 1 : at + 1 + max(0, whole(arguments[at]) or 0)] if at else fixed
 
 
 def container(name: str, *parts: Command, about: str = "") -> Command:

@@ -211,7 +211,7 @@ def about(session: Session) -> str:
 
 
 def client_kill(session: Session, arguments: list[bytes]) -> bytes:
-    """By its address, or by ID, ADDR, TYPE, SKIPME."""
+    """By its address, or by ID, ADDR, LADDR, USER, MAXAGE, TYPE, SKIPME."""
     everybody = list(session.face.sessions.values())
     if len(arguments) == 3:
         hit = [it for it in everybody if it.address.encode() == arguments[2]]
@@ -231,6 +231,14 @@ def client_kill(session: Session, arguments: list[bytes]) -> bytes:
             everybody = [it for it in everybody if it.number == wanted]
         elif word == b"ADDR":
             everybody = [it for it in everybody if it.address.encode() == value]
+        elif word == b"LADDR":
+            everybody = everybody if value == session.face.address.encode() else []
+        elif word == b"USER":
+            if value != b"default":
+                raise Failure(f"ERR No such user '{shown(value)}'")
+        elif word == b"MAXAGE":
+            since_s = session.face.now_s - integer(value)
+            everybody = [it for it in everybody if it.began_s <= since_s]
         elif word == b"SKIPME" and value.lower() in (b"yes", b"no"):
             spares_me = value.lower() == b"yes"
         elif word == b"TYPE":

@@ -94,6 +94,8 @@ def copy(session: Session, arguments: list[bytes]) -> bytes:
     if found is None or (into.find(target) is not None and not replaces):
         return ZERO
     _write(into, target, found)
+    if into is not session.database:
+        session.face.changed.wrote_in(into, target, "g copy_to")
     return ONE
 
 
@@ -105,6 +107,7 @@ def move(session: Session, arguments: list[bytes]) -> bytes:
     if found is None or into.find(arguments[1]) is not None:
         return ZERO
     _write(into, arguments[1], found)
+    session.face.changed.wrote_in(into, arguments[1], "g move_to")
     session.database.delete(arguments[1])
     return ONE
 
@@ -310,7 +313,7 @@ COMMANDS = (
     Command("rename", 3, rename, (1, 2, 1), writes=True, events=("g rename_from", "g rename_to")),
     Command("renamenx", 3, renamenx, (1, 2, 1), writes=True, events=("g rename_from", "g rename_to")),
     Command("copy", -3, copy, (1, 2, 1), writes=True, events=("g copy_to",)),
-    Command("move", 3, move, (1, 1, 1), writes=True),
+    Command("move", 3, move, (1, 1, 1), writes=True, events=("g move_from",)),
     Command("keys", 2, keys),
     Command("dbsize", 1, dbsize),
     Command("randomkey", 1, randomkey),

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 
 from peernode.protocol.effects import Entry
 
-from .command import Command
 from .database import kind_of
 from .reply import Failure
 from .topics import CHANNEL
@@ -30,6 +29,7 @@ Event = str
 """The letter of its class, a blank, and its name."""
 
 SET, DELETED, EXPIRES, PERSISTS = "$ set", "g del", "g expire", "g persist"
+NEW = "n new"
 WRITTEN = {"hash": "h hset", "set": "s sadd", "zset": "z zadd"}
 
 
@@ -58,14 +58,19 @@ class KeyspaceEvents:
     def is_wanted(self) -> bool:
         return "K" in self._flags or "E" in self._flags
 
-    def wrote(self, command: Command, place: int, entry: Entry) -> None:
-        """A client has written this, with the key at that place of its command."""
+    @property
+    def wants_new(self) -> bool:
+        return "n" in self._flags
+
+    def wrote(self, named: tuple[Event, ...], entry: Entry, *, is_new: bool) -> None:
+        """A client has written this, by a command that has `named` its event or not. `is_new`: the disk lacks the
+        key."""
         if not self.is_wanted:
             return
         slot = entry.keyspace, entry.key
         version, events = self._noted.pop(slot, (None, []))
         if version != entry.version:
-            named = command.events[place:][:1] or command.events[-1:]
+            events = events or ([NEW] if is_new and entry.value is not None else [])
             is_emptied = entry.value is None and any(event[0] in "hsz" for event in named)
             events = [*events, *(named or events_of(entry)), *([DELETED] if is_emptied else [])]
         self._noted[slot] = (entry.version, events)
@@ -84,7 +89,7 @@ class KeyspaceEvents:
 
     def _tell(self, number: int, key: bytes, kind: str, event: bytes) -> None:
         flags, tell = self._flags, self._face.messages.tell
-        if kind not in flags and "A" not in flags:
+        if kind not in flags and not ("A" in flags and kind in CLASSES):
             return
         if "K" in flags:
             tell((CHANNEL, b"__keyspace@%d__:%b" % (number, key)), event)

@@ -32,8 +32,9 @@ KINDS = {
         "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl"
     ),
     "only single bits can be read and set here: GETBIT, SETBIT, BITCOUNT": "bitfield bitfield_ro bitop bitpos",
+    "This instance has cluster support disabled": "cluster",  # clients look for these words
     "this is a node of a peernode cluster, which is operated by the command `peernode`": (
-        "acl bgrewriteaof bgsave cluster debug failover migrate module monitor psync readonly readwrite replconf "
+        "acl bgrewriteaof bgsave debug failover migrate module monitor psync readonly readwrite replconf "
         "replicaof restore save shutdown slaveof swapdb sync dump"
     ),
 }

@@ -20,6 +20,7 @@ from ...limits import (
 )
 from ...log import Log
 from ...net.address import join_address
+from ...net.kernel import keep_asking
 from ..rounds import Rounds
 from .changed import Changed
 from .database import Database
@@ -37,6 +38,8 @@ from .wire import Commit, Connection
 DATABASES = 16
 CURSORS_MAX = 10_000
 """Cursors of SCAN that are remembered."""
+KEEPALIVE_S = 60
+"""With Linux's nine questions, a client whose machine is gone is forgotten in ten minutes, as by Redis."""
 
 
 class Face(Rounds[Connection]):
@@ -132,7 +135,7 @@ class Face(Rounds[Connection]):
                 accepted.send(error("ERR max number of clients reached"))
             return
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        accepted.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        keep_asking(accepted, KEEPALIVE_S)
         self.connections += 1
         Connection(accepted, self, self.connections, f"{address[0]}:{address[1]}")
 

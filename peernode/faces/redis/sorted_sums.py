@@ -91,7 +91,9 @@ def combining(name: str, combine: Combine, allowed: tuple[bytes, ...]) -> tuple[
         fields = {member: double_text(score) for member, score in found.scores.items()}
         return number(session.face.collections.replace(session, arguments[1], SORTED_SET, fields))
 
-    stored = Command(f"{name}store", -4, store, (1, 1, 1), writes=True, events=(f"z {name}store",))
+    stored = Command(
+        f"{name}store", -4, store, (1, 1, 1), key_count_at=2, writes=True, events=(f"z {name}store",)
+    )
     return Command(name, -3, tell, key_count_at=1), stored
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from ..daemons import Daemons
-from .resp import Raw
+from .resp import Raw, encode
 from .servers import free_port, real_redis
 from .test_messages import Step, play
 
@@ -172,3 +172,29 @@ def test_setbit_is_a_write(daemons: Daemons, tmp_path: Path) -> None:
     daemons("n1").start("--redis", f"127.0.0.1:{port}")
     with real_redis(tmp_path) as theirs:
         assert play(port, 3, BITS) == play(theirs, 3, BITS)
+
+
+def test_keys_that_are_new_moved_or_copied_are_told_as_by_redis(redis: Raw, port: int, real: int) -> None:
+    """Also in the database that they go to."""
+
+    last = encode(("pmessage", "__keyevent@*", "__keyevent@0__:set", "end"))
+
+    def heard(at: int) -> list[bytes]:
+        with Raw(at) as client, Raw(at) as listener:
+            client("CONFIG", "SET", "notify-keyspace-events", "EAn")
+            listener("PSUBSCRIBE", "__keyevent@*")
+            for request in (
+                "SET a 1",
+                "SET a 2",
+                "COPY a b DB 1",
+                "MOVE a 2",
+                "SADD s x",
+                "SPOP s",
+                "SET end 1",
+            ):
+                client(*request.split())
+            told = list(iter(listener.answer, last))
+            client("CONFIG", "SET", "notify-keyspace-events", "")
+            return sorted(told)
+
+    assert heard(port) == heard(real)
