@@ -13,7 +13,7 @@ from .api import Api
 
 def name_of(api: Api, node: NodeId) -> str:
     """The name of a member, or the start of its id where no record of it is known."""
-    if node == api.runtime.keys.node_id:
+    if node == api.node.node_id:
         return api.node.config.name
     member = api.node.member(node)
     return member.record.name if member is not None else node_text(node)[:8]

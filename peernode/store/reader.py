@@ -59,8 +59,7 @@ class Reader:
 
     def get(self, keyspace: int, key: bytes) -> Entry | None:
         slot = (keyspace, key)
-        if (cached := self._cache.entries.get(slot)) is not None:
-            self._cache.entries.move_to_end(slot)
+        if (cached := self._cache.get(slot)) is not None:
             return cached
         if slot in self._missing:
             return None
@@ -285,6 +284,11 @@ class EntryCache:
     def __init__(self, bytes_max: int) -> None:
         self._bytes_left = bytes_max
         self.entries: OrderedDict[Slot, Entry] = OrderedDict()  # what was used last is last
+
+    def get(self, slot: Slot) -> Entry | None:
+        if (entry := self.entries.get(slot)) is not None:
+            self.entries.move_to_end(slot)
+        return entry
 
     def forget(self, slot: Slot) -> None:
         if (entry := self.entries.pop(slot, None)) is not None:

@@ -157,7 +157,9 @@ async def subscribed(
     theirs.settimeout(10)
     subscriptions: dict[Subscription, None] = {}
     runtime = SimpleNamespace(faults=None, burst=nullcontext(), on_stored=[], on_decided=[])
-    api = cast(Api, SimpleNamespace(meter=None, runtime=runtime, cache_subscriptions=subscriptions))
+    api = cast(
+        Api, SimpleNamespace(meter=None, requests=0, runtime=runtime, cache_subscriptions=subscriptions)
+    )
     unused: Any = None
     clients = Clients(unused, api, unused, unused)
     nursery.start_soon(clients.serve_waiting)

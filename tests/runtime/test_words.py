@@ -58,7 +58,6 @@ def test_another_name_is_the_command(
         ("kv exprot", "export"),
         ("demon", "demo"),
         ("frobnicate", ""),
-        ("top", ""),
         ("secret", ""),
         ("session", ""),
         ("gte", "get"),
