@@ -109,10 +109,10 @@ class Database:
         counted = found.value if found is not None and found.is_counter else None
         return (newest.version if newest is not None else None, found is not None, counted)
 
-    def change(self, key: bytes, value: bytes, *, since: int = 1) -> None:
+    def change(self, key: bytes, value: bytes) -> None:
         """Write another value, and keep the end that the key has."""
         found = self.find(key)
-        self.put(key, value, found.expires_ms if found is not None and found.is_timed else 0, since=since)
+        self.put(key, value, found.expires_ms if found is not None and found.is_timed else 0)
 
     def put(self, key: bytes, value: bytes, ends_ms: int = 0, *, since: int = 1) -> None:
         """Write a value that lives until `ends_ms`, 0: until it is deleted. Raises Failure.

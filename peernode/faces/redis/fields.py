@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Mapping
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -30,12 +30,46 @@ DELETED_MS = 10 * 60 * 1000
 """So long a deleted field is known as such: two nodes that were cut off from each other for longer may disagree."""
 DELETED_MAX = 500
 """Of more the oldest are forgotten sooner: a rate limit deletes as many as it adds."""
+ENDS_SINCE = 5
+"""The version of members that can read a field with an end."""
 
-Field = tuple[int, bytes | None]
-"""When it was written, and its value; None: it was deleted."""
+
+class Field(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    written_ms: int
+    value: bytes | None
+    """None: it was deleted."""
+    ends_ms: int = 0
+    """0: never."""
+
+    @property
+    def rank(self) -> tuple[int, bool, bytes, int]:
+        return self.written_ms, self.value is not None, self.value or b"", self.ends_ms
+
+
 Fields = dict[bytes, Field]
 
 _decode, _encode = msgspec.msgpack.Decoder(Fields).decode, msgspec.msgpack.encode
+
+
+class Held(NamedTuple):
+    """The fields of one key, the values of those that live, and the ends of those that have one."""
+
+    fields: Fields
+    lives: dict[bytes, bytes]
+    ends_ms: dict[bytes, int]
+
+    @classmethod
+    def of(cls, fields: Fields) -> Held:
+        lives = {name: it.value for name, it in fields.items() if it.value is not None}
+        return cls(fields, lives, {name: it.ends_ms for name, it in fields.items() if it.ends_ms})
+
+    @property
+    def last_end_ms(self) -> int:
+        """When no field will be left; 0: never."""
+        return max(self.ends_ms.values(), default=0) if len(self.ends_ms) == len(self.lives) else 0
+
+
+NOTHING = Held({}, {}, {})
 
 
 class Collections:
@@ -44,35 +78,62 @@ class Collections:
     def __init__(self, face: Face) -> None:
         self._face = face
         self._written: OrderedDict[tuple[int, bytes], tuple[Kind, Fields]] = OrderedDict()
-        self._last: tuple[bytes, Fields, dict[bytes, bytes]] = b"", {}, {}
-        """The last value that was read or written, with all its fields and those that live: most commands do both,
-        and several come for one key."""
+        self._last: tuple[bytes, Held] = b"", NOTHING
+        """The last value that was read or written: most commands do both, and several come for one key."""
 
     def read(self, session: Session, key: bytes, kind: Kind) -> Mapping[bytes, bytes]:
         """The fields that live. Raises Failure."""
-        return self._read(session.database, key, kind)[1]
+        return self.held(session.database, key, kind).lives
 
-    def write(self, session: Session, key: bytes, kind: Kind, changes: Mapping[bytes, bytes | None]) -> int:
-        """Set and delete fields. Returns how many there are more, or less. Raises Failure."""
-        before, lived = self._read(session.database, key, kind)
-        fields, lives, now_ms = dict(before), dict(lived), self._face.time_ms
+    def held(self, database: Database, key: bytes, kind: Kind) -> Held:
+        """Raises Failure."""
+        found, now_ms = database.find(key), self._face.time_ms
+        if found is None or found.value is None:
+            return NOTHING
+        if kind_of(found) != kind.name:
+            raise Failure(WRONG_TYPE)
+        if found.value != self._last[0]:
+            self._last = found.value, Held.of(decoded(found.value, kind))
+        held = self._last[1]
+        if held.ends_ms and min(held.ends_ms.values()) <= now_ms:
+            self._last = found.value, Held.of(left_at(now_ms, held.fields))
+        return self._last[1]
+
+    def write(
+        self,
+        session: Session,
+        key: bytes,
+        kind: Kind,
+        changes: Mapping[bytes, bytes | None],
+        ends_ms: int | None = 0,
+    ) -> int:
+        """Set and delete fields. Returns how many there are more, or less. Raises Failure.
+
+        `ends_ms`: of those that are set; 0: never; None: as before.
+        """
+        before, now_ms = self.held(session.database, key, kind), self._face.time_ms
+        fields, lives, ends = after = Held(dict(before.fields), dict(before.lives), dict(before.ends_ms))
         for name, value in changes.items():
-            old = fields.get(name)
-            if old is not None and None in (old[1], value):
+            old, old_end_ms = fields.get(name), ends.pop(name, 0)
+            if old is not None and None in (old.value, value):
                 del fields[name]  # what comes back comes last, and so does what goes
-            fields[name] = (max(now_ms, old[0] + 1) if old else now_ms, value)
+            written_ms = max(now_ms, old.written_ms + 1) if old else now_ms
             if value is None:
+                fields[name] = Field(written_ms, None)
                 lives.pop(name, None)
-            else:
-                lives[name] = value
+                continue
+            field = fields[name] = Field(written_ms, value, old_end_ms if ends_ms is None else ends_ms)
+            lives[name] = value
+            if field.ends_ms:
+                ends[name] = field.ends_ms
         if changes:
-            self._store(session.database, key, kind, fields, lives)
-        return len(lives) - len(lived)
+            self._store(session.database, key, kind, before, after)
+        return len(lives) - len(before.lives)
 
     def replace(self, session: Session, key: bytes, kind: Kind, fields: Mapping[bytes, bytes]) -> int:
         """Write these and no others, in place of whatever is there. Returns how many they are. Raises Failure."""
         database, now_ms = session.database, self._face.time_ms
-        whole: Fields = {name: (now_ms, value) for name, value in fields.items()}
+        whole = {name: Field(now_ms, value) for name, value in fields.items()}
         if fields:
             database.put(key, encoded(whole, kind), since=kind.since)
         else:
@@ -80,33 +141,23 @@ class Collections:
         self._written.pop((database.id, key), None)
         return len(fields)
 
-    def _read(self, database: Database, key: bytes, kind: Kind) -> tuple[Fields, dict[bytes, bytes]]:
-        found = database.find(key)
-        if found is None or found.value is None:
-            return {}, {}
-        if kind_of(found) != kind.name:
-            raise Failure(WRONG_TYPE)
-        if found.value != self._last[0]:
-            fields = decoded(found.value, kind)
-            self._last = found.value, fields, living(fields)
-        return self._last[1:]
-
-    def _store(
-        self, database: Database, key: bytes, kind: Kind, fields: Fields, lives: dict[bytes, bytes]
-    ) -> None:
-        slot = database.id, key
+    def _store(self, database: Database, key: bytes, kind: Kind, before: Held, after: Held) -> None:
+        slot, fields, lives = (database.id, key), after.fields, after.lives
         if not lives:
             database.delete(key)
             self._written.pop(slot, None)
             return
         if len(fields) > len(lives):
-            deleted = sorted((fields[name][0], name) for name in fields.keys() - lives.keys())
+            deleted = sorted((fields[name].written_ms, name) for name in fields.keys() - lives.keys())
             since_ms, too_many = self._face.time_ms - DELETED_MS, len(deleted) - DELETED_MAX
             for _, name in (it for place, it in enumerate(deleted) if place < too_many or it[0] <= since_ms):
                 del fields[name]
-        value = encoded(fields, kind)
-        database.change(key, value, since=kind.since)
-        self._last = value, fields, lives
+        value, found = encoded(fields, kind), database.find(key)
+        ends_ms = found.expires_ms if found is not None and found.is_timed else 0
+        if ends_ms in (0, before.last_end_ms):  # it has no end of its own: it goes with its last field
+            ends_ms = after.last_end_ms
+        database.put(key, value, ends_ms, since=ENDS_SINCE if after.ends_ms else kind.since)
+        self._last = value, after
         self._written.pop(slot, None)
         self._written[slot] = kind, fields
         if len(self._written) > WRITTEN_MAX:
@@ -128,10 +179,11 @@ class Collections:
             del self._written[slot]
             return
         try:
-            theirs = decoded(entry.value, kind)
+            now_ms = self._face.time_ms
+            theirs, mine = left_at(now_ms, decoded(entry.value, kind)), left_at(now_ms, mine)
             both = merged(theirs, mine)
             if both != theirs:
-                self._store(self._face.database(place), entry.key, kind, both, living(both))
+                self._store(self._face.database(place), entry.key, kind, Held.of(theirs), Held.of(both))
             else:  # what they have replaced must not come back when they have forgotten that
                 self._written[slot] = kind, {name: it for name, it in mine.items() if theirs[name] == it}
         except Failure as failure:  # too large together, or nobody may write now
@@ -139,8 +191,9 @@ class Collections:
 
 
 def encoded(fields: Fields, kind: Kind) -> bytes:
-    """Raises Failure."""
-    if len(value := kind.mark + _encode(fields)) > VALUE_BYTES_MAX:
+    """Older members read only fields of two elements. Raises Failure."""
+    written = {name: it if it.ends_ms else (it.written_ms, it.value) for name, it in fields.items()}
+    if len(value := kind.mark + _encode(written)) > VALUE_BYTES_MAX:
         raise Failure(
             f"ERR a {kind.name} has at most {VALUE_BYTES_MAX} bytes here; spread it over several keys"
         )
@@ -155,18 +208,17 @@ def decoded(value: bytes, kind: Kind) -> Fields:
         raise Failure("ERR the value of this key is damaged; delete it") from None
 
 
-def living(fields: Fields) -> dict[bytes, bytes]:
-    return {name: value for name, (_, value) in fields.items() if value is not None}
+def left_at(time_ms: int, fields: Fields) -> Fields:
+    """Those that have ended count as deleted."""
+    return fields | {
+        name: Field(it.written_ms, None) for name, it in fields.items() if 0 < it.ends_ms <= time_ms
+    }
 
 
 def merged(one: Fields, other: Fields) -> Fields:
     """The later one of each field."""
     both = dict(one)
     for name, field in other.items():
-        if (known := both.get(name)) != field and (known is None or rank(field) > rank(known)):
+        if (known := both.get(name)) != field and (known is None or field.rank > known.rank):
             both[name] = field
     return both
-
-
-def rank(field: Field) -> tuple[int, bool, bytes]:
-    return field[0], field[1] is not None, field[1] or b""

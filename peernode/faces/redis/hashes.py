@@ -20,8 +20,10 @@ def all_of(session: Session, key: bytes) -> Mapping[bytes, bytes]:
     return session.face.collections.read(session, key, HASH)
 
 
-def write(session: Session, key: bytes, changes: Mapping[bytes, bytes | None]) -> int:
-    return session.face.collections.write(session, key, HASH, changes)
+def write(
+    session: Session, key: bytes, changes: Mapping[bytes, bytes | None], ends_ms: int | None = 0
+) -> int:
+    return session.face.collections.write(session, key, HASH, changes, ends_ms)
 
 
 def hset(session: Session, arguments: list[bytes]) -> bytes:
@@ -97,7 +99,7 @@ def hincrby(session: Session, arguments: list[bytes]) -> bytes:
         raise Failure("ERR hash value is not an integer")
     if not LEAST <= old + step <= MOST:
         raise Failure("ERR increment or decrement would overflow")
-    write(session, key, {name: b"%d" % (old + step)})
+    write(session, key, {name: b"%d" % (old + step)}, ends_ms=None)
     return number(old + step)
 
 
@@ -111,7 +113,7 @@ def hincrbyfloat(session: Session, arguments: list[bytes]) -> bytes:
         raise Failure(
             "ERR hash value is not a float" if str(failure) == NOT_FLOAT else str(failure)
         ) from None
-    write(session, key, {name: total})
+    write(session, key, {name: total}, ends_ms=None)
     return bulk(total)
 
 

@@ -28,9 +28,6 @@ KINDS = {
         "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim"
     ),
     "there are no estimates of counts here: use a set, or INCR": "pfadd pfcount pfmerge",
-    "fields have no time of their own here: give the hash one, or use a key for each": (
-        "hexpire hexpireat hexpiretime hpersist hpexpire hpexpireat hpexpiretime hpttl httl"
-    ),
     "only single bits can be read and set here: GETBIT, SETBIT, BITCOUNT": "bitfield bitfield_ro bitop bitpos",
     "This instance has cluster support disabled": "cluster",  # clients look for these words
     "this is a node of a peernode cluster, which is operated by the command `peernode`": (

@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from peernode.faces.redis.fields import DELETED_MAX
+from peernode.faces.redis.database import HASH
+from peernode.faces.redis.fields import DELETED_MAX, Field, decoded, encoded
 
 from ...waiting import wait_until
 from ..daemons import Daemons, cut
@@ -102,3 +103,50 @@ def test_members_added_on_two_nodes_at_once_all_stay(daemons: Daemons) -> None:
         other.ask(("SADD", "tag", *many), ("SREM", "tag", *many), ("WAIT", 1, 5000))
         one.ask(("SET", "last", 1), ("WAIT", 1, 5000))
         assert [it("SCARD", "tag") for it in (one, other)] == [b":2\r\n"] * 2
+
+
+ENDS = """
+    HSET h a 1 b 2 c 3                          :3
+    HEXPIREAT h 4000000000 FIELDS 2 a z         :1 :-2
+    HEXPIREAT h 4000000001 NX FIELDS 3 a b b    :0 :1 :0
+    HPEXPIREAT h 4000000000001 GT FIELDS 3 a b c  :1 :0 :0
+    HINCRBY h a 1                               :2
+    HEXPIRETIME h FIELDS 4 a b c z              :4000000001 :4000000001 :-1 :-2
+    HSET h a 1                                  :0
+    HPERSIST h FIELDS 3 a b b                   :-1 :1 :-1
+    HEXPIRE h 0 FIELDS 2 a a                    :2 :-2
+    HTTL nothing FIELDS 1 a                     :-2
+    HEXPIRE h -1 FIELDS 1 b                     -ERR invalid expire time, must be >= 0
+    HTTL h FIELDS 2 b                           -ERR The `numfields` parameter must match the number of arguments
+"""
+"""Requests, and the answers of Redis 7.4.7."""
+
+
+def test_times_of_fields_are_answered_as_by_redis(redis: Raw) -> None:
+    """The Redis of other tests may be too old to know them."""
+    for line in ENDS.strip().splitlines():
+        request, _, answer = line.strip().partition("  ")
+        told = [word for word in redis(*request.split()).decode().split() if not word.startswith("*")]
+        assert told == answer.split(), request
+
+
+def test_fields_end_on_every_node_and_the_key_with_the_last(two: tuple[int, int]) -> None:
+    """A field without a time keeps it, though it came when all others had one."""
+    with Raw(two[0]) as first, Raw(two[1]) as second:
+        for key in ("ends", "stays"):
+            first.ask(("HSET", key, "a", 1, "b", 2), ("HPEXPIRE", key, 3_600_000, "FIELDS", 2, "a", "b"))
+        first("HSET", "stays", "c", 3)
+        assert first("TTL", "stays") == b":-1\r\n"
+        first.ask(*(("HPEXPIRE", key, 200, "FIELDS", 2, "a", "b") for key in ("ends", "stays")))
+        wait_until(lambda: second("HKEYS", "stays") == b"*1\r\n$1\r\nc\r\n")
+        wait_until(lambda: second("KEYS", "*") == b"*1\r\n$5\r\nstays\r\n")
+        assert second("HSETNX", "stays", "a", 5) == b":1\r\n"
+        assert second("HTTL", "stays", "FIELDS", 1, "a") == b"*1\r\n:-1\r\n"
+
+
+def test_the_bytes_of_fields_stay() -> None:
+    """Without an end they are those that released nodes read and write."""
+    fields = {b"a": Field(1, b"x"), b"b": Field(2, None), b"c": Field(3, b"y", 4)}
+    stored = bytes.fromhex("ff68617368a91d83 83 c40161 9201c40178 c40162 9202c0 c40163 9303c4017904")
+    assert encoded(fields, HASH) == stored
+    assert decoded(stored, HASH) == fields

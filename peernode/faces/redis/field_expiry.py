@@ -1,0 +1,100 @@
+"""How long fields of hashes live: HEXPIRE and its relatives. Each answers with one number for each field."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from .command import Command
+from .database import HASH
+from .expiry import CONDITIONS, holds, invalid_time
+from .hashes import write
+from .numbers import integer
+from .reply import Failure, array, number
+from .requests import whole
+
+if TYPE_CHECKING:
+    from .session import Session
+
+ENDS_MS_MAX = 2**46 - 1
+"""Redis takes no later one."""
+MISSING, ENDLESS, KEPT, CHANGED, DELETED = -2, -1, 0, 1, 2
+
+
+def names_in(words: list[bytes], if_none: str = "Number of fields must be a positive integer") -> list[bytes]:
+    """Of `FIELDS 2 a b`. Raises Failure."""
+    if words[0].upper() != b"FIELDS":
+        raise Failure("ERR Mandatory argument FIELDS is missing or not at the right position")
+    if (count := whole(words[1]) or 0) < 1:
+        raise Failure(f"ERR {if_none}")
+    if count != len(words) - 2:
+        raise Failure("ERR The `numfields` parameter must match the number of arguments")
+    return words[2:]
+
+
+def expiring(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
+    def run(session: Session, arguments: list[bytes]) -> bytes:
+        key, now_ms = arguments[1], session.face.time_ms
+        held = session.face.collections.held(session.database, key, HASH)
+        if (value := integer(arguments[2])) < 0:
+            raise Failure("ERR invalid expire time, must be >= 0")
+        if (ends_ms := value * unit_ms + (0 if is_absolute else now_ms)) > ENDS_MS_MAX:
+            raise invalid_time(name)
+        conditions = {arguments[3].upper()} & set(CONDITIONS)
+        is_over, answers = ends_ms <= now_ms, []
+        changes: dict[bytes, bytes | None] = {}
+        for field in names_in(
+            arguments[3 + len(conditions) :], "Parameter `numFields` should be greater than 0"
+        ):
+            if field not in held.lives or (is_over and field in changes):
+                answers.append(MISSING)
+            elif holds(conditions, ends_ms if field in changes else held.ends_ms.get(field), ends_ms):
+                changes[field] = None if is_over else held.lives[field]
+                answers.append(DELETED if is_over else CHANGED)
+            else:
+                answers.append(KEPT)
+        write(session, key, changes, ends_ms)
+        return array(list(map(number, answers)))
+
+    return Command(name, -6, run, (1, 1, 1), writes=True, events=("h hexpire",))
+
+
+def hpersist(session: Session, arguments: list[bytes]) -> bytes:
+    held = session.face.collections.held(session.database, arguments[1], HASH)
+    answers = []
+    changes: dict[bytes, bytes] = {}
+    for field in names_in(arguments[2:]):
+        if field in held.ends_ms and field not in changes:
+            changes[field] = held.lives[field]
+            answers.append(CHANGED)
+        else:
+            answers.append(ENDLESS if field in held.lives else MISSING)
+    write(session, arguments[1], changes)
+    return array(list(map(number, answers)))
+
+
+def telling(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
+    def run(session: Session, arguments: list[bytes]) -> bytes:
+        held = session.face.collections.held(session.database, arguments[1], HASH)
+        since_ms = 0 if is_absolute else session.face.time_ms
+
+        def told(field: bytes) -> int:
+            if field in held.ends_ms:
+                return (held.ends_ms[field] - since_ms + unit_ms - 1) // unit_ms
+            return ENDLESS if field in held.lives else MISSING
+
+        return array([number(told(field)) for field in names_in(arguments[2:])])
+
+    return Command(name, -5, run, (1, 1, 1))
+
+
+COMMANDS = (
+    expiring("hexpire", 1000, is_absolute=False),
+    expiring("hpexpire", 1, is_absolute=False),
+    expiring("hexpireat", 1000, is_absolute=True),
+    expiring("hpexpireat", 1, is_absolute=True),
+    Command("hpersist", -5, hpersist, (1, 1, 1), writes=True, events=("h hpersist",)),
+    telling("httl", 1000, is_absolute=False),
+    telling("hpttl", 1, is_absolute=False),
+    telling("hexpiretime", 1000, is_absolute=True),
+    telling("hpexpiretime", 1, is_absolute=True),
+)
