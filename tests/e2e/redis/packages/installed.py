@@ -18,6 +18,8 @@ HERE = Path(__file__).parent
 FOLDER = HERE.parents[3] / ".packages"
 LISTS = {"python": "requirements.txt", "node": "package.json"}
 INSTALL_S_MAX = 500
+OLDER_REDIS_PY = ("3.5.3", "4.6.0", "5.2.1", "6.4.0", "7.1.0", "8.1.0")
+"""Each in a folder of its own."""
 
 
 def commands_in(folder: Path) -> dict[str, tuple[list[str], ...]]:
@@ -31,10 +33,12 @@ def commands_in(folder: Path) -> dict[str, tuple[list[str], ...]]:
         "--disable-pip-version-check",
     ]
     npm = ["npm", "install", "--silent", "--no-audit", "--no-fund", "--no-package-lock", "--prefix"]
+    older = [*pip, "--no-deps", "--no-compile", "--target"]
     return {
         "python": (
             [sys.executable, "-m", "venv", str(folder / "python")],
             [*pip, "-r", str(HERE / "requirements.txt")],
+            *([*older, str(folder / f"python/redis-{it}"), f"redis=={it}"] for it in OLDER_REDIS_PY),
         ),
         "node": ([*npm, str(folder / "node")],),
     }

@@ -22,8 +22,9 @@ PROGRAMS = {
         if path.stem not in HELPERS and not path.stem.startswith("test_")
     ),
     "node": sorted(path.name for path in HERE.glob("*.mjs") if path.stem not in HELPERS),
+    "php": ["symfony.php"],
 }
-DATABASES = 15
+SYMFONY = Path("/usr/share/php/Symfony/Component/Lock")
 LOCKS = ("--redis-locks", "lock:*", "--redis-locks", "mutex:*")
 
 
@@ -34,21 +35,26 @@ class Ended(NamedTuple):
     said: str
 
 
-def interpreter(language: str) -> tuple[str, Path]:
+def interpreter(language: str) -> tuple[list[str], Path]:
     """What runs the programs, and the folder where they find their packages."""
+    if language == "php":
+        if not SYMFONY.exists():
+            pytest.skip("needs Debian's php-cli, php-redis, php-symfony-cache and php-symfony-lock")
+        return ["php", "-d", "zend.assertions=1"], HERE
     folder = installed(language)
     if language == "python":
-        return str(folder / "bin/python"), HERE
+        return [str(folder / "bin/python")], HERE
     for path in HERE.glob("*.mjs"):
         shutil.copy(path, folder)
-    return "node", folder
+    return ["node"], folder
 
 
 @pytest.fixture(scope="module", params=PROGRAMS)
 def ended(
     request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[dict[str, Ended]]:
-    """All programs of one language, which have run at once. A third node keeps the majority that locks need."""
+    """All programs of one language, which have run at once, each in a database. A third node keeps the majority that
+    locks need."""
     runs, folder = interpreter(request.param)
     home, ports = tmp_path_factory.mktemp("packages"), (free_port(), free_port())
     with daemons_in(home) as daemons:
@@ -58,7 +64,7 @@ def ended(
         third.start("--seed", first.address)
         running = {}
         for place, name in enumerate(PROGRAMS[request.param]):
-            arguments = [runs, str(folder / name), *map(str, ports), str(place % DATABASES + 1)]
+            arguments = [*runs, str(folder / name), *map(str, ports), str(place)]
             with (home / f"{name}.log").open("w") as log:
                 running[name] = subprocess.Popen(
                     arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True
