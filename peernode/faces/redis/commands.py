@@ -48,7 +48,8 @@ def command_command(table: Mapping[bytes, Command]) -> Command:
         )
 
     def list_(_: Session, arguments: list[bytes]) -> bytes:
-        names = [name for name in table if name.islower()]
+        commands = [command for name, command in table.items() if name.islower()]
+        names = [it.name.encode() for command in commands for it in (command, *command.parts.values())]
         match [word.upper() if place < 2 else word for place, word in enumerate(arguments[2:])]:
             case []:
                 pass
@@ -91,6 +92,7 @@ def command_command(table: Mapping[bytes, Command]) -> Command:
 def about(session: Session, command: Command) -> bytes:
     """Name, arity, flags, first and last key, step; the rest is left empty."""
     flags = [simple("write")] if command.writes else [simple("readonly")] if command.keys[0] else []
+    flags += [simple("movablekeys")] if command.key_count_at else []
     parts = [about(session, part) for part in command.parts.values()]
     places = [number(place) for place in command.keys]
     return array(

@@ -28,11 +28,12 @@ KINDS = {
         "xack xadd xautoclaim xclaim xdel xgroup xinfo xlen xpending xrange xread xreadgroup xrevrange xsetid xtrim"
     ),
     "there are no estimates of counts here: use a set, or INCR": "pfadd pfcount pfmerge",
+    "values are not compared here: GET both": "lcs",
     "only single bits can be read and set here: GETBIT, SETBIT, BITCOUNT": "bitfield bitfield_ro bitop bitpos",
     "This instance has cluster support disabled": "cluster",  # clients look for these words
     "this is a node of a peernode cluster, which is operated by the command `peernode`": (
-        "acl bgrewriteaof bgsave debug failover migrate module monitor psync readonly readwrite replconf "
-        "replicaof restore save shutdown slaveof swapdb sync dump"
+        "acl bgrewriteaof bgsave debug failover lastsave lolwut migrate module monitor psync readonly "
+        "readwrite replconf replicaof restore save shutdown slaveof swapdb sync dump"
     ),
 }
 
