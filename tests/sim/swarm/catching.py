@@ -15,15 +15,16 @@ from .swarm import Swarm
 
 DRILL_SEEDS = range(10)
 LIKELY = {
+    "AlarmsAtOnce": 5,
     "ContinuesItsRow": 18,
-    "continues_its_row": 19,
     "CutsAtTheEnd": 5,
-    "LeavesTheDead": 36,
-    "last_cover": 4,
-    "nothing_struck": 21,
-    "runs_stay": 18,
-    "PullsNothing": 5,
+    "ForgetsTheClock": 7,
+    "PullsNothing": 3,
     "SeesNothingAcrossGaps": 5,
+    "all_renewals_end": 10,
+    "continues_its_row": 9,
+    "last_cover": 9,
+    "nothing_struck": 21,
     "the_others_are_forgotten": 5,
 }
 """The seed that caught a mutant last, where that was a late one: it is tried first. `bin/test -rP` prints them."""

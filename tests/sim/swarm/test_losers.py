@@ -54,10 +54,10 @@ class Writers:
             return
         stage = replica._stage
 
-        def noted(turn: Turn, entry: Entry, current: Entry | None, *, can_wait: bool = False) -> None:
+        def noted(turn: Turn, entry: Entry, current: Entry | None, *others: bool) -> object:
             if current is not None and entry.node == replica.origin[0]:
                 self.before[entry.version] = current.version
-            stage(turn, entry, current, can_wait=can_wait)
+            return stage(turn, entry, current, *others)
 
         replica._stage = noted  # type: ignore[method-assign]
 
