@@ -31,7 +31,9 @@ MEASURES = {
 def main() -> None:
     options = read_options()
     with tempfile.TemporaryDirectory(prefix="pn-", dir=options.dir) as home:
-        bench = Bench(kinds(options.against), Path(home), options.rounds, options.seconds)
+        bench = Bench(
+            kinds(options.against, with_http=options.http), Path(home), options.rounds, options.seconds
+        )
         names = [kind.name for kind in bench.kinds]
         print(circumstances(bench))
         if not any(isinstance(kind, Redis) for kind in bench.kinds):
@@ -58,6 +60,7 @@ def read_options() -> argparse.Namespace:
     parser.add_argument(
         "--against", type=Path, metavar="DIR", help="another checkout, measured in the same run"
     )
+    parser.add_argument("--http", action="store_true", help="also with `run --http`, in the same run")
     parser.add_argument("--dir", type=Path, help="a folder on the disk to be measured (the temporary one)")
     options = parser.parse_args()
     if options.against is not None and not (options.against / "peernode").is_dir():

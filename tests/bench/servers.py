@@ -61,10 +61,11 @@ class Kind(Protocol):
 
 @dataclass(frozen=True)
 class Peernode:
-    """`tree`: the checkout that it runs from."""
+    """`tree`: the checkout that it runs from. `options`: of each daemon."""
 
     name: str
     tree: Path
+    options: tuple[str, ...] = ()
     wire: Wire = field(default_factory=MessagePackRpc)
 
     @property
@@ -74,9 +75,9 @@ class Peernode:
     def start(self, home: Path, count: int, started: list[Server]) -> None:
         nodes = [Node(home, f"n{number}") for number in range(1, count + 1)]
         started += nodes
-        nodes[0].start(prefix=self.prefix)
+        nodes[0].start(*self.options, prefix=self.prefix)
         for node in nodes[1:]:
-            node.launch("--seed", nodes[0].address, prefix=self.prefix)
+            node.launch("--seed", nodes[0].address, *self.options, prefix=self.prefix)
         wait_until(lambda: all(alive_in(node) == count for node in nodes), START_S, "the cluster")
 
     def stop(self, server: Server) -> None:
@@ -86,7 +87,7 @@ class Peernode:
 
     def start_command(self, home: Path) -> tuple[list[str], str]:
         command = [*self.prefix, f"PEERNODE_HOME={home}", sys.executable, "-P", "-m", "peernode", "run"]
-        return [*command, "--name", "n1", "--listen", "127.0.0.1:0"], "ready "
+        return [*command, "--name", "n1", "--listen", "127.0.0.1:0", *self.options], "ready "
 
     def get_command(self, server: Server, key: str) -> list[str]:
         python = [*self.prefix, sys.executable, "-P", "-m", "peernode"]
@@ -178,9 +179,11 @@ class Redis:
         return ["redis-cli", "-s", str(server.path), "get", key]
 
 
-def kinds(other_tree: Path | None) -> list[Kind]:
+def kinds(other_tree: Path | None, *, with_http: bool = False) -> list[Kind]:
     """This build, the other one if there is one, and Redis if it is there."""
     found: list[Kind] = [Peernode("peernode", ROOT)]
+    if with_http:
+        found.append(Peernode("peernode with HTTP", ROOT, ("--http", "127.0.0.1:0")))
     if other_tree is not None:
         found.append(Peernode(f"peernode in {other_tree.name}", other_tree))
     for tree in filter(None, (ROOT, other_tree)):
