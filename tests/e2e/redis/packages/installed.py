@@ -18,7 +18,7 @@ HERE = Path(__file__).parent
 FOLDER = HERE.parents[3] / ".packages"
 LISTS = {"python": "requirements.txt", "node": "package.json"}
 INSTALL_S_MAX = 500
-OLDER_REDIS_PY = ("3.5.3", "4.6.0", "5.2.1", "6.4.0", "7.1.0", "8.1.0")
+OLDER_REDIS_PY = ("3.5.3", "5.2.1", "7.1.0", "8.1.0")
 """Each in a folder of its own."""
 
 
