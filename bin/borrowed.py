@@ -15,6 +15,7 @@ def numbers(version: str) -> list[int]:
 
 
 needs = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]["dependencies"]
+needs = [need for need in needs if ";" not in need]  # what some Pythons lack, all may lack
 if "--names" in sys.argv:
     print(*needs)
     sys.exit()

@@ -28,6 +28,7 @@ from .fields import Collections
 from .info import IDLE_SETTINGS
 from .keys import Cursors
 from .locks import Locks
+from .lua.process import why_no_lua
 from .messages import Messages
 from .reply import error
 from .scripts import Scripts
@@ -95,6 +96,8 @@ class Face(Rounds[Connection]):
         return self._databases[number]
 
     async def serve(self) -> None:
+        if (why := why_no_lua()) is not None:
+            self.log.warning("redis.no_scripts", why=why)
         settled = trio.Event()
         self.api.dispatch(Settle(lambda _: settled.set()))
         await settled.wait()  # until then writes would be put off, and reads not see them

@@ -8,6 +8,7 @@ import pytest
 
 from ...waiting import wait_until
 from ..daemons import Daemons
+from ..patched import patched
 from .resp import Raw
 from .servers import free_port
 
@@ -74,3 +75,15 @@ def test_a_skipped_answer_that_comes_late_is_skipped(redis: Raw) -> None:
     """Else it is taken for that of the next request."""
     redis.sock.sendall(b"CLIENT REPLY SKIP\r\nWAIT 1 10\r\n")
     assert redis("PING") == b"+PONG\r\n"
+
+
+def test_without_lupa_a_node_says_how_to_get_it(daemons: Daemons) -> None:
+    """At its start, and to whoever sends a script; all else works."""
+    port = free_port()
+    node = daemons("a").start(
+        "--redis", str(port), prefix=patched("import sys\nsys.modules['lupa'] = None\n")
+    )
+    with Raw(port) as redis:
+        assert redis("EVAL", "return 1", 0).endswith(b" -m pip install lupa\r\n")
+        assert redis("SET", "k", "v") == b"+OK\r\n"
+    assert "redis.no_scripts" in node.log.read_text()

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from importlib.util import find_spec
 from typing import Any
 
 import msgpack
@@ -25,6 +26,14 @@ BROKEN = "ERR the script has ended Lua: too deeply nested, or out of memory"
 
 Call = Callable[[list[bytes], int], bytes]
 """Answers a command of a script, in this version of the protocol."""
+
+
+def why_no_lua() -> str | None:
+    if find_spec("lupa") is not None:
+        return None
+    return (
+        f"scripts need lupa: use Python 3.14 or older, or build it with: {sys.executable} -m pip install lupa"
+    )
 
 
 class Ended(Exception):
@@ -69,6 +78,8 @@ class Lua:
     ) -> bytes:
         if self._worker is not None and not self._worker.can_take(name):
             self.close()
+        if self._worker is None and (why := why_no_lua()) is not None:
+            raise Failure(f"ERR {why}")
         until_s = time.thread_time() + CPU_S_MAX - used_s
         try:
             if used_s >= CPU_S_MAX:
