@@ -45,8 +45,10 @@ class Meter:
     """All since the start of the daemon."""
 
     def __init__(self, runtime: Runtime) -> None:
-        self.requests: Counter[tuple[str, ...]] = Counter()
+        self.requests: defaultdict[tuple[str, ...], int] = defaultdict(int)
         """By method, and by the code of the error or `ok`."""
+        self.at_once: defaultdict[str, int] = defaultdict(int)
+        """Calls that had their answers ready, since the last `sum_up`: more than one addition would slow them."""
         self.durations: defaultdict[str, Durations] = defaultdict(Durations)
         self.commits = Durations()
         self.member_changes: Counter[str] = Counter()
@@ -65,10 +67,15 @@ class Meter:
 
         return lambda outcome: answer((lambda: noted(outcome())) if callable(outcome) else noted(outcome))
 
-    def answered_at_once(self, method: str, code: str = OK) -> None:
+    def sum_up(self) -> None:
+        while self.at_once:
+            method, calls = self.at_once.popitem()
+            self.answered_at_once(method, OK, calls)
+
+    def answered_at_once(self, method: str, code: str, calls: int = 1) -> None:
         """It has waited for nothing, and took less than a look at the clock is worth."""
-        self.requests[method, code] += 1
-        self.durations[method].counts[0] += 1
+        self.requests[method, code] += calls
+        self.durations[method].counts[0] += calls
 
     def _stored(self, stages: tuple[Stage, ...]) -> None:
         self.commits.add(self._disk.last_sync_s)

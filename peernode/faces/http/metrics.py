@@ -137,6 +137,7 @@ def of_voting(api: Api) -> Iterator[Metric]:
 
 def of_use(api: Api) -> Iterator[Metric]:
     assert api.meter is not None
+    api.meter.sum_up()
     durations = {(method,): it for method, it in api.meter.durations.items()}
     yield counter(
         "requests", "Calls of methods, by the socket and by HTTP.", api.meter.requests, "method", "code"

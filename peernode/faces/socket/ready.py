@@ -43,7 +43,7 @@ class ReadyGets:
             return self._read(number, keyspace, key) if is_clean else None
         self._api.requests += 1
         if self._api.meter is not None:
-            self._api.meter.answered_at_once(method)
+            self._api.meter.at_once[method] += 1
         return RESPONSE, number, None, found
 
     def _read(self, number: int, keyspace: str, key: bytes) -> Message | None:
