@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, TypeVar
 from .globs import compiled
 from .numbers import integer
 from .reply import NOTHING, SYNTAX, Failure, array, bulk
+from .requests import whole
 
 if TYPE_CHECKING:
     from .session import Session
@@ -60,3 +61,13 @@ def scanned(
     matches = compiled(pattern).fullmatch
     found = (pair if with_values else pair[:1] for pair in fields.items() if matches(pair[0]))
     return array([bulk(b"0"), array([bulk(part) for pair in found for part in pair])])
+
+
+def pop_count(arguments: list[bytes]) -> int:
+    """How many SPOP, ZPOPMIN or ZPOPMAX is to take. Raises Failure."""
+    if len(arguments) > 3:
+        raise Failure(SYNTAX)
+    count = whole(arguments[2]) if len(arguments) == 3 else 1
+    if count is None or count < 0:
+        raise Failure("ERR value is out of range, must be positive")
+    return count

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from .command import Command
 from .database import SET
 from .numbers import integer
-from .picking import drawn, scanned
+from .picking import drawn, pop_count, scanned
 from .reply import ONE, SYNTAX, ZERO, Failure, array, bulk, number
 from .requests import whole
 
@@ -61,11 +61,7 @@ def smove(session: Session, arguments: list[bytes]) -> bytes:
 
 
 def spop(session: Session, arguments: list[bytes]) -> bytes:
-    if len(arguments) > 3:
-        raise Failure(SYNTAX)
-    count = whole(arguments[2]) if len(arguments) == 3 else 1
-    if count is None or count < 0:
-        raise Failure("ERR value is out of range, must be positive")
+    count = pop_count(arguments)
     names = drawn(session, list(members(session, arguments[1])), count)
     remove(session, arguments[1], names)
     return as_set(session, names) if len(arguments) == 3 else session.found(names[0] if names else None)

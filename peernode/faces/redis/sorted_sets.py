@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 from .command import Command
 from .database import SORTED_SET
 from .numbers import MOST, double, double_text, integer
-from .picking import drawn, paired, scanned
+from .picking import drawn, paired, pop_count, scanned
 from .ranges import By, Ranked, between, range_of
 from .reply import NOT_FLOAT, SYNTAX, Failure, array, bulk, number
 from .requests import whole
@@ -171,11 +171,7 @@ def placing(name: str, step: int) -> Command:
 
 def popping(name: str, step: int) -> Command:
     def run(session: Session, arguments: list[bytes]) -> bytes:
-        if len(arguments) > 3:
-            raise Failure(SYNTAX)
-        count = whole(arguments[2]) if len(arguments) == 3 else 1
-        if count is None or count < 0:
-            raise Failure("ERR value is out of range, must be positive")
+        count = pop_count(arguments)
         found = ranked(session, arguments[1])[::step][:count]
         remove(session, arguments[1], [member for _, member in found])
         if len(arguments) == 3:
