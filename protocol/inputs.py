@@ -200,7 +200,8 @@ class Count(Event, frozen=True):
 class PutMany(Event, frozen=True):
     """Write several (key, value, ttl_ms) in one commit. Answered by `Written` or `Refused`.
 
-    `if_absent`: write nothing if one of the keys exists, as far as this node knows.
+    `if_absent`: write nothing if one of the keys exists, as far as this node knows. `contexts`: keys, each with
+    its `context` as in `Put`.
     """
 
     ref: object
@@ -210,6 +211,7 @@ class PutMany(Event, frozen=True):
     acks_wait_ms: int = ACKS_WAIT_MS
     request_id: bytes | None = None
     if_absent: bool = False
+    contexts: tuple[tuple[bytes, str], ...] = ()
 
 
 class Delete(Event, frozen=True):

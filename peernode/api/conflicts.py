@@ -180,6 +180,19 @@ def undecided(api: Api, shown: Shown, keyspace: str) -> Refused:
     return msgspec.structs.replace(refused, details=details)
 
 
+def sibling_of(api: Api, keyspace: str, key: bytes, version: str) -> Entry | Refused:
+    """One of the versions that stand side by side: together they may be too large for an answer."""
+    found = api.node.get(keyspace, key, api.now())
+    if isinstance(found, Refused):
+        return found
+    for sibling in found.siblings if isinstance(found, Shown) else ():
+        if version_text(sibling) == version:
+            return sibling
+    return Refused(
+        "not_found", f"this key has no sibling {version[:80]!r}", "read it again without `sibling`"
+    )
+
+
 def resolve(api: Api, params: KvResolve, answer: Answer[Resolved]) -> None:
     """Decide for a version of a key, or for a new value in the place of all."""
     if (params.take is None) == (params.value is None):

@@ -24,7 +24,7 @@ from peernode.protocol.requests.reading import Page
 from peernode.protocol.requests.versions import Shown
 
 from .api import Api
-from .conflicts import undecided
+from .conflicts import sibling_of, undecided
 from .lag import NO_LAG, Lag, get_fresh, lag_here, lag_within, with_lag
 from .names import name_of, version_of
 from .notices import Outlet
@@ -66,6 +66,7 @@ class KvGet(Params, frozen=True):
     after: str | None = None
     max_lag_ms: Annotated[int, msgspec.Meta(ge=0)] | None = None
     track: bool = False
+    sibling: str | None = None
 
 
 class KvDelete(Params, frozen=True):
@@ -82,6 +83,7 @@ class MputItem(Params, frozen=True):
     key: bytes
     value: bytes
     ttl_ms: int | None = None
+    context: str | None = None
 
 
 class KvMput(Params, frozen=True):
@@ -242,6 +244,10 @@ def get(api: Api, params: KvGet, answer: Answer[Item]) -> None:
     if params.level != "local":
         get_voted(api, params, answer)
         return
+    if params.sibling is not None:
+        found = sibling_of(api, params.keyspace, key, params.sibling)
+        answer(found if isinstance(found, Refused) else item_view(api, found))
+        return
     judged = None
     if params.max_lag_ms is not None:
         judged = lag_within(api, params.keyspace, params.max_lag_ms)
@@ -329,6 +335,7 @@ def mput(api: Api, params: KvMput, answer: Answer[StoredMany]) -> None:
             params.keyspace,
             items,
             if_absent=params.if_absent,
+            contexts=tuple((item.key, item.context) for item in params.items if item.context is not None),
             acks=params.acks,
             acks_wait_ms=params.acks_wait_ms,
             request_id=params.request_id,

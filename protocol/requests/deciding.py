@@ -27,7 +27,16 @@ from ..turn import Turn
 from ..types import Instant, NodeId, Slot
 from .losers import Losers
 from .versions import MARKS, WRITER_BYTES, Seen, Versions, encode, rows_of, seen_in
-from .writing import DISK_IS_BEHIND, Prepared, Write, check_conditions, check_item, existing, keys_of
+from .writing import (
+    DISK_IS_BEHIND,
+    Prepared,
+    Write,
+    check_conditions,
+    check_item,
+    contexts_of,
+    existing,
+    keys_of,
+)
 
 DAMAGED = Refused(
     "internal",
@@ -74,10 +83,15 @@ class Deciding(Part):
                 return existing(write.keyspace, living, len(write.items))
         elif isinstance(write, Delete) and write.if_version is None and not known[write.key].living:
             return Nothing()
+        seen: dict[bytes, Seen] = {}
+        for key, context in contexts_of(write).items():
+            if isinstance(found := seen_in(context, (keyspace.id, key), known[key]), Refused):
+                return found
+            seen[key] = found
         for key, versions in known.items():
-            if (refusal := self._refuse(write, keyspace, key, versions)) is not None:
+            if (refusal := self._refuse(write, keyspace, key, versions, seen.get(key))) is not None:
                 return refusal
-        return lambda turn: self._write_all(turn, write, keyspace, known)
+        return lambda turn: self._write_all(turn, write, keyspace, known, seen)
 
     def resolve(self, turn: Turn, resolve: Resolve) -> None:
         """Answered by `Written` or `Refused`."""
@@ -138,10 +152,12 @@ class Deciding(Part):
         if is_timed:
             text = f"the keyspace {write.keyspace!r} is {policy}: its keys live until they are deleted"
             return Refused("invalid", text, "use an lww keyspace for what is to end by itself")
-        if isinstance(write, Put) and write.context is not None and conditions(write) != (None, False):
+        has_context = bool(contexts_of(write))
+        if has_context and conditions(write) != (None, False):
             return Refused("invalid", "`context` goes with no other condition", "leave one of them out")
-        if policy == FWW and len(set(keys_of(write))) < len(keys_of(write)):
-            text = "a key comes twice, and only its first value would stay"
+        if (policy == FWW or has_context) and len(set(keys_of(write))) < len(keys_of(write)):
+            why = "a `context` is of one write" if has_context else "only its first value would stay"
+            text = f"a key comes twice, and {why}"
             return Refused("invalid", text, "write it once")
         return self._refuse_now(keyspace) or next(filter(None, map(too_large, values)), None)
 
@@ -153,13 +169,12 @@ class Deciding(Part):
         doubt = self._keyspaces.doubt if keyspace.policy == FWW else self._replica.blank
         return DISK_IS_BEHIND if self._replica.is_behind else doubt
 
-    def _refuse(self, write: Write, keyspace: Definition, key: bytes, known: Versions) -> Refused | None:
-        """Why a write must not happen, by the versions that are here."""
+    def _refuse(
+        self, write: Write, keyspace: Definition, key: bytes, known: Versions, seen: Seen | None
+    ) -> Refused | None:
+        """Why a write must not happen, by the versions that are here, and those that its context has `seen`."""
         living = known.living
-        if isinstance(write, Put) and write.context is not None:
-            seen = seen_in(write.context, (keyspace.id, key), known)
-            if isinstance(seen, Refused):
-                return seen
+        if seen is not None:
             left = [it for it in living if it.number > seen.get(it.name, 0)]
             return undecided(write.keyspace, key, len(living)) if len(left) >= SIBLINGS_MAX else None
         if keyspace.policy == MANUAL and len(known.distinct) > 1:
@@ -185,21 +200,25 @@ class Deciding(Part):
         return Versions((rows | self._replica.overlay.rows(VERSIONS, begin)).values())
 
     def _write_all(
-        self, turn: Turn, write: Write, keyspace: Definition, known: dict[bytes, Versions]
+        self,
+        turn: Turn,
+        write: Write,
+        keyspace: Definition,
+        known: dict[bytes, Versions],
+        seen: dict[bytes, Seen],
     ) -> list[Entry]:
         match write:
             case PutMany():
                 return [
-                    self._write(turn, keyspace, key, value, known.pop(key, None))
+                    self._write(turn, keyspace, key, value, known.pop(key, None), seen.get(key))
                     for key, value, _ in write.items
                 ]
             case Delete():
                 return [self._write(turn, keyspace, write.key, None, known[write.key])]
-            case Put(context=context):
-                versions = known[write.key]
-                seen = None if context is None else seen_in(context, (keyspace.id, write.key), versions)
-                assert not isinstance(seen, Refused)
-                return [self._write(turn, keyspace, write.key, write.value, versions, seen)]
+            case Put():
+                return [
+                    self._write(turn, keyspace, write.key, write.value, known[write.key], seen.get(write.key))
+                ]
 
     def _write(
         self,

@@ -243,9 +243,12 @@ def _digest(slot: Slot) -> bytes:
 
 def seen_in(context: str, slot: Slot, versions: Versions) -> Seen | Refused:
     """What a client has seen by this context: that of an answer, or the version of a value alone.
+    The empty one has seen nothing.
 
     A version that is not here any more was covered by another one. Who has seen it has not seen that.
     """
+    if not context:
+        return {}
     if _VERSION.fullmatch(context):
         named = [it for it in versions.all if version_text(it.entry) == context]
         values = {it.entry.value for it in named if it in versions.living}

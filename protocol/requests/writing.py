@@ -151,7 +151,7 @@ class Writing(Part):
             turn.reply_after_commit(write.ref, refusal)
         elif isinstance(keyspace, Refused):
             turn.reply_after_commit(write.ref, keyspace)
-        elif isinstance(write, Put) and write.context is not None and keyspace.policy != MANUAL:
+        elif keyspace.policy != MANUAL and contexts_of(write):
             text = f"the keyspace {write.keyspace!r} is {keyspace.policy}, and `context` is for manual ones"
             hint = "leave it out; if_version writes only what has not changed"
             turn.reply_after_commit(write.ref, Refused("invalid", text, hint))
@@ -410,6 +410,13 @@ def existing(keyspace: str, living: list[Entry], keys: int) -> Refused:
     seen = [{"keyspace": keyspace, "key": entry.key, "version": version_text(entry)} for entry in living]
     text = f"nothing was written: {len(seen)} of {keys} keys exist"
     return Refused("exists", text, LEAVE_OUT, details=(("seen", seen),))
+
+
+def contexts_of(write: Write) -> dict[bytes, str]:
+    """What its client had seen of each key, where it says so."""
+    if isinstance(write, PutMany):
+        return dict(write.contexts)
+    return {write.key: write.context} if isinstance(write, Put) and write.context is not None else {}
 
 
 def check_write(write: Write) -> Refused | None:

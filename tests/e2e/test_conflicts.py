@@ -307,3 +307,28 @@ def test_equal_values_are_no_conflict(daemons: Daemons) -> None:
         one.put("same", "next", **NOTES)
         one.put("read", "next", context=one.get("read", **NOTES).version, **NOTES)
         assert [one.get(key, **NOTES).value for key in ("same", "read")] == [b"next", b"next"]
+
+
+def test_each_item_of_a_batch_replaces_what_its_context_has_seen(daemons: Daemons) -> None:
+    """The empty one has seen nothing. Nothing is written where one of them is refused."""
+    with daemons("alone").start().connect() as node:
+        node.create_keyspace("notes", "manual")
+        seen, _ = node.put_many({"seen": "old", "unseen": "old"}, keyspace="notes")
+        items = [
+            {"key": "seen", "value": "new", "context": seen},
+            {"key": "unseen", "value": "new", "context": ""},
+        ]
+        for keyspace, wrong in (
+            ("default", items),
+            ("notes", items * 2),
+            ("notes", [*items, {"key": "k", "value": "", "context": "?"}]),
+        ):
+            with pytest.raises(PeernodeError, match="context"):
+                node.call("kv.mput", items=wrong, keyspace=keyspace)
+        _, beside = node.call("kv.mput", items=items, keyspace="notes")["versions"]
+        (undecided,) = node.conflicts(keyspace="notes")
+        assert (
+            undecided["key"],
+            [it["value"] for it in undecided["siblings"]],
+        ) == (b"unseen", [b"old", b"new"])
+        assert node.call("kv.get", key="unseen", keyspace="notes", sibling=beside)["value"] == b"new"
