@@ -96,5 +96,12 @@ CATALOGUE = {
 FOR_TESTS = {"faults.reload"}
 """Only a daemon with a fault point has them: see engine/faults.py."""
 
+OF_KEYS = frozenset(
+    name
+    for name in CATALOGUE
+    if name.startswith(("kv.", "lock.", "txn.commit", "sync.keys", "keyspace.create"))
+)
+"""A witness refuses them."""
+
 REPORT_TOPIC = "peernode-report"
 """A request to it is answered by each daemon itself: see api/report.py."""

@@ -21,6 +21,7 @@ class RunOptions:
     tags: dict[str, str] = field(default_factory=dict)
     log_level: str = "info"
     votes: bool = True
+    witness: bool = False
     socket_group: str | None = None
     """Who else may use keys, events and the cache: a group, by name or number."""
     is_json: bool = False

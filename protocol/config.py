@@ -17,6 +17,7 @@ class Config(msgspec.Struct, frozen=True):
     protocol_min: int = 1
     protocol_max: int = 5
     votes: bool = True  # whether it may be named a voter of a coordinated keyspace
+    is_witness: bool = False  # whether it only votes: see replica/witness.py
 
     heartbeat_s: float = 0.25
     """The time between two heartbeats. A shorter one notices silence sooner, and costs a signature and n

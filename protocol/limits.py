@@ -410,3 +410,6 @@ in vain."""
 
 ANSWERS_BYTES_MAX = 4 << 20
 """All answers to one request together. When there are more, the request is over."""
+
+WITNESS_SORTED_MAX = 500
+"""Entries that a witness looks at in one turn, of those that have come before their keyspace: some 10 ms."""

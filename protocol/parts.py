@@ -54,6 +54,7 @@ from .replica.settling import Identity, Settling, fresh_lineage
 from .replica.store import Origin, Store, holds_keys
 from .replica.sync import Sync
 from .replica.tallying import Tallying
+from .replica.witness import WitnessReplica
 from .requests.admission import Admission
 from .requests.changes import Changes
 from .requests.counting import Counting
@@ -112,8 +113,11 @@ class Parts:
         self.time = ClusterTime(now, stamp_ms(high_water))
         self.clock = HybridClock(self.time, high_water)
         self.keyspaces = Keyspaces(lambda keyspace: holds_keys(store, keyspace))
-        self.replica = Replica(
-            (keys.node_id, identity.lineage), store, self.clock, self.keyspaces, config.marker_age_s
+        held = (keys.node_id, identity.lineage), store, self.clock, self.keyspaces, config.marker_age_s
+        self.replica = (
+            WitnessReplica(*held, lambda turn: self.settling.settle(turn))
+            if config.is_witness
+            else Replica(*held)
         )
         self.tallying = Tallying(self.replica, store, self.time, config.marker_age_s)
         known = [decode_member(stored) for stored in store.records(MEMBER_RECORD).values()]
@@ -158,11 +162,11 @@ class Parts:
         self.first_sync = FirstSync(config, self.replica, self.keyspaces, store)
         table = self.membership.table
         self.folding = Folding(
-            config, self.replica, random, table.expects, table.expected, self._older, self._is_informed
+            config, self.replica, random, table.expects, table.expected, self._older, self._may_tidy
         )
         self.admission = Admission(self.settling, self.first_sync, self.keyspaces, self.folding.why_not)
         self.sync = Sync(config, self.replica, store, self.settling, self.first_sync)
-        self.parting = Parting(config, self.replica, store, self.clock, self.sync, lambda: table.members)
+        self.parting = Parting(config, self.replica, store, self.clock, self.sync, self._full_members)
         self.serving = Serving(
             config,
             self.replica,
@@ -170,6 +174,7 @@ class Parts:
             lambda: self.first_sync.is_ignorant,
             self.parting.stamp_for,
             lambda link: self.sync.given.get(link, {}),
+            self.keyspaces.is_for_witnesses,
         )
         self.comparing = Comparing(config, self.replica, self.sync, self._older)
         self.erasing = Erasing(
@@ -389,7 +394,13 @@ class Parts:
         return [it.record.name for it in holders if it.record.protocol_max < since]
 
     def _may_collect(self, turn: Turn) -> bool:
-        return not self._older_holders(ROLLS_SINCE) and self._is_informed(turn)
+        return not self._older_holders(ROLLS_SINCE) and self._may_tidy(turn)
+
+    def _may_tidy(self, turn: Turn) -> bool:
+        return not self.config.is_witness and self._is_informed(turn)
+
+    def _full_members(self) -> list[NodeId]:
+        return [node for node, it in self.membership.table.members.items() if not it.record.witness]
 
     def _is_closed(self, origin: Origin) -> bool:
         node, lineage = origin

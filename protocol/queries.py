@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from itertools import islice
 
 import msgspec
+from msgspec.structs import replace
 
 from .clock import SUSPECT_MS
 from .commit.transaction import Shard, TxnId
@@ -19,7 +20,7 @@ from .events.window import StreamId, Window
 from .expelling import Prepared
 from .identity.tickets import TicketRow
 from .keyspaces.epochs import Successor
-from .keyspaces.names import HIDDEN, LWW, PRIMARY, SYSTEM_KEYSPACE, Definition
+from .keyspaces.names import HIDDEN, LWW, PRIMARY, SYSTEM_KEYSPACE, Candidate, Definition
 from .keyspaces.voters import Voter
 from .limits import KEY_BYTES_MAX, KEYSPACES_MAX, SCAN_LOOKS_MAX
 from .membership.evidence import Acks
@@ -335,7 +336,12 @@ class Queries:
 
     def lag(self, node: NodeId) -> Lag:
         """How far apart this node and a member are."""
-        return self._parts.sync.lag(node)
+        lag, member = self._parts.sync.lag(node), self.members.get(node)
+        return replace(lag, ahead=0) if member is not None and member.record.witness else lag
+
+    def candidates(self) -> list[Candidate]:
+        """All members that have not left, as possible voters."""
+        return self._parts.membership.candidates()
 
     @property
     def differing(self) -> Mapping[NodeId, bool]:

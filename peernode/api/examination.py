@@ -168,7 +168,7 @@ def of_voting(api: Api) -> Iterator[Concern]:
             yield problem("keyspaces", name, text, bring_back)
         elif len(voters) == 1 and members > 1:
             text = f"one voter decides on the keyspace {name}: it stands still without {name_of(api, voters[0].node)}"
-            mend = name_three if members > 2 else f"add a third machine, and then: {name_three}"
+            mend = name_three if members > 2 else f"add a third machine or a witness, and then: {name_three}"
             yield warning("keyspaces", name, text, mend)
         elif able == needed and len(voters) > 1:
             text = (

@@ -106,7 +106,7 @@ def live_names(api: Api) -> Counter[str]:
 
 def roles_of(record: MemberRecord) -> list[str]:
     """The roles that this member may be given."""
-    return ["voter"] if record.votes else []
+    return ["voter"] * record.votes + ["witness"] * record.witness
 
 
 def subscribe(api: Api, params: MembersSubscribe, answer: Answer[Watching], outlet: Outlet) -> None:

@@ -13,6 +13,7 @@ from ..catalogue import CATALOGUE, FOR_TESTS
 from ..version import VERSION
 from .api import Api
 from .concerns import reasons_for_concern
+from .margin import may_fail
 from .names import name_of
 from .params import Answer, NoParams
 
@@ -82,4 +83,5 @@ def clock_view(api: Api) -> Clock:
 
 def health(api: Api, _: NoParams, answer: Answer[Health]) -> None:
     reasons = reasons_for_concern(api)
-    answer({"healthy": not reasons, "reasons": reasons})
+    found: Health = {"healthy": not reasons, "reasons": reasons}
+    answer({**found, "may_fail": margins} if (margins := may_fail(api)) else found)

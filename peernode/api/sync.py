@@ -75,7 +75,8 @@ def keys(api: Api, params: SyncKeys, answer: Answer[Records]) -> None:
         if page.damaged:
             answer(damaged_row(page.damaged[0]))
             return
-        others = [member for _, member in sorted(api.node.members.items()) if member.state is not State.LEFT]
+        members = (it for _, it in sorted(api.node.members.items()) if not it.record.witness)
+        others = [member for member in members if member.state is not State.LEFT]
         records = [record_view(api, entry, others) for entry in page.items]
         answer({"items": records, "next": page.next})
 

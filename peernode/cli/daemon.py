@@ -88,6 +88,7 @@ from .output import tell_error
     callback=typed.tags,
     help="Told to all members, such as zone=a.",
 )
+@click.option("--witness", is_flag=True, help="Only vote: the third of two machines. It serves no keys.")
 @click.option("--no-voter", is_flag=True, help="Never be picked to decide about coordinated keyspaces.")
 @click.option(
     "--cluster",

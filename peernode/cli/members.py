@@ -164,6 +164,7 @@ def members(context: Context, state: str | None, tags: tuple[str, ...]) -> None:
     """
     with context.connect() as node:
         found = [m for m in node.members() if matches(m, state, tags)]
+        may_fail = node.health().get("may_fail", []) if any("witness" in it["roles"] for it in found) else []
     output = context.output
     if output.form == "json":
         output.document(found)
@@ -177,6 +178,8 @@ def members(context: Context, state: str | None, tags: tuple[str, ...]) -> None:
             head = (*head[:-1], "VERSION", head[-1])
             rows = [(*row[:-1], member["version"], row[-1]) for row, member in zip(rows, found, strict=True)]
         output.table(head, rows)
+        for line in may_fail:
+            output.say(line)
 
 
 def matches(member: Member, state: str | None, tags: tuple[str, ...]) -> bool:
@@ -191,7 +194,8 @@ def member_row(member: Member, now_ms: int) -> tuple[object, ...]:
     tags = ",".join(f"{key}={value}" for key, value in sorted(member["tags"].items())) or "-"
     since = ago(now_ms - member["since_ms"])
     name, state, address = member["name"], member["state"], member["address"]
-    return (name, state, since, address, member["id"][:8], rtt, tags, member["why"])
+    why = f"witness; {member['why']}".removesuffix("; ") if "witness" in member["roles"] else member["why"]
+    return (name, state, since, address, member["id"][:8], rtt, tags, why)
 
 
 members.add_command(watch)

@@ -101,7 +101,7 @@ def health(context: Context, seen: bool, of_all: bool) -> int:
         context.output.document(found)
     else:
         print("healthy" if found["healthy"] else "degraded")
-        for reason in found["reasons"]:
+        for reason in (*found["reasons"], *found.get("may_fail", ())):
             print(f"  {one_line(reason)}")
     return 0 if found["healthy"] else 8
 

@@ -186,6 +186,8 @@ class Health(TypedDict):
 
     healthy: bool
     reasons: list[str]
+    may_fail: NotRequired[list[str]]
+    """Where there is a witness: how many of which voters."""
 
 
 class SyncPeer(TypedDict):

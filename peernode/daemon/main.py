@@ -50,6 +50,7 @@ from .ports import open_http, open_redis
 from .serve import Setup, serve
 from .supervisor import notify, notify_pause
 from .telling import say, tell
+from .witness import is_witness
 
 DEFAULT_PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 100)
 FILES_WANTED = 4096
@@ -134,6 +135,7 @@ async def run(options: RunOptions, world: World) -> bool:
     faults = open_faults()
     path = folder_path(options)
     with opened(path) as folder:
+        only_votes = is_witness(options, folder)
         with blaming("listen"):
             listener = await listen(options, folder)
         host, port = listener.getsockname()[:2]
@@ -157,6 +159,8 @@ async def run(options: RunOptions, world: World) -> bool:
             host = own_host((*(folder.others() or ()), *seeds))
         address = advertised or join_address(host, port)
         folder.keep_port(port)
+        if only_votes:
+            folder.keep_as_witness()
         keys = Ed25519Keys(folder.node_key(b""), folder.grant())
         default = registry.socket_path(path) if group is None else shared_path(options.cluster, name)
         local_path = (options.socket or default).absolute()
@@ -165,7 +169,7 @@ async def run(options: RunOptions, world: World) -> bool:
         setup = Setup(folder, keys, name, address, listener, local, str(local_path), seeds)
         setup.is_shared, setup.redis, setup.http = group is not None, redis, http
         setup.tags, setup.votes, setup.faults = tags, options.votes, faults
-        setup.has_lost_store = has_lost_store
+        setup.has_lost_store, setup.is_witness = has_lost_store, only_votes
         registration = registry.Registration(
             pid=os.getpid(),
             started=registry.process_started(os.getpid()) or "unknown",

@@ -9,6 +9,7 @@ import socket as sockets
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+import msgspec
 import trio
 
 from peernode.protocol.config import Config
@@ -17,6 +18,7 @@ from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Start
 from peernode.protocol.node import Node
 from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
+from peernode.protocol.replica.witness import WITNESS_SINCE
 from peernode.protocol.types import NodeId
 
 from ..api import cache, event, members, report, watch
@@ -65,6 +67,7 @@ class Setup:
     has_lost_store: bool = False
     tags: dict[str, str] = field(default_factory=dict)
     votes: bool = True
+    is_witness: bool = False
     config: Config | None = None
     faults: FaultPoint | None = None
     on_moved: Callable[[str], None] | None = None
@@ -234,7 +237,12 @@ def config_of(setup: Setup) -> Config:
     if setup.config is not None:
         return setup.config
     tags = tuple(sorted(setup.tags.items()))
-    return Config(setup.name, setup.address, VERSION, tags, votes=setup.votes)
+    config = Config(setup.name, setup.address, VERSION, tags, votes=setup.votes)
+    return (
+        msgspec.structs.replace(config, is_witness=True, protocol_min=WITNESS_SINCE)
+        if setup.is_witness
+        else config
+    )
 
 
 def root_pem(folder: Folder) -> str:

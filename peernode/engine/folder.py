@@ -207,6 +207,16 @@ class Folder:
         if port != self.last_port():  # a full disk is no reason not to start again
             self._write("address", f"{port}\n".encode())
 
+    @property
+    def is_witness(self) -> bool:
+        return (self.path / "witness").exists()
+
+    def keep_as_witness(self) -> None:
+        if not self.is_witness:
+            self._write(
+                "witness", b"This store holds only what voters decide. It is none for a full member.\n"
+            )
+
     def set_store_aside(self) -> Path | None:
         """Give up a damaged store where other members have what it held. Returns where it is kept.
 

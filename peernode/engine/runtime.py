@@ -392,6 +392,7 @@ class Runtime:
             wall_ms=now.wall_ms,
             nonce=self.world.entropy(16),
             probe=probe,
+            witness=node.config.is_witness,
         )
 
     async def run_link(self, stream: Stream, greeted: Greeted, dialled: str | None, *, seed: bool) -> None:

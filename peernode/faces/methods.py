@@ -15,7 +15,7 @@ from ..api.api import Api
 from ..api.notices import Outlet
 from ..api.params import Answer, Params
 from ..api.session import in_session
-from ..catalogue import CATALOGUE, FOR_TESTS
+from ..catalogue import CATALOGUE, FOR_TESTS, OF_KEYS
 from .params import read
 
 
@@ -42,6 +42,13 @@ FAULT_METHODS = {name: method_of(name) for name in CATALOGUE}
 """Those of a daemon with a fault point."""
 METHODS = {name: method for name, method in FAULT_METHODS.items() if name not in FOR_TESTS}
 
+NO_KEYS = Refused(
+    "unavailable",
+    "this node is a witness: it only votes, and serves no keys",
+    "ask a full member; peernode members lists them",
+    details=(("witness", True),),
+)
+
 
 def call(
     api: Api, name: str, params: object, answer: Answer[Any], outlet: Outlet, is_owner: bool = True
@@ -62,6 +69,9 @@ def call(
                 "ask one of them to do it",
             )
         )
+        return
+    if api.node.config.is_witness and name in OF_KEYS:
+        answer(NO_KEYS)
         return
     try:
         checked = read(method.params, params)

@@ -192,7 +192,8 @@ def takes_no_token(answer: object) -> bool:
 
 def lacks_something(answer: object) -> bool:
     """Whether a node has carried out nothing for want of what another one may have."""
-    return is_behind(answer) or is_early(answer)
+    is_of_witness = isinstance(answer, PeernodeError) and "witness" in answer.details
+    return is_behind(answer) or is_early(answer) or is_of_witness
 
 
 def is_behind(answer: object) -> bool:

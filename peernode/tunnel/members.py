@@ -59,5 +59,5 @@ def addresses_of(members: list[Member]) -> list[str]:
     return [
         it["address"]
         for it in sorted(members, key=lambda it: it["state"] != "alive")
-        if it["state"] != "left"
+        if it["state"] != "left" and "witness" not in it["roles"]
     ]

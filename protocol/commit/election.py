@@ -16,7 +16,8 @@ from ..errors import Refused
 from ..inputs import SetVoters
 from ..keyspaces.epochs import Forced, Successor, encode, successor_key
 from ..keyspaces.names import COORDINATED, SYSTEM_KEYSPACE, Candidate, Keyspaces
-from ..keyspaces.voters import Voter, check_voters
+from ..keyspaces.picking import check_together
+from ..keyspaces.voters import Voter
 from ..membership.membership import Membership
 from ..outcomes import Elected
 from ..replica.replica import Replica
@@ -85,8 +86,7 @@ class Election:
             if candidate.trouble and candidate.voter not in current:
                 text = f"{candidate.name} cannot be made a voter: {candidate.trouble}"
                 return Refused("unavailable", text, "peernode members shows who is there", retryable=True)
-        voters = tuple(sorted(candidate.voter for candidate in found))
-        return check_voters(voters) or voters
+        return check_together(found) or tuple(sorted(candidate.voter for candidate in found))
 
     def _force_if_useless(self, turn: Turn, wanted: SetVoters, shard: Shard, voters: Voters) -> None:
         current = self._seats.named(shard)

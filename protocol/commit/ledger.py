@@ -35,7 +35,8 @@ class Ledger:
 
     def heads(self) -> Heads:
         """The head of each origin, as it will be when everything staged is durable."""
-        return as_heads(self._replica.reached_heads())
+        replica = self._replica
+        return as_heads({it: head for it, head in replica.reached_heads().items() if replica.tells(it)})
 
     def loose(self, keyspace: int) -> list[Entry] | None:
         """Entries of a keyspace that no head covers: from a sync session that still runs, or a batch that came early.
@@ -43,7 +44,7 @@ class Ledger:
         None: they are too many to be sent, or damaged.
         """
         try:
-            stored = list(islice(self._stored_loose(), SURVEY_VALUES_MAX + 1))
+            stored = list(islice(self._stored_loose(keyspace), SURVEY_VALUES_MAX + 1))
         except DamagedRow:
             return None
         found = [entry for entry in self._replica.staged_in(keyspace) if self._is_loose(entry)]
@@ -57,10 +58,15 @@ class Ledger:
         return all(head_of((NodeId(node), lineage)) >= head for node, lineage, head in heads)
 
     def _is_loose(self, entry: Entry) -> bool:
-        return entry.seq > self._replica.reached.get(entry.origin, NOTHING).head
+        return (
+            not self._replica.tells(entry.origin)
+            or entry.seq > self._replica.reached.get(entry.origin, NOTHING).head
+        )
 
-    def _stored_loose(self) -> Iterator[Entry]:
-        """The same, of all keyspaces."""
-        for origin in sorted(self._replica.ahead):
+    def _stored_loose(self, keyspace: int) -> Iterator[Entry]:
+        """Those of this keyspace, and of others."""
+        for origin in self._replica.untold_origins():
+            yield from (it for it in self._store.by_origin(origin, 0) if it.keyspace == keyspace)
+        for origin in filter(self._replica.tells, sorted(self._replica.ahead)):
             if self._store.top(origin) > (head := self._replica.reached_head(origin)):
                 yield from self._store.by_origin(origin, head)

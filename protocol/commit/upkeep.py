@@ -4,7 +4,7 @@
   learns first what the others remember (see commit/succession.py).
 - Voters that the product had picked become three as soon as there are three members that can vote, and one that has
   been gone for `voter_gone_s` is replaced. Those that somebody has named stay who they are, but for the first ones of
-  keyspaces that peernode creates by itself.
+  keyspaces that peernode creates by itself. A witness that was picked makes way for a full member.
 
 Only voters look after their keyspace, and only with a majority of them in reach, as that has to agree. Each waits
 longer than the one before it, so that mostly one acts. If two do, the transaction lets one of them win.
@@ -18,10 +18,10 @@ from ..config import Config
 from ..errors import Outcome
 from ..keyspaces.epochs import Successor, encode, successor_key
 from ..keyspaces.names import OWN_NAMES, SYSTEM_KEYSPACE, Candidate, Definition, Keyspaces
+from ..keyspaces.picking import VOTERS_PICKED, preferred
 from ..keyspaces.voters import FIRST_EPOCH, Voter
 from ..membership.membership import Membership
 from ..membership.table import GONE
-from ..requests.defining import VOTERS_PICKED
 from ..turn import Turn
 from ..types import NodeId
 from .seats import Seats
@@ -97,7 +97,7 @@ class Upkeep:
     def heirs(self) -> dict[str, list[NodeId]]:
         """The keyspaces whose voters this node and the product have picked, and who should vote when it is gone."""
         able = {
-            it.voter.node: it.voter
+            it.voter.node: it
             for it in self._membership.candidates()
             if it.is_willing and not it.trouble and it.voter.node != self._me
         }
@@ -105,7 +105,7 @@ class Upkeep:
         for definition in self._keyspaces.all():
             shard = (definition.id, self._seats.epoch(definition.id))
             if (
-                able
+                any(not it.is_witness for it in able.values())
                 and definition.voters
                 and self._seats.is_voter(shard)
                 and self._is_picked(shard, definition)
@@ -138,21 +138,27 @@ def follow(
         named = {voter.node for voter in kept}
         spare = sorted(voter for node, voter in able.items() if node not in named)
         size = max(len(current), VOTERS_PICKED)
-        filled = (staying + spare)[:size]
+        in_line = [as_candidate(voter, candidates) for voter in staying + spare]
+        filled = [it.voter for it in preferred(in_line, size)]
         if len(filled) == size:
             kept = filled
     return tuple(sorted(kept))
 
 
-def remaining(current: Voters, able: Mapping[NodeId, Voter]) -> Voters:
+def as_candidate(voter: Voter, candidates: Mapping[NodeId, Candidate]) -> Candidate:
+    known = candidates.get(voter.node)
+    return Candidate("", voter, True, "", known is not None and known.is_witness)
+
+
+def remaining(current: Voters, able: Mapping[NodeId, Candidate]) -> Voters:
     """The voters when one has left and only these members are able to vote.
 
     An even number of voters would be of no use: as many have to agree as with one more.
     """
     staying = [able[voter.node] for voter in current if voter.node in able]
-    spare = sorted(voter for voter in able.values() if voter not in staying)
-    size = min(len(current), len(able) - (len(able) + 1) % 2)
-    return tuple(sorted((staying + spare)[:size]))
+    in_line = staying + sorted((it for it in able.values() if it not in staying), key=lambda it: it.voter)
+    size = next(size for size in range(len(current), 0, -2) if len(preferred(in_line, size)) == size)
+    return tuple(sorted(it.voter for it in preferred(in_line, size)))
 
 
 def unheard(_: Outcome) -> None:

@@ -91,6 +91,7 @@ class Candidate(msgspec.Struct, frozen=True):
     voter: Voter
     is_willing: bool
     trouble: str
+    is_witness: bool = False
 
 
 class Definition(msgspec.Struct, frozen=True):
@@ -191,7 +192,7 @@ class Keyspaces:
         known = self._by_id.get(keyspace)
         if known is not None:
             return known.policy == LWW
-        return keyspace in self._used or keyspace == define(DEFAULT_KEYSPACE).id
+        return keyspace in self._used or keyspace == DEFAULT_ID
 
     def name_in_use(self, keyspace: int) -> str | None:
         """The name of a keyspace that was not created, or its id where no name was stored, as long ago.
@@ -199,7 +200,7 @@ class Keyspaces:
         None: it was created, is the default one, or its name means another one.
         """
         name = self._used.get(keyspace) or self._names.get(id_text(keyspace))
-        if keyspace in self._by_id or keyspace == define(DEFAULT_KEYSPACE).id:
+        if keyspace in self._by_id or keyspace == DEFAULT_ID:
             return None
         if name is None:
             return id_text(keyspace)
@@ -286,6 +287,13 @@ class Keyspaces:
         """Whether this is a coordinated keyspace, as far as is known here."""
         known = self._by_id.get(keyspace)
         return known is not None and len(known.voters) > 0
+
+    def is_for_witnesses(self, keyspace: int) -> bool:
+        """False where it is known that no voters decide there. The hidden keyspace tells who does."""
+        known = self._by_id.get(keyspace)
+        if known is not None:
+            return known.policy not in POLICIES or POLICIES[known.policy].has_voters
+        return not (keyspace in (COUNTERS, VERSIONS, LOSERS, DEFAULT_ID) or keyspace in self._used)
 
     def has_primary(self, keyspace: int) -> bool:
         """Whether one node takes the writes of this keyspace, as far as is known here."""
@@ -439,3 +447,6 @@ def _named_by_id(text: str, name: str) -> Refused:
         f"{text} is the id of a keyspace {name!r}: it will do only to read this node's copy",
         f"name the keyspace: --keyspace {quote(name)}",
     )
+
+
+DEFAULT_ID = define(DEFAULT_KEYSPACE).id

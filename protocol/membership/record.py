@@ -45,6 +45,7 @@ Certificate = Annotated[bytes, msgspec.Meta(max_length=CERTIFICATE_BYTES_MAX)]
 class MemberRecord(Payload, frozen=True):
     """What a member says of itself."""
 
+    later_fields = 1
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=r"^[a-z0-9-]+\Z")]
     address: Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX + 6)]
     software: Text
@@ -60,6 +61,7 @@ class MemberRecord(Payload, frozen=True):
     """Names the member's store. Another store does not know what this one has promised."""
     votes: bool
     """Whether the member may be named a voter."""
+    witness: bool = False
 
 
 def own_record(
@@ -79,6 +81,7 @@ def own_record(
         voided=voided,
         store_id=store_id,
         votes=config.votes,
+        witness=config.is_witness,
     )
 
 

@@ -127,7 +127,7 @@ def candidate(node: NodeId, record: MemberRecord, state: State) -> Candidate:
     trouble = "" if state is State.ALIVE else f"it is {state}"
     if not record.votes:
         trouble = "it was started with --no-voter"
-    return Candidate(record.name, Voter(node, record.store_id), record.votes, trouble)
+    return Candidate(record.name, Voter(node, record.store_id), record.votes, trouble, record.witness)
 
 
 _records = msgspec.msgpack.Decoder(MemberRecord)

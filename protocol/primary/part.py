@@ -142,7 +142,10 @@ class Primaries(Part):
         node, held = found[0].voter.node, self._leases.of(meant.id)
         member = self._membership.table.members.get(node)
         run = member.run if member is not None else self._leases.mine.run
-        if member is not None and member.state is not State.ALIVE:
+        if found[0].is_witness:
+            text = f"{found[0].name} cannot be the primary: it is a witness"
+            turn.reply_after_commit(wanted.ref, Refused("invalid", text, "name a full member"))
+        elif member is not None and member.state is not State.ALIVE:
             text = f"{found[0].name} cannot be the primary: it is {member.state}"
             hint = "peernode members shows who is there"
             turn.reply_after_commit(wanted.ref, Refused("unavailable", text, hint, retryable=True))

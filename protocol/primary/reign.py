@@ -103,7 +103,8 @@ class Reign:
         """
         me, now_s = self._leases.mine.node, turn.now.mono_s
         shard = (keyspace, self._seats.epoch(keyspace))
-        if not self._seats.is_voter(shard) or self._membership.is_leaving or keyspace in self._claimed:
+        is_unfit = self._membership.is_leaving or self._config.is_witness
+        if is_unfit or not self._seats.is_voter(shard) or keyspace in self._claimed:
             return
         voters = self._seats.voters(shard)
         here = [voter for voter in voters if voter == me or self._membership.is_heard(voter, now_s)]

@@ -48,7 +48,7 @@ class Broadcast(Part):
         for batch in self._replica.batches(own, confirm=self._wants_confirmation()):
             turn.say(self._links(), batch)
         for origin, head in heads.items():
-            if head:
+            if head and self._replica.tells(origin):
                 self._moved.add(origin)
 
     def next_heads(self, now_s: float) -> list[Head]:
@@ -62,5 +62,5 @@ class Broadcast(Part):
         author, lineage = unopened.author, batch.lineage
         if not self._replica.merge_batch(turn, author, batch):
             self._sync.announced(turn, link.id, [(author, lineage, batch.last)])
-        elif batch.confirm and link.peer == author:
+        elif batch.confirm and link.peer == author and self._replica.tells((author, lineage)):
             turn.say_after_commit((link.id,), Holding([(author, lineage, batch.last)]))

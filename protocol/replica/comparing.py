@@ -116,8 +116,13 @@ class Comparing(Part):
 
     @property
     def _is_ready(self) -> bool:
-        """Whether all entries were counted. While a session runs it may bring what differs."""
-        return self._replica.tally.census.is_complete and not self._sync.is_catching_up
+        """Whether all entries were counted. While a session runs it may bring what differs. A witness
+        holds less by design."""
+        return (
+            not self._config.is_witness
+            and self._replica.tally.census.is_complete
+            and not self._sync.is_catching_up
+        )
 
     def _agree(self, turn: Turn, node: NodeId) -> None:
         self._doubts.pop(node, None)

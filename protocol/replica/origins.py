@@ -123,6 +123,14 @@ class Origins:
         """All that is covered when everything staged is stored, as it is told."""
         return dict(self.folds.heads) | {it: self.reached[it].head for it in self.ahead if it in self.reached}
 
+    def tells(self, origin: Origin) -> bool:
+        """Whether others may rely on this node's head of an origin. Not on all of a witness: see witness.py."""
+        return True
+
+    def untold_origins(self) -> list[Origin]:
+        """Those of the others of which there may be entries here."""
+        return []
+
     def top_of(self, origin: Origin) -> int:
         """The highest entry of an origin that is here, covered or not, or staged."""
         return max(self.reached.get(origin, NOTHING).top, self.tops.get(origin, 0))

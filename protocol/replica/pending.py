@@ -93,6 +93,8 @@ class Pending(msgspec.Struct):
     """The highest entry of each origin that came from others."""
     dropped: list[Entry] = []
     vanished: list[Entry] = []
+    repeated: set[Entry] = set()
+    """What voters have decided, and another of them has stored again: it changes nothing."""
     reserved: Block | None = None
     size: int = 0
     expires_ms: int = NEVER_MS
@@ -101,3 +103,7 @@ class Pending(msgspec.Struct):
     """The same for those that still count in the row digest."""
     erasable_ms: int = NEVER_MS
     """When the first of its values ends. It may have ended already."""
+
+    @property
+    def news(self) -> list[Entry]:
+        return [it for it in self.entries if it not in self.repeated] if self.repeated else self.entries

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 import msgspec
 
-from ..limits import SYNC_STAGED_MAX
+from ..limits import FOLDS_TOLD_MAX, SYNC_STAGED_MAX
 from ..turn import Turn
-from ..types import CommitNumber, Instant, LinkId, NodeId
+from ..types import CommitNumber, Instant, LinkId, NodeId, node_text
 from ..wire.fields import Head, Heads
-from .folds import is_fold
+from .folds import Folds, is_fold
 from .messages import More, as_many_as_fit
 from .roll import Roll
 from .store import Origin
@@ -36,6 +38,12 @@ class Ask(msgspec.Struct, frozen=True):
     audits: bool = False
     compares: bool = False
     named: tuple[Origin, ...] = ()
+
+    def vector(self, folds: Folds) -> dict[Origin, int]:
+        """What this node covers; if the peer has `named` what it knows, also in these terms."""
+        earlier = islice(reversed(folds.covered), FOLDS_TOLD_MAX) if self.named else ()
+        named = {origin: folds.head_of(origin) for origin in (*earlier, *self.named)}
+        return {origin: head for origin, head in named.items() if head} | dict(folds.heads)
 
 
 class Pulling(msgspec.Struct):
@@ -109,6 +117,13 @@ class Pulling(msgspec.Struct):
         if len(self.staged) < self.staged_max and self.asked < self.index + self.ahead:
             self.asked = self.index + self.ahead
             turn.say((self.link,), More(self.session, self.asked))
+
+    def tell_progress(self, turn: Turn, pause_s: float) -> None:
+        if turn.now.mono_s >= self.told_s + pause_s:
+            self.told_s = turn.now.mono_s
+            turn.log(
+                "sync.progress", peer=node_text(self.node)[:8], percent=str(self.percent), rows=str(self.rows)
+            )
 
     def reach(self, position: Head, lineage: int) -> Resume:
         """All before this position has come, of the store with this lineage."""

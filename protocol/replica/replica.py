@@ -371,7 +371,7 @@ class Replica(Origins, Part):
             own += pending.own
             for entry in pending.dropped:
                 self._dropped(entry, pending.number)
-            self.current += pending.entries
+            self.current += pending.news
             self.vanished += pending.vanished
             for key in self.overlay.release(pending.entries, pending.number):
                 self._define(key)
@@ -443,6 +443,8 @@ class Replica(Origins, Part):
             if self.on_met is not None:
                 self.on_met(entry, current)
         pending = self._current or self._commit_of(turn)
+        if current is not None and current.hlc == entry.hlc and self._keyspaces.has_voters(entry.keyspace):
+            pending.repeated.update([entry] if entry.value == current.value else ())
         self.tally.replace(current, entry)
         if entry.value is None and entry.keyspace == COUNTERS and current is not None:
             pending.vanished.append(current)

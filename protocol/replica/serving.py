@@ -9,7 +9,8 @@ ever; so a floor names the lineage of its store.
 A damaged row is left out, and must not be covered by that. A session that finds one has told its cut already, so it
 never ends; the cut of the next session ends before that row.
 
-A reader that is behind is called the roll after the rows (roll.py). One that could not read it is sent away.
+A reader that is behind is called the roll after the rows (roll.py). One that could not read it is sent away. A
+witness is sent only what it keeps, in which no marker ends.
 """
 
 from __future__ import annotations
@@ -69,7 +70,9 @@ class Serving(Part):
         is_ignorant: Callable[[], bool] = lambda: False,
         parted: Callable[[NodeId], int] = lambda node: 0,
         given: Callable[[LinkId], Vector] = lambda link: {},
+        is_for_witnesses: Callable[[int], bool] = lambda keyspace: True,
     ) -> None:
+        self._is_for_witnesses = is_for_witnesses
         self._config, self._replica, self._store, self._is_ignorant = config, replica, store, is_ignorant
         self._parted, self._given = parted, given
         self._links: dict[LinkId, PeerLink] = {}
@@ -149,7 +152,9 @@ class Serving(Part):
         }
         walk.cut |= {origin: min(seq, walk.cut.get(origin, 0)) for origin, seq in self._damaged.items()}
         self._sessions[link] = Session(pull.session, walk, self._cut_of(walk))
-        if not pull.above and self._reads_rolls(link) and self._is_behind(pull):
+        if link in self._links and self._links[link].established.is_witness:
+            walk.wants = self._is_for_witnesses
+        elif not pull.above and self._reads_rolls(link) and self._is_behind(pull):
             walk.calling = Calling(self._replica.reached)
             self._sessions[link].given = as_many_as_fit(self._given(link))
             for entry in self._changing():
@@ -183,7 +188,9 @@ class Serving(Part):
 
     def _cut_of(self, walk: Walk) -> list[Head]:
         """Without folds where these would cover a damaged row: then with the heads that the reader lacks."""
-        folds = self._replica.folds
+        folds, own = self._replica.folds, self._replica.origin
+        if self._config.is_witness:
+            return [(*own, walk.cut.get(own, 0))]
         if any(folds.is_folded(origin, seq + 1) for origin, seq in self._damaged.items()):
             return as_many_as_fit({origin: walk.cut.get(origin, 0) for origin in walk.floor})
         return as_many_as_fit(dict(folds.heads) | {origin: walk.cut[origin] for origin in self._damaged})

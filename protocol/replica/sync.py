@@ -18,7 +18,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
-from itertools import islice
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -28,7 +27,7 @@ from ..clock import AHEAD_MAX_MS, stamp_ms
 from ..config import Config
 from ..effects import Entry, Fetched, MarkRow, Synced
 from ..errors import Fault, Refused, RemoteFault
-from ..limits import FIRST_SYNC_STAGED_MAX, FOLDS_TOLD_MAX, ORIGINS_MAX, ORIGINS_SPARE
+from ..limits import FIRST_SYNC_STAGED_MAX, ORIGINS_MAX, ORIGINS_SPARE
 from ..part import Hear, Part, by_link
 from ..turn import Turn
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
@@ -76,6 +75,8 @@ class Sync(Part):
         """Rolls that have not counted since the last that has. The pauses between them grow."""
         self._links: dict[LinkId, NodeId] = {}
         self._established: dict[LinkId, Established] = {}
+        self.witnesses: set[LinkId] = set()
+        """The links to peers that hold next to nothing: see witness.py."""
         self._pulling: Pulling | None = None
         self._queue: deque[Ask] = deque()
         self._wanted: dict[Origin, AnnouncedHead] = {}
@@ -112,6 +113,9 @@ class Sync(Part):
     def link_up(self, turn: Turn, link: PeerLink) -> None:
         """Pull from a new peer."""
         self._links[link.id], self._established[link.id] = link.peer, link.established
+        if link.established.is_witness:
+            self.witnesses.add(link.id)
+            self.peer_heads.pop(link.peer, None)
         self._enqueue(turn, Ask(link.id, link.known_run))
         if self._above and link.peer not in self._audited:
             self._enqueue(turn, Ask(link.id, audits=True))
@@ -133,6 +137,7 @@ class Sync(Part):
         self._links.pop(link.id, None)
         self._established.pop(link.id, None)
         self.given.pop(link.id, None)
+        self.witnesses.discard(link.id)
         self._queue = deque(ask for ask in self._queue if ask.link != link.id)
         if self._pulling is not None and self._pulling.link == link.id:
             self._pulling = None
@@ -180,6 +185,8 @@ class Sync(Part):
         self._read_in.clear()
 
     def _on_pull(self, turn: Turn, link: LinkId, pull: Pull) -> None:
+        if link in self.witnesses:
+            return
         self.on_vector(turn, link, pull.vector)
         if pull.floor is not None and self._replica.lacks_gone(as_vector(pull.vector)):
             self._again(turn)  # its last roll may not have counted, for something that no head tells of
@@ -232,8 +239,8 @@ class Sync(Part):
 
     @property
     def peers(self) -> int:
-        """How many peers are linked."""
-        return len(self._links)
+        """How many peers are linked that hold what is written."""
+        return len(self._links) - len(self.witnesses)
 
     def head_at(self, node: NodeId, origin: Origin) -> int:
         """How far a peer holds an origin, as far as it has told."""
@@ -245,7 +252,11 @@ class Sync(Part):
 
     def lacking(self, origin: Origin, head: int) -> list[LinkId]:
         """The links to peers that do not hold everything of this origin up to `head`, as far as they have told."""
-        return [link for link, node in self._links.items() if self.head_at(node, origin) < head]
+        return [
+            it
+            for it, node in self._links.items()
+            if it not in self.witnesses and self.head_at(node, origin) < head
+        ]
 
     def lag(self, node: NodeId) -> Lag:
         """How far apart this node and a peer are."""
@@ -285,7 +296,7 @@ class Sync(Part):
                     {},
                     None,
                 )  # another store than the one that the floor was for
-        if self._replica.horizons.of and not (pulling.gives or pulling.compares):
+        if self._replica.horizons.of and not (pulling.gives or pulling.compares or link in self.witnesses):
             pulling.gives = self._replica.lacks_gone(pulling.cut)
         if pulling.gives and (pulling.above or not self._settling.settle(turn)):
             self._pulling = None  # nothing can be written anew yet; and what it holds may be deleted
@@ -308,7 +319,7 @@ class Sync(Part):
         else:
             self._remember(turn, pulling, chunk.position, chunk.lineage)
             pulling.ask_on(turn)
-            self._tell_progress(turn, pulling)
+            pulling.tell_progress(turn, self._config.sync_progress_s)
 
     def _take(self, turn: Turn, pulling: Pulling, origin: Origin, entries: list[Entry]) -> None:
         if pulling.compares and self._settling.reissuing.is_proved_by(origin, entries):
@@ -372,7 +383,8 @@ class Sync(Part):
         elif not pulling.held_back:
             self._audited.add(pulling.node)
             self._settling.reissuing.write_again(turn)
-        turn.do_after_commit(Synced(pulling.node, pulling.rows))
+        if self._tells_all(pulling):
+            turn.do_after_commit(Synced(pulling.node, pulling.rows))
         self._end(turn)
 
     def _end(self, turn: Turn) -> None:
@@ -397,7 +409,12 @@ class Sync(Part):
             self._resume = None
             turn.stage(MarkRow(RESUME_MARK, b""))
         self.last_sync_ms[pulling.node] = turn.now.wall_ms
-        self._first.complete(turn, held_back=pulling.held_back)
+        if self._tells_all(pulling):
+            self._first.complete(turn, held_back=pulling.held_back)
+
+    def _tells_all(self, pulling: Pulling) -> bool:
+        """A node that has nothing does not learn from a witness what there is."""
+        return pulling.link not in self.witnesses or not self._first.is_awaited
 
     def _remember(self, turn: Turn, pulling: Pulling, position: Head | None, lineage: int) -> None:
         """Store how far this session has come, together with its rows.
@@ -408,12 +425,6 @@ class Sync(Part):
             return
         self._resume = pulling.reach(position, lineage)
         turn.stage(MarkRow(RESUME_MARK, msgspec.msgpack.encode(self._resume)))
-
-    def _tell_progress(self, turn: Turn, pulling: Pulling) -> None:
-        if turn.now.mono_s >= pulling.told_s + self._config.sync_progress_s:
-            pulling.told_s = turn.now.mono_s
-            percent, rows = str(pulling.percent), str(pulling.rows)
-            turn.log("sync.progress", peer=node_text(pulling.node)[:8], percent=percent, rows=rows)
 
     @property
     def _above(self) -> int:
@@ -442,7 +453,8 @@ class Sync(Part):
 
     def _enqueue(self, turn: Turn, ask: Ask) -> None:
         waiting = {(other.link, other.audits, other.compares) for other in self._queue}
-        if ask.link in self._links and (ask.link, ask.audits, ask.compares) not in waiting:
+        is_in_vain = ask.audits and ask.link in self.witnesses
+        if ask.link in self._links and not is_in_vain and (ask.link, ask.audits, ask.compares) not in waiting:
             self._queue.append(ask)
         self._start_next(turn)
 
@@ -466,7 +478,7 @@ class Sync(Part):
         if self._replica.blank is not None:
             pulling.staged_max = FIRST_SYNC_STAGED_MAX
             pulling.ahead = int(established.version >= AHEAD_SINCE)
-        pulling.started_at, pulling.compares = self._vector_for(ask), ask.compares
+        pulling.started_at, pulling.compares = ask.vector(self._replica.folds), ask.compares
         if not (ask.named or above):
             pulling.folds = frozenset(filter(is_fold, pulling.started_at))
         floor = None
@@ -480,10 +492,3 @@ class Sync(Part):
             turn.say_after_commit((ask.link,), replace(pull, hashes=hashes))
         else:
             turn.say((ask.link,), pull)
-
-    def _vector_for(self, ask: Ask) -> dict[Origin, int]:
-        """What this node covers; if the peer has `named` what it knows, also in these terms."""
-        folds = self._replica.folds
-        earlier = islice(reversed(folds.covered), FOLDS_TOLD_MAX) if ask.named else ()
-        named = {origin: folds.head_of(origin) for origin in (*earlier, *ask.named)}
-        return {origin: head for origin, head in named.items() if head} | dict(folds.heads)

@@ -12,7 +12,7 @@ One number may stand for two entries (see comparing.py). They go into one piece,
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import ClassVar
 
 from ..effects import Entry
@@ -51,6 +51,8 @@ class Walk:
         """For each origin with damaged rows, the last number before the first of them."""
         self.calling: Calling | None = None
         """The roll that follows, if its reader is behind."""
+        self.wants: Callable[[int], bool] = lambda keyspace: True
+        """Whether its reader keeps the entries of a keyspace: a witness keeps few."""
 
     @property
     def position(self) -> Head | None:
@@ -62,7 +64,7 @@ class Walk:
 
         It may lie beyond the cut, and stand for an entry of the cut that it had superseded.
         """
-        if not self.broken and self._is_ahead(old.origin, old.seq):
+        if not self.broken and self._is_ahead(old.origin, old.seq) and self.wants(old.keyspace):
             self._again[old.keyspace, old.key] = None
             self.broken = len(self._again) > WALK_REPLACED_MAX
         if self.calling is not None and not self.broken:
@@ -73,7 +75,11 @@ class Walk:
         is_unsent = entry.seq > self.floor.get(entry.origin, entry.seq) and self._is_ahead(
             entry.origin, entry.seq
         )
-        return self.calling is None and (is_unsent or (entry.keyspace, entry.key) in self._again)
+        return (
+            self.calling is None
+            and self.wants(entry.keyspace)
+            and (is_unsent or (entry.keyspace, entry.key) in self._again)
+        )
 
     def next_piece(self, store: Store, rows_max: int) -> tuple[list[Entry], bool]:
         """Read the entries of the next chunk. Returns them, and whether they are the last ones. Raises DamagedRow."""
@@ -97,7 +103,8 @@ class Walk:
                 if damaged:
                     self.damaged.setdefault(origin, last)
                 is_twin = entry.seq == self._after_seq
-                if not piece.look_at(entry, is_wanted=entry.hlc > self._above, is_twin=is_twin):
+                is_wanted = entry.hlc > self._above and self.wants(entry.keyspace)
+                if not piece.look_at(entry, is_wanted=is_wanted, is_twin=is_twin):
                     return False
                 self._after_seq = last = entry.seq
             if damaged:
@@ -108,7 +115,7 @@ class Walk:
 
     def _read_again(self, store: Store, piece: Piece) -> bool:
         for slot in list(self._again):
-            entry = store.get(*slot)
+            entry = store.get(*slot) if self.wants(slot[0]) else None
             if entry is not None and not piece.take(entry):
                 return False
             del self._again[slot]

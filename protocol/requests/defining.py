@@ -36,7 +36,8 @@ from ..keyspaces.names import (
     id_text,
     key_prefix,
 )
-from ..keyspaces.voters import Voter, check_voters
+from ..keyspaces.picking import judge, pick
+from ..keyspaces.voters import Voter
 from ..limits import KEYSPACES_MAX
 from ..outcomes import Created, Dropped, Kept
 from ..part import Part, Take
@@ -47,7 +48,6 @@ from ..turn import Turn
 from ..types import node_text
 from .writing import DISK_IS_BEHIND
 
-VOTERS_PICKED = 3
 ID_CHARS_MIN = 8
 """So many characters of an id are enough to name a member: `members` shows as many."""
 
@@ -276,27 +276,3 @@ def find_all(candidates: list[Candidate], texts: tuple[str, ...]) -> list[Candid
 def is_meant(candidate: Candidate, text: str) -> bool:
     is_id = len(text) >= ID_CHARS_MIN and node_text(candidate.voter.node).startswith(text)
     return is_id or candidate.name == text
-
-
-def judge(named: list[Candidate]) -> Voters | Refused:
-    """The voters that were named, if all of them can vote and their number is right."""
-    voters = tuple(candidate.voter for candidate in named)
-    for candidate in named:
-        if candidate.trouble:
-            text = f"{candidate.name} cannot be made a voter: {candidate.trouble}"
-            return Refused("unavailable", text, "name others, or none: then they are picked", retryable=True)
-    return check_voters(voters) or voters
-
-
-def pick(candidates: list[Candidate]) -> Voters | Refused:
-    """Pick three members that can vote now, or one, preferably this node, where fewer than three ever may.
-
-    They are those with the lowest ids, so that two nodes that create the same keyspace at once pick the same.
-    """
-    wanted = VOTERS_PICKED if sum(candidate.is_willing for candidate in candidates) >= VOTERS_PICKED else 1
-    able = [candidate.voter for candidate in candidates if not candidate.trouble]
-    if len(able) < wanted:
-        text = f"of the members {len(able)} can be made voters now, and {wanted} are wanted"
-        hint = "peernode members shows who is there; --voters names others, or fewer"
-        return Refused("unavailable", text, hint, retryable=True)
-    return tuple(sorted(able)[:wanted] if wanted > 1 else able[:1])

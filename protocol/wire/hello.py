@@ -28,7 +28,10 @@ CLOSE_DOMAIN = b"peernode/close/v1\0"
 
 
 class Hello(msgspec.Struct, frozen=True, array_like=True):
-    """Who the sender is, and which versions it speaks. `probe`: it only wants to see an answer."""
+    """Who the sender is, and which versions it speaks. `probe`: it only wants to see an answer.
+
+    `witness` is sent only where it is true.
+    """
 
     protocol_min: Annotated[int, msgspec.Meta(ge=1, le=255)]
     protocol_max: Annotated[int, msgspec.Meta(ge=1, le=255)]
@@ -39,6 +42,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     wall_ms: Counter
     nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
     probe: bool = False
+    witness: bool = False
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True):
@@ -76,6 +80,7 @@ class Established(msgspec.Struct, frozen=True):
     previous_run: int
     probe: bool
     dialled_at: tuple[int, bytes]
+    is_witness: bool = False
 
 
 ROUTES = (Route(1, Confirm, Stream.LINK),)
@@ -95,7 +100,7 @@ class Handshake:
     def __init__(self, keys: Keys, registry: Registry, mine: Hello, peer: NodeId, *, dialled: bool) -> None:
         self._keys, self._registry = keys, registry
         self._mine, self._peer, self._dialled = mine, peer, dialled
-        self._my_body = _encode(mine)
+        self._my_body = _encode(mine if mine.witness else msgspec.structs.astuple(mine)[:-1])
         self._theirs: Hello | None = None
         self._transcript = b""
         self.version = 0
@@ -158,6 +163,7 @@ class Handshake:
             previous_run=theirs.previous_run,
             probe=dialler.probe,
             dialled_at=(dialler.wall_ms, dialler.nonce),
+            is_witness=theirs.witness,
         )
 
 

@@ -49,7 +49,12 @@ def main() -> int:
 
 
 def playing(options: argparse.Namespace) -> Callable[[int], Result]:
-    what = {"appends": options.appends, "led": options.led, "crowd": options.crowd}
+    what = {
+        "appends": options.appends,
+        "led": options.led,
+        "crowd": options.crowd,
+        "witness": options.witness,
+    }
     return partial(play, **what, operations=options.operations, mutant=options.mutant)
 
 
@@ -73,6 +78,7 @@ def replay_line(seed: int, options: argparse.Namespace) -> str:
         if options.crowd
         else []
     )
+    parts += ["--witness"] * options.witness
     parts += [f"--operations {options.operations}"] if options.operations != OPERATIONS else []
     return " ".join([*parts, *([f"--mutant {options.mutant}"] if options.mutant else [])])
 
@@ -85,6 +91,7 @@ def read_options() -> argparse.Namespace:
     parser.add_argument("--appends", action="store_true", help="transactions over lists instead of registers")
     parser.add_argument("--led", action="store_true", help="registers in a keyspace with a primary")
     parser.add_argument("--crowd", action="store_true", help="registers, of which all clients write one")
+    parser.add_argument("--witness", action="store_true", help="one member only votes")
     parser.add_argument("--jobs", type=int, default=2, help="processes")
     parser.add_argument("--seed", type=int, help="this one only")
     parser.add_argument(

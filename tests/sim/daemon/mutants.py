@@ -6,6 +6,9 @@ from peernode.engine.runtime import Runtime
 from peernode.protocol.commit import coordinator
 from peernode.protocol.commit.attempt import Running
 from peernode.protocol.inputs import Durable
+from peernode.protocol.keyspaces.names import Keyspaces
+from peernode.protocol.replica.messages import as_heads
+from peernode.protocol.replica.serving import Serving
 from peernode.store.committer import Broken, Outcome
 
 from ..commit.mutants import MUTANTS as CORE_MUTANTS
@@ -28,6 +31,16 @@ def stand_together(members: list[Running]) -> list[tuple[Running, int]]:
 
 
 MUTANTS = CORE_MUTANTS | {
+    "witness-tells-all-heads": Mutant(
+        "others cover what a witness has only covered",
+        "history",
+        (Patch(Serving, "_cut_of", lambda self, walk: as_heads(walk.cut)),),
+    ),
+    "witness-keeps-everything": Mutant(
+        "a witness stores what no voters decide",
+        "history",
+        (Patch(Keyspaces, "is_for_witnesses", lambda *_: True),),
+    ),
     "shares-a-version": Mutant(
         "writes that share a transaction have one version",
         "history",

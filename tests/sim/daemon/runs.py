@@ -11,7 +11,7 @@ from random import Random
 import msgspec
 import trio
 
-from peernode.protocol.inputs import CreateKeyspace
+from peernode.protocol.inputs import CreateKeyspace, Put
 from peernode.protocol.outcomes import Created
 
 from ..histories.appends import check_appends
@@ -48,16 +48,17 @@ def play(
     appends: bool = False,
     led: bool = False,
     crowd: bool = False,
+    witness: bool = False,
     operations: int = OPERATIONS,
     mutant: str | None = None,
 ) -> Result:
     """One run. Whatever is raised in it is a violation, too. `led`: with a primary, `crowd`: where all write
-    one key. `mutant`: of mutants.py."""
+    one key, `witness`: one of three or four only votes. `mutant`: of mutants.py."""
     result = Result(seed)
     kind = Lists if appends else Led if led else Crowd if crowd else Registers
 
     async def scenario(simulation: Simulation) -> None:
-        history = await live(simulation, Random(f"history/{seed}"), kind, operations, result)
+        history = await live(simulation, Random(f"history/{seed}"), kind, operations, result, witness)
         result.history = print_history(history)
         result.wrong = judge(history, appends=appends)
 
@@ -79,22 +80,26 @@ def judge(history: History, *, appends: bool) -> str:
 
 
 async def live(
-    simulation: Simulation, random: Random, kind: type[Client], operations: int, result: Result
+    simulation: Simulation, random: Random, kind: type[Client], operations: int, result: Result, witness: bool
 ) -> History:
     """A cluster of three to five, of which three vote; clients and faults; then peace, and all must agree."""
     hosts = [
         simulation.host(f"n{number}", skew_ms=random.randint(-40, 40))
-        for number in range(random.choice((3, 3, 4, 5)))
+        for number in range(random.choice((3, 3, 3, 4) if witness else (3, 3, 4, 5)))
     ]
+    hosts[-1].is_witness = witness
+    full = [host for host in hosts if not host.is_witness]
     await gather(simulation, hosts, kind.POLICY)
     recorder = Recorder(trio.current_time)
-    work = Work(hosts, recorder, operations)
+    work = Work(full, recorder, operations)
     faults = Faults(simulation, hosts, random)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(faults.run)
         async with trio.open_nursery() as clients:
             for number in range(CLIENTS):
                 clients.start_soon(kind(work, number, Random(f"{random.random()}")).run)
+            for host in full if witness else ():
+                clients.start_soon(write_plainly, host, work)
             await work.is_begun(round(operations * FAULTY_SHARE))
             faults.end()
             await all_well(simulation, hosts)
@@ -103,6 +108,15 @@ async def live(
     result.tried, result.done, result.faults = work.tried, work.done, faults.counts
     result.answers = work.answers
     return recorder.history()
+
+
+async def write_plainly(host: Host, work: Work) -> None:
+    """Keys that a witness covers and does not hold."""
+    while work.begun < work.limit:
+        await trio.sleep(0.3)
+        if host.is_up and host.is_ready:
+            with trio.move_on_after(1):
+                await host.ask(lambda ref: Put(ref, "default", b"%d" % work.begun, b"plain"))
 
 
 async def gather(simulation: Simulation, hosts: list[Host], policy: str) -> None:
@@ -127,14 +141,27 @@ async def all_well(simulation: Simulation, hosts: list[Host]) -> None:
 
 
 async def agreed(simulation: Simulation, hosts: list[Host]) -> None:
-    """Nothing in doubt, nothing locked, and the same values everywhere."""
+    """Nothing in doubt, nothing locked, and the same values everywhere. A witness has what voters have decided."""
+    full = [host for host in hosts if not host.is_witness]
 
     def hold() -> bool:
         voters = [host.runtime.core.parts.transactions.commit.voter for host in hosts]
         is_decided = all(len(voter.locks) == 0 and not any(voter.records.in_doubt()) for voter in voters)
-        return is_decided and len({host.digest for host in hosts}) == 1
+        is_witnessed = all(stamps(it, KEYSPACE) == stamps(full[0], KEYSPACE) for it in hosts if it.is_witness)
+        return is_decided and len({host.digest for host in full}) == 1 and is_witnessed
 
     await simulation.until(hold, "all to agree")
+    for host in set(hosts) - set(full):
+        assert not stamps(host, "default"), "a witness holds keys that no voters decide"
+        assert "primary.serves" not in host.log.getvalue(), "a witness was a primary"
+        assert not any("content.differs" in it.log.getvalue() for it in full), (
+            "somebody has covered what he lacks"
+        )
+
+
+def stamps(host: Host, keyspace: str) -> dict[bytes, int]:
+    parts = host.runtime.core.parts
+    return {it.key: it.hlc for it in parts.store.scan(parts.keyspaces.resolve_here(keyspace).id, b"", None)}
 
 
 def all_alive(hosts: list[Host]) -> bool:

@@ -170,7 +170,7 @@ class Host:
         self._simulation, self.name, self.ip, self._folder = simulation, name, ip, folder
         self.world = SimWorld(Random(simulation.random.random()), skew_ms)
         self.log = io.StringIO()
-        self.is_up = False
+        self.is_up = self.is_witness = False
         self.fails_sync = False
         """Whether the next sync of its disk fails."""
         self._stood_by: Held | None = None
@@ -303,6 +303,7 @@ class Host:
         listener = await open_listener(self.ip, PORT)
         keys = Ed25519Keys(folder.node_key(b""), folder.grant())
         setup = Setup(folder, keys, self.name, join_address(self.ip, PORT), listener)
+        setup.is_witness = self.is_witness
         setup.seeds = folder.seeds()
         setup.new_committer = self._committer
         return await serve(setup, self.world, log, self._stop, self._on_ready)

@@ -31,6 +31,22 @@ def test_a_keyspace_with_a_primary_is_linearizable() -> None:
     assert result.done[False] >= 0.8 * result.tried[False]
 
 
+@pytest.mark.parametrize(("seed", "led"), [(4, False), (0, True)])
+def test_two_machines_and_a_witness_are_linearizable(seed: int, led: bool) -> None:
+    """It holds only what voters decide, is never a primary, and nobody covers by its word what he lacks."""
+    result = play(seed, led=led, witness=True, operations=LESS)
+    assert result.wrong == ""
+    assert result.done[False] >= 0.8 * result.tried[False]
+
+
+@pytest.mark.parametrize(
+    ("mutant", "words"), [("witness-tells-all-heads", "covered"), ("witness-keeps-everything", "holds keys")]
+)
+def test_a_broken_witness_shows(mutant: str, words: str) -> None:
+    """One vouches for what it has dropped, one drops nothing."""
+    assert words in play(4, witness=True, operations=LESS, mutant=mutant).wrong
+
+
 def test_writes_that_share_a_transaction_are_linearizable() -> None:
     """All clients write one key, on all nodes, with faults and without."""
     result = play(0, crowd=True)

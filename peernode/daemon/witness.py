@@ -1,0 +1,22 @@
+"""Whether a node is a witness. Its folder is one or the other for good: a witness covers what it does not hold."""
+
+from __future__ import annotations
+
+from ..engine.folder import Folder
+from ..options import RunOptions
+from .last_words import StartError, blaming
+
+
+@blaming("witness")
+def is_witness(options: RunOptions, folder: Folder) -> bool:
+    """Raises StartError."""
+    if not (options.witness or folder.is_witness):
+        return False
+    if options.redis is not None or not options.votes:
+        raise StartError("a witness votes, and serves no keys", "leave out --redis and --no-voter", code=2)
+    if not (folder.is_enrolled or options.seeds or options.ticket):
+        raise StartError("a witness joins a cluster, and makes none", "give it --ticket or --seed", code=2)
+    if not folder.is_witness and folder.database.exists():
+        hint = "let that one leave, and start the witness with another --name or --data-dir"
+        raise StartError(f"{folder.path} is the folder of a full member", hint, code=2)
+    return True

@@ -1,0 +1,91 @@
+"""`run --witness`: two machines keep locks, transactions and a primary while one of them is down."""
+
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+import peernode
+from peernode.client import PeernodeError
+
+from ..waiting import wait_until
+from .daemons import cut
+from .primary import STOCK
+from .witness import BANK, PATIENCE_S, begin, play, until_all_works
+
+
+def voters(client, keyspace):
+    return sorted(it["name"] for it in client.keyspace(keyspace)["voters"])
+
+
+def test_each_of_the_three_may_die(daemons):
+    """Under load nothing is lost that was acknowledged."""
+    begin(daemons)
+    assert play(daemons, ("killed",))[1] == []
+
+
+def test_what_only_one_machine_and_the_witness_had_outlives_that_machine(daemons):
+    """The other one serves it, and does not take the plain keys that it lacks for its own: they come later."""
+    a, b, w = begin(daemons)
+    b.kill()
+    with a.connect() as one:
+        until_all_works(one)
+        one.put("plain", "only on a")
+        for keyspace in (BANK, STOCK):
+            one.put("k", "decided", keyspace=keyspace)
+    a.kill()
+    with b.start().connect() as two:
+        until_all_works(two)
+        for keyspace in (BANK, STOCK):
+            assert wait_until(lambda it=keyspace: two.get("k", keyspace=it)).value == b"decided"
+        assert two.get("plain") is None
+        a.start()
+        wait_until(lambda: two.get("plain") and two.sync_status()["in_sync"])
+    with closing(sqlite3.connect(w.folder / "store.sqlite")) as store:
+        assert tuple(
+            it in "".join(store.iterdump()) for it in (b"decided".hex().upper(), b"only on a".hex().upper())
+        ) == (True, False)
+
+
+def test_a_witness_votes_by_itself_serves_nothing_and_makes_way(daemons):
+    """It counts for no `acks`, watchers hear each write once, and its folder stays that of a witness."""
+    a, _, w = begin(daemons)
+    w.kill(), w.start()
+    daemons.meet()
+    with a.connect() as one, w.connect() as witness, one.watch(keyspace=BANK, changes_only=True) as changes:
+        assert [voters(one, it) for it in ("locks", BANK, STOCK)] == [["a", "b", "w"]] * 3
+        assert (
+            "bank, locks, stock: any 1 of a, b, w may fail"
+            in wait_until(lambda: (it := one.health())["healthy"] and it)["may_fail"]
+        )
+        assert "w is a witness" in daemons.command("members", "--node", "a").stderr
+        for number in range(20):
+            one.put(f"k{number}", "", keyspace=BANK)
+        wait_until(lambda: one.sync_status()["in_sync"])
+        one.put("last", "", keyspace=BANK)
+        assert [*(b"k%d" % it for it in range(20)), b"last"] == [changes.hear(5).key for _ in range(21)]
+        for refused, words in (
+            (lambda: witness.get("k"), "is a witness"),
+            (lambda: one.put("k", "v", acks=2), "linked"),
+            (lambda: one.primary(STOCK, "w"), "is a witness"),
+            (lambda: one.create_keyspace("x", "coordinated", voters=["w"]), "decide alone"),
+        ):
+            with pytest.raises(PeernodeError, match=words):
+                refused()
+        with peernode.Cluster([str(it.folder / "sock") for it in (w, a)]) as both:
+            assert all(both.get("last", keyspace=BANK) for _ in range(3))
+        daemons("c").start("--seed", a.address)
+        wait_until(
+            lambda: [voters(one, it) for it in ("locks", BANK, STOCK)] == [["a", "b", "c"]] * 3, PATIENCE_S
+        )
+    a.terminate()
+    for name, words in (("a", "folder of a full member"), ("new", "joins a cluster")):
+        refusal = daemons.command("run", "--witness", "--name", name)
+        assert (refusal.returncode, words in refusal.stderr) == (2, True)
+
+
+def test_with_a_witness_a_machine_whose_cable_is_pulled_is_called_dead(daemons):
+    """Of two alone it would be suspect for ever."""
+    a, b, w = begin(daemons)
+    cut(b, a, w), cut(a, b), cut(w, b)
+    wait_until(lambda: a.state_of("b") == "dead")
