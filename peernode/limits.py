@@ -277,3 +277,41 @@ DISK_ROOM_BYTES_LOW = 256 << 20
 
 IN_DOUBT_LONG_MS = 10_000
 """A transaction that is in doubt for longer is stuck: voters that reach each other finish one in a few seconds."""
+
+# Bridges
+
+KEPT_FILE_BYTES_MAX = 2 << 30
+"""A file of `sql keep`: every member stores all its pages, and a bridge reads all of them when it starts."""
+
+PAGES_COMMIT_BYTES_MAX = 160 * 1024
+"""Packed pages of one commit, but for the last one: with a page of 64 KiB they are still one value."""
+
+PAGES_COMMIT_KEYS_MAX = 400
+"""Keys of one such commit, but for those of its last chunk: a transaction takes 1000."""
+
+PAGE_LOG_BYTES_KEPT = 8 << 20
+"""The log of changed pages, or an eighth of the file. A copy that is further behind compares all pages."""
+
+PAGE_LOG_CHUNKS_KEPT = 10_000
+"""The same in entries: minutes of a busy file."""
+
+REIGNS_KEPT = 32
+"""Earlier writers that the head of a file names. A copy from before them is saved, as nobody knows what it is."""
+
+BRIDGE_BATCH_KEYS_MAX = 200
+"""Rows or files that are brought in step at a time: so long the application waits for the lock of its database."""
+
+BRIDGE_BATCH_BYTES_MAX = 512 * 1024
+"""Values of one request of a bridge, but for the last one."""
+
+ANCESTORS_KEPT = 8
+"""Earlier versions that a version of a row or a file names. One that comes again from further back is a conflict."""
+
+BRIDGED_BYTES_MAX = 232 * 1024
+"""A file or a row: with its name and its ancestors it is one value, of which versions are kept."""
+
+REPORTED_NAMES_MAX = 100
+"""Files or rows that a bridge names in each list of its report, which is one value. The others are counted."""
+
+FOLDER_PATHS_MAX = 100_000
+"""Files and folders of `files`: what is known of each is in memory, and they are looked through within a second."""

@@ -9,10 +9,10 @@ from shlex import quote
 
 import click
 
+from ..bridges.children import run_for
 from ..client.answers import Event, Reply
 from ..client.errors import NotFound, PeernodeError
 from ..jsonable import as_json, jsonable
-from .children import run_for
 from .common import Context, client_command
 from .keys import content_of, encoded
 from .output import one_line, printable

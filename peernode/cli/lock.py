@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import math
-import os
 import subprocess
 import time
 
 import click
 
 from .. import registry
+from ..bridges.children import GRACE_S, Forwarding, Offspring, guarded, shell_code
 from ..client import Client, Conflict, Lease, NoDaemon, PeernodeError
 from ..client.lock import retry_s
-from .children import GRACE_S, Forwarding, Offspring, guarded, shell_code
 from .common import Context, Duration, client_command
 from .register import register
 
@@ -88,7 +87,7 @@ def run(node: Client, lease: Lease, command: list[str], timeout_s: float) -> int
     offspring = Offspring()
     with Forwarding() as signals, guarded(offspring) as guard:
         child = offspring.start(command, fence)
-        os.write(guard, str(child.pid).encode())
+        guard.tell()
         signals.forward_to(child)
         while True:
             try:

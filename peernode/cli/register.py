@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import time
 
 import click
 
-from .children import GRACE_S, Forwarding, Offspring, guarded, shell_code
+from ..bridges.children import GRACE_S, Forwarding, Offspring, guarded, shell_code
 from .common import Context, Duration, client_command
 from .input.typed import encoded
 from .keys import KEYSPACE
@@ -48,7 +47,7 @@ def register(
                 pass
         with Forwarding() as signals:
             child = offspring.start(command, {})
-            os.write(guard, str(child.pid).encode())
+            guard.tell()
             signals.forward_to(child)
             code = child.wait()
             offspring.pid = None  # another process may have it now

@@ -35,13 +35,13 @@ GROUPS: dict[str, dict[str, tuple[str, str]]] = {
         "cache": ("cache", "this node's local TTL cache; invalidate reaches all nodes"),
         "txn": ("txn", "several coordinated keys at once, all or nothing; list, show"),
         "lock register": ("lock", "hold a lock, or keep a key, while a command runs"),
+        "files sql": ("files sql", "a folder, a SQLite file or tables on all machines"),
     },
     "cluster": {
         "invite ticket": ("ticket", "the command that lets a machine join; list, revoke"),
         "join leave forget revoke": ("members", "dial members; say goodbye; drop; expel"),
         "members tags": ("members", "who is there, in which state; watch; this node's tags"),
-        "tunnel": ("tunnel", "a local socket that leads to a cluster elsewhere"),
-        "cluster": ("cluster", "several nodes on this machine, to be broken: up, kill, cut"),
+        "cluster tunnel": ("cluster tunnel", "local nodes to be broken; a way to remote ones"),
     },
     "messages": {
         "publish subscribe request reply": ("events", "events by topic; ask all who answer"),

@@ -12,10 +12,11 @@ import click
 from click.core import ParameterSource
 
 from .. import registry
+from ..bridges.sync import records
 from .common import JSON, OUTPUT, Inheriting
 from .output import Output
 
-STAYING = ("run", "watch", "register", "lock", "subscribe", "reply", "tunnel")
+STAYING = ("run", "watch", "register", "lock", "subscribe", "reply", "tunnel", "files", "sql")
 """The commands that go on until they are ended."""
 PLAIN = re.compile(r"[\w@+=:,./-]+", re.ASCII)
 
@@ -70,7 +71,8 @@ def service(context: click.Context, words: tuple[str, ...], output: str | None) 
     \b
     peernode service >/etc/systemd/system/peernode.service
     peernode service run --config /etc/peernode.toml
-    peernode service watch sites/ -- systemctl reload nginx
+    peernode service files /etc/nginx/sites -- systemctl reload nginx
+    peernode service sql keep app.db -- ./serve
     """
     words = words or ("run",)
     check(context, words)
@@ -100,7 +102,17 @@ def check(context: click.Context, words: tuple[str, ...]) -> None:
         raise click.UsageError(
             f"{words[0]!r} is none of the commands that stay: {', '.join(STAYING)}", context
         )
-    with command.make_context(words[0], list(words[1:]), root) as parsed:
+    name, *rest = words
+    if isinstance(command, click.Group):
+        inner = rest.pop(0) if rest and (name == "sql" or rest[0] in command.commands) else "keep"
+        if inner not in ("keep", "sync"):
+            raise click.UsageError(f"`{name} {inner}` does not stay", context)
+        command = command.commands[inner]
+        if any(records.URL.match(word) and records.PASSWORD.search(word) for word in rest):
+            raise click.UsageError(
+                "all users can read a unit, and so this password: put it into ~/.pgpass", context
+            )
+    with command.make_context(name, rest, root) as parsed:
         if parsed.get_parameter_source("ticket") is ParameterSource.COMMANDLINE:
             way = (
                 "put it into the file of --config"

@@ -8,9 +8,9 @@ from typing import Any
 
 import click
 
+from ..bridges.children import run_for
 from ..client import Change, Changes
 from ..jsonable import as_json
-from .children import run_for
 from .common import Command, Context, Duration, client_command
 from .completion import KEYS
 from .input import typed

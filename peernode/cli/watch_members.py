@@ -6,7 +6,7 @@ from typing import Any
 
 import click
 
-from .children import run_for
+from ..bridges.children import run_for
 from .common import Context, client_command
 from .output import iso, one_line
 

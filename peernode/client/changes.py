@@ -24,6 +24,11 @@ class Changes(Feed[Change]):
         """Whether all was returned that was there already, so that what comes next is new."""
         return not (self._taken or self._heard.has_more)
 
+    @property
+    def token(self) -> str | None:
+        """Before the first change was heard: where it has begun, as `resume` for a later watch."""
+        return self._heard.token
+
     def __iter__(self) -> Iterator[Change]:
         while True:
             if (change := self.hear()) is not None:

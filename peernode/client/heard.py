@@ -100,28 +100,28 @@ class HeardChanges:
 
     def __init__(self, prefix: Bytes, keyspace: str | None, token: str | None, changes_only: bool) -> None:
         self._prefix, self._keyspace, self._changes_only = prefix, keyspace, changes_only
-        self._token = token
+        self.token = token
         self.has_more = True
         """Whether something was there already that has still to come."""
 
     def request(self) -> Request[dict[str, Any]]:
-        return methods.watch(self._prefix, self._keyspace, self._token, self._changes_only)
+        return methods.watch(self._prefix, self._keyspace, self.token, self._changes_only)
 
     def begin(self, answer: dict[str, Any]) -> None:
-        self._token, self.has_more = answer["token"], answer["more"]
+        self.token, self.has_more = answer["token"], answer["more"]
 
     def take(self, notice: Notice) -> list[Change]:
         """The changes in a notification. The last one has its token, those before it go on before all of them."""
-        told, before = notice.params, self._token or ""
+        told, before = notice.params, self.token or ""
         if notice.method != "watch":
-            self._token, self.has_more = told.get("token", before), True  # the first release tells none here
-            return [Change("resync", b"", None, None, self._token)]
+            self.token, self.has_more = told.get("token", before), True  # the first release tells none here
+            return [Change("resync", b"", None, None, self.token)]
         midway = told.get("midway", before)  # the first releases tell none
         changes = [
             Change(it["type"], it["key"], it.get("value"), it["version"], midway) for it in told["events"]
         ]
         changes[-1:] = [it._replace(token=told["token"]) for it in changes[-1:]]
-        self._token, self.has_more = told["token"], told["more"]
+        self.token, self.has_more = told["token"], told["more"]
         return changes
 
 

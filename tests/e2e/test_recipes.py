@@ -81,7 +81,7 @@ def test_code_on_the_page_is_that_of_the_recipe(name: str) -> None:
     programs = [code_of(file.read_text().splitlines()) for file in (RECIPES / name).glob("*.py")]
     shown = [code_of(b.lines) for b in blocks_of(f"docs/recipes/{name}/README.md") if b.language == "python"]
 
-    assert shown
+    assert shown or len(programs) == 1, "only a recipe that is all command lines shows no code"
     assert [code for code in shown if not any(code in program for program in programs)] == []
 
 

@@ -89,6 +89,14 @@ WAYS: dict[str, Ways] = {
     "txn show": Ways("{txid}", "{other_txid}", "nonsense"),
     "lock": Ways("{word} -- true", None, "{held} --wait 0s -- true"),
     "register": Ways("{word} up -- true", None, "{word} -- nosuch"),
+    "files keep": Ways(None, None, "{word} -- nosuch"),
+    "files status": Ways("", None, BAD_DURATION),
+    "sql keep": Ways(None, None, "{word} -- nosuch"),
+    "sql sync": Ways(None, None, "{database} --table nosuch"),
+    "sql status": Ways("", "{database}", "{file}"),
+    "sql conflicts": Ways(None, "{database}", "{file}", *ALONE),
+    "sql resolve": Ways(None, "{database} 00 --take kept", "{file} 00 --take kept"),
+    "sql unsync": Ways(None, "{database}", "{file}", *ALONE),
     "invite": Ways("", None, "--uses 0"),
     "join": Ways("127.0.0.1:1", None, ""),
     "members": Ways("", None, "--state daed"),
@@ -192,6 +200,11 @@ class Things(Mapping[str, str]):
 
     def new_file(self) -> str:
         return str(self._folder / f"{self.word()}.jsonl")
+
+    def database(self) -> str:
+        """An empty file is one."""
+        (file := Path(self.new_file())).touch()
+        return str(file)
 
     def file(self) -> str:
         file = Path(self.new_file())

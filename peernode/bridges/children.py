@@ -1,4 +1,4 @@
-"""Runs the CMD behind `--`, and ends all of it together with its watcher or its lock.
+"""Runs the CMD behind `--`, and ends all of it together with its watcher, its lock or its bridge.
 
 What a command has started is known by its parents, and by a mark in its environment, which is inherited, also by what
 detaches itself. Only what does that and clears its environment, too, escapes. It takes the /proc of Linux; elsewhere
@@ -7,8 +7,13 @@ the command alone is ended.
 
 from __future__ import annotations
 
+import math
 import os
+import select
+import shutil
 import signal
+import socket
+import struct
 import subprocess
 import time
 from collections.abc import Iterator, Mapping
@@ -20,9 +25,13 @@ from typing import Any
 import click
 
 from ..client import PeernodeError
+from ..clocks import boot_time_s
 
 GRACE_S = 5.0
 """How long a command may take to end after SIGTERM, before it is killed."""
+LAST_GRACE_S = 0.25
+"""The same at the end of a lease."""
+ORDER = struct.Struct("qd")
 LOOK_AGAIN_S = 0.02
 PROCESSES = Path("/proc")
 MARKS_VARIABLE = "PEERNODE_MARKS"
@@ -71,6 +80,13 @@ class Offspring:
                 return
             told |= pids
             time.sleep(LOOK_AGAIN_S)
+
+
+def check_command(command: list[str]) -> None:
+    """Raises PeernodeError now for a command that is to run later, and cannot."""
+    if command and shutil.which(command[0]) is None:
+        hint = f"{click.get_current_context().command_path} ... -- CMD"
+        raise PeernodeError(f"cannot run {command[0]}: there is no such program", code="invalid", hint=hint)
 
 
 def running(mark: str, first: int | None) -> set[int]:
@@ -141,40 +157,61 @@ def ending_first(offspring: Offspring) -> Iterator[list[int]]:
 # For a lock, and a registration
 
 
-@contextmanager
-def guarded(offspring: Offspring) -> Iterator[int]:
-    """During the block another process ends `offspring` at once should this one be killed, which it cannot notice.
+class Guard:
+    """Another process, which ends a command when this one cannot: it was killed, or it stands still."""
 
-    Yields the file descriptor to which the id of the command's process is to be written.
-    """
-    reader, writer = os.pipe()
+    def __init__(self, line: socket.socket, offspring: Offspring) -> None:
+        self._line, self._offspring = line, offspring
+
+    def tell(self, until_s: float = math.inf) -> None:
+        """Tell it which process the command is, and that this has to be gone at `until_s`, by `boot_time_s`."""
+        with suppress(OSError):  # it has struck
+            self._line.send(ORDER.pack(self._offspring.pid or 0, until_s), socket.MSG_DONTWAIT)
+
+    @property
+    def has_struck(self) -> bool:
+        return bool(select.select([self._line], [], [], 0)[0])
+
+
+@contextmanager
+def guarded(offspring: Offspring) -> Iterator[Guard]:
+    """During the block `offspring` has a guard. This forks, so it comes before there is a thread."""
+    here, there = socket.socketpair()
     guard = os.fork()
     if guard == 0:
         try:
-            os.close(writer)
-            stand_guard(reader, offspring)
+            here.close()
+            stand_guard(there, offspring)
         finally:
             os._exit(0)
-    os.close(reader)
+    there.close()
     try:
-        yield writer
+        yield Guard(here, offspring)
     finally:
         os.kill(guard, signal.SIGKILL)
         os.waitpid(guard, 0)
-        os.close(writer)
+        here.close()
 
 
-def stand_guard(reader: int, offspring: Offspring) -> None:
-    """Wait until nobody has the other end of this pipe any more, which no command inherits."""
+def stand_guard(line: socket.socket, offspring: Offspring) -> None:
+    """Wait until its time is over, or nobody has the other end of the line any more, which no command inherits."""
     os.setsid()  # what ends the others of a terminal must not end this one
     for ending in ENDING_SIGNALS:
         signal.signal(ending, signal.SIG_IGN)
     nowhere = os.open(os.devnull, os.O_RDWR)
     for standard in range(3):
         os.dup2(nowhere, standard)
-    while told := os.read(reader, 20):
-        offspring.pid = int(told)
-    offspring.end(0)
+    until_s = math.inf
+    while True:
+        left_s = until_s - LAST_GRACE_S - boot_time_s()
+        if select.select([line], [], [], None if left_s == math.inf else max(0, left_s))[0]:
+            if not (order := line.recv(ORDER.size, socket.MSG_WAITALL)):
+                return offspring.end(0)
+            pid, until_s = ORDER.unpack(order)
+            offspring.pid = pid or None
+        else:
+            line.shutdown(socket.SHUT_WR)
+            return offspring.end(LAST_GRACE_S)
 
 
 class Forwarding:

@@ -1,0 +1,115 @@
+"""Django's own administration on three machines. The one that serves dies while somebody works there."""
+
+import shutil
+import socket
+import sqlite3
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack, closing, suppress
+from http.client import HTTPException
+from http.cookiejar import CookieJar
+from importlib.util import find_spec
+from itertools import count
+from pathlib import Path
+from urllib.parse import urlencode
+from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
+
+from stage import PEERNODE, check, command, nodes, program, until
+
+if find_spec("django") is None:
+    sys.exit("this needs Django: .venv/bin/pip install django")
+
+USER = (
+    "from django.contrib.auth.models import User; User.objects.create_superuser('admin', password='secret')"
+)
+cookies = CookieJar()
+browser = build_opener(ProxyHandler({}), HTTPCookieProcessor(cookies))
+
+
+def free_port() -> int:
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        return server.getsockname()[1]
+
+
+ports = {name: free_port() for name in ("n1", "n2", "n3")}
+
+
+def send(path: str, **form: str) -> str:
+    """Fill in a form where the site is served, as a proxy would find it. Returns that machine; empty: none."""
+    for name, port in ports.items():
+        url = f"http://127.0.0.1:{port}/admin/{path}"
+        with suppress(OSError, HTTPException):
+            browser.open(url, timeout=10).close()
+            token = next(it.value for it in cookies if it.name == "csrftoken")
+            with browser.open(url, urlencode({**form, "csrfmiddlewaretoken": token}).encode(), 10) as page:
+                return name if "login" not in page.url and page.url != url else ""
+    return ""
+
+
+def groups(file: Path) -> set[str]:
+    with (
+        suppress(sqlite3.OperationalError),
+        closing(sqlite3.connect(f"file:{file}?mode=ro", uri=True)) as database,
+    ):
+        return {name for (name,) in database.execute("SELECT name FROM auth_group")}
+    return set()
+
+
+with nodes(3) as home, ExitStack() as machines:
+    (home / "n1").mkdir()
+    subprocess.run([sys.executable, "-m", "django", "startproject", "shop", home / "n1"], check=True)
+    for name in ("n2", "n3"):
+        shutil.copytree(home / "n1", home / name)
+    for words in (("migrate", "-v0"), ("shell", "-v0", "-c", USER)):
+        subprocess.run([sys.executable, home / "n1/manage.py", *words], check=True)
+    files = {name: home / name / "db.sqlite3" for name in ports}
+
+    def start(name: str):
+        serve = (sys.executable, home / name / "manage.py", "runserver", "--noreload", ports[name])
+        return machines.enter_context(
+            program(PEERNODE, "sql", "keep", files[name], "--", *serve, PEERNODE_NODE=name)
+        )
+
+    n1 = start("n1")
+    n1.line("n1 writes")
+    for other in [start("n2"), start("n3")]:
+        other.line("copy of n1")
+    until(lambda: send("login/?next=/admin/", username="admin", password="secret"), "the site is served")
+    print("n1 serves the site. Somebody logs in, and adds one group after the other.")
+
+    confirmed: dict[str, str] = {}
+    is_over = threading.Event()
+
+    def work() -> None:
+        for number in count():
+            if server := send("auth/group/add/", name=f"group {number}"):
+                confirmed[f"group {number}"] = server
+            if is_over.wait(0 if server else 0.05):
+                return
+
+    worker = threading.Thread(target=work, daemon=True)
+    worker.start()
+    until(lambda: len(confirmed) >= 10, "groups are added")
+    n1.kill()
+    died_s = time.monotonic()
+    command("cluster", "kill", "n1")
+    (successor,) = until(lambda: {*confirmed.copy().values()} - {"n1"}, "another machine serves")
+    took_s = time.monotonic() - died_s
+    print(
+        f"n1 dies under that load (kill -9), and {successor} serves after {took_s:.1f} s, with the same login."
+    )
+
+    command("cluster", "restart", "n1")
+    start("n1").line(f"copy of {successor}")
+    is_over.set()
+    worker.join()
+    until(lambda: groups(files["n1"]) == groups(files["n2"]) == groups(files["n3"]), "all three are equal")
+    missing = confirmed.keys() - groups(files["n1"])
+    saved = {group for file in (home / "n1").glob("*.lost-*") for group in groups(file)}
+    check(missing <= saved, "each group that was confirmed is in the file, or in a saved one")
+    print(
+        f"n1 is back, as a copy. Of {len(confirmed)} groups that were confirmed "
+        f"{len(confirmed) - len(missing)} are on all three, and {len(missing)} in a saved file."
+    )

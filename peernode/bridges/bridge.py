@@ -1,0 +1,167 @@
+"""What every bridge does beside its work: it outlasts its daemon, ends on a signal, and reports how it is.
+
+Reports are keys of the keyspace `bridges` that live as long as their bridge: so any node knows all of them.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import math
+import signal
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from hashlib import blake2b
+from pathlib import Path
+from queue import Empty, SimpleQueue
+from typing import Any
+
+from ..client import Client, PeernodeError
+from .children import ENDING_SIGNALS
+
+REPORTS = "bridges"
+REPORT_S = 0.25
+"""The least time between two reports."""
+REPORT_AGAIN_S = 2.0
+"""How soon a report is back that has ended with its connection."""
+AGAIN_S = 0.2
+"""The pause after a trouble."""
+PASSING = (
+    "no_daemon",
+    "timeout",
+    "unknown_outcome",
+    "unavailable",
+    "overloaded",
+    "storage_full",
+    "clock_skew",
+)
+"""Errors that end without anything being changed about the bridge."""
+
+
+class Bridge:
+    """One running bridge of a `kind`, between a `place` on this machine and a `keyspace`."""
+
+    def __init__(
+        self, node: Client, kind: str, place: str, keyspace: str, say: Callable[[str], None]
+    ) -> None:
+        self.node, self.place, self.keyspace, self.say = node, place, keyspace, say
+        self._signal: int | None = None
+        self._bell = SimpleQueue[None]()  # its `put` may be called by a signal
+        self._state = ""
+        self._reported, self._reported_s = b"", -math.inf
+        self.is_report_late = False
+        status = None
+        while status is None:
+            with self.bearing():
+                status = node.status()
+        self.name, self.cluster_id = status["name"], status["cluster_id"]
+        self.id = blake2b(
+            ascii((self.cluster_id, self.name, keyspace, place)).encode(), digest_size=8
+        ).hexdigest()
+        self._kind, self._key = kind, f"{kind}/{self.name}/{self.id}"
+        for number in ENDING_SIGNALS:
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                signal.signal(number, self._stop)
+
+    @property
+    def is_stopped(self) -> bool:
+        return self._signal is not None
+
+    @property
+    def exit_code(self) -> int:
+        return 130 if self._signal == signal.SIGINT else 0
+
+    def ring(self) -> None:
+        """End a `wait`. Other threads may call this."""
+        if self._bell.empty():
+            self._bell.put(None)
+
+    def wait(self, for_s: float) -> None:
+        with suppress(Empty):
+            self._bell.get(timeout=max(0.0, for_s))
+
+    def tell(self, state: str) -> None:
+        """Say how things stand, unless that was said last."""
+        if state != self._state:
+            self._state = state
+            self.say(state)
+
+    @contextmanager
+    def bearing(self, *troubles: type[Exception]) -> Iterator[None]:
+        """End the block with a message and a pause if the cluster has a trouble that passes, or on one of these."""
+        try:
+            yield
+        except PeernodeError as error:
+            if not (error.retryable or error.code in PASSING) or "witness" in error.details:
+                raise
+            self.tell(f"waiting: {error.message}")
+            time.sleep(AGAIN_S)
+        except troubles as error:
+            self.tell(f"waiting: {str(error).strip().splitlines()[0]}")
+            time.sleep(AGAIN_S)
+
+    def has_keyspace(self, policy: str) -> bool:
+        """Whether the keyspace was created. Raises PeernodeError if it is none for this bridge."""
+        found = self.node.keyspace(self.keyspace)
+        is_used = found["defined"] or next(self.node.scan(keyspace=self.keyspace, page=1), None) is not None
+        if is_used and found["policy"] != policy:
+            text = f"the keyspace {self.keyspace!r} is {found['policy']}, and this needs one that is {policy}"
+            raise refusal(text, "name a new one with --keyspace: it is created")
+        return found["defined"]
+
+    def beside(self) -> list[str]:
+        """The other places of this node that are kept in the same keyspace."""
+        while not self.is_stopped:
+            with self.bearing():
+                found = reports(self.node, self._kind)
+                own = (it for it in found if (it["node"], it["keyspace"]) == (self.name, self.keyspace))
+                return [it["place"] for it in own if it["place"] != self.place]
+        return []
+
+    def report(self, fields: Callable[[], dict[str, Any]]) -> None:
+        """Let all nodes know these fields. It is called in each round, and decides how often that is worth it."""
+        since_s = time.monotonic() - self._reported_s
+        self.is_report_late = since_s < REPORT_S
+        if self.is_report_late:
+            return
+        value = json.dumps(
+            {"node": self.name, "place": self.place, "keyspace": self.keyspace, **fields()}
+        ).encode()
+        if value == self._reported and since_s < REPORT_AGAIN_S:
+            return
+        self._reported_s = time.monotonic()
+        if value != self._reported or self.node.get(self._key, keyspace=REPORTS) is None:
+            self.node.call("kv.put", key=self._key, value=value, keyspace=REPORTS, **{"while": "connection"})
+            self._reported = value
+
+    def _stop(self, number: int, _: object) -> None:
+        self._signal = number
+        self.ring()
+
+
+def reports(node: Client, kind: str) -> list[dict[str, Any]]:
+    """What the bridges of this kind say that run now, by keyspace and node."""
+    found: list[dict[str, Any]] = []
+    for item in node.scan(f"{kind}/", keyspace=REPORTS):
+        with suppress(ValueError):  # anybody may write there
+            if isinstance(report := json.loads(item.value), dict) and {"node", "place", "keyspace"} <= set(
+                report
+            ):
+                found.append(report)
+    return sorted(found, key=lambda it: (it["keyspace"], it["node"], it["place"]))
+
+
+@contextmanager
+def alone(lock: Path, what: str) -> Iterator[None]:
+    """Hold a lock on this file, as the only bridge of `what`. A fork does not inherit it: see fcntl(2)."""
+    with lock.open("a") as file:
+        try:
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except (BlockingIOError, PermissionError):
+            raise refusal(f"another peernode looks after {what} already", "end that one first") from None
+        yield
+
+
+def refusal(text: str, hint: str) -> PeernodeError:
+    return PeernodeError(text, code="invalid", hint=hint)

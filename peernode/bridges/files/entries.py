@@ -1,0 +1,135 @@
+"""What becomes of a path: what is sent of it, and which of several versions stands. Nothing here touches a disk.
+
+Paths are bytes, relative to the folder, with `/` between their parts.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from hashlib import blake2b
+from itertools import count
+from typing import Any, NamedTuple
+
+from ...client.bulk import KEY_BYTES_MAX
+from ..versions import Stored, Version, past_of
+
+GONE, FILE, LINK, FOLDER = "", "file", "link", "folder"
+NAME_BYTES_MAX = 255
+PATH_BYTES_MAX = KEY_BYTES_MAX - 200
+"""So the names of its conflicts are keys, too."""
+CONFLICT = re.compile(rb"(\.conflict-[^./]+)+$")
+
+Stamp = tuple[int, ...]
+"""What changes in the inode when a path does; empty where there is none."""
+
+
+class Body(NamedTuple):
+    """What is at a path. The `content` of a link is where it leads."""
+
+    kind: str = GONE
+    content: bytes = b""
+    mode: int = 0
+    user: str = ""
+    group: str = ""
+    modified_ns: int = 0
+
+    @property
+    def look(self) -> Body:
+        """The same in short, and without what is no change."""
+        return self._replace(
+            content=self.content and blake2b(self.content, digest_size=16).digest(), modified_ns=0
+        )
+
+    def holds_the_same(self, other: Body) -> bool:
+        return (self.kind, self.content) == (other.kind, other.content)
+
+
+class Known(NamedTuple):
+    """The version that the folder shows, with a `look` as its body, and how that looks `here`: owners may differ.
+
+    `going` and `coming` are versions that were about to be sent or written, in case the bridge has ended just then.
+    `is_doubted`: the folder was empty or exchanged since, so a difference is nobody's change.
+    """
+
+    version: Version | None = None
+    context: str = ""
+    here: Body = Body()
+    stamp: Stamp | None = ()
+    going: Version | None = None
+    coming: Version | None = None
+    is_doubted: bool = False
+
+    @property
+    def seen(self) -> tuple[bytes, ...]:
+        return (self.version.change, *self.version.past) if self.version else ()
+
+    def changed_to(self, found: Body) -> Body:
+        """What is to be sent. Mode and owner stay as they came, unless somebody has changed them here."""
+        if self.version is None or found.kind != self.here.kind:
+            return found
+        came, here = body_of(self.version), self.here
+        return found._replace(
+            mode=came.mode if found.mode == here.mode else found.mode,
+            user=came.user if found.user == here.user else found.user,
+            group=came.group if found.group == here.group else found.group,
+        )
+
+    def recovered(self, look: Body, stored: Stored) -> Known:
+        """What is known, now that the path has this `look`: has a version gone or come after all?"""
+        going, coming = self.going, self.coming
+        if going and going.change in stored.changes:
+            return Known(going, self.context, body_of(going), None)
+        if coming and body_of(coming).holds_the_same(look) and not self.here.holds_the_same(look):
+            return Known(coming._replace(body=look), self.context, look, None)
+        if self.is_doubted and look != self.here:
+            return Known()
+        return self._replace(going=None, coming=None, is_doubted=False)
+
+
+def body_of(version: Version) -> Body:
+    return Body(*version.body)
+
+
+def in_short(version: Version) -> Version:
+    return version._replace(body=body_of(version).look)
+
+
+def is_body(body: Any) -> bool:
+    match body:
+        case (str(kind), bytes(), int(mode), str(), str(), int(modified_ns)):
+            return kind in (GONE, FILE, LINK, FOLDER) and 0 <= mode <= 0o777 and abs(modified_ns) < 1 << 63
+    return False
+
+
+def decide(stored: Stored) -> tuple[Version, list[Version]]:
+    """The version that stands, and those that are to lie beside it. An edit beats a delete, a folder a file."""
+
+    def rank(version: Version) -> tuple[object, ...]:
+        kind = body_of(version).kind
+        return kind != GONE, kind == FOLDER, version.at_ms, version.change, version.past
+
+    winner, *others = sorted(stored.standing, key=rank, reverse=True)
+    kept = {body_of(it)[:2]: it for it in (*others, winner) if body_of(it).kind in (FILE, LINK)}
+    past = past_of(sorted(it.change for it in stored.versions if it.change != winner.change), winner.past)
+    return winner._replace(past=past), [it for it in kept.values() if it is not winner]
+
+
+def conflict_paths(path: bytes, node: str) -> Iterator[bytes]:
+    """`NAME.conflict-NODE`, and the names for further ones."""
+    folder, slash, name = path.rpartition(b"/")
+    machine = re.sub(r"[^\w-]", "_", node)[:30].encode()
+    for number in count(1):
+        ending = b".conflict-%b%b" % (machine, b"-%d" % number if number > 1 else b"")
+        yield folder + slash + name[: NAME_BYTES_MAX - len(ending)] + ending
+
+
+def is_inside(path: bytes) -> bool:
+    return b"\0" not in path and not {b"", b".", b".."}.intersection(path.split(b"/"))
+
+
+def leads_out(path: bytes, target: bytes) -> bool:
+    """Whether a link may. `..` counts only at its start: behind another link nobody knows where that is."""
+    parts = [it for it in target.split(b"/") if it not in (b"", b".")]
+    up = parts.count(b"..")
+    return target[:1] in (b"", b"/") or b"\0" in target or up > path.count(b"/") or b".." in parts[up:]

@@ -1,0 +1,173 @@
+"""Brings paths that keep still in step with the store, a batch at a time. It may be broken off anywhere.
+
+What has changed here goes out with the context of what the folder has shown, so it replaces that and nothing else.
+What has not is made as the store has it. Where versions have met, whoever sees that first puts the losers beside the
+winner, in the store: all come to the same names.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import time
+from collections.abc import Callable
+
+from ..ledger import Ledger, Put
+from ..versions import ID_BYTES, Stored, Version, past_of
+from .entries import FILE, FOLDER, GONE, Body, Known, Stamp, body_of, conflict_paths, decide, in_short
+from .folder import NO_WAY, Folder
+from .memory import Memory
+
+BEFORE_MS = 0
+"""The time of a file that was here before the cluster's was known. It gives way to that."""
+NO_ROOM = {errno.ENOTEMPTY: "it was removed elsewhere, and is not empty here"}
+NO_ROOM |= dict.fromkeys(NO_WAY, "its folder is not here")
+
+
+class Batch:
+    """What is to be done, and what is known before and after that."""
+
+    def __init__(self) -> None:
+        self.puts: list[Put] = []
+        self.writes: dict[bytes, tuple[Version, str]] = {}
+        self.before: dict[bytes, Known] = {}
+        self.sent: dict[bytes, Known] = {}
+
+
+class Merging:
+    """`held` says why a path is not in step. `below` lists the keys that begin so."""
+
+    def __init__(
+        self, folder: Folder, memory: Memory, ledger: Ledger, node: str, below: Callable[[bytes], list[bytes]]
+    ) -> None:
+        self._folder, self._memory, self._ledger, self._node, self._below = (
+            folder,
+            memory,
+            ledger,
+            node,
+            below,
+        )
+        self.held: dict[bytes, str] = {}
+
+    def bring(
+        self,
+        stamps: dict[bytes, Stamp],
+        is_ignored: Callable[[bytes, bool], bool],
+        before_writing: Callable[[], None],
+    ) -> None:
+        """Bring these paths in step, if they still have these stamps."""
+        batch, were_held = Batch(), stamps.keys() & self.held.keys()
+        for path, stored in self._ledger.read(stamps).items():
+            self.held.pop(path, None)
+            kind = body_of(decide(stored)[0]).kind if stored.versions else GONE
+            if not stamps[path] and is_ignored(path, kind == FOLDER):
+                continue
+            try:
+                found = self._folder.read(path)
+                if self._folder.stamp(path) == stamps[path]:
+                    self._plan(batch, path, found, stamps[path], stored)
+            except OSError as error:
+                self.held[path] = error.strerror or str(error)
+        self._memory.know(batch.before.items())
+        contexts = self._ledger.write(batch.puts)
+        self._memory.know(
+            (path, it._replace(context=contexts[path])) for path, it in batch.sent.items() if path in contexts
+        )
+        self.held |= {
+            it.key: "too many of its versions have met" for it in batch.puts if it.key not in contexts
+        }
+        if batch.writes:
+            before_writing()
+            self._write(batch.writes, were_held)
+
+    def _plan(self, batch: Batch, path: bytes, found: Body, stamp: Stamp, stored: Stored) -> None:
+        look = found.look
+        known = self._memory.of(path).recovered(look, stored)
+        winner, losers = decide(stored) if stored.versions else (None, [])
+        version, context = None, known.context
+        if look != known.here:
+            if winner and body_of(winner).holds_the_same(found) and not known.here.holds_the_same(look):
+                known = Known(
+                    in_short(winner._replace(body=found)), "", look
+                )  # it was made alike in two places
+            else:
+                version = self._change(known, found, is_late=known.version is None and winner is not None)
+        elif known.version and stored.is_before(known.version.past):
+            version, context = known.version._replace(body=known.changed_to(found)), stored.context
+        known = batch.before[path] = known._replace(stamp=stamp)
+        if version is not None:
+            batch.before[path] = known._replace(stamp=None, going=version._replace(body=look))
+            batch.sent[path] = Known(in_short(version), "", look, stamp)
+            batch.puts.append(Put(path, version, context))
+        elif winner and len(stored.versions) > 1:
+            batch.puts += [*self._beside(path, losers, batch), Put(path, winner, stored.context)]
+        elif winner and known.version and body_of(winner).look == body_of(known.version):
+            batch.before[path] = known._replace(version=in_short(winner), context=stored.context)
+        elif winner and body_of(winner).kind == GONE == found.kind:
+            batch.before[path] = Known(in_short(winner), stored.context)
+        elif winner:
+            batch.before[path] = known._replace(stamp=None, coming=in_short(winner))
+            batch.writes[path] = winner, stored.context
+
+    def _change(self, known: Known, found: Body, *, is_late: bool = False) -> Version:
+        at_ms = (
+            BEFORE_MS
+            if is_late
+            else found.modified_ns // 10**6
+            if found.kind == FILE
+            else round(time.time() * 1000)
+        )
+        return Version(os.urandom(ID_BYTES), past_of(known.seen), at_ms, self._node, known.changed_to(found))
+
+    def _beside(self, path: bytes, losers: list[Version], batch: Batch) -> list[Put]:
+        """Each gets the first name that is free, unless another node has given it one."""
+        puts: list[Put] = []
+        for loser in losers:
+            for name in conflict_paths(path, loser.node):
+                stored = self._ledger.read([name])[name]
+                if loser.change in stored.changes:
+                    break
+                is_planned = any(it.key == name for it in (*puts, *batch.puts))
+                if not is_planned and all(body_of(it).kind == GONE for it in stored.versions):
+                    past = past_of(sorted(it.change for it in stored.versions))
+                    puts.append(Put(name, loser._replace(past=past), stored.context))
+                    break
+        return puts
+
+    def _write(self, writes: dict[bytes, tuple[Version, str]], were_held: set[bytes]) -> None:
+        done: dict[bytes, Known] = {}
+        for path in in_order({path: body_of(version).kind == GONE for path, (version, _) in writes.items()}):
+            version, context = writes[path]
+            try:
+                look = self._folder.write(path, body_of(version), self._memory.of(path).here)
+                done[path] = Known(in_short(version), context, look, None)
+            except OSError as error:
+                self.held[path] = NO_ROOM.get(error.errno or 0) or error.strerror or str(error)
+                if error.errno in NO_ROOM and path in were_held:  # at first more may be on its way
+                    self._make_room(path, error)
+        self._folder.sync()
+        self._memory.know(done.items())
+
+    def _make_room(self, path: bytes, error: OSError) -> None:
+        """A folder that one node has removed while another one has put a file into it stays."""
+        parent = path.rpartition(b"/")[0]
+        if error.errno == errno.ENOTEMPTY:
+            inside = self._ledger.read(self._below(path + b"/"))
+            if any(body_of(it).kind != GONE for stored in inside.values() for it in stored.standing):
+                self._restore(path, self._folder.read(path))
+            return
+        while parent and not self._folder.is_folder(parent):
+            self._restore(parent, Body(FOLDER, mode=0o700), is_late=True)
+            parent = parent.rpartition(b"/")[0]
+
+    def _restore(self, path: bytes, folder: Body, *, is_late: bool = False) -> None:
+        """Put a folder beside what the store has, which it beats."""
+        stored = self._ledger.read([path])[path]
+        if stored.versions and all(body_of(it).kind != FOLDER for it in stored.standing):
+            self._ledger.write([Put(path, self._change(Known(), folder, is_late=is_late), "")])
+
+
+def in_order(are_gone: dict[bytes, bool]) -> list[bytes]:
+    """What is in a folder goes before that, and comes after it."""
+    gone = sorted((path for path, is_gone in are_gone.items() if is_gone), reverse=True)
+    return gone + sorted(path for path, is_gone in are_gone.items() if not is_gone)

@@ -1,0 +1,260 @@
+"""The two roles of a bridge, and the way between them: it holds a copy until it gets the lock, and then it writes.
+
+The command runs only while the lease does, and the file takes writes only then. A guard ends the command also when
+this process stands still.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import sqlite3
+import subprocess
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+from ...client import Conflict, Lease, PeernodeError
+from ...client.keeper import kept
+from ...limits import KEPT_FILE_BYTES_MAX
+from ..bridge import Bridge, alone, refusal, reports
+from ..children import GRACE_S, LAST_GRACE_S, Guard, Offspring, check_command, guarded, shell_code
+from .copy import Copy
+from .database import Database
+from .pages import Head
+from .published import HEAD, Published
+from .reign import Reign
+
+TROUBLES = (OSError, sqlite3.OperationalError)
+"""A disk that is full, a file that is locked."""
+NETWORK_DISKS = ("nfs", "nfs4", "cifs", "smb3", "fuse.sshfs")
+LOOK_S = 0.02
+"""How soon the writer notices a commit."""
+ASK_S = 0.15
+"""How often a copy asks for the lock."""
+FIRST_FILE_S = 5.0
+"""How long a node without a file waits for one that has it, before its command starts with an empty one."""
+
+
+def keep(bridge: Bridge, command: list[str], ttl_s: float, *, may_discard: bool) -> int:
+    """Keep the file of this bridge until that is stopped. Returns the exit code. Raises PeernodeError."""
+    path = Path(bridge.place)
+    check(path, command)
+    with alone(Path(f"{path}-peernode.lock"), str(path)):
+        published = Published(bridge.node, bridge.keyspace)
+        return Keeper(
+            bridge, Copy(bridge, Database(path), published, may_discard), published, command, ttl_s
+        ).run()
+
+
+def check(path: Path, command: list[str]) -> None:
+    """What would fail only on the day when this node has to take over is refused now."""
+    check_command(command)
+    if not os.access(path.parent, os.W_OK) or (path.exists() and not os.access(path, os.R_OK | os.W_OK)):
+        raise refusal(f"cannot write {path}", "its folder has to exist, and this user has to write there")
+    if path.exists() and (size := path.stat().st_size) > KEPT_FILE_BYTES_MAX:
+        text = f"{path} has {size >> 20} MiB; the limit is {KEPT_FILE_BYTES_MAX >> 20}"
+        raise PeernodeError(text, code="too_large", hint="every member would have to store all of it")
+    with suppress(OSError):  # only Linux tells
+        mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text(errors="replace").splitlines()]
+        _, kind = max(
+            reversed([it for it in mounts if path.is_relative_to(it[0])]),
+            key=lambda it: len(it[0]),
+            default=("", ""),
+        )
+        if kind in NETWORK_DISKS:
+            raise refusal(
+                f"{path} is on a network disk ({kind}), where SQLite's WAL does not work", "use a local one"
+            )
+
+
+class Keeper:
+    """Keeps a file, and runs `command` while this node writes it. The lease lasts `ttl_s`."""
+
+    def __init__(
+        self, bridge: Bridge, copy: Copy, published: Published, command: list[str], ttl_s: float
+    ) -> None:
+        self._bridge, self._node, self._published = bridge, bridge.node, published
+        self._copy, self._file, self._command, self._ttl_s = copy, copy.file, command, ttl_s
+        self._lock, self._name = f"sql/{bridge.keyspace}", copy.file.path.name
+        self._began_s, self._asked_s = time.monotonic(), -math.inf
+        self._has_lost = False
+        self._code: int | None = None
+        """That of a command that has ended by itself."""
+
+    def run(self) -> int:
+        """Go on until the bridge is stopped or the command ends. Returns the exit code."""
+        try:
+            while not self._bridge.is_stopped and self._code is None:
+                with self._bridge.bearing(*TROUBLES):
+                    self._copy.look()
+                    if self._has_keyspace() and (lease := self._hold_copy()) is not None:
+                        self._take_over(lease)
+            with suppress(*TROUBLES):
+                self._file.seal(False)  # it is an ordinary database again
+        finally:
+            self._file.close()
+        return self._bridge.exit_code if self._bridge.is_stopped else self._code or 0
+
+    def _has_keyspace(self) -> bool:
+        """It is made under the lock, so that not both sides of a split make one."""
+        if not self._bridge.has_keyspace("coordinated"):
+            if (lease := self._acquire()) is None:
+                self._bridge.wait(ASK_S)
+                return False
+            self._node.create_keyspace(self._bridge.keyspace, "coordinated")
+            with suppress(Conflict):
+                self._node.release(lease)
+        return True
+
+    def _hold_copy(self) -> Lease | None:
+        """Follow the writer until the lock is free. None: the bridge was stopped."""
+        first_s = time.monotonic() + FIRST_FILE_S
+        with self._published.watch(HEAD) as heads:
+            while not self._bridge.is_stopped:
+                head = self._published.head()
+                may_write = self._may_begin(first_s) if head is None else self._copy.follow(head)
+                if head is not None and self._is_to_be_sealed(head):
+                    self._file.seal()
+                self._bridge.report(lambda: self._report("copy"))
+                is_due = may_write and time.monotonic() > self._asked_s + ASK_S
+                if is_due and (lease := self._acquire()) is not None:
+                    return lease
+                if head is not None:
+                    self._bridge.tell(self._state_of_copy(head))
+                if heads.hear(ASK_S) is not None:
+                    while heads.hear(0) is not None:
+                        pass
+        return None
+
+    def _may_begin(self, first_s: float) -> bool:
+        """Whether this file may be the first."""
+        self._copy.look()
+        if self._file.has_data:
+            return True
+        then = f"; else {self._command[0]} starts here in {FIRST_FILE_S:g} s" if self._command else ""
+        self._bridge.tell(f"waiting for a node that has {self._name}{then}")
+        if not self._command or time.monotonic() < first_s:
+            return False
+        others = (it for it in reports(self._node, "keep") if it["keyspace"] == self._bridge.keyspace)
+        return all(it["pages"] <= 1 for it in others)
+
+    def _is_to_be_sealed(self, head: Head) -> bool:
+        """A writer that was started again may go on in a moment, and its programs with their connections."""
+        if self._copy.leads:
+            return self._has_lost or time.monotonic() > self._began_s + 2 * self._ttl_s
+        return self._file.sums.total == head.total
+
+    def _state_of_copy(self, head: Head) -> str:
+        if self._copy.leads:
+            return f"this node has written {self._name} last; waiting for the lock"
+        if not head.is_whole:
+            return f"waiting for the first copy of {self._name}, which only {head.writer} has"
+        then = f"; {self._command[0]} starts here when {head.writer} is gone" if self._command else ""
+        return f"copy of {head.writer}, read only{then}"
+
+    def _acquire(self) -> Lease | None:
+        self._asked_s = time.monotonic()
+        try:
+            return self._node.acquire(self._lock, ttl=self._ttl_s)
+        except Conflict as held:
+            if not held.retryable:
+                raise
+            return None
+        except PeernodeError as error:
+            if error.code == "unavailable":
+                error.message = f"nobody may write here, as {error.message}"
+            raise
+
+    def _take_over(self, lease: Lease) -> None:
+        offspring = Offspring()
+        try:
+            with guarded(offspring) as guard, kept(self._node.path, self._node.timeout_s, lease):
+                head = self._published.head(is_sure=True)
+                if not (
+                    self._file.has_data or self._command
+                    if head is None
+                    else self._copy.follow(head, is_sure=True)
+                ):
+                    return
+                self._file.use_wal()
+                reign = Reign(self._bridge, self._copy, self._published, head, lease.fence)
+                self._file.seal(False)
+                with self._running(offspring, guard, lease) as child:
+                    self._write(reign, lease, guard, child)
+                reign.step()
+        except Conflict as lost:
+            self._bridge.tell(f"this node writes no more: {lost.message}")
+        finally:
+            if self._copy.leads and not self._bridge.is_stopped and self._code is None:
+                self._has_lost = True
+                self._file.seal()
+
+    def _write(self, reign: Reign, lease: Lease, guard: Guard, child: subprocess.Popen[bytes] | None) -> None:
+        runs = f"; {self._command[0]} runs here" if self._command else ""
+        state = f"{self._bridge.name} writes {self._name} (fence {lease.fence}){runs}"
+        self._bridge.tell(state)
+        self._tell_of_voters()
+        while not self._bridge.is_stopped:
+            code = None if child is None else child.poll()
+            if lease.left_s <= 0 or guard.has_struck:
+                raise Conflict("its lease has run out")
+            if self._file.is_replaced:
+                raise Conflict(f"{self._name} was removed or replaced")
+            if code is not None:
+                self._code = shell_code(code)
+                self._bridge.say(f"{self._command[0]} has ended with exit code {self._code}")
+                return
+            self._node.timeout_s, timeout_s = max(LOOK_S, self._ttl_s), self._node.timeout_s
+            try:
+                with self._bridge.bearing(*TROUBLES):
+                    if not reign.step():
+                        self._bridge.wait(LOOK_S)
+                    self._copy.at_ms = reign.head.at_ms
+                    self._bridge.report(lambda: self._report("writes"))
+                    self._bridge.tell(state)
+            finally:
+                self._node.timeout_s = timeout_s
+
+    @contextmanager
+    def _running(
+        self, offspring: Offspring, guard: Guard, lease: Lease
+    ) -> Iterator[subprocess.Popen[bytes] | None]:
+        """The command runs during the block. A thread tells its guard of each renewal, whatever takes long here."""
+        if not self._command:
+            yield None
+            return
+        is_over = threading.Event()
+
+        def pass_on() -> None:
+            while not is_over.wait(LAST_GRACE_S / 2):
+                guard.tell(lease.until_s)
+
+        child = offspring.start(self._command, {"PEERNODE_FENCE": lease.fence})
+        guard.tell(lease.until_s)
+        thread = threading.Thread(target=pass_on)
+        thread.start()
+        try:
+            yield child
+        finally:
+            offspring.pid = child.pid if child.poll() is None else None  # another process may have it now
+            offspring.end(GRACE_S if lease.left_s > 0 else 0)
+            child.poll()
+            is_over.set()
+            thread.join()
+
+    def _tell_of_voters(self) -> None:
+        with suppress(PeernodeError):
+            voters = self._node.keyspace(self._bridge.keyspace)["voters"]
+            if len(voters) == 1 and len(self._node.members()) > 1:
+                self._bridge.say(
+                    f"only {voters[0]['name']} votes: without it nobody writes. "
+                    "A third member mends that, also one that only votes: peernode run --witness"
+                )
+
+    def _report(self, role: str) -> dict[str, Any]:
+        sums = self._file.sums
+        return {"role": role, "pages": len(sums), "total": sums.total, "at_ms": self._copy.at_ms}

@@ -1,0 +1,79 @@
+"""Reads and writes versions in a `manual` keyspace, many at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Any, NamedTuple
+
+from ..client import Client, Conflict, NotFound, PeernodeError
+from ..limits import BRIDGE_BATCH_BYTES_MAX, BRIDGE_BATCH_KEYS_MAX
+from .versions import Stored, Version, unpacked
+
+
+class Put(NamedTuple):
+    """A version that takes the place of what its `context` has seen."""
+
+    key: bytes
+    version: Version
+    context: str
+
+
+class Ledger:
+    """One such keyspace. Versions whose body `is_valid` does not know are left out: anybody may write there."""
+
+    def __init__(self, node: Client, keyspace: str, is_valid: Callable[[Any], bool]) -> None:
+        self._node, self._keyspace, self._is_valid = node, keyspace, is_valid
+
+    def read(self, keys: Iterable[bytes]) -> dict[bytes, Stored]:
+        keys = list(keys)
+        answers = self._node.call_many(("kv.get", {"key": key, "keyspace": self._keyspace}) for key in keys)
+        return {key: self._stored(key, answer) for key, answer in zip(keys, answers, strict=True)}
+
+    def write(self, puts: Iterable[Put]) -> dict[bytes, str]:
+        """Returns the context of each key that has seen its new version. One with too many siblings is not
+        written."""
+        contexts: dict[bytes, str] = {}
+        for items in batches(puts):
+            contexts |= self._write(items)
+        return contexts
+
+    def _write(self, items: list[dict[str, Any]]) -> dict[bytes, str]:
+        try:
+            versions = self._node.call("kv.mput", items=items, keyspace=self._keyspace)["versions"]
+        except Conflict as refused:
+            if refused.retryable or "wait for a decision" not in refused.message:
+                raise
+            alone = (self._write([it]) for it in items if len(items) > 1)
+            return {key: context for one in alone for key, context in one.items()}
+        return {it["key"]: version for it, version in zip(items, versions, strict=True)}
+
+    def _stored(self, key: bytes, answer: Any) -> Stored:
+        if isinstance(answer, NotFound):
+            return Stored()
+        if isinstance(answer, Conflict) and answer.context is not None:
+            try:
+                values = [it["value"] or self._sibling(key, it["version"]) for it in answer.siblings]
+            except NotFound:
+                raise PeernodeError("versions change faster than they are read", retryable=True) from None
+            context = answer.context
+        elif isinstance(answer, PeernodeError):
+            raise answer
+        else:
+            values, context = [answer["value"]], answer["version"]
+        return Stored(tuple(it for it in map(unpacked, values) if it and self._is_valid(it.body)), context)
+
+    def _sibling(self, key: bytes, version: str) -> bytes:
+        return bytes(self._node.call("kv.get", key=key, keyspace=self._keyspace, sibling=version)["value"])
+
+
+def batches(puts: Iterable[Put]) -> Iterator[list[dict[str, Any]]]:
+    items: list[dict[str, Any]] = []
+    size = 0
+    for key, version, context in puts:
+        items.append({"key": key, "value": version.packed, "context": context})
+        size += len(key) + len(items[-1]["value"]) + len(context)
+        if size >= BRIDGE_BATCH_BYTES_MAX or len(items) >= BRIDGE_BATCH_KEYS_MAX:
+            yield items
+            items, size = [], 0
+    if items:
+        yield items

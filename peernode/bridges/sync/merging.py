@@ -1,0 +1,214 @@
+"""Rows go out of one open database, and come in. Each method is a batch, and may be broken off anywhere.
+
+A row goes out with the context of what the database has shown, so it replaces that and nothing else. Its lines leave
+the log when the store has it. A row that comes never overwrites a change that has not gone out.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Collection, Iterable
+from contextlib import AbstractContextManager, suppress
+from typing import NamedTuple
+
+from ...client.bulk import KEY_BYTES_MAX
+from ...limits import BRIDGE_BATCH_KEYS_MAX, BRIDGED_BYTES_MAX
+from ..ledger import Ledger, Put
+from ..versions import ID_BYTES, Stored, Version, past_of
+from .rows import (
+    Body,
+    Key,
+    Known,
+    Row,
+    Value,
+    are_equal,
+    body_of,
+    decide,
+    differences,
+    entry_key,
+    is_same,
+    known_as,
+    table_and_key,
+)
+from .side import Misfit, Pending, Side, Table
+
+
+class Going(NamedTuple):
+    """A row of the log. It is `known` so when its `put` is done, if it needs one; or it is `held`."""
+
+    pending: Pending
+    entry: bytes
+    put: Put | None = None
+    known: Known | None = None
+    held: str | None = None
+
+
+class Merging:
+    """`tables` are those that are synced now. `turn` begins a transaction, and says whether it writes."""
+
+    def __init__(
+        self,
+        side: Side,
+        ledger: Ledger,
+        node: str,
+        policy: str,
+        turn: Callable[[bool], AbstractContextManager[None]],
+    ) -> None:
+        self._side, self._ledger, self._node, self._policy, self._turn = side, ledger, node, policy, turn
+        self.tables: dict[str, Table] = {}
+
+    def send(self) -> bool:
+        """Send the oldest changes. Returns whether there were any."""
+        side = self._side
+        with self._turn(False):
+            lines = {
+                entry_key(it.table, side.key_in(self.tables[it.table], it.text)): it
+                for it in side.pending(self.tables, BRIDGE_BATCH_KEYS_MAX)
+            }
+            if not lines:
+                return False
+            stored = self._ledger.read(entry for entry in lines if len(entry) <= KEY_BYTES_MAX)
+            going = [
+                self._going(entry, pending, stored.get(entry, Stored())) for entry, pending in lines.items()
+            ]
+        contexts = self._ledger.write(it.put for it in going if it.put)
+        with self._turn(True):
+            for pending, entry, put, known, held in going:
+                side.done(pending)
+                if put and entry not in contexts:
+                    held = "too many of its versions wait for a decision"
+                if held:
+                    side.know(entry[:KEY_BYTES_MAX], side.known(entry), held)
+                    continue
+                if known:
+                    side.know(entry, known._replace(context=contexts[entry]) if put else known)
+                if not put:
+                    self._take(entry, stored[entry])
+        return True
+
+    def take(self, entries: Iterable[bytes], token: str | None = None) -> None:
+        """Show what the store has under these keys. With that it is heard up to `token`."""
+        stored = self._ledger.read(entry for entry in entries if self._row_of(entry))
+        if stored:
+            with self._turn(True):
+                for entry, versions in stored.items():
+                    self._take(entry, versions)
+                if token is not None:
+                    self._side.set_state("token", token)
+
+    def look_again(self, entries: list[bytes], fillers: dict[str, list[Value]]) -> None:
+        """Log these known rows. `fillers` has each new column of their table, with what is no write of anybody."""
+        with self._turn(True):
+            for entry in entries:
+                if found := self._row_of(entry):
+                    with suppress(Misfit):  # it is held when it is looked at
+                        if fillers:
+                            self._fill(entry, *found, fillers)
+                    if len(found[1]) == len(found[0].key):
+                        self._side.log(*found)
+
+    def _going(self, entry: bytes, pending: Pending, stored: Stored) -> Going:
+        side, table = self._side, self.tables[pending.table]
+        if len(entry) > KEY_BYTES_MAX:
+            return Going(pending, entry, held=f"its key has more than {KEY_BYTES_MAX} bytes")
+        try:
+            known, current = side.known(entry), side.read(table, side.key_in(table, pending.text))
+        except Misfit as misfit:
+            return Going(pending, entry, held=str(misfit))
+        context = known.context
+        sent = side.logged(pending, stored.changes) if stored.context != context else []  # before a crash
+        if sent or known.is_changed(current):
+            body = Body(known.changed_to(current), self._policy)
+            past = past_of(sent, [known.change], known.past)
+            version = Version(
+                pending.id, tuple(it for it in past if it != pending.id), pending.at_ms, self._node, body
+            )
+            if pending.id in sent:
+                return Going(pending, entry, known=known_as(version, context, current))
+            if (
+                stored.versions
+                and not (it := decide(stored)).lost
+                and has_all(body_of(it.shown).row, current)
+            ):
+                return Going(pending, entry, known=known_as(it.shown, "", current))
+        elif known.is_due(stored):
+            body = Body(known.completed, self._policy)
+            version = Version(known.change, known.past, known.at_ms, known.node, body)
+            context = stored.context if stored.is_before(known.past) else context
+        else:
+            return Going(pending, entry)
+        try:
+            size = len(version.packed)
+        except UnicodeError:
+            return Going(pending, entry, held="it has text that is no UTF-8")
+        if size > BRIDGED_BYTES_MAX:
+            return Going(pending, entry, held=f"it has {size} bytes; the limit is {BRIDGED_BYTES_MAX}")
+        return Going(pending, entry, Put(entry, version, context), known_as(version, "", current))
+
+    def _take(self, entry: bytes, stored: Stored) -> None:
+        if (found := self._row_of(entry)) is None:
+            return
+        side, (table, key), known = self._side, found, self._side.known(entry)
+        try:
+            current = side.read(table, key)
+            if known.is_changed(current):
+                side.log(table, key)
+                return
+            if stored.versions and not stored.is_before(known.past):
+                known = self._show(entry, table, key, stored, known, current)
+        except Misfit as misfit:
+            side.know(entry, known, str(misfit))
+            return
+        side.know(entry, known)
+        if known.is_due(stored):
+            side.log(table, key)
+
+    def _show(
+        self, entry: bytes, table: Table, key: Key, stored: Stored, known: Known, current: Row | None
+    ) -> Known:
+        shown, lost, is_open = decide(stored)
+        row = body_of(shown).row
+        self._side.unlist_conflicts(
+            entry, [change for it in stored.versions for change in body_of(it).settles]
+        )
+        if is_open:
+            for version in (*lost, shown):
+                if version.change != known.change:
+                    self._side.list_conflict(entry, version, current, is_open=True)
+            return known
+        for version in lost:
+            self._side.list_conflict(entry, version, row)
+        if row is None or known.row is None or differences(row, known.row):
+            current = self._side.write(table, key, row)
+        return known_as(shown, stored.context, current)
+
+    def _fill(self, entry: bytes, table: Table, key: Key, fillers: dict[str, list[Value]]) -> None:
+        """What was kept aside for a new column is put in its place, unless the application has written there."""
+        side = self._side
+        known, current = side.known(entry), side.read(table, key)
+        if known.row is None or current is None:
+            return
+        filled = [it for it, values in fillers.items() if is_among(current[it], values)]
+        if aside := {it: known.row[it] for it in filled if it in known.row}:
+            current = side.write(table, key, aside) or current
+        written = {it: known.row[it] for it in fillers if it in known.row and it not in filled}
+        if any(not is_among(value, [current[it], *fillers[it]]) for it, value in written.items()):
+            lost = Version(os.urandom(ID_BYTES), (), known.at_ms, known.node, Body(known.row, self._policy))
+            side.list_conflict(entry, lost, current)
+        here = {it: value for it, value in known.here.items() if it not in fillers}
+        side.know(
+            entry, known._replace(here=here | differences({it: current[it] for it in filled}, known.row))
+        )
+
+    def _row_of(self, entry: bytes) -> tuple[Table, Key] | None:
+        name, key = table_and_key(entry) or ("", ())
+        return (self.tables[name], key) if name in self.tables else None
+
+
+def has_all(row: Row | None, current: Row | None) -> bool:
+    """Whether the store has that row already, as when two databases began as copies of each other."""
+    return is_same(row, current) and (current or {}).keys() <= (row or {}).keys()
+
+
+def is_among(value: Value, values: Collection[Value]) -> bool:
+    return any(are_equal(value, it) for it in values)

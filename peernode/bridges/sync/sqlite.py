@@ -1,0 +1,181 @@
+"""What is particular to SQLite: how its tables are described, and its triggers."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+from collections.abc import Collection
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+from typing import Any
+
+from ..bridge import alone, refusal
+from .rows import Key, Row, Value
+from .side import Misfit, Side, Table, counted, no_key, no_table, quoted, unfit, unique
+
+BUSY_S = 2.0
+QUOTED = re.compile(r"X'[0-9A-F]*'|'(?:[^']|'')*'|[^,]+")
+"""What `quote()` makes of a value: sqlite.org/lang_corefunc.html#quote."""
+WRITES = (sqlite3.SQLITE_INSERT, sqlite3.SQLITE_UPDATE, sqlite3.SQLITE_DELETE)
+
+
+class SqliteSide(Side):
+    """A file. Foreign keys are not checked for rows that come: their parents may come later."""
+
+    troubles = (sqlite3.OperationalError,)
+    misfits = (Misfit, sqlite3.IntegrityError, sqlite3.DataError, UnicodeError, OverflowError)
+    dialect = {  # noqa: RUF012
+        "serial": "integer",
+        "blob": "blob",
+        "now_ms": "CAST((julianday('now') - 2440587.5) * 86400000 AS int)",
+        "id": "randomblob(8)",
+    }
+
+    def __init__(self, path: Path) -> None:
+        if not path.is_file():
+            raise refusal(f"there is no file {path}", "create it, with its tables: only rows go along")
+        self._path, self._inode = path, path.stat().st_ino
+        self._connection = sqlite3.connect(path, timeout=BUSY_S, isolation_level=None, cached_statements=500)
+        self._connection.text_factory = lambda it: it.decode(errors="surrogateescape")
+        try:
+            self.run("PRAGMA foreign_keys=OFF")
+            self.run("SELECT count(*) FROM sqlite_master")
+        except sqlite3.DatabaseError as error:
+            self.close()
+            if isinstance(error, sqlite3.OperationalError):
+                raise
+            raise refusal(f"{path} is no database that SQLite opens: {error}", "name another file") from None
+
+    def close(self) -> None:
+        self._connection.close()
+
+    def run(self, sql: str, *arguments: object) -> list[Any]:
+        return self._connection.execute(sql, arguments).fetchall()
+
+    def begin(self, *, writes: bool) -> None:
+        self.run("BEGIN IMMEDIATE" if writes else "BEGIN")
+
+    def claim(self) -> AbstractContextManager[None]:
+        with suppress(
+            sqlite3.OperationalError
+        ):  # it works without, but readers and the bridge wait for each other
+            self.run("PRAGMA journal_mode=WAL")
+        return alone(Path(f"{self._path}-peernode.lock"), str(self._path))
+
+    def schema_mark(self) -> object:
+        if not self._path.exists() or self._path.stat().st_ino != self._inode:
+            raise sqlite3.OperationalError(f"{self._path} was removed or replaced")
+        return self.run("PRAGMA schema_version")
+
+    def has_table(self, name: str) -> bool:
+        return bool(self.run("SELECT 1 FROM sqlite_master WHERE name = ?", name))
+
+    def describe(self, name: str, among: Collection[str]) -> Table:
+        found = self.run(
+            "SELECT name, rootpage FROM sqlite_master WHERE name = ? COLLATE NOCASE AND type IN ('table', 'view')",
+            name,
+        )
+        if not found:
+            raise no_table(name)
+        ((name, root),) = found
+        if not root:
+            raise unfit(f"{name}: it is a view or a virtual table", "sync the tables that it is made from")
+        listed = self.run("SELECT name, dflt_value, pk FROM pragma_table_xinfo(?) WHERE NOT hidden", name)
+        key = self._key_of(
+            name, [column for column, _, place in sorted(listed, key=lambda it: it[2]) if place]
+        )
+        columns = {column.lower(): quoted(column) for column, _, _ in listed}
+        defaults: Row = {}
+        for column, default, _ in listed:
+            with suppress(sqlite3.OperationalError):  # a function of the application
+                defaults[column.lower()] = self.run(f"SELECT {default or 'NULL'}")[0][0]
+        table = Table(name.lower(), quoted(name), columns, tuple(it.lower() for it in key), defaults, {})
+        self._check_triggers(table, {it.lower() for it in among})
+        return table
+
+    def _key_of(self, name: str, primary: list[str]) -> list[str]:
+        """A unique index over columns that are NOT NULL is as good as a primary key."""
+        indexes = self.run('SELECT name, origin, partial FROM pragma_index_list(?) WHERE "unique"', name)
+        if primary and not any(origin == "pk" for _, origin, _ in indexes):  # it is the rowid
+            raise counted(name, primary[0])
+        filled = {it for (it,) in self.run('SELECT name FROM pragma_table_info(?) WHERE "notnull"', name)}
+        key = primary
+        for index, _, is_partial in indexes:
+            parts = self.run("SELECT name, coll FROM pragma_index_xinfo(?) WHERE key", index)
+            columns = [column or f"the expression of {index}" for column, _ in parts]
+            if not key and not is_partial and filled.issuperset(columns):
+                key = columns
+            if set(columns) != set(key):
+                raise unique(name, ", ".join(columns))
+            for column, collation in parts:
+                if collation.upper() != "BINARY":
+                    text = f"{name}: {column} is compared by {collation}, so two nodes may spell one key in two ways"
+                    raise unfit(text, "leave out its COLLATE")
+        if not key:
+            raise no_key(name)
+        return key
+
+    def _check_triggers(self, table: Table, among: set[str]) -> None:
+        """The application's triggers also run for rows that come. SQLite tells what they write when it compiles
+        them."""
+        hits: list[tuple[str, str]] = []
+
+        def note(action: int, written: str | None, _: object, __: object, trigger: str | None) -> int:
+            if action in WRITES and trigger and written and written.lower() in among:
+                hits.append((trigger, written))
+            return sqlite3.SQLITE_OK
+
+        assigned = ", ".join(f"{it} = {it}" for it in table.columns.values())
+        self._connection.set_authorizer(note)
+        try:
+            for sql in ("INSERT INTO {0} DEFAULT VALUES", "UPDATE {0} SET {1}", "DELETE FROM {0}"):
+                self.run(f"EXPLAIN {sql.format(table.sql, assigned)}")
+        except sqlite3.OperationalError as error:
+            raise unfit(
+                f"{table.name}: only its application can write it ({error})", "do without that"
+            ) from None
+        finally:
+            self._connection.set_authorizer(None)
+        for trigger, written in hits:
+            text = f"{table.name}: its trigger {trigger} writes to {written}, and would do so once more on every node"
+            raise unfit(text, "let the application write that")
+
+    def watch(self, tables: Collection[Table]) -> set[str]:
+        there = dict(
+            self.run("SELECT name, sql FROM sqlite_master WHERE type = 'trigger' AND name GLOB '_pn_*'")
+        )
+        lacking = set()
+        for table in tables:
+            old, new = (self.logging(table, row) for row in ("old", "new"))
+            moved = " OR ".join(f"old.{table.columns[it]} IS NOT new.{table.columns[it]}" for it in table.key)
+            for event, body in (("insert", new), ("update", f"{old} WHERE {moved}; {new}"), ("delete", old)):
+                name = f"_pn_{table.name}_{event}"
+                sql = f"CREATE TRIGGER {quoted(name)} AFTER {event} ON {table.sql} BEGIN {body}; END"
+                if there.pop(name, None) != sql:
+                    self.run(f"DROP TRIGGER IF EXISTS {quoted(name)}")
+                    self.run(sql)
+                    lacking.add(table.name)
+        for name in there:
+            self.run(f"DROP TRIGGER {quoted(name)}")
+        return lacking
+
+    def key_sql(self, table: Table, parts: list[str]) -> str:
+        return " || ',' || ".join(f"quote({it})" for it in parts)
+
+    def key_in(self, table: Table, text: str) -> Key:
+        return tuple(map(unquoted, QUOTED.findall(text)))
+
+    def change(self, sql: str, *arguments: object) -> None:
+        ((last,),) = self.run("SELECT coalesce(max(n), 0) FROM _pn_log")
+        self.run(sql, *arguments)
+        self.run("DELETE FROM _pn_log WHERE n > ?", last)
+
+
+def unquoted(text: str) -> Value:
+    if text.startswith("X'"):
+        return bytes.fromhex(text[2:-1])
+    if text.startswith("'"):
+        return text[1:-1].replace("''", "'")
+    if text == "NULL":
+        return None
+    return int(text) if text.lstrip("-").isdigit() else float(text)

@@ -1,0 +1,182 @@
+"""Keeps the tables of one database in step for as long as the bridge runs: through migrations and restores.
+
+A table that was without triggers for a moment, or has other columns, is compared as a whole: all its rows are logged,
+and all that the store has of it is taken.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+from itertools import islice
+from typing import Any
+
+from ...client import Changes, PeernodeError
+from ...limits import BRIDGE_BATCH_KEYS_MAX
+from ..bridge import Bridge
+from ..ledger import Ledger
+from .merging import Merging
+from .records import counts, opener
+from .rows import entry_prefix, is_body
+from .side import Side, Table
+
+LOOK_S, IDLE_LOOK_S = 0.03, 0.2
+"""How soon a line in the log is noticed; and when there was none for `IDLE_S`."""
+IDLE_S = 5.0
+UNFIT_AGAIN_S = 1.0
+"""How often a table is looked at that cannot be merged just now."""
+
+
+class Changed(Exception):
+    """The database is not as it was found: it was migrated, or put back from a backup."""
+
+
+def sync(bridge: Bridge, address: str, names: list[str], policy: str) -> int:
+    """Go on until the bridge is stopped. Returns the exit code. Raises PeernodeError for what is refused."""
+    kind, open_side = opener(address)
+    is_first = True
+    while not bridge.is_stopped:
+        with bridge.bearing(*kind.troubles), closing(open_side()) as side:
+            if is_first:
+                for name in names:
+                    side.describe(name, names)
+                is_first = False
+            with side.claim():
+                if not bridge.has_keyspace("manual"):
+                    bridge.node.create_keyspace(bridge.keyspace, "manual")
+                with suppress(Changed, *kind.races):
+                    Syncer(bridge, side, names, policy).run()
+    return bridge.exit_code
+
+
+class Syncer:
+    """One open database with one schema. Raises Changed when that is over."""
+
+    def __init__(self, bridge: Bridge, side: Side, names: list[str], policy: str) -> None:
+        self._bridge, self._side, self._names = bridge, side, names
+        self._merging = Merging(
+            side, Ledger(bridge.node, bridge.keyspace, is_body), bridge.name, policy, self._turn
+        )
+        self._unfit: dict[str, str] = {}
+        self._counts: dict[str, int] | None = None
+        with side.transaction(writes=True):
+            side.make_own_tables()
+            self._prepare()
+            self._state, self._schema = side.state(), side.schema_mark()
+
+    def run(self) -> None:
+        bridge, tables = self._bridge, self._merging.tables
+        with self._watch() as changes:
+            for table in tables.values():
+                if f"due/{table.name}" in self._state:
+                    self._compare(table)
+            paused = "".join(f"; not {why}" for why in self._unfit.values())
+            sent_s, again_s = time.monotonic(), time.monotonic() + UNFIT_AGAIN_S
+            while not bridge.is_stopped:
+                bridge.tell(
+                    f"syncing {', '.join(tables) or 'nothing'} in the keyspace {bridge.keyspace!r}{paused}"
+                )
+                if self._merging.send():
+                    sent_s, wait_s = time.monotonic(), 0.0
+                else:
+                    wait_s = LOOK_S if time.monotonic() < sent_s + IDLE_S else IDLE_LOOK_S
+                self._hear(changes, wait_s)
+                bridge.report(self._report)
+                if self._unfit and time.monotonic() > again_s:
+                    again_s = time.monotonic() + UNFIT_AGAIN_S
+                    if self._described()[1] != self._unfit:
+                        raise Changed
+
+    def _prepare(self) -> None:
+        """Put the triggers in place, and note which tables have to be compared."""
+        side, owner = self._side, f"{self._bridge.cluster_id} {self._bridge.keyspace}"
+        if side.state().get("owner") != owner:
+            side.run("DELETE FROM _pn_state")
+            side.run("DELETE FROM _pn_rows")
+            side.set_state("owner", owner)
+        tables, self._unfit = self._described()
+        self._merging.tables, state = tables, side.state()
+        lacking = side.watch(tables.values())
+        for name, table in tables.items():
+            is_other = json.loads(state.get(f"columns/{name}", "null")) != list(table.columns)
+            if name in lacking or is_other or "token" not in state:
+                side.set_state(f"due/{name}", "")
+
+    def _described(self) -> tuple[dict[str, Table], dict[str, str]]:
+        """The tables that can be merged now, and why the others cannot. A migration may be under way."""
+        tables, unfit = {}, {}
+        for name in self._names:
+            try:
+                table = self._side.describe(name, self._names)
+                tables[table.name] = table
+            except PeernodeError as refused:
+                unfit[name] = refused.message
+        return tables, unfit
+
+    def _watch(self) -> Changes:
+        node, keyspace = self._bridge.node, self._bridge.keyspace
+        if "token" in self._state:
+            return node.watch(keyspace=keyspace, resume=self._state["token"])
+        changes = node.watch(keyspace=keyspace, changes_only=True)
+        with self._turn(True):
+            self._side.set_state("token", changes.token)
+        return changes
+
+    def _hear(self, changes: Changes, wait_s: float) -> None:
+        """Own writes come back, and are no reason to take the lock of the database."""
+        heard: dict[bytes, str | None] = {}
+        token = None
+        while len(heard) < BRIDGE_BATCH_KEYS_MAX and (change := changes.hear(0 if heard else wait_s)):
+            if change.type == "resync":
+                with self._turn(True):
+                    self._side.set_state("token", None)
+                raise Changed
+            heard[change.key], token = change.version if change.value else None, change.token
+        if heard:
+            with self._turn(False):
+                news = [
+                    entry for entry, version in heard.items() if version != self._side.known(entry).context
+                ]
+            self._merging.take(news, token)
+
+    def _compare(self, table: Table) -> None:
+        side, bridge = self._side, self._bridge
+        with self._turn(False):
+            before = json.loads(self._state.get(f"columns/{table.name}", "null")) or table.columns
+            new = [it for it in table.columns if it not in before]
+            fillers = {it: [None, table.defaults.get(it), *side.filler(table, it)] for it in new}
+        entries = [b""]
+        while entries := side.known_keys(table.name, entries[-1], BRIDGE_BATCH_KEYS_MAX):
+            self._merging.look_again(entries, fillers)
+            if bridge.is_stopped:
+                return
+        with self._turn(True):
+            side.set_state(f"columns/{table.name}", json.dumps(list(table.columns)))
+            side.log_all(table)
+        self._merging.send()  # what may have gone out just before a crash is among the oldest
+        stored = (it.key for it in bridge.node.scan(entry_prefix(table.name), keyspace=bridge.keyspace))
+        while entries := list(islice(stored, BRIDGE_BATCH_KEYS_MAX)):
+            self._merging.take(entries)
+            if bridge.is_stopped:
+                return
+        with self._turn(True):
+            side.set_state(f"due/{table.name}", None)
+
+    @contextmanager
+    def _turn(self, writes: bool) -> Iterator[None]:
+        """A transaction in the database as it was left. Each that writes leaves a mark which no backup has."""
+        side = self._side
+        with side.transaction(writes=writes):
+            if side.schema_mark() != self._schema or side.state() != self._state:
+                raise Changed
+            yield
+            if writes:
+                side.set_state("turn", os.urandom(8).hex())
+                self._state, self._counts = side.state(), None
+
+    def _report(self) -> dict[str, Any]:
+        self._counts = self._counts or counts(self._side)
+        return {"tables": list(self._merging.tables), "paused": list(self._unfit.values()), **self._counts}

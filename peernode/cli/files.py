@@ -1,0 +1,109 @@
+"""files: a folder that is the same on all nodes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ..bridges.bridge import Bridge, refusal, reports
+from ..bridges.files.mirror import mirror
+from .common import GLOBAL_OPTIONS, Context, Group, client_command
+from .output import one_line
+from .watch import BeforeCommand
+
+KEYSPACE = "files"
+
+
+@client_command("keep", BeforeCommand)
+@click.argument("folder", metavar="DIR [-- CMD...]", type=click.Path(file_okay=False, path_type=Path))
+@click.option("-k", "--keyspace", metavar="NAME", help="Each folder needs one of its own. Default: files.")
+def keep(context: Context, command: list[str], folder: Path, keyspace: str | None) -> int:
+    """Keep DIR the same on all nodes that run this line, until ^C. The word `keep` may be left out.
+
+    All may write there. What two have changed at once lies beside the file, as NAME.conflict-NODE. CMD runs when
+    changes from elsewhere have arrived. Left out are .git, what editors leave about, what DIR/.peernodeignore names,
+    links that lead out of DIR, and files of more than 232 KiB.
+
+    \b
+    peernode files /etc/nginx/sites -- nginx -s reload
+    peernode files ~/notes --keyspace notes
+    """
+    with context.connect_to_listen() as node:
+        bridge = Bridge(node, "files", str(folder.resolve()), keyspace or KEYSPACE, context.output.say)
+        if keyspace is None:
+            for other in bridge.beside():
+                raise refusal(
+                    f"{other} is in the keyspace {KEYSPACE!r} here", "give this one another: --keyspace NAME"
+                )
+        return mirror(bridge, command)
+
+
+@client_command("status")
+@click.option("-k", "--keyspace", metavar="NAME", help="Only the folders of this keyspace.")
+def status(context: Context, keyspace: str | None) -> None:
+    """Show each folder that is kept in the cluster: whether all are equal, conflicts, and what is left out.
+
+    \b
+    peernode files status
+    """
+    with context.connect() as node:
+        found = [it for it in reports(node, "files") if keyspace in (None, it["keyspace"])]
+    folders = [as_folder(it, found) for it in found]
+    if context.output.is_json:
+        context.output.document(folders)
+    elif not folders:
+        context.output.say("no `peernode files` runs in this cluster")
+    else:
+        header = ("FOLDER", "NODE", "KEYSPACE", "FILES", "PENDING", "CONFLICTS", "EQUAL")
+        fields = ("folder", "node", "keyspace", "files", "pending", "conflict_count")
+        context.output.table(
+            header, [[*map(it.get, fields), "yes" if it["equal"] else "no"] for it in folders]
+        )
+        for line in dict.fromkeys(line for it in folders for line in remarks(it)):
+            print(one_line(line))
+
+
+def as_folder(report: dict[str, Any], all_reports: list[dict[str, Any]]) -> dict[str, Any]:
+    totals = {it["total"] for it in all_reports if it["keyspace"] == report["keyspace"]}
+    told = {name: value for name, value in report.items() if name not in ("place", "total")}
+    return {"folder": report["place"], **told, "equal": len(totals) == 1 and not report["paused"]}
+
+
+def remarks(folder: dict[str, Any]) -> list[str]:
+    node, more = folder["node"], folder["left_out_count"] - len(folder["left_out"])
+    return [
+        *([f"{node}: {folder['paused']}"] if folder["paused"] else []),
+        *(f"conflict in {folder['keyspace']}: {path}" for path in folder["conflicts"]),
+        *(f"left out on {node}: {it['path']}: {it['why']}" for it in folder["left_out"]),
+        *([f"left out on {node}: {more} more"] if more else []),
+    ]
+
+
+class Files(Group):
+    """Whatever is none of its commands is for `keep`."""
+
+    def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
+        takes_value = {
+            name for it in keep.params if isinstance(it, click.Option) and not it.is_flag for name in it.opts
+        }
+        words = (it for before, it in zip(["", *args], args, strict=False) if before not in takes_value)
+        first = next((it for it in words if not it.startswith("-")), None)
+        if first is not None and first in self.commands:
+            at = args.index(first)
+            args = [first, *args[:at], *args[at + 1 :]]
+        elif first is not None:
+            args = ["keep", *args]
+        return super().parse_args(context, args)
+
+
+files = Files(
+    "files",
+    [keep, status],
+    params=[*GLOBAL_OPTIONS],
+    subcommand_metavar="DIR [--keyspace NAME] [-- CMD...] | status",
+    help="A folder that is the same on all nodes: `peernode files DIR`. More: peernode files keep --help",
+)
+
+COMMANDS = {"files": files}

@@ -1,0 +1,232 @@
+"""sql: a SQLite file that one node writes and all hold, and tables that all write."""
+
+from __future__ import annotations
+
+import json
+import time
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from ..bridges.bridge import Bridge, reports
+from ..bridges.keep.keeper import keep as keep_file
+from ..bridges.keep.published import Published
+from ..bridges.sync import records
+from ..bridges.sync.rows import LAST, POLICIES, as_text
+from ..bridges.sync.syncer import sync as sync_tables
+from ..client import Client, PeernodeError
+from .common import Context, Duration, client_command, plain_group
+from .output import iso, one_line
+from .watch import BeforeCommand
+
+DATABASE = "FILE_OR_URL"
+LEASE_MS_MIN = 1000
+
+
+@plain_group
+def sql() -> None:
+    """Databases on all machines: `keep` any SQLite file with one writer, or `sync` tables that all write."""
+
+
+@client_command("keep", BeforeCommand)
+@click.argument("file", metavar="FILE [-- CMD...]", type=click.Path(dir_okay=False, path_type=Path))
+@click.option(
+    "-k", "--keyspace", metavar="NAME", help="Where its pages are. Default: sql/ and the name of FILE."
+)
+@click.option(
+    "--ttl", type=Duration(), default="2s", metavar="2s", help="Another node takes over after so long."
+)
+@click.option(
+    "--discard", is_flag=True, help="If FILE has other data than the cluster: save it, and replace it."
+)
+def keep(
+    context: Context, command: list[str], file: Path, keyspace: str | None, ttl: int, discard: bool
+) -> int:
+    """Keep a SQLite file on all nodes that run this line. One of them writes it, and runs CMD.
+
+    The others hold a copy that can be read, some tenths of a second old. When the writer is gone one of them takes
+    over. What only the old writer had is saved beside its file, as FILE.lost-TIME. It takes a majority of the
+    members to write. When CMD ends by itself this ends with its exit code, and another node takes over.
+
+    \b
+    peernode sql keep app.db -- ./serve
+    """
+    if ttl < LEASE_MS_MIN:
+        raise click.BadParameter("a lease of less than 1s would be lost all the time", param_hint="--ttl")
+    with context.connect_to_listen() as node:
+        bridge = Bridge(node, "keep", str(file.resolve()), keyspace or f"sql/{file.name}", context.output.say)
+        return keep_file(bridge, command, ttl / 1000, may_discard=discard)
+
+
+@client_command("sync")
+@click.argument("database", metavar=DATABASE)
+@click.option(
+    "--table", "tables", multiple=True, required=True, metavar="A,B", help="The tables to be synced."
+)
+@click.option(
+    "--policy",
+    type=click.Choice(POLICIES),
+    default=LAST,
+    help="Which of two changes that meet is shown: the last, the first, or what a person says.",
+)
+@click.option("-k", "--keyspace", default="sql", metavar="NAME", help="Where the rows are. Default: sql.")
+def sync(context: Context, database: str, tables: tuple[str, ...], policy: str, keyspace: str) -> int:
+    """Keep tables the same in SQLite files and PostgreSQL databases that all are written, until ^C.
+
+    A table needs a key that no database counts, such as text or a UUID, and nothing else that is unique. Rows are
+    merged, not transactions. A row that loses against another one is listed by `sql conflicts`. Programs that write
+    to SQLite should begin their transactions with BEGIN IMMEDIATE.
+
+    \b
+    peernode sql sync stock.db --table item,place
+    peernode sql sync postgresql://shop@localhost/stock --table item,place
+    """
+    names = list(dict.fromkeys(filter(None, (name.strip() for some in tables for name in some.split(",")))))
+    if not names:
+        raise click.BadParameter("name a table", param_hint="--table")
+    with context.connect_to_listen() as node:
+        bridge = Bridge(node, "sync", records.place_of(database), keyspace, context.output.say)
+        return sync_tables(bridge, database, names, policy)
+
+
+@client_command("status")
+@click.argument("database", metavar=f"[{DATABASE}]", required=False)
+@click.option("--all", "with_synced", is_flag=True, help="With a database: also the rows that are synced.")
+def status(context: Context, database: str | None, with_synced: bool) -> None:
+    """Show each `keep` and `sync` that runs in the cluster. With a synced database: the status of its rows.
+
+    A row is pending until it has gone out, then synced; a conflict until that is settled; or held, with the reason.
+
+    \b
+    peernode sql status
+    peernode sql status stock.db
+    """
+    if database is not None:
+        with records.opened(database) as side:
+            rows = list(records.statuses(side, with_synced=with_synced))
+        cells = [(it["table"], as_text(it["key"])[1:-1], it["status"], it["why"]) for it in rows]
+        show(context, rows, ("TABLE", "KEY", "STATUS", "WHY"), cells, "all rows are synced")
+        return
+    with context.connect() as node:
+        kept, synced = [kept_file(node, it) for it in reports(node, "keep")], reports(node, "sync")
+    if context.output.is_json:
+        context.output.document({"keep": kept, "sync": synced})
+        return
+    if kept:
+        context.output.table(("FILE", "NODE", "ROLE", "AGE", "PAGES", "EQUAL"), [*map(cells_of_kept, kept)])
+    if synced:
+        print(end="\n" if kept else "")
+        header = ("DATABASE", "NODE", "TABLES", "PENDING", "CONFLICTS", "HELD")
+        context.output.table(header, [*map(cells_of_synced, synced)])
+    if not kept and not synced:
+        context.output.say("no `sql keep` or `sql sync` runs in this cluster")
+
+
+def kept_file(node: Client, report: dict[str, Any]) -> dict[str, Any]:
+    """A copy that is not equal is as old as the writer's moment that it shows."""
+    head = None
+    with suppress(PeernodeError):
+        head = Published(node, report["keyspace"]).head()
+    is_equal = report["role"] == "writes" or (head is not None and head.total == report["total"])
+    age_ms = (
+        0 if is_equal else max(0, round(time.time() * 1000) - report["at_ms"]) if report["at_ms"] else None
+    )
+    told = {name: report[name] for name in ("node", "keyspace", "role", "pages")}
+    return {"file": report["place"], **told, "age_ms": age_ms, "equal": is_equal}
+
+
+def cells_of_kept(it: dict[str, Any]) -> tuple[object, ...]:
+    is_writer = it["role"] == "writes"
+    age = "-" if is_writer or it["age_ms"] is None else f"{it['age_ms'] / 1000:.1f} s"
+    equal = "-" if is_writer else "yes" if it["equal"] else "no"
+    return Path(it["file"]).name, it["node"], it["role"], age, it["pages"], equal
+
+
+def cells_of_synced(it: dict[str, Any]) -> tuple[object, ...]:
+    tables = ",".join(it["tables"]) + "".join(f" (not {why})" for why in it["paused"])
+    return it["place"], it["node"], tables, it["pending"], it["conflicts"], it["held"]
+
+
+@client_command("conflicts")
+@click.argument("database", metavar=DATABASE)
+def conflicts(context: Context, database: str) -> None:
+    """List the changes of a synced database that have met another one, with both rows.
+
+    \b
+    peernode sql conflicts stock.db
+    """
+    with records.opened(database) as side:
+        found = records.conflicts(side)
+    if context.output.is_json or not found:
+        show(context, found, (), [], "no conflicts")
+        return
+    for it in found:
+        how = "waits for a decision" if it["open"] else "has lost"
+        when = f" at {iso(it['at_ms'])}" if it["at_ms"] else ""
+        print(
+            one_line(
+                f"{it['id']}  {it['table']} {as_text(it['key'])[1:-1]}: the change of {it['node']}{when} {how}"
+            )
+        )
+        for name in ("kept", "other"):
+            print(f"  {name:<5}  {one_line(as_text(it[name])) if it[name] else 'deleted'}")
+    context.output.say("settle one with: peernode sql resolve DATABASE ID --take kept, or --take other")
+
+
+@client_command("resolve")
+@click.argument("database", metavar=DATABASE)
+@click.argument("conflict_id", metavar="ID")
+@click.option(
+    "--take",
+    type=click.Choice(("kept", "other")),
+    required=True,
+    help="What this database shows now, or the other row.",
+)
+def resolve(context: Context, database: str, conflict_id: str, take: str) -> None:
+    """Settle the conflicts of a row, on all nodes. ID is as `sql conflicts` lists it.
+
+    \b
+    peernode sql resolve stock.db 5f0c1e9a77b2d431 --take other
+    """
+    with context.connect() as node, records.opened(database) as side:
+        records.resolve(side, node, conflict_id, takes_other=take == "other")
+    done(context, "settled")
+
+
+@client_command("unsync")
+@click.argument("database", metavar=DATABASE)
+def unsync(context: Context, database: str) -> None:
+    """Take all out of a database that `sql sync` has added: triggers, the change log, conflicts. Its rows stay.
+
+    \b
+    peernode sql unsync stock.db
+    """
+    with records.opened(database, writes=True) as side, side.claim():
+        side.drop_own_tables()
+    done(context, "unsynced")
+
+
+def show(
+    context: Context, items: list[dict[str, Any]], header: tuple[str, ...], cells: list[Any], none: str
+) -> None:
+    if context.output.is_json:
+        context.output.document(json.loads(as_text(items)))
+    elif cells:
+        context.output.table(header, cells)
+    else:
+        context.output.say(none)
+
+
+def done(context: Context, word: str) -> None:
+    if context.output.is_json:
+        context.output.document({word: True})
+    else:
+        context.output.say(word)
+
+
+for each in (keep, sync, status, conflicts, resolve, unsync):
+    sql.add_command(each)
+
+COMMANDS = {"sql": sql}

@@ -1,0 +1,168 @@
+"""python -m tests.bench.bridges keep|sync|files: what the bridges cost, on a local cluster of three."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sqlite3
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from random import Random
+from statistics import median
+
+from ..e2e.bridges.files import EDITORS, contents
+from ..e2e.bridges.keep import rows, write
+from ..e2e.bridges.running import NODES, Bridges, Running, last, three_nodes
+from ..e2e.bridges.sync import SCHEMA
+from ..waiting import wait_until
+
+LONG_S = 1200.0
+CHANGES = 200
+IDLE_S = 20.0
+
+
+def cpu_s(bridges: list[Running]) -> float:
+    threads = (it for bridge in bridges for it in Path(f"/proc/{bridge.process.pid}/task").iterdir())
+    return sum(int((it / "schedstat").read_text().split()[0]) for it in threads) / 1e9
+
+
+def seconds_until(condition: Callable[[], object], pause_s: float = 0.002) -> float:
+    began_s = time.monotonic()
+    while not condition():
+        assert time.monotonic() < began_s + LONG_S
+        last(pause_s)
+    return time.monotonic() - began_s
+
+
+def tell_idle(bridges: Bridges) -> None:
+    last(6)
+    before_s = [cpu_s([it]) for it in bridges.all]
+    last(IDLE_S)
+    shares = ((cpu_s([it]) - before) / IDLE_S for it, before in zip(bridges.all, before_s, strict=True))
+    print(f"  idle, of a core: {', '.join(f'{it:.2%}' for it in shares)}")
+
+
+def tell_changes(bridges: Bridges, paths: list[Path], change: str, seen: str) -> None:
+    """One row at a time, until the second node shows it."""
+    took_s, before_s = [], cpu_s(bridges.all)
+    with (
+        closing(sqlite3.connect(paths[0], isolation_level=None)) as one,
+        closing(sqlite3.connect(paths[1])) as two,
+    ):
+        for number in range(1, CHANGES + 1):
+            one.execute(change, (number,))
+            took_s.append(seconds_until(lambda it=number: two.execute(seen, (it,)).fetchall()))
+    cost_ms = (cpu_s(bridges.all) - before_s) / CHANGES * 1000
+    print(
+        f"  a changed row: seen after {median(took_s) * 1000:.0f} ms, {cost_ms:.1f} ms of CPU in all bridges"
+    )
+
+
+def keep(bridges: Bridges, megabytes: int) -> None:
+    """Half of each row is random, so that pages pack to a half."""
+    paths = [bridges.folder / node / "app.db" for node in NODES]
+    write(
+        paths[0],
+        "CREATE TABLE t (id integer PRIMARY KEY, n, pad); WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1"
+        f" FROM n WHERE i < {megabytes * 1000}) INSERT INTO t SELECT i, 0, hex(randomblob(490)) FROM n",
+    )
+    for node, path in zip(NODES, paths, strict=True):
+        bridges.start(node, "sql", "keep", path)
+    first_s = seconds_until(lambda: all("copy of n1," in it.said for it in bridges.all[1:]), 0.1)
+    reigns = bridges.all[0].said.count("n1 writes")
+    print(
+        f"{paths[0].stat().st_size / 1e6:.0f} MB: two first copies after {first_s:.1f} s, in {reigns} reign(s)"
+    )
+    last(3)
+    row = f"id = ?1 * {megabytes * 1000 // CHANGES}"
+    tell_changes(bridges, paths, f"UPDATE t SET n = 1 WHERE {row}", f"SELECT 1 FROM t WHERE n AND {row}")
+    tell_idle(bridges)
+    took_s = []
+    for _ in range(5):
+        writer = next(it for it in bridges.all if " writes " in it.said)
+        last(Random().random())
+        writer.kill()
+        others = [it for it in bridges.all if it is not writer]
+        took_s.append(seconds_until(lambda some=others: any(" writes " in it.said for it in some)))
+        writer.start()
+        writer.hears("copy of", LONG_S)
+    print(f"  takeover after kill -9: {median(took_s):.2f} s, at most {max(took_s):.2f} s")
+
+
+def sync(bridges: Bridges, thousands: int) -> None:
+    paths = [bridges.folder / node / "stock.db" for node in NODES[:2]]
+    for path in paths:
+        write(path, SCHEMA)
+    write(
+        paths[0],
+        f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {thousands * 1000})"
+        " INSERT INTO item SELECT i, hex(randomblob(20)), 0 FROM n",
+    )
+    for path in paths:
+        bridges.start(path.parent.name, "sql", "sync", path, "--table", "item")
+    first_s = seconds_until(lambda: rows(paths[1], "SELECT count(*) FROM item") == [(thousands * 1000,)], 0.2)
+    print(f"{thousands},000 rows: a first copy after {first_s:.1f} s")
+    wait_until(lambda: not any(rows(it, "SELECT 1 FROM _pn_log LIMIT 1") for it in paths), LONG_S)
+    row = "id = CAST(? AS text)"
+    tell_changes(
+        bridges,
+        paths,
+        f"UPDATE item SET amount = 1 WHERE {row}",
+        f"SELECT 1 FROM item WHERE amount AND {row}",
+    )
+    tell_idle(bridges)
+
+
+def files(bridges: Bridges, thousands: int) -> None:
+    roots, rng = [bridges.folder / node / "etc" for node in NODES], Random(0)
+    names = [f"{number % 100}/{number}.conf" for number in range(thousands * 1000)]
+    for name in names:
+        (roots[0] / name).parent.mkdir(parents=True, exist_ok=True)
+        (roots[0] / name).write_bytes(os.urandom(1000))
+    for node, root in zip(NODES, roots, strict=True):
+        bridges.start(node, "files", root)
+    first_s = seconds_until(lambda: all(len(list(it.glob("*/*.conf"))) == len(names) for it in roots), 1)
+    print(f"{len(names)} files: two first copies after {first_s:.0f} s")
+    wait_until(lambda: contents(roots[0]) == contents(roots[1]) == contents(roots[2]), LONG_S)
+    last(3)
+    began_s, before_s = time.monotonic(), cpu_s(bridges.all)
+    for number, name in enumerate(rng.sample(names, min(2000, len(names)))):
+        last(began_s + number * 60 / 2000 - time.monotonic())
+        path = rng.choice(roots) / name
+        rng.choice(EDITORS)(path, b"edit")
+    share = (cpu_s(bridges.all) - before_s) / (time.monotonic() - began_s) / len(roots)
+    last_s = seconds_until(lambda: all((it / name).read_bytes() == b"edit" for it in roots))
+    wait_until(lambda: contents(roots[0]) == contents(roots[1]) == contents(roots[2]), LONG_S)
+    edits = sum(content == b"edit" for _, content in contents(roots[0]).values())
+    print(
+        f"  2,000 changes a minute: {share:.0%} of a core each, the last one everywhere after {last_s:.2f} s"
+    )
+    print(f"  all equal, with {edits} edits and {len(list(roots[0].glob('*/*.conflict-*')))} conflicts")
+    tell_idle(bridges)
+
+
+KINDS = {"keep": (keep, [10, 1000]), "sync": (sync, [2, 20]), "files": (files, [10])}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.bridges", description=__doc__)
+    parser.add_argument("kind", choices=KINDS)
+    parser.add_argument("sizes", type=int, nargs="*", help="megabytes, or thousands of rows or files")
+    options = parser.parse_args()
+    measure, sizes = KINDS[options.kind]
+    for size in options.sizes or sizes:
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            three_nodes(Path(folder, "home")) as cluster,
+            closing(Bridges(cluster, Path(folder))) as bridges,
+        ):
+            measure(bridges, size)
+            sys.stdout.flush()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,1 @@
+"""Folders and databases that bridges keep in step: plain uses, and random schedules of faults."""

@@ -1,0 +1,151 @@
+"""python -m tests.e2e.bridges.changed CHANGE,CHANGE WORDS: a bridge that crashes or stalls, or is a mutant."""
+
+from __future__ import annotations
+
+import os
+import random
+import signal
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from peernode.bridges.files import merging as files
+from peernode.bridges.files.mirror import Mirror
+from peernode.bridges.keep import copy, published
+from peernode.bridges.keep.database import Database
+from peernode.bridges.ledger import Ledger
+from peernode.bridges.sync import merging, side, sqlite
+from peernode.bridges.sync.syncer import Syncer
+from peernode.cli.root import main
+from peernode.client import Client
+
+from .running import turn_at
+
+CRASH_CHANCE = 0.004
+
+
+def around(owner: object, name: str, instead: Callable[..., Any]) -> None:
+    """`instead` gets what was there, and the arguments."""
+    before = getattr(owner, name)
+    setattr(owner, name, lambda *arguments, **named: instead(before, *arguments, **named))
+
+
+def crashes() -> None:
+    """Is killed now and then, just where something has been done and is not noted yet, until there is a file
+    `calm`."""
+
+    def perhaps(call: Callable[..., Any], *arguments: Any, **named: Any) -> Any:
+        done = call(*arguments, **named)
+        if random.random() < CRASH_CHANCE and not Path(os.environ["PEERNODE_HOME"], "calm").exists():
+            os.kill(os.getpid(), signal.SIGKILL)
+        return done
+
+    for owner, name in ((os, "fsync"), (Client, "commit"), (Ledger, "_write"), (Database, "put")):
+        around(owner, name, perhaps)
+
+
+def takes_turns() -> None:
+    """Writes no file between a person's look and his edit. He may still come between the bridge's look and its
+    write."""
+
+    def in_turn(write: Callable[..., Any], folder: files.Folder, *arguments: Any) -> Any:
+        with turn_at(folder.root):
+            return write(folder, *arguments)
+
+    around(files.Folder, "write", in_turn)
+
+
+def stalls() -> None:
+    """Stands still before the first commit after the file `stall` was made."""
+
+    def stall(commit: Callable[..., Any], *arguments: Any) -> Any:
+        if (order := Path(os.environ["PEERNODE_HOME"], "stall")).exists():
+            order.unlink()
+            os.kill(os.getpid(), signal.SIGSTOP)
+        return commit(*arguments)
+
+    around(published.Published, "commit", stall)
+
+
+def interferes() -> None:
+    """The application writes just when a row marked `goes` has gone out, and before one marked `comes` is taken."""
+
+    def change(bridge: merging.Merging, before: str, after: str) -> None:
+        bridge._side.run("UPDATE item SET mark = ? WHERE id = 'a' AND mark = ?", after, before)
+
+    def send(send: Callable[..., Any], bridge: merging.Merging) -> Any:
+        def write(puts: Any) -> Any:
+            return Ledger.write(bridge._ledger, puts), change(bridge, "goes", "second")
+
+        bridge._ledger.write = lambda puts: write(puts)[0]
+        return send(bridge)
+
+    def take(take: Callable[..., Any], bridge: merging.Merging, entries: list[bytes], *token: str) -> Any:
+        if "comes" in str(bridge._ledger.read(entries)):
+            change(bridge, "second", "meanwhile")
+        return take(bridge, entries, *token)
+
+    around(merging.Merging, "send", send)
+    around(merging.Merging, "take", take)
+
+
+def complains_soon() -> None:
+    copy.FITS_SOON_S = 0.3
+
+
+def no_check_of_the_head() -> None:
+    around(Client, "commit", lambda commit, node, params: commit(node, params | {"checks": []}))
+
+
+def no_total() -> None:
+    around(published.Patch, "fits", lambda *_: True)
+
+
+def no_saved_file() -> None:
+    around(Database, "save", lambda *_: Path("nowhere"))
+
+
+def echoes() -> None:
+    around(merging, "has_all", lambda *_: False)
+    around(sqlite.SqliteSide, "change", lambda _, *arguments: side.Side.change(*arguments))
+    around(
+        merging.Known,
+        "is_changed",
+        lambda changed, *it: changed(*it) or sys._getframe(2).f_code.co_name == "_going",
+    )
+
+
+def lines_removed_unseen() -> None:
+    around(side.Side, "done", lambda done, it, pending: done(it, pending._replace(n=1 << 60)))
+
+
+def pending_rows_overwritten() -> None:
+    around(
+        merging.Known,
+        "is_changed",
+        lambda changed, *it: changed(*it) and sys._getframe(2).f_code.co_name != "_take",
+    )
+
+
+def triggers_stay_lost() -> None:
+    around(
+        sqlite.SqliteSide,
+        "watch",
+        lambda watch, it, tables: set() if "token" in it.state() else watch(it, tables),
+    )
+    around(Syncer, "_compare", lambda compare, it, table: "colour" in table.columns or compare(it, table))
+
+
+def losers_dropped() -> None:
+    around(files.Merging, "_beside", lambda *_: [])
+
+
+def empty_folder_believed() -> None:
+    around(Mirror, "_is_there", lambda *_: True)
+
+
+if __name__ == "__main__":
+    for change in sys.argv[1].split(","):
+        globals()[change]()
+    main(sys.argv[2:])

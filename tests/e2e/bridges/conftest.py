@@ -1,0 +1,19 @@
+"""One cluster for the tests of a file, and a keyspace for each."""
+
+from contextlib import closing
+
+import pytest
+
+from .running import Bridges, three_nodes
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory):
+    with three_nodes(tmp_path_factory.mktemp("home")) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def bridges(nodes, tmp_path):
+    with closing(Bridges(nodes, tmp_path)) as made:
+        yield made

@@ -1,0 +1,161 @@
+"""python -m tests.e2e.bridges.files: random schedules of faults for `files`, while people edit on all three nodes.
+
+Each edit has a mark of its own, and notes which one it has replaced. No folder ever has a file from elsewhere that is
+not whole. After a calm all are equal, and each mark is in a file, or was replaced by an edit that had seen it.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import stat
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+
+from .keep import stirring
+from .running import NODES, Bridges, main, turn_at, working
+
+NAMES = ("a.conf", "b.conf", "site/c.conf", "site/d.conf", "site/deep/e.conf", "other")
+NO_WAY = (FileNotFoundError, NotADirectoryError, IsADirectoryError, FileExistsError)
+
+
+def in_place(path: Path, content: bytes) -> None:
+    """nano, VS Code"""
+    with path.open("wb", buffering=0) as file:
+        file.write(content[:10])
+        file.write(content[10:])
+
+
+def as_vim(path: Path, content: bytes) -> None:
+    swap, backup = path.with_name(f".{path.name}.swp"), path.with_name(f"{path.name}~")
+    swap.write_bytes(b"b0VIM")
+    path.with_name("4913").touch()
+    path.with_name("4913").unlink()
+    with suppress(FileNotFoundError):
+        path.rename(backup)
+    in_place(path, content)
+    backup.unlink(missing_ok=True)
+    swap.unlink()
+
+
+def as_emacs(path: Path, content: bytes) -> None:
+    """Its backup stays."""
+    lock = path.with_name(f".#{path.name}")
+    lock.symlink_to("somebody@somewhere.1")
+    with suppress(FileNotFoundError):
+        path.rename(path.with_name(f"{path.name}~"))
+    in_place(path, content)
+    lock.unlink()
+
+
+def as_gedit(path: Path, content: bytes) -> None:
+    in_place(path.with_name(".goutputstream-X1Y2Z3"), content)
+    path.with_name(".goutputstream-X1Y2Z3").rename(path)
+
+
+def as_jetbrains(path: Path, content: bytes) -> None:
+    new, old = (path.with_name(f"{path.name}___jb_{it}___") for it in ("tmp", "old"))
+    in_place(new, content)
+    with suppress(FileNotFoundError):
+        path.rename(old)
+    new.rename(path)
+    old.unlink(missing_ok=True)
+
+
+EDITORS: tuple[Callable[[Path, bytes], None], ...] = (in_place, as_vim, as_emacs, as_gedit, as_jetbrains)
+
+
+def contents(root: Path) -> dict[str, tuple[int, bytes]]:
+    """Mode and content of all below a folder, but for git's and backups."""
+    found = {}
+    for folder, folders, files in os.walk(root):
+        folders[:] = [it for it in folders if it != ".git"]
+        for path in (Path(folder, it) for it in (*folders, *files) if not it.endswith("~")):
+            with suppress(*NO_WAY):
+                mode = path.lstat().st_mode
+                content = (
+                    path.read_bytes()
+                    if stat.S_ISREG(mode)
+                    else os.fsencode(path.readlink())
+                    if stat.S_ISLNK(mode)
+                    else b""
+                )
+                found[str(path.relative_to(root))] = mode, content
+    return found
+
+
+def text_of(mark: bytes) -> bytes:
+    return (mark + b"\n") * (1 + sum(mark) % 7 * 500)
+
+
+class Person:
+    """Looks at all files before each edit. Nothing comes in between: he would overwrite it unseen."""
+
+    def __init__(self, root: Path, rng: Random) -> None:
+        self._root, self._rng = root, rng
+        self.written: set[bytes] = set()
+        self.replaced: set[bytes] = set()
+
+    def work(self) -> None:
+        with turn_at(self._root):
+            self._edit()
+
+    def _edit(self) -> None:
+        rng, path = self._rng, self._root / self._rng.choice(NAMES)
+        chance, before = rng.random(), self._marks()
+        with suppress(*NO_WAY):
+            if chance < 0.1:
+                path.unlink()
+            elif chance < 0.14:
+                shutil.rmtree(path := self._root / "site", ignore_errors=True)
+            elif chance < 0.2:
+                path.is_file() and path.chmod(rng.choice((0o600, 0o644, 0o755)))
+                return
+            elif not path.is_dir():
+                path = self._root / "other/f.conf" if chance < 0.25 else path
+                path.parent.mkdir(parents=True, exist_ok=True)
+                mark = b"%s-%016x" % (self._root.parent.name.encode(), rng.getrandbits(64))
+                self.replaced |= {it for at, it in before.items() if at == path}
+                rng.choice(EDITORS)(path, text_of(mark))
+                self.written.add(mark)
+        self.replaced |= {it for at, it in before.items() if at.is_relative_to(path)}
+
+    def _marks(self) -> dict[Path, bytes]:
+        found = {}
+        for name, (mode, content) in contents(self._root).items():
+            if stat.S_ISREG(mode) and not Path(name).name.startswith(".") and "___" not in name:
+                mark = found[self._root / name] = content.partition(b"\n")[0]
+                assert text_of(mark) == content or ".conflict-" in name, (
+                    f"{name} in {self._root} is not whole"
+                )
+        return found
+
+
+def play(bridges: Bridges, seed: int, changes: tuple[str, ...] = ()) -> str:
+    rng, roots = Random(seed), [bridges.folder / node / "etc" for node in NODES]
+    for node, root in zip(NODES, roots, strict=True):
+        root.mkdir()
+        (root / "stays").write_bytes(text_of(b"stays"))
+        bridges.start(node, "files", root, changes=("crashes", "takes_turns", *changes))
+    people = [Person(root, Random(rng.random())) for root in roots]
+    with stirring(), working(*(it.work for it in people), pause_s=0.09):
+        faults = bridges.shake(rng, 2.5, 1.0, {})
+    bridges.settle(lambda: contents(roots[0]) == contents(roots[1]) == contents(roots[2]), "equal folders")
+    found = contents(roots[0])
+    there = {content.partition(b"\n")[0] for _, content in found.values()}
+    written = {mark for it in people for mark in it.written}
+    lost = written - there - {mark for it in people for mark in it.replaced}
+    assert set() == lost, f"edits were lost: {lost} after {faults}"
+    torn = [
+        name
+        for name, (mode, it) in found.items()
+        if stat.S_ISREG(mode) and it != text_of(it.partition(b"\n")[0])
+    ]
+    assert torn == [], f"not whole: {torn}"
+    return f"{len(written)} edits, {sum('.conflict-' in it for it in found)} lie beside others; {faults}"
+
+
+if __name__ == "__main__":
+    main(__doc__, play)

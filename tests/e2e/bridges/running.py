@@ -1,0 +1,230 @@
+"""Bridges as processes on the nodes of a local cluster, and random faults for them."""
+
+from __future__ import annotations
+
+import argparse
+import fcntl
+import os
+import signal
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from random import Random
+
+from ...waiting import wait_until
+from ..clusters import Cluster
+
+NODES = ("n1", "n2", "n3")
+ROOT = Path(__file__).parents[3]
+PATIENCE_S = 40.0
+
+
+class Running:
+    """One bridge on one node. `changes` are those of changed.py."""
+
+    def __init__(self, log: Path, node: str, words: list[str], changes: tuple[str, ...] = ()) -> None:
+        self.log, self.node, self.words, self.changes = log, node, words, changes
+        self.start()
+
+    def start(self) -> None:
+        program = ["tests.e2e.bridges.changed", ",".join(self.changes)] if self.changes else ["peernode"]
+        with self.log.open("a") as log:
+            self._read = log.tell()
+            self.process = subprocess.Popen(
+                [sys.executable, "-m", *program, "--node", self.node, *self.words],
+                stdout=log,
+                stderr=log,
+                cwd=ROOT,
+            )
+
+    @property
+    def said(self) -> str:
+        """Since its last start."""
+        return self.log.read_bytes()[self._read :].decode()
+
+    def hears(self, words: str, timeout_s: float = PATIENCE_S) -> None:
+        wait_until(
+            lambda: words in self.said or self.process.poll() is not None,
+            timeout_s,
+            f"{words!r} in {self.log}",
+        )
+        assert words in self.said
+
+    def stop(self) -> int:
+        self.process.terminate()
+        return self.process.wait(PATIENCE_S)
+
+    def kill(self) -> None:
+        self.process.kill()
+        self.process.wait()
+
+
+class Bridges:
+    """Starts bridges with a keyspace of their own, and ends them all."""
+
+    def __init__(self, cluster: Cluster, folder: Path) -> None:
+        self.cluster, self.folder, self.keyspace = cluster, folder, f"k{os.urandom(4).hex()}"
+        self.all: list[Running] = []
+        for node in NODES:
+            (folder / node).mkdir(parents=True)
+
+    def start(
+        self, node: str, *words: object, run: tuple[object, ...] = (), changes: tuple[str, ...] = ()
+    ) -> Running:
+        line = [*words, "--keyspace", self.keyspace, *(("--", *run) if run else ())]
+        self.all.append(
+            Running(self.folder / f"{node}-{len(self.all)}.log", node, [*map(str, line)], changes)
+        )
+        return self.all[-1]
+
+    def command(self, *words: object) -> subprocess.CompletedProcess[str]:
+        line = [sys.executable, "-m", "peernode", "--node", "n1", *map(str, words)]
+        return subprocess.run(line, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+
+    @contextmanager
+    def split(self, node: str) -> Iterator[None]:
+        self.cluster.partition([[node], [it for it in NODES if it != node]])
+        try:
+            yield
+        finally:
+            self.cluster.heal()
+
+    def close(self) -> None:
+        for it in self.all:
+            it.kill()
+
+    def revive(self) -> None:
+        """Start those again that were killed. None may end by itself."""
+        for it in self.all:
+            if (code := it.process.poll()) is not None:
+                assert code == -signal.SIGKILL, it.said
+                it.start()
+
+    def shake(
+        self,
+        rng: Random,
+        for_s: float,
+        long_s: float,
+        more: dict[str, Callable[[Running], None]],
+        prefer: Callable[[], Running | None] = lambda: None,
+    ) -> list[str]:
+        """Break things for so long; some faults last `long_s`. Returns what was done."""
+        done, until_s = [], time.monotonic() + for_s
+        while time.monotonic() < until_s:
+            self.revive()
+            last(rng.uniform(0.3, 1.0))
+            it, fault = (
+                rng.choice(self.all),
+                rng.choice(["bridge", "daemon", "machine", "cut", "pause", *more]),
+            )
+            it, lasting_s = (rng.random() < 0.6 and prefer()) or it, rng.choice((0.3, long_s))
+            done.append(f"{fault} {it.node}")
+            if fault in ("bridge", "machine"):
+                it.kill()
+            if fault in ("daemon", "machine"):
+                self.cluster.kill([it.node])
+                last(lasting_s)
+                self.cluster.restart([it.node])
+            elif fault == "cut":
+                with self.split(it.node):
+                    last(lasting_s)
+            elif fault == "pause":
+                it.process.send_signal(signal.SIGSTOP)
+                last(lasting_s)
+                it.process.send_signal(signal.SIGCONT)
+            elif fault in more:
+                more[fault](it)
+        return done
+
+    def settle(self, is_equal: Callable[[], object], what: str) -> None:
+        """Wait until that is true, and has been for a while."""
+        since_s = [time.monotonic()]
+
+        def has_lasted() -> bool:
+            self.revive()
+            last(0.1)
+            since_s[0] = since_s[0] if is_equal() else time.monotonic()
+            return time.monotonic() > since_s[0] + 0.7
+
+        wait_until(has_lasted, PATIENCE_S, what)
+
+
+def last(for_s: float) -> None:
+    """How long a fault or a calm lasts is part of a schedule."""
+    threading.Event().wait(for_s)
+
+
+@contextmanager
+def turn_at(folder: Path) -> Iterator[None]:
+    with folder.with_name("turn").open("a") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
+@contextmanager
+def working(*works: Callable[[], None], pause_s: float) -> Iterator[None]:
+    """Call each of these again and again during the block, in a thread of its own."""
+    is_over, failures = threading.Event(), []
+
+    def repeat(work: Callable[[], None]) -> None:
+        try:
+            while not is_over.wait(pause_s):
+                work()
+        except BaseException as failure:  # noqa: BLE001
+            failures.append(failure)
+
+    threads = [threading.Thread(target=repeat, args=(work,)) for work in works]
+    for thread in threads:
+        thread.start()
+    try:
+        yield
+    finally:
+        is_over.set()
+        for thread in threads:
+            thread.join()
+    for failure in failures:
+        raise failure
+
+
+@contextmanager
+def three_nodes(home: Path) -> Iterator[Cluster]:
+    before, os.environ["PEERNODE_HOME"] = os.environ.get("PEERNODE_HOME"), str(home)
+    cluster = Cluster()
+    try:
+        cluster.up(len(NODES))
+        yield cluster
+    finally:
+        cluster.end()
+        os.environ.pop("PEERNODE_HOME") if before is None else os.environ.update(PEERNODE_HOME=before)
+
+
+def main(about: str | None, play: Callable[[Bridges, int], str]) -> None:
+    """Play schedules from the command line. The files of one that fails are kept."""
+    parser = argparse.ArgumentParser(description=about)
+    parser.add_argument("--seeds", type=int, default=10, help="how many schedules")
+    parser.add_argument(
+        "--first", type=int, default=0, help="the first seed; processes do not repeat exactly"
+    )
+    options, wrong = parser.parse_args(), 0
+    with tempfile.TemporaryDirectory(prefix="bridges-") as home, three_nodes(Path(home)) as cluster:
+        for seed in range(options.first, options.first + options.seeds):
+            with tempfile.TemporaryDirectory(prefix=f"schedule-{seed}-") as folder:
+                bridges = Bridges(cluster, Path(folder, "files"))
+                try:
+                    print(f"seed {seed}: {play(bridges, seed)}", flush=True)
+                except AssertionError as failure:
+                    wrong += 1
+                    bridges.close()
+                    print(
+                        f"seed {seed} is WRONG: {failure}; see {bridges.folder.rename(f'{folder}-kept')}",
+                        flush=True,
+                    )
+                finally:
+                    bridges.close()
+    print(f"{options.seeds} schedules, {wrong} wrong")
+    sys.exit(bool(wrong))

@@ -1,0 +1,187 @@
+"""`sql keep`: one node writes a SQLite file, the others hold a copy, and one of them takes over."""
+
+import json
+import os
+import shutil
+import signal
+import sqlite3
+import sys
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from peernode.bridges.children import running
+
+from ...waiting import wait_until
+from .keep import play, rows, saved, write
+from .running import PATIENCE_S
+
+TABLE = "CREATE TABLE t (a); INSERT INTO t VALUES ('first');"
+SLEEPER = (sys.executable, "-c", "import os, signal; print('pid', os.getpid(), flush=True); signal.pause()")
+
+
+def shows(path, *values):
+    expected = [(it,) for it in values]
+    wait_until(lambda: rows(path, "SELECT a FROM t") == expected, PATIENCE_S, f"{values} in {path}")
+
+
+def pair(bridges, **how):
+    """n1 writes, and n2 has a copy."""
+    one, two = (bridges.folder / node / "app.db" for node in ("n1", "n2"))
+    write(one, TABLE)
+    one.chmod(0o600)
+    writer, copy = (
+        bridges.start(it.parent.name, "sql", "keep", it, "--ttl", "1s", **how) for it in (one, two)
+    )
+    writer.hears("n1 writes app.db")
+    shows(two, "first")
+    return one, two, writer, copy
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_files_are_equal_after_faults_and_nothing_is_lost(bridges, seed):
+    """No read is torn, and each transfer is in the file or in a saved one."""
+    play(bridges, seed)
+
+
+def test_a_copy_is_read_only_until_its_node_takes_over(bridges):
+    """The command moves along; a file is an ordinary database again when its bridge has ended."""
+    one, two, writer, copy = pair(bridges, run=SLEEPER)
+    with pytest.raises(sqlite3.OperationalError, match="readonly"):
+        write(two, "INSERT INTO t VALUES ('refused')")
+    write(one, "INSERT INTO t VALUES ('second')")
+    shows(two, "first", "second")
+    expected = [("n1", "writes", True), ("n2", "copy", True)]
+    status = lambda: json.loads(bridges.command("sql", "status", "--json").stdout)["keep"]  # noqa: E731
+    wait_until(lambda: [(it["node"], it["role"], it["equal"]) for it in status()] == expected)
+    assert "pid" not in copy.said
+    writer.kill()
+    copy.hears("pid")
+    write(two, "INSERT INTO t VALUES ('third')")
+    writer.start()
+    shows(one, "first", "second", "third")
+    assert (writer.stop(), copy.stop()) == (0, 0)
+    write(one, "INSERT INTO t VALUES ('alone')")
+    assert (saved(bridges.folder), two.stat().st_mode & 0o777) == ([], 0o600)
+
+
+@pytest.mark.parametrize("mutant", ["", "no_check_of_the_head", "no_saved_file"])
+def test_a_writer_that_stood_still_publishes_nothing_and_saves_what_it_had(bridges, mutant):
+    """Its guard ends the command meanwhile. Each mutant breaks that."""
+    one, two, writer, copy = pair(bridges, run=SLEEPER, changes=("stalls", *filter(None, [mutant])))
+    writer.hears("pid")
+    command = int(writer.said.split("pid ")[1].split()[0])
+    Path(os.environ["PEERNODE_HOME"], "stall").touch()
+    write(one, "INSERT INTO t VALUES ('late')")
+    copy.hears("n2 writes")
+    assert set() == running("no mark", command)
+    write(two, "INSERT INTO t VALUES ('successor')")
+    (node,) = bridges.cluster.clients("n1")
+    wait_until(lambda: node.get("log/0000000000", keyspace=bridges.keyspace))
+    head = node.get("head", keyspace=bridges.keyspace, level="quorum")
+    writer.process.send_signal(signal.SIGCONT)
+    writer.hears("writes no more")
+    is_untouched = head == node.get("head", keyspace=bridges.keyspace, level="quorum")
+    assert (mutant != "no_check_of_the_head") == is_untouched
+    if is_untouched:
+        shows(one, "first", "successor")
+        expected = [] if mutant else [[("first",), ("late",)]]
+        assert expected == [rows(it, "SELECT a FROM t") for it in saved(bridges.folder)]
+
+
+@pytest.mark.parametrize("mutant", ["", "no_total"])
+def test_pages_that_are_no_moment_of_the_file_are_never_shown(bridges, mutant):
+    """Here a chunk of the log was deleted. The mutant shows the second transaction without the first."""
+    one, two, _, copy = pair(bridges, changes=("complains_soon", *filter(None, [mutant])))
+    (node,) = bridges.cluster.clients("n2")
+    for number, sql in enumerate(
+        ["CREATE TABLE u (a)", "INSERT INTO u VALUES (1)", "INSERT INTO t VALUES ('second')"]
+    ):
+        write(one, sql)
+        wait_until(lambda number=number: node.get(f"log/{number:010}", keyspace=bridges.keyspace))
+        if number == 0:
+            wait_until(lambda: rows(two, "SELECT * FROM u") == [])
+            copy.stop()
+    node.delete(f"log/{1:010}", keyspace=bridges.keyspace)
+    copy.start()
+    copy.hears("copy of n1" if mutant else "are not all here")
+    assert [(2 if mutant else 1, 0)] == rows(two, "SELECT count(*), (SELECT count(*) FROM u) FROM t")
+
+
+def test_a_file_with_other_data_is_refused_or_saved(bridges):
+    """At the first start it takes --discard. Later a copy that was overwritten, damaged or removed is mended."""
+    one, two, _, _ = pair(bridges)
+    three = bridges.folder / "n3/app.db"
+    write(three, "CREATE TABLE t (a); INSERT INTO t VALUES ('mine')")
+    before = three.read_bytes()
+    refused = bridges.start("n3", "sql", "keep", three)
+    assert (2, before) == (refused.process.wait(PATIENCE_S), three.read_bytes())
+    assert "differs from n1's" in refused.said
+    third = bridges.start("n3", "sql", "keep", three, "--discard")
+    shows(three, "first")
+    assert [rows(it, "SELECT a FROM t") for it in saved(bridges.folder)] == [[("mine",)]]
+    third.stop()
+    three.write_bytes(os.urandom(8192))
+    third.start()
+    third.hears("copy of n1")
+    two.unlink()
+    write(one, "INSERT INTO t VALUES ('second')")
+    shows(two, "first", "second")
+    shows(three, "first", "second")
+
+
+def test_a_backup_counts_only_on_the_last_writer_and_the_newer_file_is_saved(bridges):
+    """Where another node has written since, the backup is what is saved."""
+    one, two, writer, copy = pair(bridges)
+    backup = bridges.folder / "backup"
+    write(one, f"VACUUM INTO '{backup}'; INSERT INTO t VALUES ('second')")
+    shows(two, "first", "second")
+    copy.stop(), writer.stop()
+    shutil.copy(backup, one)
+    writer.start()
+    writer.hears("n1 writes")
+    assert [rows(it, "SELECT a FROM t") for it in saved(bridges.folder)] == [[("first",), ("second",)]]
+    copy.start()
+    shows(two, "first")
+    writer.stop()
+    copy.hears("n2 writes")
+    write(two, "INSERT INTO t VALUES ('third')")
+    write(one, "INSERT INTO t VALUES ('offline')")
+    writer.start()
+    shows(one, "first", "third")
+    assert len(saved(bridges.folder)) == 2
+
+
+def test_a_copy_from_before_the_log_catches_up_and_the_keyspace_shrinks_with_the_file(bridges):
+    """Nothing is saved for that, and a reader keeps its connection."""
+    one, two, _, copy = pair(bridges)
+    (node,) = bridges.cluster.clients("n1")
+    keys = lambda prefix: len(list(node.scan(prefix, keyspace=bridges.keyspace)))  # noqa: E731
+    with closing(sqlite3.connect(two)) as reader:
+        assert reader.execute("SELECT a FROM t").fetchall() == [("first",)]
+        copy.kill()
+        write(one, "CREATE TABLE big AS SELECT randomblob(9500000) AS it")
+        wait_until(lambda: keys("page/") > 100, PATIENCE_S)
+        copy.start()
+        copy.hears("copy of n1")
+        assert rows(one, "SELECT * FROM big") == reader.execute("SELECT * FROM big").fetchall()
+    write(one, "DROP TABLE big; VACUUM")
+    wait_until(lambda: keys("page/") == 2 and two.stat().st_size == 8192, PATIENCE_S)
+    assert saved(bridges.folder) == []
+
+
+def test_a_command_that_ends_takes_the_bridge_along(bridges):
+    """What it has written last is published first."""
+    one, two = (bridges.folder / node / "app.db" for node in ("n1", "n2"))
+    write(one, TABLE)
+    sql = "INSERT INTO t VALUES ('last')"
+    script = f"import sqlite3; sqlite3.connect({str(one)!r}).executescript({sql!r}); exit(9)"
+    assert (
+        bridges.start("n1", "sql", "keep", one, run=(sys.executable, "-c", script)).process.wait(PATIENCE_S)
+        == 9
+    )
+    bridges.start("n2", "sql", "keep", two).hears("n2 writes")
+    shows(two, "first", "last")
+    second = bridges.start("n2", "sql", "keep", two)
+    assert (second.process.wait(PATIENCE_S), "another peernode" in second.said) == (2, True)

@@ -1,0 +1,216 @@
+"""`sql sync`: tables that all may write, in SQLite and PostgreSQL."""
+
+import json
+from contextlib import ExitStack, closing
+
+import pytest
+
+from peernode.bridges.sync.records import opener, place_of
+from peernode.client import PeernodeError
+
+from ...waiting import wait_until
+from .postgres import postgres
+from .running import PATIENCE_S
+from .sync import REBUILT, SCHEMA, Database, play
+
+
+@pytest.fixture(scope="module")
+def server():
+    with postgres() as running:
+        yield running
+
+
+@pytest.fixture
+def sides(bridges, server):
+    """Makes a file on n1 and another database on n2, with their bridges."""
+
+    def make(schema=SCHEMA, *options, other=None, changes=()):
+        made = (
+            Database(bridges.folder / "n1/a.db"),
+            Database(server.database() if other else bridges.folder / "n2/b.db"),
+        )
+        for node, it, script in zip(("n1", "n2"), made, (schema, other or schema), strict=True):
+            opened.callback(it.close)
+            it.script(script)
+            bridges.start(node, "sql", "sync", it.address, "--table", "item", *options, changes=changes)
+        for it in bridges.all:
+            it.hears("syncing item")
+        return made
+
+    with ExitStack() as opened:
+        yield make
+
+
+def shows(database, sql, expected, timeout_s=PATIENCE_S):
+    wait_until(lambda: database(sql) == expected, timeout_s, f"{expected} in {database.address}")
+
+
+def told(bridges, *words):
+    return json.loads(bridges.command("sql", *words, "--json").stdout)
+
+
+def meet(bridges, one, two):
+    """Both change one row without knowing of each other, n2 later."""
+    one("INSERT INTO item VALUES ('a', 'old', 0)")
+    shows(two, "SELECT mark FROM item", [("old",)])
+    with bridges.split("n1"):
+        for it, mark in ((one, "earlier"), (two, "later")):
+            it("UPDATE item SET mark = ?", mark)
+            shows(it, "SELECT * FROM _pn_log", [])
+    for it in (one, two):
+        shows(it, "SELECT count(*) FROM _pn_conflicts", [(1,)])
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_tables_are_equal_after_faults_and_nothing_is_lost(server, bridges, seed):
+    """There is no echo, and each write is shown, was seen by one that replaced it, or is listed."""
+    play(server, bridges, seed)
+
+
+@pytest.mark.parametrize(
+    ("policy", "marks"), [("last", "later later"), ("first", "earlier earlier"), ("manual", "earlier later")]
+)
+def test_changes_that_meet_are_listed_with_both_rows_and_can_be_settled(bridges, sides, policy, marks):
+    """What is settled on one node is on all."""
+    one, two = sides(SCHEMA, "--policy", policy, other=SCHEMA if policy == "manual" else None)
+    meet(bridges, one, two)
+    assert marks.split() == [it("SELECT mark FROM item")[0][0] for it in (one, two)]
+    (conflict,) = told(bridges, "conflicts", two.address)
+    assert {"earlier", "later"} == {conflict["kept"]["mark"], conflict["other"]["mark"]}
+    assert told(bridges, "status", two.address) == [
+        {"table": "item", "key": ["a"], "status": "conflict", "why": ""}
+    ]
+    assert told(bridges, "resolve", two.address, conflict["id"], "--take", "other") == {"settled": True}
+    for it in (one, two):
+        shows(
+            it,
+            "SELECT mark, (SELECT count(*) FROM _pn_conflicts) FROM item",
+            [(conflict["other"]["mark"], 0)],
+        )
+
+
+def test_values_cross_between_both_kinds_and_what_does_not_fit_is_held(bridges, sides):
+    """A number that SQLite spells otherwise does not come back so. TRUNCATE deletes everywhere."""
+    columns = '(id text, "N?" int, price numeric, sold boolean, picture {}, name varchar(5), PRIMARY KEY (id, "N?"))'
+    lite, gres = sides(
+        f"CREATE TABLE Item {columns.format('blob')}", other=f"CREATE TABLE item {columns.format('bytea')}"
+    )
+    gres("INSERT INTO item VALUES ('it''s, é', 1, 12.50, true, '\\x00ff', NULL)")
+    shows(lite, "SELECT * FROM item", [("it's, é", 1, 12.5, 1, b"\0\xff", None)])
+    lite("UPDATE item SET sold = 0")
+    shows(gres, "SELECT price::text, sold FROM item", [("12.50", False)])
+    lite(
+        "INSERT INTO item (id, \"N?\", name, picture) VALUES ('long', 2, 'too long', NULL),"
+        " ('large', 3, '', zeroblob(300000))"
+    )
+    for it, key, why in ((gres, ["long", 2], "too long"), (lite, ["large", 3], "the limit is")):
+        shows(it, "SELECT count(held) FROM _pn_rows", [(1,)])
+        (held,) = told(bridges, "status", it.address)
+        assert (key, "held", True) == (held["key"], held["status"], why in held["why"])
+    lite("UPDATE item SET name = 'short', picture = NULL WHERE id LIKE 'l%'")
+    shows(gres, "SELECT count(*), (SELECT count(held) FROM _pn_rows) FROM item", [(3, 0)])
+    gres("TRUNCATE item")
+    shows(lite, "SELECT * FROM item", [])
+    bridges.close()
+    for it in (lite, gres):
+        assert wait_until(
+            lambda it=it: json.loads(bridges.command("sql", "unsync", it.address, "--json").stdout or "0")
+        ) == {"unsynced": True}
+        it("INSERT INTO item (id, \"N?\") VALUES ('free', 1)")
+    assert lite("SELECT name FROM sqlite_master WHERE name LIKE '%pn%'") == []
+
+
+def test_one_node_is_migrated_after_the_other(bridges, sides):
+    """A new column waits aside, and a row that lacks it is held, until the second one has it."""
+    one, two = sides()
+    one("INSERT INTO item VALUES ('a', 'a', 0), ('b', 'b', 0)")
+    shows(two, "SELECT count(*) FROM item", [(2,)])
+    one.script(f"{REBUILT}; UPDATE item SET colour = 'blue', amount = 1 WHERE id = 'a'")
+    shows(two, "SELECT sum(amount) FROM item", [(1,)])
+    two.script("UPDATE item SET amount = 2 WHERE id = 'a'; INSERT INTO item VALUES ('c', 'c', 0)")
+    shows(one, "SELECT count(held), (SELECT sum(amount) FROM item) FROM _pn_rows", [(1, 2)])
+    two.script(REBUILT)
+    for it in (one, two):
+        shows(
+            it,
+            "SELECT id, amount, colour FROM item ORDER BY id",
+            [("a", 2, "blue"), ("b", 0, "red"), ("c", 0, "red")],
+        )
+        assert it("SELECT * FROM _pn_conflicts") == []
+
+
+@pytest.mark.parametrize(
+    "mutant", ["echoes", "lines_removed_unseen", "pending_rows_overwritten", "triggers_stay_lost"]
+)
+def test_each_mutant_is_caught(bridges, sides, mutant):
+    """By the schedule of the next test."""
+    with pytest.raises(AssertionError, match=CAUGHT[mutant]):
+        close_calls(bridges, sides, (mutant,), 3)
+
+
+def test_close_calls_lose_nothing(bridges, sides):
+    """A row changes while it goes out, and while another version comes in; then its table is rebuilt."""
+    close_calls(bridges, sides, (), PATIENCE_S)
+
+
+CAUGHT = {
+    "echoes": "echo",
+    "lines_removed_unseen": "second",
+    "pending_rows_overwritten": "unlisted",
+    "triggers_stay_lost": "rebuilt",
+}
+
+
+def close_calls(bridges, sides, mutants, patience_s):
+    one, two = sides(changes=("interferes", *mutants))
+    (node,) = bridges.cluster.clients("n2")
+    one("INSERT INTO item VALUES ('a', 'plain', 0)")
+    wait_until(lambda: two("SELECT * FROM item"), PATIENCE_S)
+    two("INSERT INTO item VALUES ('z', 'behind', 0)")
+    wait_until(lambda: one("SELECT * FROM item WHERE id = 'z'"), PATIENCE_S)
+    assert b"n2" not in node.get('["item","a"]', keyspace=bridges.keyspace).value[10:], "an echo"
+    one("UPDATE item SET mark = 'goes' WHERE id = 'a'")
+    shows(two, "SELECT mark FROM item WHERE id = 'a'", [("second",)], patience_s)
+    one("UPDATE item SET mark = 'comes' WHERE id = 'a'")
+    found = "SELECT mark FROM item UNION ALL SELECT lost FROM _pn_conflicts"
+    wait_until(lambda: "meanwhile" in str(one(found)), patience_s, "a write that was lost unlisted")
+    one.script(f"{REBUILT}; UPDATE item SET mark = 'rebuilt'")
+    shows(two, "SELECT DISTINCT mark FROM item", [("rebuilt",)], patience_s)
+
+
+REFUSED = {
+    "CREATE TABLE t (id integer PRIMARY KEY, a text)": "t: id is counted",
+    "CREATE TABLE t (id text PRIMARY KEY, email text UNIQUE)": "t: email is unique",
+    "CREATE TABLE t (a text)": "t: it has no primary key",
+    "CREATE VIEW t AS SELECT 1": "t: it is a view",
+    "CREATE TABLE other (a text)": "t: there is no such table",
+}
+OF_SQLITE = {
+    "CREATE TABLE t (id text COLLATE NOCASE PRIMARY KEY)": "t: id is compared by NOCASE",
+    "CREATE VIRTUAL TABLE t USING fts5 (a)": "a virtual table",
+    "CREATE TABLE t (id text PRIMARY KEY, a);\n"
+    "CREATE TRIGGER x AFTER UPDATE ON t BEGIN UPDATE t SET a = 1; END": "its trigger x writes to t",
+}
+OF_POSTGRES = {"CREATE TABLE t (id timestamptz PRIMARY KEY)": "t: id is timestamptz"}
+
+
+@pytest.mark.parametrize("is_file", [True, False])
+def test_tables_that_cannot_be_merged_are_refused_with_the_column(server, tmp_path, is_file):
+    """The exit code is 2."""
+    for number, (schema, text) in enumerate((REFUSED | (OF_SQLITE if is_file else OF_POSTGRES)).items()):
+        with closing(Database(tmp_path / f"{number}.db" if is_file else server.database())) as database:
+            database.script(schema if is_file else schema.replace("integer", "serial"))
+            with (
+                closing(opener(database.address)[1]()) as side,
+                pytest.raises(PeernodeError, match=text) as refused,
+            ):
+                side.describe("t", ["t"])
+            assert refused.value.exit_code == 2
+
+
+def test_no_password_is_shown():
+    """All members read the reports."""
+    assert (
+        place_of("postgresql://shop:p@ss@db/stock?password=x&a=b")
+        == "postgresql://shop@db/stock?password=&a=b"
+    )
