@@ -6,6 +6,7 @@ left, 1 failure, 2 bad options, 7 not let in.
 
 from __future__ import annotations
 
+import gc
 import json
 import os
 import resource
@@ -237,9 +238,15 @@ async def serve_until_signal(setup: Setup, world: World, log: Log, is_new: bool,
     with trio.open_signal_receiver(*stop_signals()) as signals:  # before anybody hears `ready`
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stop_on_signal, signals, stop)
+            nursery.start_soon(spare_what_stays)
             again = await serve(setup, world, log, stop, on_ready)
             nursery.cancel_scope.cancel()
     return again and not stop.is_set()
+
+
+async def spare_what_stays() -> None:
+    """Runs when `serve` first waits, and has made the node. Each full collection would walk its caches for 50 ms."""
+    gc.freeze()
 
 
 def ready_line(ready: dict[str, object]) -> str:
