@@ -152,6 +152,7 @@ def start_tasks(
     stop: trio.Event,
     on_ready: Callable[[Runtime, NodeId | None], None],
 ) -> None:
+    runtime.log.event("daemon.started", version=VERSION, address=setup.address)
     gate = Gate(runtime, serve_program)
     listener = Listener(gate.greet_peer, gate.greet_joiner, gate.refused, runtime.log)
     nursery.start_soon(listener.serve, setup.listener)

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import json
+from contextlib import suppress
 from functools import cache
 from importlib.resources import files
 
 from ...api.api import Api
 from ...api.concerns import concerns
+from ...catalogue import REPORT_TOPIC
 from .asking import ask
 from .messages import Request, Response, as_document
 
@@ -16,6 +19,7 @@ POLICY = (
     "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'"
 )
 """With the last one no text can become markup, not even by a mistake of the page."""
+OTHERS_MS = 1500
 PARTS = {"status": "node.status", "members": "members.list", "sync": "sync.status"}
 
 
@@ -49,6 +53,23 @@ async def overview(api: Api, request: Request) -> Response:
         ". To mend it, ".join(filter(None, (it["text"], it["mend"]))) for it in concerns(api)
     ]
     return Response(as_document(found | {"keyspaces": [it.name for it in keyspaces], "counts": counts}))
+
+
+async def others(api: Api, request: Request) -> Response:
+    """The `troubles` that only other members see, such as a full disk; each with the name of one that does."""
+    asked = {"topic": REPORT_TOPIC, "data": '{"about": "figures"}', "timeout_ms": OTHERS_MS}
+    seen: dict[str, str] = {}
+    for reply in (await ask(api, "event.request", asked))["replies"]:
+        with suppress(ValueError, TypeError, KeyError):  # on older nodes any program may answer to a topic
+            for reason in json.loads(reply["data"])["figures"]["reasons"]:
+                seen.setdefault(subject_of(str(reason)), f"On {reply['origin']}: {reason}")
+    own = {subject_of(it["text"]) for it in concerns(api)}
+    return Response(as_document({"troubles": [text for subject, text in seen.items() if subject not in own]}))
+
+
+def subject_of(reason: str) -> str:
+    """`b is dead`: each member has evidence of its own for that."""
+    return reason.partition(": ")[0]
 
 
 @cache

@@ -40,6 +40,7 @@ ROUTES = (
     Route("GET", "/page.css", dashboard.style, dashboard.CSS),
     Route("GET", "/page.js", dashboard.script, dashboard.SCRIPT),
     Route("GET", "/v1/overview", dashboard.overview),
+    Route("GET", "/v1/overview/others", dashboard.others),
     Route("GET", "/livez", node.livez, TEXT, is_probe=True),
     Route("GET", "/readyz", node.readyz, TEXT, is_probe=True),
     Route("GET", "/metrics", metrics.metrics, TEXT),

@@ -60,6 +60,10 @@ def test_a_visit(daemons: Daemons) -> None:
             assert node.get(MARKUP, keyspace="settings").value == MARKUP.encode()
 
         b.kill()
+        (b.folder / "losses").write_text("something that only b knows is gone\n")
+        b.start()
+        browser.shows("#troubles", "On b: ")
+        b.kill()
         browser.shows("#members .dead", "dead")
         browser.shows("#troubles code", "peernode forget b")
         check_looks(browser)

@@ -1,6 +1,6 @@
 // Asks its daemon once a second, and at once when a member changes. What users have stored only becomes text nodes.
 
-const POLL_MS = 1000, RETRY_MS = 300, PATIENCE_MS = 5000;
+const POLL_MS = 1000, OTHERS_MS = 3000, RETRY_MS = 300, PATIENCE_MS = 5000;
 const SAMPLES_MAX = 61, EVENTS_MAX = 12, KEYS_MAX = 25, CONFLICTS_MAX = 10, RING_MAX = 16;
 const BRIEF_CHARS = 80, WHOLE_CHARS = 4000;
 const SIGNS = { alive: "✓", suspect: "?", stalled: "‖", dead: "✕", left: "–" };
@@ -8,7 +8,7 @@ const RATES = { entries: "entries stored", events: "events", bytes: "bytes to an
 
 const byId = (id) => document.getElementById(id);
 const samples = [], events = [];
-let streams = [], after = "", timer, round = 0;
+let streams = [], after = "", timer, round = 0, elsewhere = [], othersAskedMs = -Infinity;
 
 // Elements
 
@@ -70,7 +70,8 @@ function duration(ms) {
 // The parts of the page
 
 function showHealth({ troubles }) {
-  showTroubles(troubles.length ? "Something is wrong" : "All is well", troubles);
+  const all = [...troubles, ...elsewhere];
+  showTroubles(all.length ? "Something is wrong" : "All is well", all);
 }
 
 function showTroubles(verdict, reasons) {
@@ -196,12 +197,11 @@ async function refresh() {
   clearTimeout(timer);
   if (document.hidden) return hangUp(); // a browser has six connections for all its tabs
   const where = new URLSearchParams({ keyspace: byId("keyspace").value || "default", prefix: byId("prefix").value, limit: KEYS_MAX });
-  const [overview, keys, conflicts] = await Promise.all([
-    ask("v1/overview"), ask(`v1/kv?${where}${after && `&after=${after}`}`), someConflicts(),
-  ]).catch(() => [{ detail: "It does not answer. If it has ended, start it again: peernode run" }]);
+  const lists = Promise.all([ask(`v1/kv?${where}${after && `&after=${after}`}`), someConflicts()]).catch(() => null);
+  const overview = await ask("v1/overview").catch(() => ({ detail: "It does not answer. If it has ended, start it again: peernode run" }));
   if (mine !== round) return;
   const isLive = !overview.detail;
-  timer = setTimeout(refresh, isLive ? POLL_MS : RETRY_MS);
+  if (!isLive) timer = setTimeout(refresh, RETRY_MS);
   document.body.className = isLive ? "" : "stale";
   say("link", isLive ? "live" : "not connected", isLive ? "alive" : "dead");
   if (!isLive) return showTroubles("No news from this daemon", [overview.detail]);
@@ -210,9 +210,21 @@ async function refresh() {
   say("name", name);
   say("about", `${counted(count, "key")} · ${(disk_bytes / 1e6).toFixed(1)} MB · up ${duration(uptime_ms)} · version ${version}`, "faint");
   for (const part of [showHealth, showMembers, showRing, showRates, showKeyspaces, showEvents]) part(overview);
-  showKeys(keys);
-  showConflicts(conflicts);
   listen();
+  askOthers();
+  const found = await lists; // on a slow disk they take long, and the box that says so must not wait for them
+  if (mine !== round) return;
+  timer = setTimeout(refresh, POLL_MS);
+  if (!found) return;
+  showKeys(found[0]);
+  showConflicts(found[1]);
+}
+
+// That is a question to all members, so it is asked less often.
+async function askOthers() {
+  if (performance.now() < othersAskedMs + OTHERS_MS) return;
+  othersAskedMs = performance.now();
+  elsewhere = (await ask("v1/overview/others").catch(() => ({}))).troubles ?? [];
 }
 
 // A browser connects again by itself, but not after a refusal.
