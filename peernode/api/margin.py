@@ -44,4 +44,6 @@ def margin(api: Api, voters: tuple[NodeId, ...], keyspaces: list[str]) -> str:
     what = ", ".join(keyspaces[:KEYSPACES_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
     if spare < 0:
         return f"{what}: nothing is decided, as only {len(here)} of {len(voters)} voters are here"
-    return f"{what}: {f'any {spare}' if spare else 'none'} of {names} may fail"
+    return (
+        f"{what}: any {spare} of {names} may fail" if spare else f"{what}: no voter may fail; here: {names}"
+    )

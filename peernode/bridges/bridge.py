@@ -59,7 +59,7 @@ class Bridge:
         self.id = blake2b(
             ascii((self.cluster_id, self.name, keyspace, place)).encode(), digest_size=8
         ).hexdigest()
-        self._kind, self._key = kind, f"{kind}/{self.name}/{self.id}"
+        self._key = f"{kind}/{self.name}/{self.id}"
         for number in ENDING_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:
                 signal.signal(number, self._stop)
@@ -103,21 +103,12 @@ class Bridge:
 
     def has_keyspace(self, policy: str) -> bool:
         """Whether the keyspace was created. Raises PeernodeError if it is none for this bridge."""
-        found = self.node.keyspace(self.keyspace)
-        is_used = found["defined"] or next(self.node.scan(keyspace=self.keyspace, page=1), None) is not None
-        if is_used and found["policy"] != policy:
+        has_keys = next(self.node.scan(keyspace=self.keyspace, page=1), None) is not None
+        found = self.node.keyspace(self.keyspace)  # second: another bridge may create and fill it in between
+        if (has_keys or found["defined"]) and found["policy"] != policy:
             text = f"the keyspace {self.keyspace!r} is {found['policy']}, and this needs one that is {policy}"
             raise refusal(text, "name a new one with --keyspace: it is created")
         return found["defined"]
-
-    def beside(self) -> list[str]:
-        """The other places of this node that are kept in the same keyspace."""
-        while not self.is_stopped:
-            with self.bearing():
-                found = reports(self.node, self._kind)
-                own = (it for it in found if (it["node"], it["keyspace"]) == (self.name, self.keyspace))
-                return [it["place"] for it in own if it["place"] != self.place]
-        return []
 
     def report(self, fields: Callable[[], dict[str, Any]]) -> None:
         """Let all nodes know these fields. It is called in each round, and decides how often that is worth it."""

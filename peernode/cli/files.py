@@ -30,14 +30,11 @@ def keep(context: Context, command: list[str], folder: Path, keyspace: str | Non
     peernode files /etc/nginx/sites -- nginx -s reload
     peernode files ~/notes --keyspace notes
     """
+    if not folder.exists() and len(folder.parts) == 1:  # it may be a command that was mistyped
+        raise refusal(f"there is no folder {folder}", "make it first; or did you mean: peernode files status")
     with context.connect_to_listen() as node:
         bridge = Bridge(node, "files", str(folder.resolve()), keyspace or KEYSPACE, context.output.say)
-        if keyspace is None:
-            for other in bridge.beside():
-                raise refusal(
-                    f"{other} is in the keyspace {KEYSPACE!r} here", "give this one another: --keyspace NAME"
-                )
-        return mirror(bridge, command)
+        return mirror(bridge, command, is_named=keyspace is not None)
 
 
 @client_command("status")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import time
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,8 @@ from .watch import BeforeCommand
 
 DATABASE = "FILE_OR_URL"
 LEASE_MS_MIN = 1000
+FOLLOWS_MS = 2000
+"""A copy of a file that is being written is seldom equal, and that is well while it is no older."""
 
 
 @plain_group
@@ -140,7 +143,15 @@ def kept_file(node: Client, report: dict[str, Any]) -> dict[str, Any]:
 def cells_of_kept(it: dict[str, Any]) -> tuple[object, ...]:
     is_writer = it["role"] == "writes"
     age = "-" if is_writer or it["age_ms"] is None else f"{it['age_ms'] / 1000:.1f} s"
-    equal = "-" if is_writer else "yes" if it["equal"] else "no"
+    equal = (
+        "-"
+        if is_writer
+        else "yes"
+        if it["equal"]
+        else "follows"
+        if (it["age_ms"] or inf) < FOLLOWS_MS
+        else "no"
+    )
     return Path(it["file"]).name, it["node"], it["role"], age, it["pages"], equal
 
 

@@ -309,9 +309,9 @@ def test_equal_values_are_no_conflict(daemons: Daemons) -> None:
         assert [one.get(key, **NOTES).value for key in ("same", "read")] == [b"next", b"next"]
 
 
-def test_each_item_of_a_batch_replaces_what_its_context_has_seen(daemons: Daemons) -> None:
+def test_each_item_of_a_batch_replaces_what_its_context_has_seen(tmp_path: Path) -> None:
     """The empty one has seen nothing. Nothing is written where one of them is refused."""
-    with daemons("alone").start().connect() as node:
+    with daemons_in(tmp_path) as own, own("a").start().connect() as node:
         node.create_keyspace("notes", "manual")
         seen, _ = node.put_many({"seen": "old", "unseen": "old"}, keyspace="notes")
         items = [

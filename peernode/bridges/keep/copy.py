@@ -49,7 +49,7 @@ class Copy:
                 raise
             if not self._is_ours:
                 text = f"{self.file.path} is no database that SQLite opens: {error}"
-                raise refusal(text, "name another file, or give --discard: it is moved aside") from None
+                raise refusal(text, "is that the right path? --discard would move it aside") from None
             self._bridge.say(
                 f"{self.file.path.name} is damaged ({error}): it is now {self.file.move_aside()}"
             )
@@ -83,7 +83,8 @@ class Copy:
                 return newest is not None and self.follow(newest, is_sure=True)
             if not self._is_ours:
                 text = f"{file.path} is not empty and differs from {head.writer}'s"
-                raise refusal(text, "move it away, or give --discard: it is saved first")
+                mine = "if this one is right, begin anew with another --keyspace, here first"
+                raise refusal(text, f"move it away, or give --discard: it is saved first; {mine}")
         return head.is_whole and self._fetch(head, passed, was_writer)
 
     def _fetch(self, head: Head, passed: Moment | None, was_writer: bool) -> bool:
@@ -95,6 +96,7 @@ class Copy:
         total = file.sums.total
         if not goes_on:
             file.seal()
+            file.refresh()
         with Patch(file.sums, file.path.parent) as patch:
             is_logged = passed is not None and passed.end >= head.start and self._replay(patch, passed, head)
             fitting = head if is_logged else self._compare(patch, head)
@@ -155,7 +157,8 @@ class Copy:
                 return False
             saved = self.file.save(lambda it: patch.read(it) if it in theirs else read(it), head.pages)
         self._bridge.say(
-            f"{self.file.path.name} was changed meanwhile, and counts: what the cluster had is in {saved}"
+            f"{self.file.path.name} has changes that had not gone out, as after a crash or a restore. "
+            f"They count; what the cluster had before is in {saved}"
         )
         self.file.changed = {*theirs, *range(head.pages + 1, len(self.file.sums) + 1)}
         self.leads = True

@@ -91,6 +91,7 @@ class Keeper:
             while not self._bridge.is_stopped and self._code is None:
                 with self._bridge.bearing(*TROUBLES):
                     self._copy.look()
+                    self._bridge.report(lambda: self._report("copy"))
                     if self._has_keyspace() and (lease := self._hold_copy()) is not None:
                         self._take_over(lease)
             with suppress(*TROUBLES):
@@ -149,7 +150,7 @@ class Keeper:
         return self._file.sums.total == head.total
 
     def _state_of_copy(self, head: Head) -> str:
-        if self._copy.leads:
+        if head.writer == self._bridge.name:
             return f"this node has written {self._name} last; waiting for the lock"
         if not head.is_whole:
             return f"waiting for the first copy of {self._name}, which only {head.writer} has"

@@ -56,6 +56,8 @@ class Merging:
     ) -> None:
         self._side, self._ledger, self._node, self._policy, self._turn = side, ledger, node, policy, turn
         self.tables: dict[str, Table] = {}
+        self.other_policy = ""
+        """A remark, once a row has come from a node that has another one."""
 
     def send(self) -> bool:
         """Send the oldest changes. Returns whether there were any."""
@@ -96,16 +98,28 @@ class Merging:
                 if token is not None:
                     self._side.set_state("token", token)
 
-    def look_again(self, entries: list[bytes], fillers: dict[str, list[Value]]) -> None:
-        """Log these known rows. `fillers` has each new column of their table, with what is no write of anybody."""
+    def look_again(self, entries: list[bytes], fillers: dict[str, list[Value]], *, is_anew: bool) -> None:
+        """Log these known rows. `fillers` has each new column of their table, with what is no write of anybody.
+
+        `is_anew`: those that are missing were not deleted, and are forgotten instead.
+        """
         with self._turn(True):
             for entry in entries:
-                if found := self._row_of(entry):
+                if is_anew and self.is_missing(entry):
+                    self._side.know(entry, Known())
+                elif found := self._row_of(entry):
                     with suppress(Misfit):  # it is held when it is looked at
                         if fillers:
                             self._fill(entry, *found, fillers)
                     if len(found[1]) == len(found[0].key):
                         self._side.log(*found)
+
+    def is_missing(self, entry: bytes) -> bool | None:
+        """Whether a row that was shown has gone; None: it was not shown."""
+        with suppress(Misfit):
+            if (found := self._row_of(entry)) and self._side.known(entry).row is not None:
+                return self._side.read(*found) is None
+        return None
 
     def _going(self, entry: bytes, pending: Pending, stored: Stored) -> Going:
         side, table = self._side, self.tables[pending.table]
@@ -132,7 +146,8 @@ class Merging:
             ):
                 return Going(pending, entry, known=known_as(it.shown, "", current))
         elif known.is_due(stored):
-            body = Body(known.completed, self._policy)
+            policy = body_of(decide(stored).shown).policy if stored.versions else self._policy
+            body = Body(known.completed, policy)
             version = Version(known.change, known.past, known.at_ms, known.node, body)
             context = stored.context if stored.is_before(known.past) else context
         else:
@@ -167,7 +182,9 @@ class Merging:
         self, entry: bytes, table: Table, key: Key, stored: Stored, known: Known, current: Row | None
     ) -> Known:
         shown, lost, is_open = decide(stored)
-        row = body_of(shown).row
+        row, policy, _ = body_of(shown)
+        if policy != self._policy:
+            self.other_policy = f"; rows have come with --policy {policy}: that of the later change counts"
         self._side.unlist_conflicts(
             entry, [change for it in stored.versions for change in body_of(it).settles]
         )

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 from ...client import Client, NotFound, PeernodeError
-from ...limits import BRIDGE_BATCH_KEYS_MAX
 from ..bridge import refusal
 from ..ledger import Ledger, Put
 from ..versions import ID_BYTES, Version, past_of
@@ -88,8 +87,7 @@ def statuses(side: Side, *, with_synced: bool) -> Iterator[dict[str, Any]]:
         {**named(entry), "status": status, "why": why} for entry, (status, why) in sorted(found.items())
     )
     for name in names if with_synced else ():
-        entries = [b""]
-        while entries := side.known_keys(name, entries[-1], BRIDGE_BATCH_KEYS_MAX):
+        for entries in side.known_keys(name):
             there = (it for it in entries if it not in found and side.known(it).row is not None)
             yield from ({**named(entry), "status": "synced", "why": ""} for entry in there)
 

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import msgpack
 
 from ...client import PeernodeError
+from ...limits import BRIDGE_BATCH_KEYS_MAX
 from ..bridge import refusal
 from ..versions import ID_BYTES, Version
 from .rows import UNKNOWN_MS, Key, Known, Row, Value, as_text, body_of, entry_prefix
@@ -264,10 +265,12 @@ class Side(ABC):
             held,
         )
 
-    def known_keys(self, table: str, after: bytes, limit: int) -> list[bytes]:
-        prefix = entry_prefix(table)
-        sql = f"SELECT key FROM _pn_rows WHERE key > ? AND key < ? ORDER BY key LIMIT {limit:d}"
-        return [key for (key,) in self.run(sql, max(after, prefix), prefix + b"\xff")]
+    def known_keys(self, table: str) -> Iterator[list[bytes]]:
+        """A batch at a time."""
+        sql = f"SELECT key FROM _pn_rows WHERE key > ? AND key < ? ORDER BY key LIMIT {BRIDGE_BATCH_KEYS_MAX}"
+        keys = [prefix := entry_prefix(table)]
+        while keys := [key for (key,) in self.run(sql, keys[-1], prefix + b"\xff")]:
+            yield keys
 
     def list_conflict(self, entry: bytes, lost: Version, kept: Row | None, *, is_open: bool = False) -> None:
         self.run(

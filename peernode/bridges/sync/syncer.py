@@ -1,7 +1,8 @@
 """Keeps the tables of one database in step for as long as the bridge runs: through migrations and restores.
 
 A table that was without triggers for a moment, or has other columns, is compared as a whole: all its rows are logged,
-and all that the store has of it is taken.
+and all that the store has of it is taken. If most of its rows have gone meanwhile it was more likely made anew than
+meant so: then they come back.
 """
 
 from __future__ import annotations
@@ -9,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
 from itertools import islice
@@ -16,7 +18,7 @@ from typing import Any
 
 from ...client import Changes, PeernodeError
 from ...limits import BRIDGE_BATCH_KEYS_MAX
-from ..bridge import Bridge
+from ..bridge import Bridge, refusal
 from ..ledger import Ledger
 from .merging import Merging
 from .records import counts, opener
@@ -28,6 +30,8 @@ LOOK_S, IDLE_LOOK_S = 0.03, 0.2
 IDLE_S = 5.0
 UNFIT_AGAIN_S = 1.0
 """How often a table is looked at that cannot be merged just now."""
+UNWATCHED, MADE_ANEW = "unwatched", "made anew"
+"""What is known of a table that is to be compared."""
 
 
 class Changed(Exception):
@@ -41,8 +45,7 @@ def sync(bridge: Bridge, address: str, names: list[str], policy: str) -> int:
     while not bridge.is_stopped:
         with bridge.bearing(*kind.troubles), closing(open_side()) as side:
             if is_first:
-                for name in names:
-                    side.describe(name, names)
+                check(side, names)
                 is_first = False
             with side.claim():
                 if not bridge.has_keyspace("manual"):
@@ -50,6 +53,18 @@ def sync(bridge: Bridge, address: str, names: list[str], policy: str) -> int:
                 with suppress(Changed, *kind.races):
                     Syncer(bridge, side, names, policy).run()
     return bridge.exit_code
+
+
+def check(side: Side, names: list[str]) -> None:
+    """Raises PeernodeError, with all tables that cannot be merged."""
+    refusals = []
+    for name in names:
+        try:
+            side.describe(name, names)
+        except PeernodeError as refused:
+            refusals.append(refused)
+    if refusals:
+        raise refusal("; ".join(it.message for it in refusals), refusals[0].hint)
 
 
 class Syncer:
@@ -76,8 +91,9 @@ class Syncer:
             paused = "".join(f"; not {why}" for why in self._unfit.values())
             sent_s, again_s = time.monotonic(), time.monotonic() + UNFIT_AGAIN_S
             while not bridge.is_stopped:
+                other = self._merging.other_policy
                 bridge.tell(
-                    f"syncing {', '.join(tables) or 'nothing'} in the keyspace {bridge.keyspace!r}{paused}"
+                    f"syncing {', '.join(tables) or 'nothing'} in the keyspace {bridge.keyspace!r}{paused}{other}"
                 )
                 if self._merging.send():
                     sent_s, wait_s = time.monotonic(), 0.0
@@ -103,7 +119,8 @@ class Syncer:
         for name, table in tables.items():
             is_other = json.loads(state.get(f"columns/{name}", "null")) != list(table.columns)
             if name in lacking or is_other or "token" not in state:
-                side.set_state(f"due/{name}", "")
+                due = state.get(f"due/{name}", "")
+                side.set_state(f"due/{name}", due or (UNWATCHED if name in lacking else ""))
 
     def _described(self) -> tuple[dict[str, Table], dict[str, str]]:
         """The tables that can be merged now, and why the others cannot. A migration may be under way."""
@@ -143,14 +160,19 @@ class Syncer:
             self._merging.take(news, token)
 
     def _compare(self, table: Table) -> None:
-        side, bridge = self._side, self._bridge
+        side, bridge, due = self._side, self._bridge, f"due/{table.name}"
         with self._turn(False):
             before = json.loads(self._state.get(f"columns/{table.name}", "null")) or table.columns
             new = [it for it in table.columns if it not in before]
             fillers = {it: [None, table.defaults.get(it), *side.filler(table, it)] for it in new}
-        entries = [b""]
-        while entries := side.known_keys(table.name, entries[-1], BRIDGE_BATCH_KEYS_MAX):
-            self._merging.look_again(entries, fillers)
+        if self._state[due] == UNWATCHED and self._has_lost_most(table):
+            bridge.say(
+                f"{table.name} was made anew, without most of its rows: they come back. DELETE would delete them"
+            )
+            with self._turn(True):
+                side.set_state(due, MADE_ANEW)
+        for entries in side.known_keys(table.name):
+            self._merging.look_again(entries, fillers, is_anew=self._state[due] == MADE_ANEW)
             if bridge.is_stopped:
                 return
         with self._turn(True):
@@ -163,7 +185,14 @@ class Syncer:
             if bridge.is_stopped:
                 return
         with self._turn(True):
-            side.set_state(f"due/{table.name}", None)
+            side.set_state(due, None)
+
+    def _has_lost_most(self, table: Table) -> bool:
+        with self._turn(False):
+            found = Counter(
+                self._merging.is_missing(it) for some in self._side.known_keys(table.name) for it in some
+            )
+        return found[True] > found[False]
 
     @contextmanager
     def _turn(self, writes: bool) -> Iterator[None]:

@@ -12,7 +12,7 @@ from peernode.bridges.versions import Version
 
 from ...waiting import wait_until
 from .files import EDITORS, contents, play
-from .running import PATIENCE_S
+from .running import PATIENCE_S, Running
 
 
 def pair(bridges, files=None, **how):
@@ -151,6 +151,16 @@ def test_what_does_not_go_along_is_named_and_stays(bridges):
         lambda: left_out() == [["large", "out", "pipe", "up"], ["up"]] and (two / odd).exists(), PATIENCE_S
     )
     assert ({".peernodeignore", "a", "b", odd}, ["etc"]) == (set(os.listdir(two)), os.listdir(two.parent))  # noqa: PTH208
+
+
+def test_a_second_folder_is_not_mixed_into_the_first(bridges):
+    """Also while that one is not kept. A mistyped command makes no folder."""
+    first = Running(bridges.folder / "log", "n1", ["files", str(bridges.folder / "n1")])
+    first.hears("kept the same")
+    assert first.stop() == 0
+    for folder, words in ((bridges.folder / "n2", "is that of"), ("stauts", "no folder")):
+        refused = bridges.command("files", folder)
+        assert (refused.returncode, words in refused.stderr) == (2, True)
 
 
 def test_three_large_versions_of_a_file_all_stay(bridges):

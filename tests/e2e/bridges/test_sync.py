@@ -139,6 +139,19 @@ def test_one_node_is_migrated_after_the_other(bridges, sides):
         assert it("SELECT * FROM _pn_conflicts") == []
 
 
+def test_a_table_that_is_made_anew_deletes_nothing(sides):
+    """A single row that goes with a migration is deleted everywhere."""
+    one, two = sides(other=SCHEMA)
+    one("INSERT INTO item VALUES ('a', 'a', 0), ('b', 'b', 0), ('c', 'c', 0)")
+    shows(two, "SELECT count(*) FROM item", [(3,)])
+    for it, new in ((two, "d"), (one, "e")):
+        it.script(f"DROP TABLE item; {SCHEMA}; INSERT INTO item VALUES ('{new}', 'new', 0)")
+        for each in (one, two):
+            shows(each, "SELECT count(*), max(id) FROM item", [(" abcde".index(new), new)])
+    one.script(f"{REBUILT}; DELETE FROM item WHERE id = 'a'")
+    shows(two, "SELECT min(id), count(*) FROM item", [("b", 4)])
+
+
 @pytest.mark.parametrize(
     "mutant", ["echoes", "lines_removed_unseen", "pending_rows_overwritten", "triggers_stay_lost"]
 )
