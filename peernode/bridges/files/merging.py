@@ -54,8 +54,8 @@ class Merging:
         stamps: dict[bytes, Stamp],
         is_ignored: Callable[[bytes, bool], bool],
         before_writing: Callable[[], None],
-    ) -> None:
-        """Bring these paths in step, if they still have these stamps."""
+    ) -> bool:
+        """Bring these paths in step, if they still have these stamps. Returns whether any was written."""
         batch, were_held = Batch(), stamps.keys() & self.held.keys()
         for path, stored in self._ledger.read(stamps).items():
             self.held.pop(path, None)
@@ -76,9 +76,9 @@ class Merging:
         self.held |= {
             it.key: "too many of its versions have met" for it in batch.puts if it.key not in contexts
         }
-        if batch.writes:
+        if batch.writes.keys() - were_held:  # what fails again and again is no news
             before_writing()
-            self._write(batch.writes, were_held)
+        return bool(batch.writes) and self._write(batch.writes, were_held)
 
     def _plan(self, batch: Batch, path: bytes, found: Body, stamp: Stamp, stored: Stored) -> None:
         look = found.look
@@ -134,7 +134,7 @@ class Merging:
                     break
         return puts
 
-    def _write(self, writes: dict[bytes, tuple[Version, str]], were_held: set[bytes]) -> None:
+    def _write(self, writes: dict[bytes, tuple[Version, str]], were_held: set[bytes]) -> bool:
         done: dict[bytes, Known] = {}
         for path in in_order({path: body_of(version).kind == GONE for path, (version, _) in writes.items()}):
             version, context = writes[path]
@@ -147,6 +147,7 @@ class Merging:
                     self._make_room(path, error)
         self._folder.sync()
         self._memory.know(done.items())
+        return bool(done)
 
     def _make_room(self, path: bytes, error: OSError) -> None:
         """A folder that one node has removed while another one has put a file into it stays."""

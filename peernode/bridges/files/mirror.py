@@ -113,10 +113,9 @@ class Mirror:
         bridge = self._bridge
         if not bridge.has_keyspace("manual"):
             bridge.node.create_keyspace(bridge.keyspace, "manual")
+        # The ignore file comes first: it says what else goes along.
         is_new = self._memory.of(IGNORE_FILE).version is None
-        if (
-            is_new and self._is_there() and not self._folder.stamp(IGNORE_FILE)
-        ):  # it says what else goes along
+        if is_new and self._is_there() and not self._folder.stamp(IGNORE_FILE):
             self._merging.bring({IGNORE_FILE: ()}, self._ignoring.has, self._hook.arm)
         changes = bridge.node.watch(keyspace=bridge.keyspace)
         self._heard = dict.fromkeys(self._memory.known)
@@ -143,7 +142,7 @@ class Mirror:
             self._heard[change.key] = change.version if change.value else None
 
     def _round(self) -> float:
-        """Do what is due, but no more than a batch. Returns when more will be."""
+        """Do what is due. Returns when more will be."""
         if not self._is_there():
             return time.monotonic() + 1
         self._gather()
@@ -162,14 +161,7 @@ class Mirror:
         return min([self._next_walk_s, *self._due.values()])
 
     def _bring(self, stamps: dict[bytes, Stamp]) -> None:
-        has_written = []
-
-        def before_writing() -> None:
-            has_written.append(True)
-            self._hook.arm()
-
-        self._merging.bring(stamps, self._ignoring.has, before_writing)
-        if has_written:
+        if self._merging.bring(stamps, self._ignoring.has, self._hook.arm):
             self._hook.arm()
         for path in stamps:
             del self._due[path]

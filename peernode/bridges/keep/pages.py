@@ -50,6 +50,8 @@ class Head(NamedTuple):
     stored_pages: int = 0
     at_ms: int = 0
     claims: int = 0
+    first_total: int = 0
+    """That of the file with which it all began: other machines may have been set up with the same."""
     reigns: tuple[Moment, ...] = ()
     """The last moment of each earlier writer."""
 
@@ -68,7 +70,7 @@ class Head(NamedTuple):
         found = (
             it for it in (*known, *self.reigns) if it.total == total and it.end <= ends.get(it.fence, -1)
         )
-        return max(found, default=None)
+        return max(found, default=Moment(0, 0, total) if total == self.first_total and not known else None)
 
 
 class Sums:

@@ -22,7 +22,10 @@ class Reign:
         self, bridge: Bridge, copy: Copy, published: Published, head: Head | None, fence: int
     ) -> None:
         self._bridge, self._copy, self._file, self._published = bridge, copy, copy.file, published
-        first = Head(fence, bridge.name, self._file.page_bytes, self._file.mode, total=self._file.sums.total)
+        total = self._file.sums.total
+        first = Head(
+            fence, bridge.name, self._file.page_bytes, self._file.mode, total=total, first_total=total
+        )
         self.head = self._claim(head, (head or first).claimed(fence, bridge.name))
         self._is_in_doubt = False
         self._tried = self.head

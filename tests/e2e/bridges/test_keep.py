@@ -131,6 +131,18 @@ def test_a_file_with_other_data_is_refused_or_saved(bridges):
     shows(three, "first", "second")
 
 
+def test_machines_that_were_set_up_with_the_same_file_need_no_discard(bridges):
+    """Also when the first one has written since."""
+    one, _, _, _ = pair(bridges)
+    three = bridges.folder / "n3/app.db"
+    write(three, TABLE)
+    write(one, "INSERT INTO t VALUES ('second')")
+    shows(bridges.folder / "n2/app.db", "first", "second")
+    bridges.start("n3", "sql", "keep", three)
+    shows(three, "first", "second")
+    assert saved(bridges.folder) == []
+
+
 def test_a_backup_counts_only_on_the_last_writer_and_the_newer_file_is_saved(bridges):
     """Where another node has written since, the backup is what is saved."""
     one, two, writer, copy = pair(bridges)
