@@ -33,6 +33,10 @@ class Batch:
         self.before: dict[bytes, Known] = {}
         self.sent: dict[bytes, Known] = {}
 
+    def has_put(self, path: bytes) -> bool:
+        """A key is written once in a batch. What else is due there is found when that write is heard of."""
+        return any(it.key == path for it in self.puts)
+
 
 class Merging:
     """`held` says why a path is not in step. `below` lists the keys that begin so."""
@@ -60,7 +64,7 @@ class Merging:
         for path, stored in self._ledger.read(stamps).items():
             self.held.pop(path, None)
             kind = body_of(decide(stored)[0]).kind if stored.versions else GONE
-            if not stamps[path] and is_ignored(path, kind == FOLDER):
+            if batch.has_put(path) or (not stamps[path] and is_ignored(path, kind == FOLDER)):
                 continue
             try:
                 found = self._folder.read(path)
@@ -127,7 +131,7 @@ class Merging:
                 stored = self._ledger.read([name])[name]
                 if loser.change in stored.changes:
                     break
-                is_planned = any(it.key == name for it in (*puts, *batch.puts))
+                is_planned = batch.has_put(name) or any(it.key == name for it in puts)
                 if not is_planned and all(body_of(it).kind == GONE for it in stored.versions):
                     past = past_of(sorted(it.change for it in stored.versions))
                     puts.append(Put(name, loser._replace(past=past), stored.context))

@@ -142,8 +142,13 @@ def play(bridges: Bridges, seed: int, changes: tuple[str, ...] = ()) -> str:
     people = [Person(root, Random(rng.random())) for root in roots]
     with stirring(), working(*(it.work for it in people), pause_s=0.09):
         faults = bridges.shake(rng, 2.5, 1.0, {})
-    bridges.settle(lambda: contents(roots[0]) == contents(roots[1]) == contents(roots[2]), "equal folders")
-    found = contents(roots[0])
+
+    def files(root: Path) -> dict[str, tuple[int, bytes]]:
+        """A folder that was removed stays where an editor's backup is in it."""
+        return {name: it for name, it in contents(root).items() if not stat.S_ISDIR(it[0])}
+
+    bridges.settle(lambda: files(roots[0]) == files(roots[1]) == files(roots[2]), "equal folders")
+    found = files(roots[0])
     there = {content.partition(b"\n")[0] for _, content in found.values()}
     written = {mark for it in people for mark in it.written}
     lost = written - there - {mark for it in people for mark in it.replaced}

@@ -178,6 +178,19 @@ def test_three_large_versions_of_a_file_all_stay(bridges):
     has(roots[0], {"a.conflict-n1": "0" * 230_000, "a.conflict-n2": "1" * 230_000, "a": "2" * 230_000})
 
 
+def test_a_loser_whose_name_is_being_taken_here_is_kept_too(bridges):
+    """Both would be written under one key, in one batch."""
+    root, (node,) = bridges.folder / "n1/etc", bridges.cluster.clients("n1")
+    node.create_keyspace(bridges.keyspace, "manual")
+    for key, text in (("a", b"1"), ("a", b"2"), ("a.conflict-n2", b""), ("a.conflict-n2", b"")):
+        version = Version(
+            os.urandom(8), (), int(text or 0), "n2", Body(FILE, text, 0o644) if text else Body()
+        )
+        node.put(key, version.packed, keyspace=bridges.keyspace, context="")
+    bridges.start("n1", "files", root)
+    has(root, {"a": "2", "a.conflict-n2": "1"})
+
+
 def test_a_file_is_taken_when_its_program_has_closed_it(bridges):
     """Another one that was written later is there before it."""
     one, two = pair(bridges)
