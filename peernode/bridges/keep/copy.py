@@ -21,12 +21,16 @@ FITS_SOON_S = 10.0
 """Pages that have not fitted their head for so long are worth a message."""
 
 
+def notes_of(path: Path) -> Path:
+    return Path(f"{path}-peernode")
+
+
 class Copy:
     """This node's file. `may_discard`: one with other data is saved and replaced also at the first start."""
 
     def __init__(self, bridge: Bridge, file: Database, published: Published, may_discard: bool) -> None:
         self._bridge, self.file, self._published = bridge, file, published
-        self._notes = Path(f"{file.path}-peernode")
+        self._notes = notes_of(file.path)
         self._owner = f"{bridge.cluster_id} {bridge.keyspace}"
         self._known: list[Moment] = []
         """What the file was last, and what it was about to be."""

@@ -211,7 +211,7 @@ class Database:
 
         self.first, count = (read(1), os.fstat(self._file).st_size // size) if header else (b"", 0)
         if word(self.first, COUNTER) == word(self.first, COUNT_IS_FOR) and word(self.first, COUNT):
-            count = word(self.first, COUNT)
+            count = min(word(self.first, COUNT), max(count, now.pages if now else 0))
         numbers = (
             range(1, count + 1) if written is None else written.union(range(len(self.sums) + 1, count + 1))
         )

@@ -22,7 +22,7 @@ from ...client.keeper import kept
 from ...limits import KEPT_FILE_BYTES_MAX
 from ..bridge import Bridge, alone, refusal, reports
 from ..children import GRACE_S, LAST_GRACE_S, Guard, Offspring, check_command, guarded, shell_code
-from .copy import Copy
+from .copy import Copy, notes_of
 from .database import Database
 from .pages import Head
 from .published import HEAD, Published
@@ -55,7 +55,8 @@ def check(path: Path, command: list[str]) -> None:
     check_command(command)
     if not os.access(path.parent, os.W_OK) or (path.exists() and not os.access(path, os.R_OK | os.W_OK)):
         raise refusal(f"cannot write {path}", "its folder has to exist, and this user has to write there")
-    if path.exists() and (size := path.stat().st_size) > KEPT_FILE_BYTES_MAX:
+    is_new = path.exists() and not notes_of(path).exists()  # one that has grown since must still start
+    if is_new and (size := path.stat().st_size) > KEPT_FILE_BYTES_MAX:
         text = f"{path} has {size >> 20} MiB; the limit is {KEPT_FILE_BYTES_MAX >> 20}"
         raise PeernodeError(text, code="too_large", hint="every member would have to store all of it")
     with suppress(OSError):  # only Linux tells
@@ -175,11 +176,9 @@ class Keeper:
         try:
             with guarded(offspring) as guard, kept(self._node.path, self._node.timeout_s, lease):
                 head = self._published.head(is_sure=True)
-                if not (
-                    self._file.has_data or self._command
-                    if head is None
-                    else self._copy.follow(head, is_sure=True)
-                ):
+                if head is not None and not self._copy.follow(head, is_sure=True):
+                    return
+                if head is None and not (self._file.has_data or self._command):
                     return
                 self._file.use_wal()
                 reign = Reign(self._bridge, self._copy, self._published, head, lease.fence)

@@ -122,9 +122,15 @@ def test_a_file_with_other_data_is_refused_or_saved(bridges):
     shows(three, "first")
     assert [rows(it, "SELECT a FROM t") for it in saved(bridges.folder)] == [[("mine",)]]
     third.stop()
-    three.write_bytes(os.urandom(8192))
-    third.start()
-    third.hears("copy of n1")
+    whole = three.read_bytes()
+    for damaged in (os.urandom(8192), whole[:28] + b"\xff" + whole[29:100] + b"\x77" * 8092, whole[:5000]):
+        third.kill()
+        for it in three.parent.glob("app.db-[sw]??"):
+            it.unlink()
+        three.write_bytes(damaged)
+        third.start()
+        third.hears("copy of n1")
+        shows(three, "first")
     two.unlink()
     write(one, "INSERT INTO t VALUES ('second')")
     shows(two, "first", "second")
