@@ -1,0 +1,33 @@
+"""What bridges have stored in a cluster is read by all later ones: these bytes never change."""
+
+from peernode.bridges.files import entries
+from peernode.bridges.keep import pages, published
+from peernode.bridges.sync import rows
+from peernode.bridges.versions import Version, unpacked
+
+HEAD = bytes.fromhex(
+    "de0010a566656e636507a6777269746572a161aa706167655f6279746573cd1000a46d6f6465cd0180a5706167657302a574"
+    "6f74616c09a6736368656d6101a869735f77686f6c65c3a5737461727400a3656e6401a96c6f675f62797465731eac73746f"
+    "7265645f706167657302a561745f6d7305a6636c61696d7301ab66697273745f746f74616c08a6726569676e739193060008"
+)
+FILE = bytes.fromhex("95c4016391c4017005a16196a466696c65c40474657874cd01a4a4726f6f74a4726f6f7406")
+ROW = bytes.fromhex("95c401639005a1619382a26964a16ba16e01a46c61737490")
+
+
+def test_a_head_and_the_sums_of_its_pages_stay():
+    """Commits check the head by its bytes."""
+    head = pages.Head(7, "a", 4096, 0o600, 2, 9, 1, True, 0, 1, 30, 2, 5, 1, 8, (pages.Moment(6, 0, 8),))
+    assert published.packed_head(head) == HEAD
+    assert (
+        pages.sum_of(1, bytes(range(256)) * 2),
+        pages.sum_of(2, b"page"),
+    ) == (2407994049223607569, 14699210760640695423)
+
+
+def test_versions_of_a_file_and_of_a_row_are_read():
+    """With the key of the row."""
+    file, row = unpacked(FILE), unpacked(ROW)
+    assert Version(b"c", (b"p",), 5, "a", entries.Body("file", b"text", 0o644, "root", "root", 6)) == file
+    assert Version(b"c", (), 5, "a", rows.Body({"id": "k", "n": 1}, "last")) == row
+    assert entries.is_body(file.body) and rows.is_body(row.body)
+    assert rows.table_and_key(b'["item","k",1,{"$hex":"ff"}]') == ("item", ("k", 1, b"\xff"))
