@@ -354,8 +354,8 @@ MARKER_AGE_S = 600.0
 COLLECTED_ROWS_MIN = 300
 """Markers that are dropped with one commit, four times a second: 5 ms of work. Two more for each write."""
 
-COLLECTED_ROWS_MAX = 2000
-"""But no more than these. So many are struck out with one commit, too."""
+COLLECTED_ROWS_MAX = 700
+"""But no more than these, 12 ms for which clients wait. So many are struck out with one commit, too."""
 
 ROLL_PIECE_MAX = 20_000
 """Numbers of a roll in one chunk: it takes some 10 ms to read them."""

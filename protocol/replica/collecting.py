@@ -28,7 +28,7 @@ from .store import Store
 STEP_S = 0.25
 """From the commit of one step to the next step. Each holds up a few requests, however short it is."""
 
-BUSY_STEP_S = 0.05
+BUSY_STEP_S = 0.01
 """The same while more is written than a step takes away."""
 
 STEPS_PER_AGE_MIN = 40

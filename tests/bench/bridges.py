@@ -9,10 +9,11 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 from statistics import median
+from typing import NamedTuple
 
 from ..e2e.bridges.files import EDITORS, contents
 from ..e2e.bridges.keep import rows, write
@@ -22,7 +23,7 @@ from ..waiting import wait_until
 
 LONG_S = 1200.0
 CHANGES = 200
-IDLE_S = 20.0
+IDLE_S = 10.0
 
 
 def cpu_s(bridges: list[Running]) -> float:
@@ -46,23 +47,39 @@ def tell_idle(bridges: Bridges) -> None:
     print(f"  idle, of a core: {', '.join(f'{it:.2%}' for it in shares)}")
 
 
-def tell_changes(bridges: Bridges, paths: list[Path], change: str, seen: str) -> None:
-    """One row at a time, until the second node shows it."""
-    took_s, before_s = [], cpu_s(bridges.all)
-    with (
-        closing(sqlite3.connect(paths[0], isolation_level=None)) as one,
-        closing(sqlite3.connect(paths[1])) as two,
-    ):
-        for number in range(1, CHANGES + 1):
-            one.execute(change, (number,))
-            took_s.append(seconds_until(lambda it=number: two.execute(seen, (it,)).fetchall()))
-    cost_ms = (cpu_s(bridges.all) - before_s) / CHANGES * 1000
-    print(
-        f"  a changed row: seen after {median(took_s) * 1000:.0f} ms, {cost_ms:.1f} ms of CPU in all bridges"
-    )
+class Subject(NamedTuple):
+    """Bridges with their files; a statement that changes the row with a number, and one that finds it changed."""
+
+    name: str
+    bridges: Bridges
+    paths: list[Path]
+    change: str
+    seen: str
+
+    def change_row(self, number: int) -> tuple[float, float]:
+        """Seconds until the second node shows it, and of CPU in all bridges."""
+        with (
+            closing(sqlite3.connect(self.paths[0], isolation_level=None)) as one,
+            closing(sqlite3.connect(self.paths[1])) as two,
+        ):
+            before_s = cpu_s(self.bridges.all)
+            one.execute(self.change, (number,))
+            took_s = seconds_until(lambda: two.execute(self.seen, (number,)).fetchall())
+            last(0.03)
+            return took_s, cpu_s(self.bridges.all) - before_s
 
 
-def keep(bridges: Bridges, megabytes: int) -> None:
+def tell_changes(subjects: list[Subject]) -> None:
+    """They take turns, so that all meet the same noise."""
+    rounds = [[it.change_row(number) for it in subjects] for number in range(1, CHANGES + 1)]
+    for subject, found in zip(subjects, zip(*rounds, strict=True), strict=True):
+        took_ms, cost_ms = (1000 * median(it) for it in zip(*found, strict=True))
+        print(
+            f"{subject.name}: a changed row is seen after {took_ms:.0f} ms, for {cost_ms:.1f} ms of CPU in all bridges"
+        )
+
+
+def keep(bridges: Bridges, megabytes: int) -> Subject:
     """Half of each row is random, so that pages pack to a half."""
     paths = [bridges.folder / node / "app.db" for node in NODES]
     write(
@@ -79,8 +96,16 @@ def keep(bridges: Bridges, megabytes: int) -> None:
     )
     last(3)
     row = f"id = ?1 * {megabytes * 1000 // CHANGES}"
-    tell_changes(bridges, paths, f"UPDATE t SET n = 1 WHERE {row}", f"SELECT 1 FROM t WHERE n AND {row}")
-    tell_idle(bridges)
+    return Subject(
+        f"{megabytes} MB",
+        bridges,
+        paths,
+        f"UPDATE t SET n = 1 WHERE {row}",
+        f"SELECT 1 FROM t WHERE n AND {row}",
+    )
+
+
+def tell_takeovers(bridges: Bridges) -> None:
     took_s = []
     for _ in range(5):
         writer = next(it for it in bridges.all if " writes " in it.said)
@@ -93,7 +118,7 @@ def keep(bridges: Bridges, megabytes: int) -> None:
     print(f"  takeover after kill -9: {median(took_s):.2f} s, at most {max(took_s):.2f} s")
 
 
-def sync(bridges: Bridges, thousands: int) -> None:
+def sync(bridges: Bridges, thousands: int) -> Subject:
     paths = [bridges.folder / node / "stock.db" for node in NODES[:2]]
     for path in paths:
         write(path, SCHEMA)
@@ -108,13 +133,13 @@ def sync(bridges: Bridges, thousands: int) -> None:
     print(f"{thousands},000 rows: a first copy after {first_s:.1f} s")
     wait_until(lambda: not any(rows(it, "SELECT 1 FROM _pn_log LIMIT 1") for it in paths), LONG_S)
     row = "id = CAST(? AS text)"
-    tell_changes(
+    return Subject(
+        f"{thousands},000 rows",
         bridges,
         paths,
         f"UPDATE item SET amount = 1 WHERE {row}",
         f"SELECT 1 FROM item WHERE amount AND {row}",
     )
-    tell_idle(bridges)
 
 
 def files(bridges: Bridges, thousands: int) -> None:
@@ -154,14 +179,23 @@ def main() -> None:
     parser.add_argument("sizes", type=int, nargs="*", help="megabytes, or thousands of rows or files")
     options = parser.parse_args()
     measure, sizes = KINDS[options.kind]
-    for size in options.sizes or sizes:
-        with (
-            tempfile.TemporaryDirectory() as folder,
-            three_nodes(Path(folder, "home")) as cluster,
-            closing(Bridges(cluster, Path(folder))) as bridges,
-        ):
-            measure(bridges, size)
-            sys.stdout.flush()
+    sys.stdout.reconfigure(line_buffering=True)
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        three_nodes(Path(folder, "home")) as cluster,
+        ExitStack() as opened,
+    ):
+        made = (
+            measure(opened.enter_context(closing(Bridges(cluster, Path(folder, str(it))))), it)
+            for it in options.sizes or sizes
+        )
+        subjects = list(filter(None, made))
+        tell_changes(subjects)
+        for subject in subjects:
+            print(subject.name)
+            tell_idle(subject.bridges)
+            if measure is keep:
+                tell_takeovers(subject.bridges)
 
 
 if __name__ == "__main__":
