@@ -49,7 +49,7 @@ def keep(
 ) -> int:
     """Keep a SQLite file on all nodes that run this line. One of them writes it, and runs CMD.
 
-    The others hold a copy that can be read, some tenths of a second old. When the writer is gone one of them takes
+    The others hold a copy that can be read, about a tenth of a second old. When the writer is gone one of them takes
     over. What only the old writer had is saved beside its file, as FILE.lost-TIME. It takes a majority of the
     members to write. When CMD ends by itself this ends with its exit code, and another node takes over.
 

@@ -75,7 +75,7 @@ def tell_changes(subjects: list[Subject]) -> None:
     for subject, found in zip(subjects, zip(*rounds, strict=True), strict=True):
         took_ms, cost_ms = (1000 * median(it) for it in zip(*found, strict=True))
         print(
-            f"{subject.name}: a changed row is seen after {took_ms:.0f} ms, for {cost_ms:.1f} ms of CPU in all bridges"
+            f"{subject.name}: a changed row is seen after {took_ms:.0f} ms, for {cost_ms:.1f} ms of their CPU"
         )
 
 
