@@ -70,7 +70,7 @@ def call(
             )
         )
         return
-    if api.node.config.is_witness and name in OF_KEYS:
+    if name in OF_KEYS and api.node.config.is_witness:
         answer(NO_KEYS)
         return
     try:

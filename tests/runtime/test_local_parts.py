@@ -158,7 +158,14 @@ async def subscribed(
     subscriptions: dict[Subscription, None] = {}
     runtime = SimpleNamespace(faults=None, burst=nullcontext(), on_stored=[], on_decided=[])
     api = cast(
-        Api, SimpleNamespace(meter=None, requests=0, runtime=runtime, cache_subscriptions=subscriptions)
+        Api,
+        SimpleNamespace(
+            node=Rig().node.queries,
+            meter=None,
+            requests=0,
+            runtime=runtime,
+            cache_subscriptions=subscriptions,
+        ),
     )
     unused: Any = None
     clients = Clients(unused, api, unused, unused)

@@ -61,7 +61,7 @@ def meet(bridges, one, two):
         shows(it, "SELECT count(*) FROM _pn_conflicts", [(1,)])
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(5))
 def test_tables_are_equal_after_faults_and_nothing_is_lost(server, bridges, seed):
     """There is no echo, and each write is shown, was seen by one that replaced it, or is listed."""
     play(server, bridges, seed)
