@@ -28,7 +28,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--drill-seeds", type=int, default=1, help="how many seeds of each drill to run")
     parser.addoption("--swarm-first", type=int, default=0, help="the first of them")
     parser.addoption("--commit-seed", type=int, help="run only this seed of the commit model")
-    parser.addoption("--commit-seeds", type=int, default=30, help="how many seeds of it to run")
+    parser.addoption("--commit-seeds", type=int, default=60, help="how many seeds of it to run")
     parser.addoption("--write-golden", action="store_true", help="write golden files that are missing")
 
 
