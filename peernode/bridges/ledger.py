@@ -41,7 +41,7 @@ class Ledger:
         try:
             versions = self._node.call("kv.mput", items=items, keyspace=self._keyspace)["versions"]
         except Conflict as refused:
-            if refused.retryable or "wait for a decision" not in refused.message:
+            if "key" not in refused.details:
                 raise
             alone = (self._write([it]) for it in items if len(items) > 1)
             return {key: context for one in alone for key, context in one.items()}

@@ -271,6 +271,16 @@ class Command(Inheriting):
         return more
 
 
+class BeforeCommand(Command):
+    """Takes all behind `--` as a command, so that what is before it may be left out."""
+
+    def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
+        at = args.index("--") if "--" in args else len(args)
+        rest = super().parse_args(context, args[:at])
+        context.params["command"] = args[at + 1 :]
+        return rest
+
+
 class Group(Inheriting, click.Group):
     """A group that hands on the options that it is given to its commands, and knows their other names."""
 

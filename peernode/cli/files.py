@@ -9,9 +9,8 @@ import click
 
 from ..bridges.bridge import Bridge, refusal, reports
 from ..bridges.files.mirror import mirror
-from .common import GLOBAL_OPTIONS, Context, Group, client_command
+from .common import GLOBAL_OPTIONS, BeforeCommand, Context, Group, client_command
 from .output import one_line
-from .watch import BeforeCommand
 
 KEYSPACE = "files"
 

@@ -7,10 +7,9 @@ import time
 import click
 
 from ..bridges.children import GRACE_S, Forwarding, Offspring, guarded, shell_code
-from .common import Context, Duration, client_command
+from .common import BeforeCommand, Context, Duration, client_command
 from .input.typed import encoded
 from .keys import KEYSPACE
-from .watch import BeforeCommand
 
 
 @client_command("register", BeforeCommand)

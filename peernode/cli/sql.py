@@ -18,9 +18,8 @@ from ..bridges.sync import records
 from ..bridges.sync.rows import LAST, POLICIES, as_text
 from ..bridges.sync.syncer import sync as sync_tables
 from ..client import Client, PeernodeError
-from .common import Context, Duration, client_command, plain_group
+from .common import BeforeCommand, Context, Duration, client_command, plain_group
 from .output import iso, one_line
-from .watch import BeforeCommand
 
 DATABASE = "FILE_OR_URL"
 LEASE_MS_MIN = 1000

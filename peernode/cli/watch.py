@@ -11,7 +11,7 @@ import click
 from ..bridges.children import run_for
 from ..client import Change, Changes
 from ..jsonable import as_json
-from .common import Command, Context, Duration, client_command
+from .common import BeforeCommand, Context, Duration, client_command
 from .completion import KEYS
 from .input import typed
 from .keys import KEYSPACE, encoded
@@ -23,16 +23,6 @@ BURST_S_MAX = 10.0
 BURST_CHANGES_MAX = 100_000
 AGAIN_S = 5.0
 """After so long CMD runs again when it has failed."""
-
-
-class BeforeCommand(Command):
-    """Takes all behind `--` as a command, so that what is before it may be left out."""
-
-    def parse_args(self, context: click.Context, args: list[str]) -> list[str]:
-        at = args.index("--") if "--" in args else len(args)
-        rest = super().parse_args(context, args[:at])
-        context.params["command"] = args[at + 1 :]
-        return rest
 
 
 @client_command("watch", BeforeCommand)

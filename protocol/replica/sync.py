@@ -75,8 +75,6 @@ class Sync(Part):
         """Rolls that have not counted since the last that has. The pauses between them grow."""
         self._links: dict[LinkId, NodeId] = {}
         self._established: dict[LinkId, Established] = {}
-        self.witnesses: set[LinkId] = set()
-        """The links to peers that hold next to nothing: see witness.py."""
         self._pulling: Pulling | None = None
         self._queue: deque[Ask] = deque()
         self._wanted: dict[Origin, AnnouncedHead] = {}
@@ -114,7 +112,6 @@ class Sync(Part):
         """Pull from a new peer."""
         self._links[link.id], self._established[link.id] = link.peer, link.established
         if link.established.is_witness:
-            self.witnesses.add(link.id)
             self.peer_heads.pop(link.peer, None)
         self._enqueue(turn, Ask(link.id, link.known_run))
         if self._above and link.peer not in self._audited:
@@ -137,7 +134,6 @@ class Sync(Part):
         self._links.pop(link.id, None)
         self._established.pop(link.id, None)
         self.given.pop(link.id, None)
-        self.witnesses.discard(link.id)
         self._queue = deque(ask for ask in self._queue if ask.link != link.id)
         if self._pulling is not None and self._pulling.link == link.id:
             self._pulling = None
@@ -185,7 +181,7 @@ class Sync(Part):
         self._read_in.clear()
 
     def _on_pull(self, turn: Turn, link: LinkId, pull: Pull) -> None:
-        if link in self.witnesses:
+        if self._is_witness(link):
             return
         self.on_vector(turn, link, pull.vector)
         if pull.floor is not None and self._replica.lacks_gone(as_vector(pull.vector)):
@@ -240,7 +236,7 @@ class Sync(Part):
     @property
     def peers(self) -> int:
         """How many peers are linked that hold what is written."""
-        return len(self._links) - len(self.witnesses)
+        return sum(not it.is_witness for it in self._established.values())
 
     def head_at(self, node: NodeId, origin: Origin) -> int:
         """How far a peer holds an origin, as far as it has told."""
@@ -255,7 +251,7 @@ class Sync(Part):
         return [
             it
             for it, node in self._links.items()
-            if it not in self.witnesses and self.head_at(node, origin) < head
+            if not self._is_witness(it) and self.head_at(node, origin) < head
         ]
 
     def lag(self, node: NodeId) -> Lag:
@@ -296,7 +292,7 @@ class Sync(Part):
                     {},
                     None,
                 )  # another store than the one that the floor was for
-        if self._replica.horizons.of and not (pulling.gives or pulling.compares or link in self.witnesses):
+        if self._replica.horizons.of and not (pulling.gives or pulling.compares or self._is_witness(link)):
             pulling.gives = self._replica.lacks_gone(pulling.cut)
         if pulling.gives and (pulling.above or not self._settling.settle(turn)):
             self._pulling = None  # nothing can be written anew yet; and what it holds may be deleted
@@ -412,9 +408,13 @@ class Sync(Part):
         if self._tells_all(pulling):
             self._first.complete(turn, held_back=pulling.held_back)
 
+    def _is_witness(self, link: LinkId) -> bool:
+        """Whether that peer holds next to nothing: see witness.py."""
+        return link in self._established and self._established[link].is_witness
+
     def _tells_all(self, pulling: Pulling) -> bool:
         """A node that has nothing does not learn from a witness what there is."""
-        return pulling.link not in self.witnesses or not self._first.is_awaited
+        return not self._is_witness(pulling.link) or not self._first.is_awaited
 
     def _remember(self, turn: Turn, pulling: Pulling, position: Head | None, lineage: int) -> None:
         """Store how far this session has come, together with its rows.
@@ -453,7 +453,7 @@ class Sync(Part):
 
     def _enqueue(self, turn: Turn, ask: Ask) -> None:
         waiting = {(other.link, other.audits, other.compares) for other in self._queue}
-        is_in_vain = ask.audits and ask.link in self.witnesses
+        is_in_vain = ask.audits and self._is_witness(ask.link)
         if ask.link in self._links and not is_in_vain and (ask.link, ask.audits, ask.compares) not in waiting:
             self._queue.append(ask)
         self._start_next(turn)

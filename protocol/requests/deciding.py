@@ -274,7 +274,7 @@ def conditions(write: Write) -> tuple[str | None, bool]:
 def undecided(keyspace: str, key: bytes, versions: int) -> Refused:
     """The answer where somebody has to decide first."""
     text = f"{shown_key(key)} has {versions} versions that wait for a decision"
-    return Refused("conflict", text, way_out(keyspace, key))
+    return Refused("conflict", text, way_out(keyspace, key), details=(("key", key),))
 
 
 def way_out(keyspace: str, key: bytes) -> str:

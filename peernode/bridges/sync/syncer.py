@@ -44,9 +44,9 @@ def sync(bridge: Bridge, address: str, names: list[str], policy: str) -> int:
     is_first = True
     while not bridge.is_stopped:
         with bridge.bearing(*kind.troubles), closing(open_side()) as side:
-            if is_first:
-                check(side, names)
-                is_first = False
+            if is_first and (refusals := described(side, names)[1]):  # later a migration may be under way
+                raise refusal("; ".join(it.message for it in refusals), refusals[0].hint)
+            is_first = False
             with side.claim():
                 if not bridge.has_keyspace("manual"):
                     bridge.node.create_keyspace(bridge.keyspace, "manual")
@@ -55,16 +55,16 @@ def sync(bridge: Bridge, address: str, names: list[str], policy: str) -> int:
     return bridge.exit_code
 
 
-def check(side: Side, names: list[str]) -> None:
-    """Raises PeernodeError, with all tables that cannot be merged."""
-    refusals = []
+def described(side: Side, names: list[str]) -> tuple[dict[str, Table], list[PeernodeError]]:
+    """The tables that can be merged now, and why the others cannot."""
+    tables, refusals = {}, []
     for name in names:
         try:
-            side.describe(name, names)
+            table = side.describe(name, names)
+            tables[table.name] = table
         except PeernodeError as refused:
             refusals.append(refused)
-    if refusals:
-        raise refusal("; ".join(it.message for it in refusals), refusals[0].hint)
+    return tables, refusals
 
 
 class Syncer:
@@ -75,7 +75,7 @@ class Syncer:
         self._merging = Merging(
             side, Ledger(bridge.node, bridge.keyspace, is_body), bridge.name, policy, self._turn
         )
-        self._unfit: dict[str, str] = {}
+        self._unfit: list[str] = []
         self._counts: dict[str, int] | None = None
         with side.transaction(writes=True):
             side.make_own_tables()
@@ -88,7 +88,7 @@ class Syncer:
             for table in tables.values():
                 if f"due/{table.name}" in self._state:
                     self._compare(table)
-            paused = "".join(f"; not {why}" for why in self._unfit.values())
+            paused = "".join(f"; not {why}" for why in self._unfit)
             sent_s, again_s = time.monotonic(), time.monotonic() + UNFIT_AGAIN_S
             while not bridge.is_stopped:
                 other = self._merging.other_policy
@@ -122,16 +122,9 @@ class Syncer:
                 due = state.get(f"due/{name}", "")
                 side.set_state(f"due/{name}", due or (UNWATCHED if name in lacking else ""))
 
-    def _described(self) -> tuple[dict[str, Table], dict[str, str]]:
-        """The tables that can be merged now, and why the others cannot. A migration may be under way."""
-        tables, unfit = {}, {}
-        for name in self._names:
-            try:
-                table = self._side.describe(name, self._names)
-                tables[table.name] = table
-            except PeernodeError as refused:
-                unfit[name] = refused.message
-        return tables, unfit
+    def _described(self) -> tuple[dict[str, Table], list[str]]:
+        tables, refusals = described(self._side, self._names)
+        return tables, [it.message for it in refusals]
 
     def _watch(self) -> Changes:
         node, keyspace = self._bridge.node, self._bridge.keyspace
@@ -208,4 +201,4 @@ class Syncer:
 
     def _report(self) -> dict[str, Any]:
         self._counts = self._counts or counts(self._side)
-        return {"tables": list(self._merging.tables), "paused": list(self._unfit.values()), **self._counts}
+        return {"tables": list(self._merging.tables), "paused": self._unfit, **self._counts}
