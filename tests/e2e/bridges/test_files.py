@@ -11,6 +11,7 @@ from peernode.bridges.files.folder import Folder
 from peernode.bridges.versions import Version
 
 from ...waiting import wait_until
+from ..redis.servers import need
 from .files import EDITORS, contents, play
 from .running import PATIENCE_S, Running
 
@@ -50,6 +51,7 @@ def test_folders_are_equal_after_faults_and_nothing_is_lost(bridges, seed):
 
 def test_editors_git_and_rsync_leave_equal_folders_and_no_conflict(bridges):
     """Modes, links and empty folders go along, git's own files do not. The command runs where changes arrive."""
+    need("git", "git"), need("rsync", "rsync")
     ran = bridges.folder / "ran"
     one, two = pair(bridges, run=("sh", "-c", f"echo $PPID >>{ran}"))
     for number, editor in enumerate(EDITORS):
