@@ -19,9 +19,9 @@ def voters(client, keyspace):
 
 
 def test_each_of_the_three_may_die(daemons):
-    """Under load nothing is lost that was acknowledged."""
+    """Under load nothing is lost that was acknowledged, no lock is held twice, and transactions are linearizable."""
     begin(daemons)
-    assert play(daemons, ("killed",))[1] == []
+    assert play(daemons, ("killed",)).wrong == []
 
 
 def test_what_only_one_machine_and_the_witness_had_outlives_that_machine(daemons):

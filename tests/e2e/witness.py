@@ -1,6 +1,7 @@
 """python -m tests.e2e.witness: two machines and a witness, each killed, cut off and set back in turn, under load.
 
-How long until a lock, a transaction and a primary work again, and is anything lost? `--keys` writes so many first.
+How long until a lock, a transaction and a primary work again? Is anything lost, is a lock held twice, are the
+transactions linearizable? The clients and their checks are those of the ordeal. `--keys` writes so many first.
 """
 
 from __future__ import annotations
@@ -10,19 +11,34 @@ import shutil
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from random import Random
 from types import SimpleNamespace
+from typing import NamedTuple
 
 from peernode.client import Client, PeernodeError
 
+from ..sim.histories.history import in_order
+from ..sim.histories.registers import Linearizable, check_registers
 from ..waiting import wait_until
 from .daemons import Daemon, Daemons, cut, daemons_in
+from .ordeal.coordinated import BANK, Registers
+from .ordeal.locks import Locks, check_locks
+from .ordeal.work import Work
 from .primary import STOCK, Writers, lost, shared_fences
 
-BANK = "bank"
 PATIENCE_S = 30.0
+
+
+class Played(NamedTuple):
+    """`took_s`: what each fault has cost. `done`: operations by the kind of client."""
+
+    took_s: dict[str, float]
+    done: Counter[str]
+    wrong: list[str]
 
 
 def begin(daemons: Daemons) -> list[Daemon]:
@@ -80,10 +96,36 @@ def failing(daemons: Daemons, victim: Daemon, how: str) -> Iterator[None]:
                 until_all_works(client)
 
 
-def play(daemons: Daemons, faults: tuple[str, ...]) -> tuple[dict[str, float], list[str]]:
-    """The seconds that each fault has cost, and what was wrong."""
+@contextmanager
+def clients_on(machines: list[Daemon]) -> Iterator[Work]:
+    work = Work({it.name: it.folder / "sock" for it in machines})
+    work.begin([kind(work, number, Random(number)) for number, kind in enumerate([Locks, Registers] * 2)])
+    work.wants_locks.set()
+    work.resume()
+    try:
+        yield work
+    finally:
+        work.end()
+
+
+def judged(work: Work) -> Iterator[str]:
+    yield from work.wrong
+    yield from check_locks(held for it in work.workers if isinstance(it, Locks) for held in it.held)
+    verdict = check_registers(in_order(one for it in work.workers for one in it.recorder.history()))
+    if not isinstance(verdict, Linearizable):
+        yield str(verdict)
+
+
+def go_on(work: Work) -> None:
+    """Until the clients of each kind have done something anew: each fault is in the histories that are judged."""
+    work.round += 1
+    before = work.done.copy()
+    wait_until(lambda: len(work.done - before) == 2, PATIENCE_S, "a lock to be held, and a key to be used")
+
+
+def play(daemons: Daemons, faults: tuple[str, ...]) -> Played:
     full, took_s = SimpleNamespace(all=daemons.all[:2]), {}
-    with Writers(full) as writers:
+    with Writers(full) as writers, clients_on(full.all) as work:
         for how in faults:
             for victim in daemons.all:
                 with next(it for it in full.all if it is not victim).connect() as client:
@@ -91,7 +133,19 @@ def play(daemons: Daemons, faults: tuple[str, ...]) -> tuple[dict[str, float], l
                         client.primary(STOCK, victim.name)
                     with failing(daemons, victim, how):
                         took_s[f"{victim.name} {how}"] = until_all_works(client)
-    return took_s, [*lost(full, writers.acknowledged), *shared_fences(daemons)]
+                        go_on(work)
+    return Played(
+        took_s, work.done, [*lost(full, writers.acknowledged), *shared_fences(daemons), *judged(work)]
+    )
+
+
+def silence_s(daemons: Daemons, victim: Daemon) -> float:
+    """From the pulling of its cable until the other machine calls it dead."""
+    other = next(it for it in daemons.all if it is not victim)
+    with failing(daemons, victim, "cut"):
+        began_s = time.monotonic()
+        wait_until(lambda: other.state_of(victim.name) == "dead")
+        return time.monotonic() - began_s
 
 
 def folder_bytes(daemon: Daemon) -> int:
@@ -103,17 +157,18 @@ def main() -> int:
     parser.add_argument("--keys", type=int, default=0)
     keys = parser.parse_args().keys
     with tempfile.TemporaryDirectory() as home, daemons_in(Path(home)) as daemons:
-        a, _, w = begin(daemons)
+        a, b, w = begin(daemons)
         with a.connect(PATIENCE_S) as client:
             client.put_many((f"key/{number}", "value") for number in range(keys))
             wait_until(lambda: client.sync_status()["in_sync"], 10 * PATIENCE_S)
-        took_s, wrong = play(daemons, ("killed", "cut", "restored"))
+        took_s, done, wrong = play(daemons, ("killed", "cut", "restored"))
         for fault, seconds in took_s.items():
             print(f"{fault}: all works again after {seconds:.2f} s")
+        print("called dead after", ", ".join(f"{silence_s(daemons, it):.2f} s" for it in (a, b) * 3))
         print(
             f"beside {keys} keys the witness has {folder_bytes(w) / 1e6:.1f} MB, a has {folder_bytes(a) / 1e6:.1f}"
         )
-    print("\n".join(wrong) or "nothing lost, and no fence shared")
+    print("\n".join(wrong) or f"nothing lost, no fence shared, and right histories of {dict(done)}")
     return 1 if wrong else 0
 
 
