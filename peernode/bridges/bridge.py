@@ -8,6 +8,7 @@ from __future__ import annotations
 import fcntl
 import json
 import math
+import os
 import signal
 import time
 from collections.abc import Callable, Iterator
@@ -17,6 +18,7 @@ from pathlib import Path
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from .. import registry
 from ..client import Client, PeernodeError
 from .children import ENDING_SIGNALS
 
@@ -56,9 +58,7 @@ class Bridge:
             with self.bearing():
                 status = node.status()
         self.name, self.cluster_id = status["name"], status["cluster_id"]
-        self.id = blake2b(
-            ascii((self.cluster_id, self.name, keyspace, place)).encode(), digest_size=8
-        ).hexdigest()
+        self.id = _short_hash(self.cluster_id, self.name, keyspace, place)
         self._key = f"{kind}/{self.name}/{self.id}"
         for number in ENDING_SIGNALS:
             if signal.getsignal(number) is not signal.SIG_IGN:
@@ -110,6 +110,23 @@ class Bridge:
             raise refusal(text, "name a new one with --keyspace: it is created")
         return found["defined"]
 
+    def take_default(self, *parts: str) -> None:
+        """One place of a node has each of these parts of the keyspace without --keyspace: a second one would be mixed
+        into it on all machines. A file or folder that is gone has moved."""
+        folder = registry.home() / ".bridges"
+        folder.mkdir(0o700, parents=True, exist_ok=True)
+        links = {
+            folder / _short_hash(self.cluster_id, self.name, self.keyspace, it.lower()): it for it in parts
+        }
+        for link, part in links.items():
+            other = os.readlink(link) if link.is_symlink() else self.place  # noqa: PTH115, it may be a URL
+            if other != self.place and (link.exists() or not other.startswith("/")):
+                hint = f"give this one --keyspace NAME; or, if they are to be the same, --keyspace {self.keyspace}"
+                raise refusal(f"{part} is that of {other} here", hint)
+        for link in links:
+            link.unlink(missing_ok=True)
+            link.symlink_to(self.place)
+
     def report(self, fields: Callable[[], dict[str, Any]]) -> None:
         """Let all nodes know these fields. It is called in each round, and decides how often that is worth it."""
         since_s = time.monotonic() - self._reported_s
@@ -152,6 +169,10 @@ def alone(lock: Path, what: str) -> Iterator[None]:
         except (BlockingIOError, PermissionError):
             raise refusal(f"another peernode looks after {what} already", "end that one first") from None
         yield
+
+
+def _short_hash(*names: str) -> str:
+    return blake2b(ascii(names).encode(), digest_size=8).hexdigest()
 
 
 def refusal(text: str, hint: str) -> PeernodeError:

@@ -73,8 +73,8 @@ def keep(
     default=LAST,
     help="Which of two changes that meet is shown: the last, the first, or what a person says.",
 )
-@click.option("-k", "--keyspace", default="sql", metavar="NAME", help="Where the rows are. Default: sql.")
-def sync(context: Context, database: str, tables: tuple[str, ...], policy: str, keyspace: str) -> int:
+@click.option("-k", "--keyspace", metavar="NAME", help="Where the rows are. Default: sql.")
+def sync(context: Context, database: str, tables: tuple[str, ...], policy: str, keyspace: str | None) -> int:
     """Keep tables the same in SQLite files and PostgreSQL databases that all are written, until ^C.
 
     A table needs a key that no database counts, such as text or a UUID, and nothing else that is unique. Rows are
@@ -89,8 +89,8 @@ def sync(context: Context, database: str, tables: tuple[str, ...], policy: str, 
     if not names:
         raise click.BadParameter("name a table", param_hint="--table")
     with context.connect_to_listen() as node:
-        bridge = Bridge(node, "sync", records.place_of(database), keyspace, context.output.say)
-        return sync_tables(bridge, database, names, policy)
+        bridge = Bridge(node, "sync", records.place_of(database), keyspace or "sql", context.output.say)
+        return sync_tables(bridge, database, names, policy, is_named=bool(keyspace))
 
 
 @client_command("status")

@@ -52,24 +52,13 @@ def mirror(bridge: Bridge, command: list[str], *, is_named: bool) -> int:
     notes = home / ".files" / bridge.id
     notes.parent.mkdir(0o700, parents=True, exist_ok=True)
     if not is_named:
-        take_default(notes.with_name(f"{bridge.cluster_id}-{bridge.name}"), root, bridge.keyspace)
+        bridge.take_default(f"the keyspace {bridge.keyspace!r}")
     with alone(notes.with_suffix(".lock"), str(root)), closing(Memory(notes)) as memory:
         if "inode" not in memory.facts:
             root.mkdir(exist_ok=True)
         with closing(Hook(command, memory, bridge.say)) as hook:
             Mirror(bridge, Folder(root, bridge.name), memory, hook).run()
     return bridge.exit_code
-
-
-def take_default(link: Path, root: Path, keyspace: str) -> None:
-    """One folder of a node goes without --keyspace: the files of a second one would be mixed into it everywhere."""
-    if link.exists() and link.resolve() != root:
-        hint = (
-            f"give this one another, --keyspace NAME; or, if they are to be the same, --keyspace {keyspace}"
-        )
-        raise refusal(f"the keyspace {keyspace!r} is that of {link.resolve()} here", hint)
-    link.unlink(missing_ok=True)
-    link.symlink_to(root)
 
 
 class Mirror:

@@ -38,14 +38,19 @@ class Changed(Exception):
     """The database is not as it was found: it was migrated, or put back from a backup."""
 
 
-def sync(bridge: Bridge, address: str, names: list[str], policy: str) -> int:
-    """Go on until the bridge is stopped. Returns the exit code. Raises PeernodeError for what is refused."""
+def sync(bridge: Bridge, address: str, names: list[str], policy: str, *, is_named: bool) -> int:
+    """Go on until the bridge is stopped. Returns the exit code. Raises PeernodeError for what is refused.
+
+    `is_named`: somebody has said which keyspace, so it may be that of another database.
+    """
     kind, open_side = opener(address)
     is_first = True
     while not bridge.is_stopped:
         with bridge.bearing(*kind.troubles), closing(open_side()) as side:
             if is_first and (refusals := described(side, names)[1]):  # later a migration may be under way
                 raise refusal("; ".join(it.message for it in refusals), refusals[0].hint)
+            if is_first and not is_named:
+                bridge.take_default(*(f"the table {name!r}" for name in names))
             is_first = False
             with side.claim():
                 if not bridge.has_keyspace("manual"):

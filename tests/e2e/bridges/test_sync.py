@@ -11,7 +11,7 @@ from peernode.client import PeernodeError
 from ...waiting import wait_until
 from ..redis.servers import need
 from .postgres import INITDB, postgres
-from .running import PATIENCE_S
+from .running import PATIENCE_S, Running
 from .sync import REBUILT, SCHEMA, Database, play
 
 
@@ -61,6 +61,23 @@ def meet(bridges, one, two):
             shows(it, "SELECT * FROM _pn_log", [])
     for it in (one, two):
         shows(it, "SELECT count(*) FROM _pn_conflicts", [(1,)])
+
+
+def test_a_second_database_is_not_mixed_into_the_first(bridges):
+    """Many programs have a table `users`. One that has moved is no second one."""
+    one, two = (bridges.folder / "n1" / name for name in ("a.db", "b.db"))
+    for it in (one, two):
+        with closing(Database(it)) as database:
+            database.script(SCHEMA)
+    words = ["sql", "sync", "--table", "item"]
+    first = Running(bridges.folder / "log", "n1", [*words, str(one)])
+    first.hears("syncing item")
+    assert first.stop() == 0
+    refused = bridges.command(*words, two)
+    assert (refused.returncode, f"'item' is that of {one}" in refused.stderr) == (2, True)
+    moved = Running(bridges.folder / "moved", "n1", [*words, str(one.rename(one.with_name("c.db")))])
+    moved.hears("syncing item")
+    assert moved.stop() == 0
 
 
 @pytest.mark.parametrize("seed", range(5))
