@@ -277,7 +277,11 @@ class Parts:
             store.records,
             self.revocations,
             lambda: self.membership.record.address,
-            lambda: [it.record.address for it in self._present() if it.state is State.ALIVE],
+            lambda: [
+                it.record.address
+                for it in self._present()
+                if it.state is State.ALIVE and not it.record.witness
+            ],
             SharedTickets(self.replica, store, self.revocations, self.settling.settle, self._is_informed),
         )
         self.invalidations = Invalidations(links)

@@ -77,7 +77,7 @@ class Shared(Protocol):
 
 class Invitations(Part):
     """The tickets of this node. `stored` returns the records of a kind, `address` where this node is dialled, and
-    `others` where the members are that live."""
+    `others` where the members are that live, and serve programs."""
 
     def __init__(
         self,
