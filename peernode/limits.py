@@ -116,6 +116,12 @@ quick requests to stay together: the puts of one read take 25 ms, and are one co
 CLIENTS_MAX = 1024
 """Clients of the local socket at a time."""
 
+FILES_SPARED = 256
+"""So many of the files that the daemon may open are for no client; at most a quarter."""
+
+TURNED_AWAY_S = 30.0
+"""For so long `health` tells that a client found no room."""
+
 MESSAGE_BYTES_MAX = 1 << 20
 """One request of a client."""
 
@@ -227,6 +233,9 @@ STANDSTILL_S = 0.5
 HTTP_CLIENTS_MAX = 512
 """Connections of HTTP. For one more the oldest that asks nothing is closed; if there is none, the new one."""
 
+HTTP_CLIENTS_SURE = 12
+"""So many may use the files that are spared: the dashboard has to tell why others are turned away."""
+
 HTTP_STREAMS_MAX = 256
 """Those of them that are streams, which never end: the rest is left for probes and requests."""
 
@@ -262,6 +271,15 @@ LOG_LINES_KEPT = 1000
 
 LOG_PAGE_CHARS_MAX = 48_000
 """Lines in one answer: those of 64 members have to fit into the answers to one request."""
+
+LINE_SLOW_S = 0.5
+"""A round trip from which on members call each other suspect. Half around the earth takes 0.3 s."""
+
+LINE_RESENT_MIN, LINE_RESENT_SHARE = 20, 0.1
+"""A line loses packets where so many of a link had to go again, and such a share."""
+
+LINE_BAD_S = 30.0
+"""For so long a line counts as bad when it was found so."""
 
 EXAMINATION_S = 2.0
 """How long a node tries its disk and its ways to others for `doctor`, which waits for 4 s."""

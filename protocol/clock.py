@@ -8,7 +8,7 @@ time that the machine sleeps. When somebody sets the wall clock, that is noticed
 our own 0 among them (of an even count the mean of the middle two). A peer that is away keeps its vote. Everybody
 measures steady clocks and never corrected ones, so nobody follows a follower. For each peer the measurement with the
 shortest round trip of the last 8 counts: when nodes stall, one in eight single measurements is wrong by a quarter
-second, but none of those.
+second, but none of those. Where a round trip takes seconds only that counts which it cannot explain.
 
 A clock that is a day or more behind the stamps of its own node has *lost* the time: a machine without a battery
 starts at some old date. Such a clock has no vote unless all have lost the time. Otherwise a cluster of two would go
@@ -25,6 +25,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, insort
 from collections import deque
+from math import copysign
 
 from .types import Instant, NodeId
 
@@ -126,6 +127,8 @@ class ClusterTime:
         offset_ms = steady_ms + round_trip_ms / 2 - (self._base_ms + now.steady_s * 1000)
         if abs(offset_ms) > OFFSET_MS_MAX:
             return
+        if (doubt_ms := round_trip_ms / 2 - JUMP_MS) > 0:  # all of it may have been spent on one way
+            offset_ms = copysign(max(0.0, abs(offset_ms) - doubt_ms), offset_ms)
         if is_lost != (peer in self._lost_peers):
             self._leave_out(peer)
             self._lost_peers ^= {peer}

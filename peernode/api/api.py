@@ -15,6 +15,7 @@ from peernode.protocol.types import Instant
 from peernode.protocol.wire.fields import Head
 
 from ..engine.runtime import Runtime
+from .doors import Doors
 from .leases import Leases
 from .meter import Meter, RedisCounts
 from .notices import Outlet, Subscription
@@ -40,6 +41,7 @@ class Api:
         self._started_s = runtime.world.now().mono_s
         self.cache = Cache(self._started_s)
         self.locks = Leases()
+        self.doors = Doors(lambda: self.now().mono_s)
         self._token: tuple[list[Head], str] = ([], "")
         """The last token that was made, and the heads that it names."""
         self.cache_subscriptions: dict[Subscription, Glob | None] = {}

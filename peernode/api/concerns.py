@@ -12,7 +12,9 @@ from peernode.protocol.membership.table import State
 from peernode.protocol.queries import Skew
 from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
 
+from ..limits import CLIENTS_MAX
 from .api import Api
+from .doors import MORE_FILES
 from .members import live_names
 from .names import name_of
 from .store import troubles
@@ -77,14 +79,27 @@ def concerns(api: Api) -> Iterator[Concern]:
             "sync", " and ".join(sorted((me, name))), (MENDED if is_mended else DIFFERS).format(name=name)
         )
     yield from of_disk(api)
+    if why := api.doors.lately:
+        yield problem("clients", me, f"new clients are turned away: {why}", fewer_clients(api))
+
+
+def fewer_clients(api: Api) -> str:
+    who, count, total = api.doors.busiest()
+    more = f"; if it needs them, {MORE_FILES}" if count < CLIENTS_MAX else ""
+    return f"look at {who}, which has {count} of {total} connections{more}"
+
+
+def mend_of_line(name: str) -> str:
+    return f"look at the network between here and {name}, at both ends: ping, tc -s qdisc, ip -s link"
 
 
 def of_members(api: Api) -> Iterator[Concern]:
-    for member in api.node.members.values():
-        if member.state in MENDS:
-            name = member.record.name
-            text = f"{name} is {member.state}: {member.why}"
-            yield problem("members", name, text, MENDS[member.state].format(name=name))
+    missed = [member for member in api.node.members.values() if member.state in MENDS]
+    lines = api.runtime.bad_lines() if missed else {}
+    for member in missed:
+        name, line = member.record.name, lines.get(member.node)
+        mend = f"{mend_of_line(name)} ({line})" if line else MENDS[member.state].format(name=name)
+        yield problem("members", name, f"{name} is {member.state}: {member.why}", mend)
     for name in sorted(name for name, count in live_names(api).items() if count > 1):
         yield problem("members", f"{name} twice", f"several members are named {name}: {RENAME}")
 

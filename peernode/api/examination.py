@@ -24,6 +24,7 @@ from peernode.protocol.types import node_text
 from ..engine.dials import why_not_reached
 from ..engine.folder import FolderError
 from ..limits import (
+    CLIENTS_MAX,
     DISK_ROOM_BYTES_LOW,
     DISK_SLOW_S,
     EXAMINATION_ASKERS_MAX,
@@ -34,13 +35,15 @@ from ..limits import (
 from ..net.address import is_own_machine, join_address, resolved
 from ..net.interfaces import hosts_that_lead_out, reaches
 from .api import Api
-from .concerns import concerns, full_disk, problem, slow_disk, warning
+from .concerns import concerns, fewer_clients, full_disk, mend_of_line, problem, slow_disk, warning
+from .doors import files_for_clients
 from .keyspace import able_voters, voter_view
 from .names import name_of
 
 if TYPE_CHECKING:
     from ..client.reports import Concern, Examination
 
+CROWDED_SHARE = 0.75
 SYNCS = 2
 """The quickest of so many counts: any disk is slow once."""
 
@@ -77,7 +80,14 @@ class Examiner:
             nursery.start_soon(self._try_catching_up, found)
             for member in sorted(others, key=lambda it: it.state is State.ALIVE)[:EXAMINED_MEMBERS_MAX]:
                 nursery.start_soon(self._try_dial, member, found)
-        found["concerns"][:0] = [*concerns(api), *of_voting(api), *of_spreading(api), *of_room(api)]
+        found["concerns"][:0] = [
+            *concerns(api),
+            *of_voting(api),
+            *of_spreading(api),
+            *of_room(api),
+            *of_lines(api),
+            *of_clients(api),
+        ]
         return found
 
     async def _try_dial(self, member: Member, found: Examination) -> None:
@@ -136,6 +146,20 @@ def of_room(api: Api) -> Iterator[Concern]:
         total, _, free = shutil.disk_usage(api.runtime.folder.path)
         if free < min(DISK_ROOM_BYTES_LOW, total // 10):
             yield full_disk(api, "the disk is nearly full")
+
+
+def of_lines(api: Api) -> Iterator[Concern]:
+    """A warning: a witness may have a bad line on purpose."""
+    for node, why in api.runtime.bad_lines().items():
+        name = name_of(api, node)
+        yield warning("network", name, f"the line to {name} is bad: {why}", mend_of_line(name))
+
+
+def of_clients(api: Api) -> Iterator[Concern]:
+    *_, total = api.doors.busiest()
+    if not api.doors.lately and total > (room := min(CLIENTS_MAX, files_for_clients())) * CROWDED_SHARE:
+        text = f"{total} clients are connected, and there is room for less than {room}"
+        yield warning("clients", api.node.config.name, text, fewer_clients(api))
 
 
 def time_sync_s(folder: Path) -> float:

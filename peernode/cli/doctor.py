@@ -15,6 +15,7 @@ from .output import one_line
 CHECKS = {
     "members": "all are alive",
     "ports": "none is closed to other members",
+    "network": "no line is slow, or loses packets",
     "address": "each is where it says",
     "clock": "all agree",
     "versions": "all are the same",
@@ -23,6 +24,7 @@ CHECKS = {
     "sync": "all hold the same, or catch up",
     "keyspaces": "all can be used",
     "transactions": "none is stuck",
+    "clients": "there is room for more",
 }
 """What is said where a check finds nothing."""
 DEGRADED = 8
@@ -44,7 +46,8 @@ class Finding(TypedDict):
 def doctor(context: Context) -> int:
     """Have every member examine itself and its ways to the others, and say what mends each fault.
 
-    Members, ports in both directions, addresses, clocks, versions, key files, disks, keyspaces, transactions.
+    Members, ports in both directions, lines, addresses, clocks, versions, key files, disks, keyspaces, transactions,
+    clients.
     Exit 8 if there is a problem; warnings alone exit with 0.
 
     \b
@@ -102,15 +105,17 @@ def told_by(member: Member, found: Examination, examined: Examined) -> Iterator[
     for it in found["concerns"]:
         if it["check"] == "members" and it["about"] in there:
             pair = " and ".join(sorted((member["name"], it["about"])))
-            mend = "both run: mend what is said below of `ports` and `address`, or wait a moment"
+            mend = "both run: mend what is said below of `ports`, `network` and `address`, or wait a moment"
             yield [], concern("members", pair, f"{pair} do not hear each other", mend)
         else:
             yield [member["name"]], it
 
 
 def of_ports(examined: Examined) -> Iterator[Concern]:
-    """That a dead member cannot be dialled is no news."""
-    for member, own in (it for it in examined if it[0]["state"] != "dead"):
+    """That a member cannot be dialled is no news if it is dead, or its line is bad."""
+    told = (it for _, found in examined if found for it in found["concerns"])
+    slow = {it["about"] for it in told if it["check"] == "network"}
+    for member, own in (it for it in examined if it[0]["state"] != "dead" and it[0]["name"] not in slow):
         name, address = member["name"], member["address"]
         tried = {it["name"]: found["dials"].get(member["id"]) for it, found in examined if found}
         if not (failed := {dialler: why for dialler, why in tried.items() if why}):

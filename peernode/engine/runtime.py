@@ -64,6 +64,7 @@ from .dials import dial
 from .disk import Disk
 from .faults import FaultPoint
 from .folder import Folder
+from .lines import Lines
 from .losses import Losses
 from .trail import Trail
 from .world import World
@@ -126,6 +127,8 @@ class Runtime:
         self.faults: FaultPoint | None = None
         """Set only where a test wants faults: see faults.py."""
         self.links: dict[LinkId, Link] = {}
+        self._peers: dict[LinkId, NodeId] = {}
+        self._lines = Lines(trio.current_time)
         self.traffic = Traffic()
         self.ended = trio.Event()
         self.starts_again = False
@@ -365,8 +368,16 @@ class Runtime:
         self.dispatch(LinkDown(number, fault.detail))
 
     def _ask_kernel(self, number: LinkId) -> Acks | None:
-        link = self.links.get(number)
-        return link.acks() if link is not None else None
+        """The node asks that of a link that is silent."""
+        if (link := self.links.get(number)) is None:
+            return None
+        self._lines.note(self._peers[number], link.line())
+        return link.acks()
+
+    def bad_lines(self) -> dict[NodeId, str]:
+        for number, link in self.links.items():
+            self._lines.note(self._peers[number], link.line())
+        return self._lines.bad()
 
     def watch(self, sock: trio.socket.SocketType, peer: NodeId | None, dialled: str | None) -> None:
         """Let the fault point filter a socket, by the address in the peer's record, else by the dialled one."""
@@ -406,11 +417,12 @@ class Runtime:
         self._link_ids += 1
         number = LinkId(self._link_ids)
         link = Link(number, stream, greeted.framer, greeted.early, self.traffic, self.arrivals)
-        self.links[number] = link
+        self.links[number], self._peers[number] = link, greeted.established.peer
         self.log.event("link.up", link=str(number), peer=node_text(greeted.established.peer)[:8])
         self.dispatch(LinkUp(number, greeted.established, dialled, seed, credential_of(stream)))
         ending = await link.run(self._receive, self.refuse)
         self.links.pop(number, None)
+        del self._peers[number]
         if ending is not None:
             self.log.event("link.down", link=str(number), why=ending.why)
             self.dispatch(LinkDown(number, ending.why, ending.fault, ending.proof))

@@ -92,6 +92,7 @@ class Rounds(ABC, Generic[C]):
         self.api.runtime.after_turn.append(self.flush)
         self._now = trio.lowlevel.current_clock().current_time  # it is asked after each request
         self._nursery.start_soon(self.serve_waiting)
+        self.api.doors.connected.append(lambda: (sock for sock, _ in self._ready.values()))
         self.watch(self._listener, 0, READ, self._accept)
         try:
             while True:

@@ -14,6 +14,7 @@ import struct
 import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from typing import NamedTuple
 
 import trio
 
@@ -36,6 +37,28 @@ def acks_of(sock: trio.socket.SocketType) -> Acks | None:
     probes, unacked, ago_ms = TCP_INFO.unpack(found)
     # One question may stay open: a kernel without room answers only two a second.
     return Acks(ago_ms / 1000, unacked + max(0, probes - 1))
+
+
+class Line(NamedTuple):
+    """What the kernel has measured on a connection. `sent`, `resent`: packets."""
+
+    round_trip_s: float
+    resent: int
+    sent: int
+
+
+LINE = struct.Struct("=68xI28xI32xI")
+"""rtt in us, total_retrans, segs_out (Linux 4.2)."""
+
+
+def line_of(sock: trio.socket.SocketType) -> Line | None:
+    with suppress(OSError, struct.error):
+        if sys.platform == "linux":
+            round_trip_us, *packets = LINE.unpack(
+                sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, LINE.size)
+            )
+            return Line(round_trip_us / 1e6, *packets)
+    return None
 
 
 LAST_RECEIVED = struct.Struct("=52xI")

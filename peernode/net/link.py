@@ -24,7 +24,7 @@ from peernode.protocol.wire.hello import as_fault, read_close
 from ..limits import CLOSE_S
 from .arrivals import Arrivals
 from .hangup import hang_up
-from .kernel import acks_of
+from .kernel import Line, acks_of, line_of
 from .outbox import Outbox
 from .stream import Stream
 
@@ -87,6 +87,9 @@ class Link:
     def acks(self) -> Acks | None:
         """What the kernel knows of the other end; None: nothing."""
         return acks_of(self._stream.socket)
+
+    def line(self) -> Line | None:
+        return line_of(self._stream.socket)
 
     def close(self, last: bytes) -> None:
         """Send `last`, which says why, then hang up. Nothing that still arrives is handed on.

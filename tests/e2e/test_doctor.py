@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 import json
+import os
+import socket
+from contextlib import ExitStack
+from functools import partial
 
 from ..waiting import wait_until
 from .daemons import Daemons
 from .hosts import hosts
+from .http.web import Web
 from .patched import patched
 from .wrong_clock import Clock
 
@@ -104,3 +109,38 @@ def test_a_node_that_stays_behind_is_named(daemons: Daemons) -> None:
     with a.connect() as node:
         node.put("new", "v")
     assert wait_until(lambda: found(daemons).get("sync"), 30)["nodes"] == ["b"]
+
+
+def test_a_program_that_leaks_connections_is_named_and_stops_nothing_else(daemons: Daemons) -> None:
+    """The daemon may open only 128 files, and still needs some: for a new link, and for its dashboard."""
+    a, b = daemons("a").start(), daemons("b")
+    web = Web(b).start("--seed", a.address, prefix=("prlimit", "--nofile=128"))
+    with ExitStack() as leaked:
+        for _ in range(200):
+            leaked.enter_context(socket.socket(socket.AF_UNIX)).connect(str(b.folder / "sock"))
+        here = daemons.command("--node", "b", "doctor")  # it may find a place that has just become free
+        daemons("c").start("--seed", b.address)
+        told = found(daemons)["clients"]
+        for text in (
+            here.stdout + here.stderr,
+            told["text"] + told["mend"],
+            web.get("/v1/overview").body.decode(),
+        ):
+            assert ("all of the 128 files" in text, f"process {os.getpid()}" in text) == (True, True), text
+        assert web.get("/").status == 200
+    wait_until(lambda: daemons.command("--node", "b", "set", "k", "v").returncode == 0)
+
+
+def test_a_slow_line_is_not_taken_for_a_firewall_or_a_busy_machine(daemons: Daemons) -> None:
+    with hosts(2) as places:
+        a = daemons("a").start(listen=f"{places[0].address}:7755", prefix=places[0].prefix)
+        b = daemons("b").start(
+            "--seed", a.address, listen=f"{places[1].address}:7755", prefix=places[1].prefix
+        )
+        assert "network" not in found(daemons, "warning")
+        places[1].run("tc qdisc add dev eth0 root tbf rate 40kbit burst 1600 latency 3s")
+        with b.connect() as node:
+            node.put("large", os.urandom(100_000))
+        doctor = partial(daemons.command, "--node", "a", "doctor")
+        text = wait_until(lambda: "the line to b is bad" in (told := doctor().stdout) and told, 30)
+        assert ("there and back" in text, "firewall" in text, "ps, top" in text) == (True, False, False), text

@@ -47,6 +47,15 @@ def measuring(*offsets_ms: float) -> ClusterTime:
     return time
 
 
+def test_a_line_that_is_slow_in_one_direction_is_no_wrong_clock() -> None:
+    """Our heartbeat took 6 s, the answer none. A clock that is off by far more is still found."""
+    for ahead_ms, is_suspect in ((0, False), (60_000, True)):
+        time = ClusterTime(START)
+        for peer in PEERS[:2]:
+            time.measured(peer, 6000.0, WALL_MS + ahead_ms, START)
+        assert time.is_suspect == is_suspect
+
+
 # Steady time
 
 

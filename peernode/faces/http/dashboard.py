@@ -7,11 +7,13 @@ from contextlib import suppress
 from functools import cache
 from importlib.resources import files
 
+from peernode.protocol.errors import Refused
+
 from ...api.api import Api
 from ...api.concerns import concerns
 from ...catalogue import REPORT_TOPIC
 from .asking import ask
-from .messages import Request, Response, as_document
+from .messages import Problem, Request, Response, as_document
 
 HTML, CSS, SCRIPT = (f"text/{kind}; charset=utf-8" for kind in ("html", "css", "javascript"))
 POLICY = (
@@ -74,4 +76,9 @@ def subject_of(reason: str) -> str:
 
 @cache
 def content(name: str) -> bytes:
-    return files(__package__).joinpath("page", name).read_bytes()
+    try:
+        return files(__package__).joinpath("page", name).read_bytes()
+    except OSError as error:  # too many files are open, or an upgrade is under way
+        raise Problem(
+            Refused("unavailable", f"cannot read {name}: {error.strerror}", retryable=True)
+        ) from None

@@ -11,7 +11,8 @@ import trio
 from peernode.protocol.errors import Refused
 
 from ...api.api import Api
-from ...limits import HTTP_CLIENTS_MAX, HTTP_SEND_BUFFER_BYTES
+from ...api.doors import files_for_clients
+from ...limits import HTTP_CLIENTS_MAX, HTTP_CLIENTS_SURE, HTTP_SEND_BUFFER_BYTES
 from .connection import Connection, Gone
 from .messages import Problem, Request, Response, invalid
 from .node import before_joining
@@ -24,7 +25,8 @@ async def serve(setup: Setup, api: Api | None) -> None:
     scopes: dict[Connection, trio.CancelScope] = {}
 
     async def welcome(stream: trio.SocketStream) -> None:
-        if len(scopes) >= HTTP_CLIENTS_MAX:  # those who ask nothing must not keep a probe out
+        is_crowded = len(scopes) >= HTTP_CLIENTS_SURE and stream.socket.fileno() >= files_for_clients()
+        if is_crowded or len(scopes) >= HTTP_CLIENTS_MAX:  # those who ask nothing must not keep a probe out
             if (idle := next((it for it in scopes if it.is_idle), None)) is None:
                 return
             scopes.pop(idle).cancel()

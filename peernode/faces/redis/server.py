@@ -15,9 +15,6 @@ from peernode.protocol.inputs import Confirm, Settle
 from peernode.protocol.limits import VALUE_BYTES_MAX
 
 from ...api.api import Api
-from ...limits import (
-    CLIENTS_MAX,
-)
 from ...log import Log
 from ...net.address import join_address
 from ...net.kernel import keep_asking
@@ -133,7 +130,7 @@ class Face(Rounds[Connection]):
 
     def welcome(self, accepted: socket.socket, address: tuple[str, int]) -> None:
         accepted.setblocking(False)
-        if len(self.sessions) >= CLIENTS_MAX:
+        if self.api.doors.why_not(accepted, len(self.sessions)):
             with accepted, suppress(OSError):
                 accepted.send(error("ERR max number of clients reached"))
             return

@@ -14,6 +14,7 @@ import trio
 from peernode.protocol.errors import Refused
 
 from ...api.api import Api
+from ...api.concerns import fewer_clients
 from ...limits import CLIENTS_MAX, CLOSE_S
 from ...log import Log
 from ...readiness import READ
@@ -122,8 +123,8 @@ class Clients(Rounds[Client]):
     def admit(self, accepted: socket.socket, *, is_owner: bool = False) -> None:
         """Serve a new client, if there is room for it."""
         accepted.setblocking(False)
-        if len(self._open) == CLIENTS_MAX:
-            refused = Refused("overloaded", f"{CLIENTS_MAX} clients are connected already", retryable=True)
+        if why := self.api.doors.why_not(accepted, len(self._open)):
+            refused = Refused("overloaded", why, fewer_clients(self.api), retryable=True)
             with accepted, suppress(OSError):
                 accepted.send(encode(complaint(refused)))
         else:
