@@ -17,6 +17,9 @@ WAL_BYTES_MAX = 16 << 20
 """The WAL's file is cut back to this when it is begun anew. It only grows further while somebody reads the database
 for long, as writes do not wait for that. No reader of ours does: each is done within one turn of the main thread."""
 
+WAL_BYTES_PINNED = 2 * WAL_BYTES_MAX
+"""From here on `health` names who reads."""
+
 CACHE_BYTES_MAX = 64 << 20
 """Entries that are cached in memory, above SQLite."""
 

@@ -13,6 +13,7 @@ from peernode.protocol.queries import Skew
 from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
 
 from ..limits import CLIENTS_MAX
+from ..store.wal import pinned
 from .api import Api
 from .doors import MORE_FILES
 from .members import live_names
@@ -110,6 +111,11 @@ def of_disk(api: Api) -> Iterator[Concern]:
         yield full_disk(api, f"the store takes no writes, or small ones only: {why}")
     if api.runtime.disk.is_slow:
         yield slow_disk(api, api.runtime.disk.sync_s)
+    size, readers = pinned(api.runtime.folder.database)
+    if readers:
+        text = f"a program keeps a transaction open on the store: its WAL has {size >> 20} MiB, and grows"
+        mend = f"end process {', '.join(map(str, readers))}; let it read a copy instead: peernode backup"
+        yield problem("disk", f"{me} pinned", text, mend)
     for trouble in troubles(api):
         yield problem("disk", f"{me} {trouble}", f"{trouble}; when that is known: peernode health --seen")
 

@@ -10,15 +10,18 @@ from __future__ import annotations
 
 import os
 import sqlite3
+from contextlib import suppress
 from pathlib import Path
 
-from ..limits import CHECKPOINT_PAGES
+from ..limits import CHECKPOINT_PAGES, WAL_BYTES_PINNED
 from .schema import PAGE_BYTES, open_reader
 
 REFUSED = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE)
 """The file system took no more. Only a full disk has a code of its own; a quota that is used up is an I/O error."""
 
 HEADER_BYTES, FRAME_HEADER_BYTES, SALT_BYTES = 32, 24, 8
+READ_LOCKS = range(123, 128)
+"""The bytes of the -shm file of which each reader locks one (https://sqlite.org/walformat.html#wal_locks)."""
 
 
 class Wal:
@@ -77,3 +80,19 @@ class Wal:
             if error.sqlite_errorcode not in REFUSED:
                 raise
         self._next_at = left + CHECKPOINT_PAGES
+
+
+def pinned(database: Path) -> tuple[int, list[int]]:
+    """The size of the WAL; and if that is far too much, the other processes whose transactions keep it from
+    ending."""
+    with suppress(OSError, ValueError):  # only Linux lists its locks: see proc_locks(5)
+        if (size := Path(f"{database}-wal").stat().st_size) > WAL_BYTES_PINNED:
+            ending = f":{Path(f'{database}-shm').stat().st_ino}"
+            locks = (line.split()[-4:] for line in Path("/proc/locks").read_text().splitlines())
+            pids = {
+                int(pid)
+                for pid, file, first, last in locks
+                if file.endswith(ending) and int(first) < READ_LOCKS.stop and int(last) >= READ_LOCKS.start
+            }
+            return size, sorted(pids - {os.getpid()})
+    return 0, []

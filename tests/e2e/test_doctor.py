@@ -5,8 +5,11 @@ from __future__ import annotations
 import json
 import os
 import socket
-from contextlib import ExitStack
+import sqlite3
+from contextlib import ExitStack, closing
 from functools import partial
+
+from peernode.limits import WAL_BYTES_PINNED
 
 from ..waiting import wait_until
 from .daemons import Daemons
@@ -144,3 +147,18 @@ def test_a_slow_line_is_not_taken_for_a_firewall_or_a_busy_machine(daemons: Daem
         doctor = partial(daemons.command, "--node", "a", "doctor")
         text = wait_until(lambda: "the line to b is bad" in (told := doctor().stdout) and told, 30)
         assert ("there and back" in text, "firewall" in text, "ps, top" in text) == (True, False, False), text
+
+
+def test_a_reader_that_lets_the_wal_grow_is_named(daemons: Daemons) -> None:
+    """Only while its transaction lasts."""
+    a = daemons("a").start()
+    with (
+        closing(sqlite3.connect(f"file:{a.folder}/store.sqlite?mode=ro", uri=True)) as reader,
+        a.connect() as node,
+    ):
+        reader.execute("BEGIN").execute("SELECT 1 FROM mark").fetchall()
+        for _ in range(WAL_BYTES_PINNED // 200_000 + 1):
+            node.put("k", os.urandom(200_000))
+        assert found(daemons)["disk"]["mend"].startswith(f"end process {os.getpid()};")
+        reader.rollback()
+        assert node.health()["healthy"]
