@@ -39,6 +39,9 @@ MARKERS = f"INDEXED BY entry_marker WHERE {IS_MARKER} AND"
 BY_SLOT = f"SELECT {ENTRY_COLUMNS} FROM entry WHERE keyspace = ? AND key = ?"
 KEYS_AT_ONCE = 256
 """Of one query. Before 3.32 SQLite takes 999 parameters (https://sqlite.org/limits.html#max_variable_number)."""
+CACHES = 32
+"""The cache is so many, by the hash of the key: a dict that is written to is rebuilt now and then, all at once, and
+one for all entries would hold up every client for 30 ms."""
 Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int]
 
 
@@ -49,7 +52,7 @@ class Reader:
         self._connection = open_reader(path)
         self._origins: dict[int, Origin] = {}
         self._ids: dict[Origin, int] = {}
-        self._cache = EntryCache(CACHE_BYTES_MAX)
+        self._caches = [EntryCache(CACHE_BYTES_MAX // CACHES) for _ in range(CACHES)]
         self._missing: set[Slot] = set()
         """Keys that were looked for and are not there."""
         self.damaged: set[Slot] = set()
@@ -58,8 +61,8 @@ class Reader:
         """Hears of each new one: it may be the index that is wrong."""
 
     def get(self, keyspace: int, key: bytes) -> Entry | None:
-        slot = (keyspace, key)
-        if (cached := self._cache.get(slot)) is not None:
+        slot, cache = (keyspace, key), self._caches[hash(key) % CACHES]
+        if (cached := cache.get(slot)) is not None:
             return cached
         if slot in self._missing:
             return None
@@ -70,11 +73,12 @@ class Reader:
             self._missing.add(slot)
             return None
         entry = self._entry(row)
-        self._cache.keep(slot, entry)
+        cache.keep(slot, entry)
         return entry
 
     def expect(self, slots: Iterable[Slot]) -> None:
-        unknown = (slot for slot in slots if slot not in self._cache.entries and slot not in self._missing)
+        caches, missing = self._caches, self._missing
+        unknown = (it for it in slots if it not in caches[hash(it[1]) % CACHES].entries and it not in missing)
         wanted = sorted(islice(unknown, MISSING_MAX))  # in their order, so that no page is read twice
         if len(self._missing) + len(wanted) > MISSING_MAX:
             self._missing.clear()
@@ -159,6 +163,10 @@ class Reader:
         (found,) = rows.fetchone() or (None,)
         return found if isinstance(found, int) else None
 
+    def count_markers(self, keyspace: int, from_ms: int, until_ms: int) -> int:
+        query = f"SELECT count(*) FROM entry {MARKERS} keyspace = ? AND {OVER_MS} BETWEEN ? AND ?"
+        return int(self._connection.execute(query, (keyspace, from_ms, until_ms)).fetchone()[0])
+
     def count(self, keyspace: int, time_ms: int, besides: Iterable[bytes]) -> tuple[int, int]:
         """How many keys of a keyspace have a value that has not ended, and how many of these will.
 
@@ -206,16 +214,16 @@ class Reader:
         for stage in stages:
             for row in stage.rows:
                 if isinstance(row, Entry):
-                    slot = (row.keyspace, row.key)
+                    slot, cache = (row.keyspace, row.key), self._caches[hash(row.key) % CACHES]
                     if row.value is None and row.expires_ms:  # hardly anybody asks for what has expired
-                        self._cache.forget(slot)
+                        cache.forget(slot)
                     else:
-                        self._cache.keep(slot, row)
+                        cache.keep(slot, row)
                     self._missing.discard(slot)
                     if self.damaged:
                         self.damaged.discard(slot)
                 elif isinstance(row, Dropped):
-                    self._cache.forget((row.keyspace, row.key))
+                    self._caches[hash(row.key) % CACHES].forget((row.keyspace, row.key))
 
     def close(self) -> None:
         self._connection.close()

@@ -16,7 +16,7 @@ from ..config import Config
 from ..effects import Entry
 from ..errors import Refused
 from ..keyspaces.names import COUNTERS, SYSTEM_KEYSPACE, Keyspaces
-from ..limits import COLLECTED_ROWS_MAX, COLLECTED_ROWS_MIN
+from ..limits import COLLECTED_ROWS_MAX, COLLECTED_ROWS_MIN, MARKERS_PASSED_MAX
 from ..part import Part
 from ..turn import Turn
 from ..types import CommitNumber, Instant
@@ -140,10 +140,14 @@ class Markers:
         self._keyspace = SYSTEM_KEYSPACE
         self._from_ms, self._until_ms = 1, 0
         """What is left to go there was over between these two."""
+        self._staying: int | None = None
+        """So many of the newest of these stay, and have still to be passed; None: all were."""
 
     def step(self, turn: Turn, old_ms: int, rows_max: int) -> bool:
-        if self._from_ms > self._until_ms and not self._next_keyspace(old_ms):
+        if self._from_ms > self._until_ms and not self._next_keyspace():
             return True
+        if self._staying is not None and not self._pass_newest(self._staying, old_ms):
+            return False
         found = list(islice(self._store.markers(self._keyspace, self._from_ms, self._until_ms), rows_max))
         if found and self._keyspace not in self._replica.horizons.ending:
             self._replica.put(turn, (SYSTEM_KEYSPACE, ending_key(self._keyspace)), b"", 0)
@@ -155,15 +159,26 @@ class Markers:
             self._from_ms = over_ms(found[-1]) + (not any(dropped))
         return False
 
-    def _next_keyspace(self, old_ms: int) -> bool:
+    def _next_keyspace(self) -> bool:
         keyspace = self._store.marked_behind(self._keyspace)
         self._keyspace = SYSTEM_KEYSPACE if keyspace is None else keyspace
-        self._from_ms, self._until_ms = 0, -1
+        self._from_ms, self._until_ms, self._staying = 0, -1, None
         if keyspace is not None and (keyspace == COUNTERS or self._keyspaces.is_plain(keyspace)):
-            kept = self._kept // ROWS_SHARE if keyspace == COUNTERS else self._kept
-            last_ms = self._store.over_ms_behind(keyspace, self._replica.tally.swept_ms, kept)
-            self._until_ms = -1 if last_ms is None else min(last_ms, old_ms)
+            self._staying = self._kept // ROWS_SHARE if keyspace == COUNTERS else self._kept
+            self._until_ms = self._replica.tally.swept_ms
         return keyspace is not None
+
+    def _pass_newest(self, staying: int, old_ms: int) -> bool:
+        """Pass some of those that stay. Returns whether these were the last."""
+        store, keyspace, until_ms = self._store, self._keyspace, self._until_ms
+        last_ms = store.over_ms_behind(keyspace, until_ms, min(staying, MARKERS_PASSED_MAX))
+        if last_ms is not None and staying > MARKERS_PASSED_MAX:
+            staying -= store.count_markers(keyspace, last_ms, until_ms)
+            if staying >= 0:  # else the first one to go has ended in that very millisecond
+                self._until_ms, self._staying = last_ms - 1, staying
+                return False
+        self._until_ms, self._staying = -1 if last_ms is None else min(last_ms, old_ms), None
+        return True
 
     def _drop(self, turn: Turn, marker: Entry, old_ms: int) -> bool:
         replica = self._replica

@@ -100,6 +100,10 @@ class Store(Protocol):
         """That of the newest one behind so many that are over by this time; None: there are no more."""
         ...
 
+    def count_markers(self, keyspace: int, from_ms: int, until_ms: int) -> int:
+        """How many `markers` returns."""
+        ...
+
     def snapshot(self) -> AbstractContextManager[None]:
         """All reads inside the block see the same state."""
         ...

@@ -54,7 +54,9 @@ def main() -> None:
     parser.add_argument("--keys", type=int, default=1_000_000)
     keys, port = parser.parse_args().keys, free_port()
     with tempfile.TemporaryDirectory() as home, daemons_in(Path(home)) as daemons:
-        node = daemons("a").start("--redis", str(port))
+        node = daemons("a").start(
+            "--redis", str(port), prefix=("nice",)
+        )  # it works on while the client waits for a core
         with Raw(port, 3600) as client, Raw(port, 3600) as other:
             fill(client, keys)
             for request in REQUESTS:

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
     from .session import Session
 
-PAGE = 100
+PAGE = 50
 """Keys of one step of long work, which may delete each."""
 SCAN_COUNT = 10
 """How many keys SCAN looks at when it is not told."""

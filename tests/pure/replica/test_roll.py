@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peernode.protocol.clock import COUNTER_BITS
+from peernode.protocol.clock import COUNTER_BITS, JUMP_HOLD_S
 from peernode.protocol.effects import Disconnect, Entry, HeadRow, RecordRow
 from peernode.protocol.errors import Fault, RemoteFault
 from peernode.protocol.inputs import Delete, Put
 from peernode.protocol.keyspaces.names import define
 from peernode.protocol.life import BEFORE_ALL, counted, ending
 from peernode.protocol.limits import MARKER_AGE_S
+from peernode.protocol.replica import collecting
 from peernode.protocol.replica.entry import Row
 from peernode.protocol.replica.horizons import HORIZON_RECORD
 from peernode.protocol.replica.messages import Batch, Call, Chunk, Group, Horizon, Pull, RollEnd
@@ -161,3 +164,16 @@ def test_nothing_is_dropped_while_a_member_could_not_read_a_roll() -> None:
     rig.lose(peer)
     rig.wait(5)
     assert rig.node.queries.markers == 0
+
+
+@pytest.mark.parametrize(("kept", "left"), [(0, 0), (2, 1), (4, 4), (8, 6), (11, 11), (12, 12), (20, 12)])
+def test_as_many_markers_stay_however_few_are_counted_at_once(kept: int, left: int, monkeypatch) -> None:
+    """Those of one millisecond go together."""
+    monkeypatch.setattr(collecting, "MARKERS_PASSED_MAX", 2)
+    rig, keys = Rig(markers_kept=kept, marker_age_s=1).start(), (b"%d" % it for it in range(12))
+    for together in (1, 5, 2, 3, 1):
+        for key in islice(keys, together):
+            rig.handle(Put(None, "default", key, b"v"), Delete(None, "default", key))
+        rig.wait(0.01)
+    rig.wait(JUMP_HOLD_S + 5)  # so long a node that is alone doubts its clock
+    assert rig.node.queries.markers == left

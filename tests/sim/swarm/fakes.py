@@ -176,6 +176,9 @@ class Disk:
         found = list(self.markers(keyspace, 0, until_ms))
         return over_ms(found[-count - 1]) if len(found) > count else None
 
+    def count_markers(self, keyspace: int, from_ms: int, until_ms: int) -> int:
+        return len(list(self.markers(keyspace, from_ms, until_ms)))
+
     def _markers(self) -> Iterator[Entry]:
         return (it for it in self.entries.values() if it.value is None or (it.is_counter and it.is_timed))
 
