@@ -275,6 +275,9 @@ LOG_LINES_KEPT = 1000
 LOG_PAGE_CHARS_MAX = 48_000
 """Lines in one answer: those of 64 members have to fit into the answers to one request."""
 
+RESTARTS_TOLD, RESTARTS_APART_S = 3, 600.0
+"""`doctor` tells of a member that has started so often, each time so soon after the last."""
+
 LINE_SLOW_S = 0.5
 """A round trip from which on members call each other suspect. Half around the earth takes 0.3 s."""
 

@@ -11,7 +11,7 @@ import msgspec
 from peernode.protocol.events.window import Reader
 from peernode.protocol.inputs import Barrier, Event
 from peernode.protocol.invalidation import Glob
-from peernode.protocol.types import Instant
+from peernode.protocol.types import Instant, NodeId
 from peernode.protocol.wire.fields import Head
 
 from ..engine.runtime import Runtime
@@ -22,6 +22,7 @@ from .notices import Outlet, Subscription
 from .ttl_cache import Cache
 
 if TYPE_CHECKING:
+    from collections import deque
     from collections.abc import Callable
 
     from peernode.protocol.effects import Entry
@@ -51,6 +52,8 @@ class Api:
         self.returned: dict[Subscription, dict[str, tuple[object, object]]] = {}
         """Those of them that came back, until they were told what they had missed: the run and the state of each
         member, as far as they know."""
+        self.starts: dict[NodeId, deque[tuple[int, float]]] = {}
+        """The last runs of each member, and when they were first heard of."""
         self.event_subscriptions: dict[Subscription, Reader] = {}
         """Who is told of events, and how far each has read."""
         self.on_read: Callable[[str, Entry, Item], Item] = lambda keyspace, entry, view: view

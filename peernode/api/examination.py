@@ -24,7 +24,6 @@ from peernode.protocol.types import node_text
 from ..engine.dials import why_not_reached
 from ..engine.folder import FolderError
 from ..limits import (
-    CLIENTS_MAX,
     DISK_ROOM_BYTES_LOW,
     DISK_SLOW_S,
     EXAMINATION_ASKERS_MAX,
@@ -35,15 +34,14 @@ from ..limits import (
 from ..net.address import is_own_machine, join_address, resolved
 from ..net.interfaces import hosts_that_lead_out, reaches
 from .api import Api
-from .concerns import concerns, fewer_clients, full_disk, mend_of_line, problem, slow_disk, warning
-from .doors import files_for_clients
+from .concerns import concerns, full_disk, problem, slow_disk, warning
 from .keyspace import able_voters, voter_view
 from .names import name_of
+from .omens import omens
 
 if TYPE_CHECKING:
     from ..client.reports import Concern, Examination
 
-CROWDED_SHARE = 0.75
 SYNCS = 2
 """The quickest of so many counts: any disk is slow once."""
 
@@ -85,8 +83,7 @@ class Examiner:
             *of_voting(api),
             *of_spreading(api),
             *of_room(api),
-            *of_lines(api),
-            *of_clients(api),
+            *omens(api),
         ]
         return found
 
@@ -146,20 +143,6 @@ def of_room(api: Api) -> Iterator[Concern]:
         total, _, free = shutil.disk_usage(api.runtime.folder.path)
         if free < min(DISK_ROOM_BYTES_LOW, total // 10):
             yield full_disk(api, "the disk is nearly full")
-
-
-def of_lines(api: Api) -> Iterator[Concern]:
-    """A warning: a witness may have a bad line on purpose."""
-    for node, why in api.runtime.bad_lines().items():
-        name = name_of(api, node)
-        yield warning("network", name, f"the line to {name} is bad: {why}", mend_of_line(name))
-
-
-def of_clients(api: Api) -> Iterator[Concern]:
-    *_, total = api.doors.busiest()
-    if not api.doors.lately and total > (room := min(CLIENTS_MAX, files_for_clients())) * CROWDED_SHARE:
-        text = f"{total} clients are connected, and there is room for less than {room}"
-        yield warning("clients", api.node.config.name, text, fewer_clients(api))
 
 
 def time_sync_s(folder: Path) -> float:

@@ -112,13 +112,13 @@ def told_by(member: Member, found: Examination, examined: Examined) -> Iterator[
 
 
 def of_ports(examined: Examined) -> Iterator[Concern]:
-    """That a member cannot be dialled is no news if it is dead, or its line is bad."""
+    """That a member cannot be dialled is no news if it is dead, or the line of either is bad."""
     told = (it for _, found in examined if found for it in found["concerns"])
     slow = {it["about"] for it in told if it["check"] == "network"}
     for member, own in (it for it in examined if it[0]["state"] != "dead" and it[0]["name"] not in slow):
         name, address = member["name"], member["address"]
         tried = {it["name"]: found["dials"].get(member["id"]) for it, found in examined if found}
-        if not (failed := {dialler: why for dialler, why in tried.items() if why}):
+        if not (failed := {dialler: why for dialler, why in tried.items() if why and dialler not in slow}):
             continue
         why, port = (
             f"{next(iter(failed.values()))} (tried by {', '.join(failed)})",

@@ -21,7 +21,7 @@ from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
 from peernode.protocol.replica.witness import WITNESS_SINCE
 from peernode.protocol.types import NodeId
 
-from ..api import cache, event, members, report, watch
+from ..api import cache, event, members, omens, report, watch
 from ..api.api import Api
 from ..api.examination import Examiner
 from ..api.meter import Meter
@@ -186,6 +186,7 @@ def open_api(runtime: Runtime, setup: Setup) -> Api:
     api.meter = None if setup.http is None else Meter(runtime)
     cache.follow(api)
     members.follow(api)
+    omens.follow(api)
     event.follow(api)
     watch.follow(api)
     return api

@@ -107,7 +107,7 @@ class Folder:
 
     def check(self, node: NodeId) -> None:
         """Read again what the next start of this node needs. Raises FolderError or OSError where that would fail."""
-        _refuse_others(self.path, "folder", "chmod 700")
+        _refuse_others(self.path, "folder", "chmod -R go=")
         if _needed(self.key_file, read_key).node_id != node:
             raise FolderError(f"{self.key_file} is the key of another node; put its own back")
         self.grant()

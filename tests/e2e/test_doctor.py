@@ -9,7 +9,7 @@ import sqlite3
 from contextlib import ExitStack, closing
 from functools import partial
 
-from peernode.limits import WAL_BYTES_PINNED
+from peernode.limits import RESTARTS_TOLD, WAL_BYTES_PINNED
 
 from ..waiting import wait_until
 from .daemons import Daemons
@@ -59,6 +59,13 @@ def test_faults_that_only_one_machine_knows_of(daemons: Daemons) -> None:
     assert (problems["clock"]["nodes"], problems["key files"]["nodes"]) == (["b"], ["c"])
     assert f"chmod 600 {c.folder}/node.key" in problems["key files"]["text"]
     assert found(daemons, "warning")["keyspaces"]["mend"] == "peernode keyspace voters bank A,B,C"
+
+    (c.folder / "node.key").chmod(0o600)
+    for _ in range(RESTARTS_TOLD):
+        assert "starting anew" not in daemons.command("--node", "a", "doctor").stdout
+        c.terminate()
+        c.start()
+    assert found(daemons, "warning")["members"]["text"].startswith("c keeps starting anew")
 
     b.kill()
     wait_until(lambda: a.state_of("b") == "dead")

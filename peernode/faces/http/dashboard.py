@@ -11,6 +11,7 @@ from peernode.protocol.errors import Refused
 
 from ...api.api import Api
 from ...api.concerns import concerns
+from ...api.omens import omens
 from ...catalogue import REPORT_TOPIC
 from .asking import ask
 from .messages import Problem, Request, Response, as_document
@@ -52,7 +53,7 @@ async def overview(api: Api, request: Request) -> Response:
         "bytes": traffic.sent + traffic.received,
     }
     found["troubles"] = [
-        ". To mend it, ".join(filter(None, (it["text"], it["mend"]))) for it in concerns(api)
+        ". To mend it, ".join(filter(None, (it["text"], it["mend"]))) for it in (*concerns(api), *omens(api))
     ]
     return Response(as_document(found | {"keyspaces": [it.name for it in keyspaces], "counts": counts}))
 
