@@ -39,7 +39,7 @@ MENDED = (
 )
 MENDS = {
     State.DEAD: "start it again; if it is gone for good: peernode forget {name}",
-    State.STALLED: "its process stands still, or its machine is overloaded: look there (ps, top)",
+    State.STALLED: "its process stands still, or its machine is overloaded: look there (ps, top, peernode doctor)",
     State.SUSPECT: "see whether its machine is on and has a network; on that machine: peernode doctor",
 }
 SET_CLOCK = "let a time service set the clock that is wrong: timedatectl set-ntp true"

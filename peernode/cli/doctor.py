@@ -131,6 +131,12 @@ def of_ports(examined: Examined) -> Iterator[Concern]:
             has = f", but its machine has {', '.join(hosts)}" if hosts else ""
             mend = f"restart {name} with --advertise {next(iter(hosts), 'HOST')}:{port}, or that setting in its file"
             yield concern("address", name, f"{name} tells others to dial {address}{has}: {why}", mend)
+        elif all(it.startswith("connected") for it in failed.values()):
+            ping = f"ping -M do -s 1472 {address.rpartition(':')[0].strip('[]')}"
+            mend = f"if {name} answers on its own machine, large packets get lost: compare the MTU ({ping})"
+            yield concern(
+                "ports", name, f"{name} takes connections at {address}, and says nothing: {why}", mend
+            )
         else:
             where = "its machine, as it runs and is heard" if own else "the way, if its machine is on"
             mend = f"let TCP to port {port} of {name} in: look at the firewall of {where} (nft list ruleset)"

@@ -9,7 +9,12 @@ import sqlite3
 from contextlib import ExitStack, closing
 from functools import partial
 
+import pytest
+
+from peernode.cli.doctor import concern, findings_in
+from peernode.engine.lines import why_bad
 from peernode.limits import RESTARTS_TOLD, WAL_BYTES_PINNED
+from peernode.net.kernel import Line
 
 from ..waiting import wait_until
 from .daemons import Daemons
@@ -139,6 +144,32 @@ def test_a_program_that_leaks_connections_is_named_and_stops_nothing_else(daemon
             assert ("all of the 128 files" in text, f"process {os.getpid()}" in text) == (True, True), text
         assert web.get("/").status == 200
     wait_until(lambda: daemons.command("--node", "b", "set", "k", "v").returncode == 0)
+
+
+@pytest.mark.parametrize(
+    ("why", "has_bad_line", "mends"),
+    [
+        ("no answer", False, ["let TCP"]),
+        ("connected, but no HELLO", False, ["if b answers"]),
+        ("no answer", True, [""]),
+    ],
+)
+def test_only_a_dial_that_is_not_taken_points_at_a_firewall(
+    why: str, has_bad_line: bool, mends: list[str]
+) -> None:
+    a, b = ({"name": it, "id": it, "address": f"{it}:1", "state": "alive", "version": "1"} for it in "ab")
+    lines = [concern("network", "a", "", "")] * has_bad_line
+    examined = [
+        (a, {"concerns": [], "dials": {"b": why}, "is_here": True, "hosts": []}),
+        (b, {"concerns": lines, "dials": {"a": ""}, "is_here": True, "hosts": []}),
+    ]
+    assert [it["mend"][: len(mends[0])] for it in findings_in(examined)] == mends
+
+
+def test_lost_packets_count_by_their_share() -> None:
+    """A cable that was pulled for a moment makes no bad line."""
+    lines = Line(0.001, 6, 30), Line(0.001, 50, 10_000), Line(0.001, 50, 200)
+    assert [why_bad(it)[:4] for it in lines] == ["", "", "25 %"]
 
 
 def test_a_slow_line_is_not_taken_for_a_firewall_or_a_busy_machine(daemons: Daemons) -> None:
