@@ -360,7 +360,8 @@ class Parts:
         if is_due:
             heads = self.broadcast.next_heads(turn.now.mono_s)
             streams = self.gossip.to_announce(turn.now)
-            self.tallying.count_on(turn)
+            if self.replica.blank is None or not self.sync.is_catching_up:  # a joiner has enough to do
+                self.tallying.count_on(turn)
         return News(heads, streams, self.time.told_ms(turn.now), self.lag_ms, self.comparing.tell())
 
     def _has_begun(self, stream: tuple[NodeId, int]) -> bool:

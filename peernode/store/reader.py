@@ -20,7 +20,7 @@ from peernode.protocol.replica.coverage import Coverage, decode_ranges
 from peernode.protocol.replica.store import DamagedRow, Origin
 from peernode.protocol.types import NodeId, Slot
 
-from ..limits import CACHE_BYTES_MAX, DAMAGED_MAX, ENTRY_OVERHEAD_BYTES, MISSING_MAX
+from ..limits import CACHE_BYTES_MAX, DAMAGED_MAX, ENTRY_OVERHEAD_BYTES, FILLING_BYTES, MISSING_MAX
 from .schema import (
     ENTRY_COLUMNS,
     IS_COUNTER,
@@ -55,12 +55,27 @@ class Reader:
         self._caches = [EntryCache(CACHE_BYTES_MAX // CACHES) for _ in range(CACHES)]
         self._missing: set[Slot] = set()
         """Keys that were looked for and are not there."""
+        self._came: bytearray | None = None
+        """While an empty store is filled: for each hash, whether a key with it has come."""
         self.damaged: set[Slot] = set()
         """Keys whose rows were found damaged, and not replaced since."""
         self.on_damaged: Callable[[], None] = lambda: None
         """Hears of each new one: it may be the index that is wrong."""
 
+    @contextmanager
+    def filling(self) -> Iterator[None]:
+        """In this block very many keys come. If there are none yet, SQLite need not be asked for those that are
+        new."""
+        if self._connection.execute("SELECT 1 FROM entry LIMIT 1").fetchone() is None:
+            self._came = bytearray(FILLING_BYTES)
+        try:
+            yield
+        finally:
+            self._came = None
+
     def get(self, keyspace: int, key: bytes) -> Entry | None:
+        if self._came is not None and not self._came[hash(key) % FILLING_BYTES]:
+            return None
         slot, cache = (keyspace, key), self._caches[hash(key) % CACHES]
         if (cached := cache.get(slot)) is not None:
             return cached
@@ -78,6 +93,8 @@ class Reader:
 
     def expect(self, slots: Iterable[Slot]) -> None:
         caches, missing = self._caches, self._missing
+        if (came := self._came) is not None:
+            slots = [it for it in slots if came[hash(it[1]) % FILLING_BYTES]]
         unknown = (it for it in slots if it not in caches[hash(it[1]) % CACHES].entries and it not in missing)
         wanted = sorted(islice(unknown, MISSING_MAX))  # in their order, so that no page is read twice
         if len(self._missing) + len(wanted) > MISSING_MAX:
@@ -220,6 +237,8 @@ class Reader:
                     else:
                         cache.keep(slot, row)
                     self._missing.discard(slot)
+                    if self._came is not None:
+                        self._came[hash(row.key) % FILLING_BYTES] = 1
                     if self.damaged:
                         self.damaged.discard(slot)
                 elif isinstance(row, Dropped):
