@@ -11,7 +11,8 @@ once joins their tokens, and so names several runs.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -20,6 +21,7 @@ from ..effects import Entry, Reply
 from ..errors import Refused
 from ..inputs import ACKS_WAIT_MS, Await
 from ..keyspaces.names import Definition, Keyspaces
+from ..life import COUNTER_RENEWS_MIN, TIME_MS_MAX
 from ..limits import READS_WAITING_MAX, SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SCAN_LOOKS_MAX
 from ..outcomes import Done
 from ..part import Part, Take
@@ -195,6 +197,22 @@ class Reading(Part):
             return seen_as(entry, self._store, time_ms, self._replica.hides)
         except DamagedRow:
             return damaged_row(key)
+
+    def plain_values(self, keyspace: int, keys: Iterable[bytes], time_ms: int) -> Iterator[bytes | None]:
+        """What clients see under the first of these keys, None: nothing. It ends where a row does not tell that by
+        itself, or is about to change."""
+        get, overlay = self._store.get, self._replica.overlay
+        is_staged = self._replica.is_staged if overlay.by_slot or overlay.dropped else None
+        with suppress(DamagedRow):
+            for key in keys if self._replica.blank is None else ():
+                if not key or (is_staged and is_staged((keyspace, key))):
+                    return
+                if (entry := get(keyspace, key)) is None:
+                    yield None
+                elif entry.expires_ms > TIME_MS_MAX or entry.renews >= COUNTER_RENEWS_MIN:
+                    return
+                else:
+                    yield None if 0 < entry.expires_ms <= time_ms else entry.value
 
     def _may_be_staged(self, entry: Entry) -> bool:
         return entry.is_versioned or (entry.node in self._me and not self._replica.is_durable(entry))

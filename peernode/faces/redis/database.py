@@ -7,6 +7,7 @@ without a pause, which makes each of them, and each transaction, atomic on this 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple
 
 from peernode.protocol.effects import Entry
@@ -31,8 +32,8 @@ class Kind(NamedTuple):
     since: int
 
 
-LOOKS_MAX = 1000
-"""Entries that one page looks at, whether they live or not: some 5 ms."""
+LOOKS_MAX = 400
+"""Entries that one page looks at, whether they live or not: some 2 ms."""
 COUNTED_BYTES_MAX = 1 << 20
 
 MARK = 0xFF
@@ -86,6 +87,13 @@ class Database:
             else:
                 face.counts.hits += 1
         return found
+
+    def plain_values(self, keys: list[bytes]) -> Iterable[bytes | None]:
+        """Of the first of these keys; `find` knows of the others."""
+        try:
+            return self._node.plain_values(self.id, keys, self._face.time_ms)
+        except Failure:
+            return ()
 
     def string(self, key: bytes) -> Entry | None:
         """The same, where it has to be a string. Raises Failure."""

@@ -29,6 +29,8 @@ LENGTHS = {b"%d" % number: number for number in range(2048)}
 SHORT_LINE_BYTES = 8
 SHORT = re.compile(rb"\*[1-9]\r\n(?:\$\d{1,3}\r\n[^\r]{0,999}+\r\n){1,9}+").match
 """What most requests look like. Cut at its line ends it is one, if the numbers in it are right."""
+GETS = re.compile(rb"(?:\*2\r\n\$3\r\n(?:GET|get)\r\n\$\d{1,3}\r\n[^\r]{1,999}+\r\n){1,128}+").match
+"""The same for requests of five lines that come most of all, and in rows."""
 BULK_HEADS = [b"$%d" % length for length in range(1000)]
 ESCAPES = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
 
@@ -49,6 +51,8 @@ class Requests:
     def __init__(self, *, is_trusted: bool = True) -> None:
         self.is_trusted = is_trusted
         self._buffer, self._at = b"", 0
+        self._gets_end = 0
+        """Up to here `gets` has looked."""
         self._arguments: list[bytes] = []
         self._missing = 0
         """Arguments of this request that have not come yet."""
@@ -80,7 +84,22 @@ class Requests:
             self._to_drop -= dropped
             chunk = chunk[dropped:]
         self._buffer = self._buffer[self._at :] + chunk if self._at < len(self._buffer) else chunk
-        self._at = 0
+        self._at = self._gets_end = 0
+
+    def gets(self) -> list[bytes]:
+        """The keys of the GETs that come next. Those that are not taken by `take_gets` are returned by `next`."""
+        if self._missing or self._at < self._gets_end or (found := GETS(self._buffer, self._at)) is None:
+            return []
+        self._gets_end, lines = found.end(), found[0].split(b"\r\n")
+        keys = lines[4::5]
+        return keys if [*map(BULK_HEADS.__getitem__, map(len, keys))] == lines[3::5] else []
+
+    def take_gets(self, count: int, of: int) -> None:
+        """The first so many of them are answered."""
+        if count == of:
+            self._at = self._gets_end
+        for _ in range(count if count < of else 0):
+            self.next()
 
     def next(self) -> list[bytes] | Oversized | None:
         """The next request, None if it has not come yet. Raises ProtocolError."""

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 from .command import Command, Later, Work
-from .database import Database
+from .database import MARK, Database
 from .reply import QUEUED, SHOWN_BYTES, Failure, array, bulk, error, shown
 from .requests import Oversized
 from .table import COMMANDS
@@ -116,6 +116,27 @@ class Session:
         if self.queue is not None and not command.is_direct:
             return self._put_off(command, arguments)
         return self.run(command, arguments)
+
+    def answer_gets(self, keys: list[bytes], bytes_max: int) -> list[bytes]:
+        """Answer the first of these GETs, as long as `execute` would have nothing to consider for them."""
+        face, null, answers = self.face, self.null, list[bytes]()
+        is_busy = self.queue is not None or self.subscribed or self.silent_for or not self.is_trusted
+        if is_busy or face.locks or face.changed.hears_clients:
+            return answers
+        for value in self.database.plain_values(keys):
+            if value is None:
+                answers.append(null)
+            elif (bytes_max := bytes_max - len(value)) < 0 or (value and value[0] == MARK):
+                break
+            else:
+                answers.append(b"$%d\r\n%b\r\n" % (len(value), value))
+        if answers:
+            self.last, counts, misses = "get", face.counts, answers.count(null)
+            face.requests += len(answers)
+            counts.calls["get"] += len(answers)
+            counts.hits += len(answers) - misses
+            counts.misses += misses
+        return answers
 
     def run(self, command: Command, arguments: list[bytes]) -> bytes | Later:
         assert command.run is not None

@@ -19,7 +19,7 @@ from .session import Session
 if TYPE_CHECKING:
     from .server import Face
 
-WORK_S = 0.003
+WORK_S = 0.002
 """After so long a command that takes many steps lets others have their turn."""
 SMALL_BYTES = 64 * 1024
 """Any client may leave so much unread."""
@@ -206,6 +206,8 @@ class Connection:
         try:
             while self._later is None and not self._is_ending:
                 self._needs_room = self._held_bytes > SMALL_BYTES and not self._has_room
+                if not self._needs_room and (keys := requests.gets()) and self._answer_gets(keys):
+                    continue
                 request = None if self._needs_room else requests.next()
                 if request is None:
                     break
@@ -229,6 +231,14 @@ class Connection:
             self.say(error(f"ERR Protocol error: {wrong}"))
             self.end()
         face.flush_later(self)
+
+    def _answer_gets(self, keys: list[bytes]) -> bool:
+        """Returns whether any was answered."""
+        if answers := self.session.answer_gets(keys, SMALL_BYTES):
+            self.requests.take_gets(len(answers), len(keys))
+            self._said.append(said := b"".join(answers))
+            self._hold(len(said))
+        return bool(answers)
 
     def _gives_way(self) -> bool:
         """Whether its next requests wait for another round."""
