@@ -172,8 +172,8 @@ class Tally:
     def count_on(self, store: Store, staged: Iterable[Entry], dropped: Iterable[Slot]) -> TallySum | None:
         """Go on with the census. At its end the tally is what was found; returns by how much it was wrong."""
         for entry in self.census.read_on(store, staged, dropped):
-            self.census.count(entry, worth := TallySum(*self._worth(entry)))
-            self.census.sizes[entry.keyspace, entry.is_timed] += worth.keys
+            self.census.count(entry, *(worth := self._worth(entry)))
+            self.census.sizes[entry.keyspace, entry.is_timed] += worth[1]
         if not self.census.is_complete:
             return None
         wrong = self.census.found - self.staged
@@ -228,13 +228,17 @@ class Census:
     """
 
     def __init__(self) -> None:
-        self.found = NOTHING
+        self._digest = self._keys = self._entries = 0
         self.sizes: Counter[Shape] = Counter()
         self._buckets = [0] * ROW_BUCKETS
         """The row digest of the keys of each bucket."""
         self._last = FIRST_SLOT
         """All up to this one was counted."""
         self.is_complete = False
+
+    @property
+    def found(self) -> TallySum:
+        return NOTHING + TallySum(self._digest, self._keys, sum(self._buckets), self._entries)
 
     def has_passed(self, entry: Entry) -> bool:
         return (entry.keyspace, entry.key) <= self._last
@@ -244,11 +248,13 @@ class Census:
         if self.is_complete:  # what was found has been compared
             self._buckets[bucket_of(entry.key)] += rows
         elif self.has_passed(entry):
-            self.count(entry, TallySum(digest, keys, rows, entries))
+            self.count(entry, digest, keys, rows, entries)
 
-    def count(self, entry: Entry, change: TallySum) -> None:
-        self.found += change
-        self._buckets[bucket_of(entry.key)] += change.rows  # the modulus would cost more than a few bits
+    def count(self, entry: Entry, digest: int, keys: int, rows: int, entries: int) -> None:
+        self._digest += digest  # the modulus would cost more than a few bits
+        self._keys += keys
+        self._entries += entries
+        self._buckets[bucket_of(entry.key)] += rows
 
     def read_on(self, store: Store, staged: Iterable[Entry], dropped: Iterable[Slot]) -> Iterable[Entry]:
         """Read the next entries. They count from now on, and have to be noted."""
