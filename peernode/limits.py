@@ -23,9 +23,8 @@ WAL_BYTES_PINNED = 2 * WAL_BYTES_MAX
 CACHE_BYTES_MAX = 64 << 20
 """Entries that are cached in memory, above SQLite."""
 
-FILLING_BYTES = 16 << 20
-"""Tell during a join which keys cannot be there yet. Beside a million keys one of 17 new ones is looked for in
-vain."""
+KEY_FILTER_BYTES_MIN, KEY_FILTER_BYTES_MAX = 2 << 20, 32 << 20
+"""Of the bits that tell which keys are not in the store: enough for 30 million keys."""
 
 MISSING_MAX = 10_000
 """Keys that were looked for in vain, and are remembered: programs ask a cache for the same ones again and again."""

@@ -204,8 +204,7 @@ async def tell_when_ready(
     """Call `on_ready` once a joiner has completed its first sync; at once for a node that knows nobody."""
     node = runtime.node
     if seeds and node.awaits_first_sync and not node.members:
-        with runtime.filling():
-            await first_sync(runtime, seeds)
+        await first_sync(runtime, seeds)
     elif node.awaits_first_sync or node.members:
         with trio.move_on_after(FIRST_SYNC_S):
             await runtime.first_sync.wait()

@@ -14,7 +14,6 @@ from __future__ import annotations
 import socket
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager
 from typing import Any
 
 import trio
@@ -261,9 +260,6 @@ class Runtime:
                 self.dispatch(PersistFailed(why))
             case Broken(error):
                 self._nursery.start_soon(stop_because, error)
-
-    def filling(self) -> AbstractContextManager[None]:
-        return self._reader.filling()
 
     def why_full(self) -> str:
         """Why the store takes no writes, or small ones only; empty: it has room."""

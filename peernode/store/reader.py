@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from itertools import groupby, islice
-from operator import itemgetter
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +18,8 @@ from peernode.protocol.replica.coverage import Coverage, decode_ranges
 from peernode.protocol.replica.store import DamagedRow, Origin
 from peernode.protocol.types import NodeId, Slot
 
-from ..limits import CACHE_BYTES_MAX, DAMAGED_MAX, ENTRY_OVERHEAD_BYTES, FILLING_BYTES, MISSING_MAX
+from ..limits import CACHE_BYTES_MAX, DAMAGED_MAX, ENTRY_OVERHEAD_BYTES, MISSING_MAX
+from .key_filter import KeyFilter
 from .schema import (
     ENTRY_COLUMNS,
     IS_COUNTER,
@@ -37,8 +36,6 @@ NOBODY: Origin = (NodeId(b""), 0)
 """The origin of a row whose origin number is unknown. No checksum fits it, so the row counts as damaged."""
 MARKERS = f"INDEXED BY entry_marker WHERE {IS_MARKER} AND"
 BY_SLOT = f"SELECT {ENTRY_COLUMNS} FROM entry WHERE keyspace = ? AND key = ?"
-KEYS_AT_ONCE = 256
-"""Of one query. Before 3.32 SQLite takes 999 parameters (https://sqlite.org/limits.html#max_variable_number)."""
 CACHES = 32
 """The cache is so many, by the hash of the key: a dict that is written to is rebuilt now and then, all at once, and
 one for all entries would hold up every client for 30 ms."""
@@ -53,63 +50,30 @@ class Reader:
         self._origins: dict[int, Origin] = {}
         self._ids: dict[Origin, int] = {}
         self._caches = [EntryCache(CACHE_BYTES_MAX // CACHES) for _ in range(CACHES)]
+        self._filter = KeyFilter(self._connection)
         self._missing: set[Slot] = set()
         """Keys that were looked for and are not there."""
-        self._came: bytearray | None = None
-        """While an empty store is filled: for each hash, whether a key with it has come."""
         self.damaged: set[Slot] = set()
         """Keys whose rows were found damaged, and not replaced since."""
         self.on_damaged: Callable[[], None] = lambda: None
         """Hears of each new one: it may be the index that is wrong."""
 
-    @contextmanager
-    def filling(self) -> Iterator[None]:
-        """In this block very many keys come. If there are none yet, SQLite need not be asked for those that are
-        new."""
-        if self._connection.execute("SELECT 1 FROM entry LIMIT 1").fetchone() is None:
-            self._came = bytearray(FILLING_BYTES)
-        try:
-            yield
-        finally:
-            self._came = None
-
     def get(self, keyspace: int, key: bytes) -> Entry | None:
-        if self._came is not None and not self._came[hash(key) % FILLING_BYTES]:
-            return None
         slot, cache = (keyspace, key), self._caches[hash(key) % CACHES]
         if (cached := cache.get(slot)) is not None:
             return cached
-        if slot in self._missing:
+        if self._filter.lacks(key) or slot in self._missing:
             return None
         row = self._connection.execute(BY_SLOT, slot).fetchone()
         if row is None:
             if len(self._missing) == MISSING_MAX:
                 self._missing.clear()
             self._missing.add(slot)
+            self._filter.missed()
             return None
         entry = self._entry(row)
         cache.keep(slot, entry)
         return entry
-
-    def expect(self, slots: Iterable[Slot]) -> None:
-        caches, missing = self._caches, self._missing
-        if (came := self._came) is not None:
-            slots = [it for it in slots if came[hash(it[1]) % FILLING_BYTES]]
-        unknown = (it for it in slots if it not in caches[hash(it[1]) % CACHES].entries and it not in missing)
-        wanted = sorted(islice(unknown, MISSING_MAX))  # in their order, so that no page is read twice
-        if len(self._missing) + len(wanted) > MISSING_MAX:
-            self._missing.clear()
-        for keyspace, of_one in groupby(wanted if len(wanted) > 1 else (), itemgetter(0)):
-            while keys := [key for _, key in islice(of_one, KEYS_AT_ONCE)]:
-                self._look_up(keyspace, keys)
-
-    def _look_up(self, keyspace: int, keys: list[bytes]) -> None:
-        """Only which are missing: the others may be large."""
-        places = 1 << (len(keys) - 1).bit_length()  # few statements for all sizes
-        query = f"SELECT key FROM entry WHERE keyspace = ? AND key IN ({'?,' * (places - 1)}?)"
-        padded = keys + keys[-1:] * (places - len(keys))
-        found = {key for (key,) in self._connection.execute(query, (keyspace, *padded))}
-        self._missing.update([(keyspace, key) for key in keys if key not in found])
 
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, damaged: list[bytes] | None = None
@@ -228,6 +192,7 @@ class Reader:
 
     def committed(self, stages: Iterable[Stage]) -> None:
         """Update the cache with rows that have become durable."""
+        keys = []
         for stage in stages:
             for row in stage.rows:
                 if isinstance(row, Entry):
@@ -236,13 +201,13 @@ class Reader:
                         cache.forget(slot)
                     else:
                         cache.keep(slot, row)
+                    keys.append(row.key)
                     self._missing.discard(slot)
-                    if self._came is not None:
-                        self._came[hash(row.key) % FILLING_BYTES] = 1
                     if self.damaged:
                         self.damaged.discard(slot)
                 elif isinstance(row, Dropped):
                     self._caches[hash(row.key) % CACHES].forget((row.keyspace, row.key))
+        self._filter.add(keys)
 
     def close(self) -> None:
         self._connection.close()

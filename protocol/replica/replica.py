@@ -279,7 +279,6 @@ class Replica(Origins, Part):
         entries, covered = from_rows(origin, batch.rows, batch.renews), self.reached.get(origin, NOTHING)
         if self.horizons.of and any(self.is_late(it) and not covered.has(it.seq) for it in entries):
             return False  # only a session tells whether its giver is behind
-        self._store.expect([(it.keyspace, it.key) for it in entries if it.seq > covered.head])
         self.merge(turn, origin, entries)
         held = self.held_back.get(origin)
         if held is not None and held.seq <= batch.last:

@@ -37,10 +37,6 @@ class Store(Protocol):
 
     def get(self, keyspace: int, key: bytes) -> Entry | None: ...
 
-    def expect(self, slots: Iterable[Slot]) -> None:
-        """`get` is about to be asked for these, of which many may not be there: that is cheaper to find at once."""
-        ...
-
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, damaged: list[bytes] | None = None
     ) -> Iterable[Entry]:

@@ -301,7 +301,6 @@ class Sync(Part):
             return
         pulling.heard(turn.now)
         with self._store.snapshot():  # else each key that is looked up locks the file and unlocks it
-            self._store.expect((row.keyspace, row.key) for group in chunk.groups for row in group.rows)
             for origin, entries in chunk.entries():
                 self._take(turn, pulling, origin, entries)
         if pulling.roll is not None:

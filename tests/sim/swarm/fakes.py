@@ -182,9 +182,6 @@ class Disk:
     def _markers(self) -> Iterator[Entry]:
         return (it for it in self.entries.values() if it.value is None or (it.is_counter and it.is_timed))
 
-    def expect(self, slots: Iterable[Slot]) -> None:
-        pass
-
     @contextmanager
     def snapshot(self) -> Iterator[None]:
         yield

@@ -1,0 +1,96 @@
+"""Tells of most keys that are not in the store that they are not: SQLite takes twenty times as long for that, and a
+cache is asked for such keys all day, as is any store for each new key that is written.
+
+It has a bit for each hash of a key. Those who look in vain pay for it: every so often one of them reads the next keys
+of the index. Until all were read it knows nothing. Keys that leave keep their bits, so it is made anew when it fills.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterable
+
+from peernode.protocol.types import Slot
+
+from ..limits import KEY_FILTER_BYTES_MAX, KEY_FILTER_BYTES_MIN
+from .schema import sizes
+
+STEP_MISSES, STEP_KEYS = 16, 512
+"""After so many looks in vain so many keys are read: 0.3 ms."""
+OVERLAP = 8
+"""Keys that two steps share. Some may have left in between."""
+AFTER_FAILURE_MISSES = 100_000
+STORE_SHARE = 32
+"""A byte for so many of the store: at least 30 bits for each key."""
+NEXT_KEYS = (
+    f"SELECT keyspace, key FROM entry WHERE (keyspace, key) > (?, ?) ORDER BY keyspace, key LIMIT {STEP_KEYS}"
+)
+BEFORE_ALL: Slot = (-1, b"")
+
+
+class Bits:
+    def __init__(self, size: int) -> None:
+        self.bytes = bytearray(size)
+        self.count = 0
+        """How many are set."""
+
+    def add(self, keys: Iterable[bytes]) -> None:
+        bits, size = self.bytes, len(self.bytes)
+        for hashed in map(hash, keys):
+            if not bits[at := (hashed >> 3) % size] & (bit := 1 << (hashed & 7)):
+                bits[at] |= bit
+                self.count += 1
+
+
+class KeyFilter:
+    """`add` has to hear of each key that is committed."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        self._whole: Bits | None = None
+        self._full_at = 0
+        """With so many bits set a new one is made."""
+        self._next: Bits | None = None
+        self._read: list[Slot] = []
+        """The last slots that were read for that one."""
+        self._misses_left = STEP_MISSES
+
+    def lacks(self, key: bytes) -> bool:
+        """Whether that key is surely in no keyspace."""
+        if self._whole is None:
+            return False
+        bits, hashed = self._whole.bytes, hash(key)
+        return not bits[(hashed >> 3) % len(bits)] >> (hashed & 7) & 1
+
+    def add(self, keys: list[bytes]) -> None:
+        for bits in filter(None, (self._whole, self._next)):
+            bits.add(keys)
+
+    def missed(self) -> None:
+        """SQLite was asked for a key in vain."""
+        self._misses_left -= 1
+        if self._misses_left > 0:
+            return
+        self._misses_left = STEP_MISSES
+        if self._whole is None or self._whole.count >= self._full_at:
+            try:
+                is_sound = self._read_on()
+            except (sqlite3.DatabaseError, TypeError):  # damage is told by who needs those rows
+                is_sound = False
+            if not is_sound:
+                self._next, self._misses_left = None, AFTER_FAILURE_MISSES
+
+    def _read_on(self) -> bool:
+        """Returns False if keys may have been left out. A damaged index can be out of order: so steps overlap."""
+        if self._next is None:
+            size = sizes(self._connection)[1] // STORE_SHARE
+            self._next, self._read = Bits(min(max(size, KEY_FILTER_BYTES_MIN), KEY_FILTER_BYTES_MAX)), []
+        slots = self._connection.execute(NEXT_KEYS, self._read[0] if self._read else BEFORE_ALL).fetchall()
+        if slots != sorted(slots) or (self._read and not (slots and slots[0] <= self._read[-1])):
+            return False
+        self._next.add(key for _, key in slots)
+        self._read = slots[-OVERLAP:]
+        if len(slots) < STEP_KEYS:
+            self._whole, self._next = self._next, None
+            self._full_at = self._whole.count + len(self._whole.bytes) // 2  # one more bit of 16
+        return True

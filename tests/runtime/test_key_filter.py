@@ -1,0 +1,59 @@
+"""The filter of keys never hides one that SQLite would find."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from peernode.protocol.effects import Dropped, Entry, Stage
+from peernode.protocol.types import CommitNumber, NodeId
+from peernode.store import key_filter
+from peernode.store.key_filter import OVERLAP, STEP_KEYS, KeyFilter
+from peernode.store.reader import BY_SLOT
+from peernode.store.schema import open_reader
+from peernode.store.writer import Writer
+
+
+def stage(*rows: Entry | Dropped) -> list[Stage]:
+    return [Stage(CommitNumber(1), rows)]
+
+
+def entries(keys: list[bytes]) -> list[Entry]:
+    return [Entry(key[-1] % 2, key, 1, NodeId(bytes(32)), 1, 1, b"v") for key in keys]
+
+
+def test_keys_come_and_go_while_it_is_made_again_and_again(tmp_path: Path, monkeypatch) -> None:
+    """Five times as many pass through as it has room for, and it still knows most of those that never came."""
+    monkeypatch.setattr(key_filter, "KEY_FILTER_BYTES_MIN", 1024)
+    monkeypatch.setattr(key_filter, "STORE_SHARE", 64)
+    chance, there = Random(1), list[bytes]()
+    with closing(Writer(tmp_path / "s")) as writer, closing(open_reader(tmp_path / "s")) as connection:
+        known = KeyFilter(connection)
+        for _ in range(100):
+            new, gone = [chance.randbytes(8) for _ in range(200)], there[:-1500]
+            writer.apply(stage(*entries(new), *(Dropped(it.keyspace, it.key) for it in entries(gone))))
+            known.add(new)
+            there = there[-1500:] + new
+            assert not any(map(known.lacks, there))
+            for _ in range(20):
+                known.missed()
+        assert sum(known.lacks(chance.randbytes(9)) for _ in range(1000)) > 700
+
+
+@pytest.mark.parametrize("place", [STEP_KEYS - OVERLAP, STEP_KEYS - 1, STEP_KEYS])
+def test_a_damaged_key_does_not_hide_those_behind_it(tmp_path: Path, place: int) -> None:
+    """It sorts behind all others, and is where one step of reading ends."""
+    path, keys = tmp_path / "s", [b"key %04d0" % it for it in range(3 * STEP_KEYS)]
+    with closing(Writer(path)) as writer:
+        writer.apply(stage(*entries(keys)))
+        writer.wal.empty()
+    path.write_bytes(path.read_bytes().replace(keys[place], b"z" + keys[place][1:]))
+    with closing(open_reader(path)) as connection:
+        known = KeyFilter(connection)
+        for _ in range(200):
+            known.missed()
+        found = [key for key in keys if connection.execute(BY_SLOT, (0, key)).fetchone()]
+        assert (len(found) > 2 * STEP_KEYS, any(map(known.lacks, found))) == (True, False)
