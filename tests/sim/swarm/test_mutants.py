@@ -332,9 +332,10 @@ def test_the_true_node_holds_where_mutants_fall(plan: Callable[[int], Plan]) -> 
 
 def test_broken_sessions_go_on_where_they_stopped() -> None:
     """The plan that breaks links is no more than hard, either, and sessions do resume: else it proved nothing."""
-    resumed = 0
-    for seed in range(4):
+
+    def resumes(seed: int) -> bool:
         swarm = Swarm(seed, broken(seed))
         swarm.run()
-        resumed += sum(host.node.parts.serving.resumed for host in swarm.hosts.values() if host.node)
-    assert resumed > 0
+        return any(host.node.parts.serving.resumed for host in swarm.hosts.values() if host.node)
+
+    assert any(map(resumes, range(4)))
