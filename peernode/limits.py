@@ -23,8 +23,11 @@ WAL_BYTES_PINNED = 2 * WAL_BYTES_MAX
 CACHE_BYTES_MAX = 64 << 20
 """Entries that are cached in memory, above SQLite."""
 
-KEY_FILTER_BYTES_MIN, KEY_FILTER_BYTES_MAX = 2 << 20, 32 << 20
-"""Of the bits that tell which keys are not in the store: enough for 30 million keys."""
+KEY_FILTER_BYTES_MIN = 2 << 20
+"""Of the bits that tell which keys are not in the store: enough for a million keys."""
+
+KEY_FILTER_BYTES_MAX = 32 << 20
+"""With more than some 30 million keys SQLite is asked ever more often."""
 
 MISSING_MAX = 10_000
 """Keys that were looked for in vain, and are remembered: programs ask a cache for the same ones again and again."""
@@ -278,8 +281,11 @@ LOG_LINES_KEPT = 1000
 LOG_PAGE_CHARS_MAX = 48_000
 """Lines in one answer: those of 64 members have to fit into the answers to one request."""
 
-RESTARTS_TOLD, RESTARTS_APART_S = 3, 600.0
-"""`doctor` tells of a member that has started so often, each time so soon after the last."""
+RESTARTS_TOLD = 3
+"""`doctor` tells of a member that has started so often."""
+
+RESTARTS_APART_S = 600.0
+"""But not where it ran for so long in between."""
 
 LINE_SLOW_S = 0.5
 """A round trip from which on members call each other suspect. Half around the earth takes 0.3 s."""

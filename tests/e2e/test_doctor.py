@@ -157,6 +157,7 @@ def test_a_program_that_leaks_connections_is_named_and_stops_nothing_else(daemon
 def test_only_a_dial_that_is_not_taken_points_at_a_firewall(
     why: str, has_bad_line: bool, mends: list[str]
 ) -> None:
+    """A firewall lets no connection through, and a bad line loses one now and then."""
     a, b = ({"name": it, "id": it, "address": f"{it}:1", "state": "alive", "version": "1"} for it in "ab")
     lines = [concern("network", "a", "", "")] * has_bad_line
     examined = [
@@ -173,6 +174,7 @@ def test_lost_packets_count_by_their_share() -> None:
 
 
 def test_a_slow_line_is_not_taken_for_a_firewall_or_a_busy_machine(daemons: Daemons) -> None:
+    """One large value fills it for half a minute."""
     with hosts(2) as places:
         a = daemons("a").start(listen=f"{places[0].address}:7755", prefix=places[0].prefix)
         b = daemons("b").start(
