@@ -240,7 +240,11 @@ class Losers(Part):
     def all(self, prefix: bytes, time_ms: int) -> dict[int, dict[bytes, list[Entry]]]:
         """What has lost, by keyspace and key; of each the earliest first."""
         found: dict[int, dict[bytes, list[Entry]]] = {}
-        known = {entry.version: entry for _, entry in self._rows(time_ms)}
+        told = [entry for _, entry in self._rows(time_ms)]
+        told.sort(
+            key=lambda it: isinstance(it, Anew)
+        )  # its author may have noted it as one that has only lost
+        known = {entry.version: entry for entry in told}
         for entry in (known[version] for version in sorted(known)):
             if entry.key.startswith(prefix):
                 found.setdefault(entry.keyspace, {}).setdefault(entry.key, []).append(entry)

@@ -71,4 +71,6 @@ def test_digests_counts_and_buckets_are_as_a_recount_finds_them(
         +found.sizes,
         found.census.hashes(),
     )
-    assert (replica.vector[peer.node_id, 1], bool(replica.gone())) == (rounds * AT_ONCE, True), "it proved nothing"
+    assert (replica.vector[peer.node_id, 1], bool(replica.gone())) == (rounds * AT_ONCE, True), (
+        "it proved nothing"
+    )

@@ -12,7 +12,7 @@ from peernode.protocol.clock import COUNTER_BITS, JUMP_HOLD_S
 from peernode.protocol.effects import Disconnect, Entry, HeadRow, RecordRow
 from peernode.protocol.errors import Fault, RemoteFault
 from peernode.protocol.inputs import Delete, Put
-from peernode.protocol.keyspaces.names import define
+from peernode.protocol.keyspaces.names import LOSERS, define
 from peernode.protocol.life import BEFORE_ALL, counted, ending
 from peernode.protocol.limits import MARKER_AGE_S
 from peernode.protocol.replica import collecting
@@ -20,6 +20,8 @@ from peernode.protocol.replica.entry import Row
 from peernode.protocol.replica.horizons import HORIZON_RECORD
 from peernode.protocol.replica.messages import Batch, Call, Chunk, Group, Horizon, Pull, RollEnd
 from peernode.protocol.replica.roll import Calling, Roll
+from peernode.protocol.requests import losers
+from peernode.protocol.requests.losers import Anew
 from peernode.protocol.types import NodeId
 
 from ...sim.swarm.fakes import Disk
@@ -177,3 +179,12 @@ def test_as_many_markers_stay_however_few_are_counted_at_once(kept: int, left: i
         rig.wait(0.01)
     rig.wait(JUMP_HOLD_S + 5)  # so long a node that is alone doubts its clock
     assert rig.node.queries.markers == left
+
+
+@pytest.mark.parametrize("kinds", [(Anew, Entry), (Entry, Anew)])
+def test_what_came_back_is_told_so_also_where_its_author_says_that_it_lost(kinds: tuple[type, type]) -> None:
+    """Whichever of the two rows sorts first."""
+    rig = Rig().start()
+    told = [losers._encode(kind(KEYSPACE, b"k", 1, *AUTHOR, 1, b"v")) for kind in kinds]
+    rig.disk.apply(tuple(Entry(LOSERS, b"%d" % at, 1, *OTHER, at, it) for at, it in enumerate(told, 1)))
+    assert [type(it) for it in rig.node.parts.losers.all(b"", 0)[KEYSPACE][b"k"]] == [Anew]
