@@ -175,6 +175,7 @@ class Syncer:
                 return
         with self._turn(True):
             side.set_state(f"columns/{table.name}", json.dumps(list(table.columns)))
+            side.set_state(due, "")  # a row that has come back, and goes again, was deleted
             side.log_all(table)
         self._merging.send()  # what may have gone out just before a crash is among the oldest
         stored = (it.key for it in bridge.node.scan(entry_prefix(table.name), keyspace=bridge.keyspace))
