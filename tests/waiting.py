@@ -2,19 +2,29 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Callable
 from typing import TypeVar
 
 T = TypeVar("T")
 
-POLL_S = 0.01
+POLL_S, LATE_POLL_S = 0.01, 0.05
+"""The pause between two looks grows from one to the other: each look takes a core from what is waited for."""
+LATE_SHARE = 1 / 40
 
 
 def wait_until(condition: Callable[[], T], timeout_s: float = 10.0, what: str = "the condition") -> T:
     """Poll until the condition is true and return its value; fail with `what` otherwise."""
-    until = time.monotonic() + timeout_s
+    began_s, commands_s = time.monotonic(), _commands_s()
     while not (value := condition()):
-        assert time.monotonic() < until, f"waited {timeout_s:g} s for {what}"
-        time.sleep(POLL_S)
+        waited_s, before_s, commands_s = time.monotonic() - began_s, commands_s, _commands_s()
+        assert waited_s < timeout_s, f"waited {timeout_s:g} s for {what}"
+        time.sleep(max(POLL_S, min(LATE_POLL_S, waited_s * LATE_SHARE), min(commands_s - before_s, 0.2)))
     return value
+
+
+def _commands_s() -> float:
+    """The CPU that child processes have taken: a look may run a command."""
+    times = os.times()
+    return times.children_user + times.children_system
