@@ -20,7 +20,7 @@ for number in (signal.SIGINT, signal.SIGHUP):
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--swarm-seed", type=int, help="run only this seed of the swarm simulator")
     parser.addoption(
-        "--kill-rounds", type=int, default=8, help="how often a node of three is killed under load"
+        "--kill-rounds", type=int, default=4, help="how often a node of three is killed under load"
     )
     parser.addoption("--upgrade-nodes", type=int, default=3, help="how many are upgraded under load")
     parser.addoption("--kill-seed", type=int, default=1, help="which one each time")

@@ -20,9 +20,10 @@ from peernode.store.schema import SQLITE_MIN
 from .older import ROOT
 
 TESTED = (
-    "tests/e2e/test_cli.py",
     "tests/e2e/test_cli_keys.py",
     "tests/e2e/test_python_clients.py",
+    "tests/runtime/test_cli_options.py",
+    "tests/runtime/test_key_filter.py",
     "tests/runtime/test_store.py",
 )
 TEST_TOOLS = {"hypothesis", "pytest", "pytest-timeout", "pytest-trio"}
@@ -52,7 +53,8 @@ def install(folder: Path) -> Path:
     constraints.write_text("\n".join(lowest(project["dependencies"])) + "\n")
     run(sys.executable, "-m", "venv", folder / "venv")
     python = folder / "venv" / "bin" / "python"
-    run(python, "-m", "pip", "install", "--quiet", "--constraint", constraints, ROOT, *tools)
+    compiles = "--compile" if sys.dont_write_bytecode else "--no-compile"  # most of it is never imported
+    run(python, "-m", "pip", "install", "--quiet", compiles, "--constraint", constraints, ROOT, *tools)
     return python
 
 

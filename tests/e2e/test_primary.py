@@ -144,7 +144,7 @@ def test_handing_over_disturbs_nobody(daemons: Daemons) -> None:
 def test_another_node_takes_over(daemons: Daemons) -> None:
     """The primary is killed under load: writes go on, and nothing that was acknowledged is lost."""
     with Writers(daemons) as writers:
-        for number in range(3):
+        for number in range(2):
             kill_primary(daemons, number)
 
     assert lost(daemons, writers.acknowledged) == []

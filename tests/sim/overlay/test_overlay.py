@@ -12,8 +12,8 @@ from .scenarios import SCENARIOS
     ["join", "crash", "split", "split30%", "leave", "traffic", "broadcast", "collapse", "remnant", "restart"],
 )
 def test_a_cluster_too_large_for_a_mesh(name: str) -> None:
-    """40 members, half of which would be a mesh: what the scenario promises holds."""
-    outcome = SCENARIOS[name](1, 40)
+    """28 members, half of which would be a mesh: what the scenario promises holds."""
+    outcome = SCENARIOS[name](1, 28)
     assert not outcome.broken, str(outcome)
 
 

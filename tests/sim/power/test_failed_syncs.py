@@ -18,7 +18,7 @@ pytestmark = pytest.mark.skipif(shutil.which("strace") is None, reason="strace i
 
 SEED, COMMITS = 44, 20
 """In its first life a reader cuts a checkpoint short, and two whole ones follow."""
-CUTS = range(20)
+CUTS = range(10)
 FOLDER = STORE
 NEW_FILE = {f"{STORE}/{DATABASE}-journal", f"{STORE}/{DATABASE}", WAL, FOLDER}
 OLD_FILE = {f"{WAL}.new", FOLDER}

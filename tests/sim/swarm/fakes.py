@@ -125,9 +125,9 @@ class Disk:
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, damaged: list[bytes] | None = None
     ) -> Iterator[Entry]:
-        for slot in sorted(self.entries):
-            if slot[0] == keyspace and slot[1].startswith(prefix) and (after is None or slot[1] > after):
-                yield self.entries[slot]
+        for key in sorted([key for at, key in self.entries if at == keyspace and key.startswith(prefix)]):
+            if after is None or key > after:
+                yield self.entries[keyspace, key]
 
     def behind(self, slot: Slot) -> Iterator[Entry]:
         yield from [self.entries[other] for other in sorted(self.entries) if other > slot]
@@ -155,9 +155,9 @@ class Disk:
         return (entry for entry in self.expiring(after_ms, until_ms) if not entry.is_counter)
 
     def ended(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
-        for entry in sorted(self.entries.values(), key=lambda entry: entry.expires_ms):
-            if max(after_ms, 0) < entry.expires_ms <= until_ms:
-                yield entry
+        after_ms = max(after_ms, 0)
+        found = [entry for entry in self.entries.values() if after_ms < entry.expires_ms <= until_ms]
+        yield from sorted(found, key=lambda entry: entry.expires_ms)
 
     def next_expiry(self, after_ms: int) -> int | None:
         later = (entry.expires_ms for entry in self.entries.values() if entry.expires_ms > max(after_ms, 0))

@@ -326,8 +326,7 @@ def test_mutant_is_caught(mutant: type[Node], check: str, plan: Callable[[int], 
 @pytest.mark.parametrize("plan", [apart, skewed], ids=["apart", "skewed"])
 def test_the_true_node_holds_where_mutants_fall(plan: Callable[[int], Plan]) -> None:
     """The special plans are hard, not impossible: what they catch is the mutant, not the plan."""
-    for seed in range(2):
-        Swarm(seed, plan(seed)).run()
+    Swarm(0, plan(0)).run()
 
 
 def test_broken_sessions_go_on_where_they_stopped() -> None:

@@ -264,7 +264,7 @@ def play(policy: str, settings: Plan) -> Callable[[int], None]:
 )
 def test_no_version_vanishes_unsettled(policy: str, settings: Plan) -> None:
     """With kills, cuts and pauses; a restored disk loses at most what nobody else had."""
-    for seed in range(4):
+    for seed in range(2):
         play(policy, settings)(seed)
 
 

@@ -31,6 +31,7 @@ def commands_in(folder: Path) -> dict[str, tuple[list[str], ...]]:
         "install",
         "--quiet",
         "--disable-pip-version-check",
+        "--compile" if sys.dont_write_bytecode else "--no-compile",  # most of it is never imported
     ]
     npm = ["npm", "install", "--silent", "--no-audit", "--no-fund", "--no-package-lock", "--prefix"]
     older = [*pip, "--no-deps", "--no-compile", "--target"]
