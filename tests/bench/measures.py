@@ -189,7 +189,7 @@ def replication(bench: Bench, writes: int = 10) -> list[Table]:
                 for first in range(0, len(times_ms), writes):
                     row.add("", name, median(times_ms[first : first + writes]))
         received = table.row("CPU of a receiving node for each row of `kv.mput`, us")
-        for (kind, nodes), (_, socks) in in_turn(list(zip(servers, trios, strict=True)), bench.slow_rounds):
+        for (kind, nodes), (_, socks) in in_turn(list(zip(servers, trios, strict=True)), bench.rounds):
             before_s, keys = cpu_s(nodes[1].pid), bench.many_keys // 10
             load(kind, nodes[0], keys)
             held_s(kind, socks, 0)  # they have all that came before it
