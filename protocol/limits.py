@@ -357,8 +357,8 @@ COLLECTED_ROWS_MIN = 300
 COLLECTED_ROWS_MAX = 700
 """But no more than these, 12 ms for which clients wait. So many are struck out with one commit, too."""
 
-MARKERS_PASSED_MAX = 20_000
-"""Markers that stay are counted, so many in one step: 4 ms."""
+MARKERS_PASSED_MAX = 10_000
+"""Markers that stay are counted, so many in one step: 3 ms."""
 
 ROLL_PIECE_MAX = 20_000
 """Numbers of a roll in one chunk: it takes some 10 ms to read them."""

@@ -118,6 +118,7 @@ class Rounds(ABC, Generic[C]):
                     client.resume()
                 self.end_round()
             self.flush()
+            self._serve_round()  # who has asked meanwhile waits for one such round, whichever task trio takes next
             await trio.lowlevel.checkpoint()
 
     def flush(self) -> None:
