@@ -78,6 +78,9 @@ class Tracking:
     def end(self, session: Session) -> None:
         if self.clients.pop(session, None) is not None:
             self._broadcasts.pop(session, None)
+            if not self.clients:  # no change takes them out any more
+                self._readers.clear()
+                self._own.clear()
             self._look()
 
     def ran(self, session: Session, command: Command, keys: Iterable[bytes]) -> None:
