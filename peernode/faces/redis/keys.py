@@ -22,8 +22,10 @@ if TYPE_CHECKING:
 
     from .session import Session
 
-PAGE = 50
-"""Keys of one step of long work, which may delete each."""
+PAGE = 100
+"""Keys of one step of long work."""
+DELETED_AT_ONCE = 16
+"""The same where each is deleted, which takes twenty times as long."""
 SCAN_COUNT = 10
 """How many keys SCAN looks at when it is not told."""
 EMBEDDED_BYTES_MAX = 44
@@ -120,10 +122,12 @@ def database_at(session: Session, text: bytes) -> Database:
     return session.face.database(found)
 
 
-def all_keys(database: Database, prefix: bytes = b"", after: bytes | None = None) -> Iterator[list[Entry]]:
+def all_keys(
+    database: Database, prefix: bytes = b"", after: bytes | None = None, size: int = PAGE
+) -> Iterator[list[Entry]]:
     """All keys, page by page."""
     while True:
-        page, after = database.page(prefix, after, PAGE)
+        page, after = database.page(prefix, after, size)
         yield page
         if after is None:
             return
@@ -228,7 +232,7 @@ def _flush(databases: list[Database]) -> Work:
         if not database.may_be_emptied:
             raise Failure(NO_FLUSH.format(name=database.name))
     for database in databases:
-        for page in all_keys(database):
+        for page in all_keys(database, size=DELETED_AT_ONCE):
             for entry in page:
                 database.delete(entry.key)
             yield

@@ -19,7 +19,7 @@ from .session import Session
 if TYPE_CHECKING:
     from .server import Face
 
-WORK_S = 0.002
+WORK_S = 0.001
 """After so long a command that takes many steps lets others have their turn."""
 SMALL_BYTES = 64 * 1024
 """Any client may leave so much unread."""
