@@ -114,18 +114,19 @@ class Bridge:
         """One place of a node has each of these parts of the keyspace without --keyspace: a second one would be mixed
         into it on all machines. A file or folder that is gone has moved."""
         folder = registry.home() / ".bridges"
-        folder.mkdir(0o700, parents=True, exist_ok=True)
         links = {
             folder / _short_hash(self.cluster_id, self.name, self.keyspace, it.lower()): it for it in parts
         }
         for link, part in links.items():
-            other = os.readlink(link) if link.is_symlink() else self.place  # noqa: PTH115, it may be a URL
+            other = os.readlink(link) if os.path.islink(link) else self.place  # noqa: PTH114, PTH115
             if other != self.place and (link.exists() or not other.startswith("/")):
                 hint = f"give this one --keyspace NAME; or, if they are to be the same, --keyspace {self.keyspace}"
                 raise refusal(f"{part} is that of {other} here", hint)
-        for link in links:
-            link.unlink(missing_ok=True)
-            link.symlink_to(self.place)
+        with suppress(OSError):  # a user without a home does without this guard
+            folder.mkdir(0o700, parents=True, exist_ok=True)
+            for link in links:
+                link.unlink(missing_ok=True)
+                link.symlink_to(self.place)
 
     def report(self, fields: Callable[[], dict[str, Any]]) -> None:
         """Let all nodes know these fields. It is called in each round, and decides how often that is worth it."""
