@@ -126,12 +126,17 @@ def make_private(folder: Path) -> None:
         )
 
 
-def user_behind(sock: socket.socket) -> int | None:
-    """The user whose process is at the other end of a Unix socket; None where the system does not tell."""
+def process_behind(sock: socket.socket) -> tuple[int, int] | None:
+    """The id of the process at the other end of a Unix socket, and its user; None where the system does not tell."""
     if not hasattr(socket, "SO_PEERCRED"):
-        return None  # the socket's mode has to do
-    _, uid, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-    return int(uid)
+        return None
+    pid, uid, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+    return pid, uid
+
+
+def user_behind(sock: socket.socket) -> int | None:
+    """None: the socket's mode has to do."""
+    return found[1] if (found := process_behind(sock)) else None
 
 
 def register(registration: Registration) -> None:

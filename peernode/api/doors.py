@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import resource
 import socket
-import struct
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import inf
 
 from ..limits import CLIENTS_MAX, FILES_SPARED, TURNED_AWAY_S
+from ..registry import process_behind
 
 COUNT_AGAIN_S = 0.5
 """Each who is turned away is told who has the most, and that takes milliseconds to find."""
@@ -69,8 +69,5 @@ def _who_is_at(sock: socket.socket) -> str:
         address = sock.getpeername()
         if sock.family != socket.AF_UNIX:
             return f"the host {address[0]}"
-        if hasattr(socket, "SO_PEERCRED"):
-            pid, _, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            return f"process {pid}"
-        return "the local socket"
+        return f"process {found[0]}" if (found := process_behind(sock)) else "the local socket"
     return ""

@@ -127,7 +127,6 @@ class Runtime:
         self.faults: FaultPoint | None = None
         """Set only where a test wants faults: see faults.py."""
         self.links: dict[LinkId, Link] = {}
-        self._peers: dict[LinkId, NodeId] = {}
         self._lines = Lines(trio.current_time)
         self.traffic = Traffic()
         self.ended = trio.Event()
@@ -371,12 +370,12 @@ class Runtime:
         """The node asks that of a link that is silent."""
         if (link := self.links.get(number)) is None:
             return None
-        self._lines.note(self._peers[number], link.line())
+        self._lines.note(link.peer, link.line())
         return link.acks()
 
     def bad_lines(self) -> dict[NodeId, str]:
-        for number, link in self.links.items():
-            self._lines.note(self._peers[number], link.line())
+        for link in self.links.values():
+            self._lines.note(link.peer, link.line())
         return self._lines.bad()
 
     def watch(self, sock: trio.socket.SocketType, peer: NodeId | None, dialled: str | None) -> None:
@@ -416,13 +415,13 @@ class Runtime:
             return
         self._link_ids += 1
         number = LinkId(self._link_ids)
-        link = Link(number, stream, greeted.framer, greeted.early, self.traffic, self.arrivals)
-        self.links[number], self._peers[number] = link, greeted.established.peer
-        self.log.event("link.up", link=str(number), peer=node_text(greeted.established.peer)[:8])
+        peer = greeted.established.peer
+        link = Link(number, peer, stream, greeted.framer, greeted.early, self.traffic, self.arrivals)
+        self.links[number] = link
+        self.log.event("link.up", link=str(number), peer=node_text(peer)[:8])
         self.dispatch(LinkUp(number, greeted.established, dialled, seed, credential_of(stream)))
         ending = await link.run(self._receive, self.refuse)
         self.links.pop(number, None)
-        del self._peers[number]
         if ending is not None:
             self.log.event("link.down", link=str(number), why=ending.why)
             self.dispatch(LinkDown(number, ending.why, ending.fault, ending.proof))

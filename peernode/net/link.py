@@ -17,7 +17,7 @@ import trio
 
 from peernode.protocol.errors import Fault, RemoteFault
 from peernode.protocol.membership.evidence import Acks
-from peernode.protocol.types import LinkId
+from peernode.protocol.types import LinkId, NodeId
 from peernode.protocol.wire.frames import Framer, Kind
 from peernode.protocol.wire.hello import as_fault, read_close
 
@@ -53,13 +53,14 @@ class Link:
     def __init__(
         self,
         link: LinkId,
+        peer: NodeId,
         stream: Stream,
         framer: Framer,
         early: list[tuple[Kind, bytes]],
         traffic: Traffic,
         arrivals: Arrivals,
     ) -> None:
-        self.id = link
+        self.id, self.peer = link, peer
         self._arrivals = arrivals
         self._traffic = traffic
         self._stream, self._framer, self._early = stream, framer, early

@@ -21,7 +21,7 @@ from peernode.net.stream import UNSENT_BYTES_MAX, Stream
 from peernode.net.tls import Contexts
 from peernode.protocol.identity.certificates import to_pem
 from peernode.protocol.identity.keys import NodeKey
-from peernode.protocol.types import Grant, LinkId
+from peernode.protocol.types import Grant, LinkId, NodeId
 from peernode.protocol.wire.frames import Framer, Kind, frame
 
 from ..pure.samples import ALICE_GRANT, BOB_GRANT, key
@@ -241,7 +241,7 @@ async def test_the_kernel_holds_little_unsent(ends: Ends) -> None:
 async def test_a_peer_that_reads_late_misses_nothing_but_bulk(secured: Ends, arrivals: Arrivals) -> None:
     """What waits for it is bounded. Control overtakes bulk, and neither changes its own order."""
     near, far = secured
-    link = Link(LinkId(1), near, Framer(), [], Traffic(), arrivals)
+    link = Link(LinkId(1), NodeId(bytes(32)), near, Framer(), [], Traffic(), arrivals)
     size = 10_000
     count = 3 * LINK_QUEUE_BYTES_MAX // size
 
@@ -278,7 +278,7 @@ async def test_a_peer_that_reads_nothing_is_stuck_and_still_told_why(
 ) -> None:
     """Control messages are never shed: when too many wait, the link ends. Then the peer reads on."""
     near, far = secured
-    link = Link(LinkId(1), near, Framer(), [], Traffic(), arrivals)
+    link = Link(LinkId(1), NodeId(bytes(32)), near, Framer(), [], Traffic(), arrivals)
     message = frame(Kind.ENVELOPE, bytes(10_000))
     sent = 0
     async with trio.open_nursery() as nursery:
