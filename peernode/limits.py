@@ -3,10 +3,11 @@
 GROUP_ROWS_MAX = 512
 """Rows of one transaction. More would delay the acknowledgement of the first one."""
 
-GROUP_GROWTH_MAX = 8
-"""Or so many times the rows of its first commit: a chunk is long by itself, and eight cost as much as four."""
+GROUP_GROWTH_MAX = 16
+"""Or so many times the rows of its first commit: a chunk is long by itself, and chunks share the pages that they
+change."""
 
-GROUP_BYTES_MAX = 1 << 20
+GROUP_BYTES_MAX = 2 << 20
 """Bytes of the values of one transaction, for the same reason."""
 
 CHECKPOINT_PAGES = 1024

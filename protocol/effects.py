@@ -40,7 +40,7 @@ class Entry(msgspec.Struct, Life, frozen=True, gc=False):
     @property
     def set_at(self) -> int:
         """The stamp of the write whose value it has."""
-        return self.renewed or self.hlc
+        return (self.renews and self.renewed) or self.hlc
 
     @property
     def is_decided(self) -> bool:

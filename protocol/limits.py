@@ -88,7 +88,7 @@ SYNC_ROWS_MAX = 2048
 SYNC_STAGED_MAX = 2
 """Chunks that may wait for the disk before no more are asked for. The writes of clients wait behind them."""
 
-FIRST_SYNC_STAGED_MAX = 16
+FIRST_SYNC_STAGED_MAX = 32
 """The same for a node that has just joined. Those that wait share a transaction, and with it the pages of the index
 of keys, of which each chunk changes half."""
 

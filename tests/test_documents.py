@@ -24,7 +24,7 @@ from peernode.protocol.identity.tickets import JoinChallenge, Ticket, challenge_
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, define
 from peernode.protocol.membership.table import Table
 from peernode.protocol.parts import build_registry
-from peernode.protocol.replica.entry import item_hash, to_row, version_text
+from peernode.protocol.replica.entry import hashes_of, to_rows, version_text
 from peernode.protocol.replica.replica import Batch
 from peernode.protocol.types import node_text
 from peernode.protocol.wire.envelope import Header, Sealer
@@ -166,7 +166,7 @@ def example() -> dict[str, bytes | str]:
     assert established is not None and established.version == 1
     entry = Entry(define(DEFAULT_KEYSPACE).id, b"k", RUN << 16, a.node_id, RUN, 1, b"v")
     sealer = Sealer(a, registry, run=RUN)
-    batch = sealer.seal(Batch(RUN, 1, 1, [to_row(entry)]), seq=1, hlc=entry.hlc)
+    batch = sealer.seal(Batch(RUN, 1, 1, to_rows([entry])), seq=1, hlc=entry.hlc)
     table = Table(lambda: (a.node_id, RUN, 0))
     ticket = Ticket(id_of(bytes([5]) * 16, a.node_id), bytes([5]) * 16, a.cluster_key, ("127.0.0.1:7755",))
     challenge = JoinChallenge(1, 1, grant_a.chain, bytes([8]) * 16)
@@ -188,7 +188,7 @@ def example() -> dict[str, bytes | str]:
         "keyspace id of default": entry.keyspace.to_bytes(8, "big"),
         "BATCH of A: k = v": batch,
         "version of that entry": version_text(entry),
-        "item hash": item_hash(entry).to_bytes(16, "big"),
+        "item hash": hashes_of(entry)[0].to_bytes(16, "big"),
         "table digest of A alone": digest_of(table),
         "ticket": ticket.text(),
         "its proof by B": answer.proof,

@@ -248,7 +248,7 @@ class Runtime:
         match outcome:
             case Stored(stages, size, sync_s):
                 self.disk.stored(size, sync_s)
-                self._reader.committed(stages)
+                (self._reader.filled if self.node.why_blank else self._reader.committed)(stages)
                 self.trail.stored(stages)
                 for hear in self.on_stored:
                     hear(stages)

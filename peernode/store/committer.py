@@ -19,9 +19,10 @@ from typing import Protocol
 
 import msgspec
 
-from peernode.protocol.effects import Entry, Stage
+from peernode.protocol.effects import Stage
 
 from ..limits import GROUP_BYTES_MAX, GROUP_GROWTH_MAX, GROUP_ROWS_MAX
+from .columns import Prepared
 from .writer import StorageFull, Writer
 
 
@@ -60,14 +61,14 @@ class Committer(Protocol):
 class Group:
     """Commits that are stored in one transaction: `first`, and what `more` returns while there is room."""
 
-    def __init__(self, first: Stage, more: Callable[[], Stage | None]) -> None:
+    def __init__(self, first: Prepared, more: Callable[[], Prepared | None]) -> None:
         self.stages = [first]
-        rows, size = len(first.rows), _size(first)
+        rows, size = len(first.rows), first.size
         rows_max = max(GROUP_ROWS_MAX, GROUP_GROWTH_MAX * rows)
         while rows < rows_max and size < GROUP_BYTES_MAX and (stage := more()) is not None:
             self.stages.append(stage)
             rows += len(stage.rows)
-            size += _size(stage)
+            size += stage.size
         self._size = size
 
     def apply(self, writer: Writer) -> Stored | NotStored:
@@ -84,14 +85,14 @@ class ThreadCommitter:
 
     def __init__(self, writer: Writer, deliver: Callable[[Outcome], None]) -> None:
         self._writer, self._deliver = writer, deliver
-        self._queue: SimpleQueue[tuple[int, Stage] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[int, Prepared] | None] = SimpleQueue()
         self._failures_heard = 0
         self._error: Exception | None = None
         self._thread = threading.Thread(target=self._run, name="peernode-store", daemon=True)
         self._thread.start()
 
     def submit(self, stage: Stage) -> None:
-        self._queue.put((self._failures_heard, stage))
+        self._queue.put((self._failures_heard, self._writer.prepare(stage)))
 
     def acknowledge_failure(self) -> None:
         """The core has heard of a failure: what it stages from now on can be stored again."""
@@ -119,7 +120,7 @@ class ThreadCommitter:
         failures = 0
         is_closed = False
 
-        def take() -> Stage | None:
+        def take() -> Prepared | None:
             nonlocal is_closed
             while not is_closed:
                 try:
@@ -144,7 +145,3 @@ class ThreadCommitter:
                 outcome = Stored(outcome.stages, outcome.size, self._writer.sync_s)
             self._deliver(outcome)
             self._writer.wal.shorten()
-
-
-def _size(stage: Stage) -> int:
-    return sum([len(row.value) for row in stage.rows if isinstance(row, Entry) and row.value])

@@ -62,6 +62,13 @@ class KeyFilter:
         bits, hashed = self._whole.bytes, hash(key)
         return not bits[(hashed >> 3) % len(bits)] >> (hashed & 7) & 1
 
+    def may_hold(self, keys: list[bytes]) -> set[bytes]:
+        """The same for many: those that it does not lack."""
+        if self._whole is None:
+            return set(keys)
+        bits, size = self._whole.bytes, len(self._whole.bytes)
+        return {key for key in keys if bits[((hashed := hash(key)) >> 3) % size] >> (hashed & 7) & 1}
+
     def add(self, keys: list[bytes]) -> None:
         for bits in filter(None, (self._whole, self._next)):
             bits.add(keys)

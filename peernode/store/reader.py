@@ -7,7 +7,7 @@ Runs in the main thread on a connection that cannot write. The cache holds what 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -19,6 +19,7 @@ from peernode.protocol.replica.store import DamagedRow, Origin
 from peernode.protocol.types import NodeId, Slot
 
 from ..limits import CACHE_BYTES_MAX, DAMAGED_MAX, ENTRY_OVERHEAD_BYTES, MISSING_MAX
+from .columns import Columns
 from .key_filter import KeyFilter
 from .schema import (
     ENTRY_COLUMNS,
@@ -39,7 +40,6 @@ BY_SLOT = f"SELECT {ENTRY_COLUMNS} FROM entry WHERE keyspace = ? AND key = ?"
 CACHES = 32
 """The cache is so many, by the hash of the key: a dict that is written to is rebuilt now and then, all at once, and
 one for all entries would hold up every client for 30 ms."""
-Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int]
 
 
 class Reader:
@@ -74,6 +74,9 @@ class Reader:
         entry = self._entry(row)
         cache.keep(slot, entry)
         return entry
+
+    def may_hold(self, entries: Sequence[Entry]) -> set[bytes]:
+        return self._filter.may_hold([it.key for it in entries])
 
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, damaged: list[bytes] | None = None
@@ -209,6 +212,16 @@ class Reader:
                     self._caches[hash(row.key) % CACHES].forget((row.keyspace, row.key))
         self._filter.add(keys)
 
+    def filled(self, stages: Iterable[Stage]) -> None:
+        """The same while all of a store comes, of which a cache would only keep the last rows."""
+        entries = [row for stage in stages for row in stage.rows if type(row) is Entry]
+        for cache in self._caches:
+            cache.clear()
+        self._missing.clear()
+        if self.damaged:
+            self.damaged.difference_update((it.keyspace, it.key) for it in entries)
+        self._filter.add([it.key for it in entries])
+
     def close(self) -> None:
         self._connection.close()
 
@@ -281,6 +294,10 @@ class EntryCache:
         if (entry := self.entries.get(slot)) is not None:
             self.entries.move_to_end(slot)
         return entry
+
+    def clear(self) -> None:
+        while self.entries:
+            self.forget(next(iter(self.entries)))
 
     def forget(self, slot: Slot) -> None:
         if (entry := self.entries.pop(slot, None)) is not None:

@@ -14,18 +14,18 @@ import time
 from collections.abc import Iterable, Sequence
 from functools import cache
 from itertools import chain
+from operator import itemgetter
 from pathlib import Path
 
-from msgspec.structs import astuple
-
-from peernode.protocol.effects import Dropped, Entry, HeadRow, MarkRow, RecordRow, Stage
+from peernode.protocol.effects import HeadRow, MarkRow, RecordRow, Stage
 from peernode.protocol.replica.coverage import encode_ranges
 from peernode.protocol.replica.settling import RUN_MARK
 from peernode.protocol.replica.store import Origin
 from peernode.protocol.types import NodeId, Slot
 
+from .columns import EXPIRES, KEY, VALUE, Columns, Prepared, Preparing
 from .commits import Count
-from .schema import ENTRY_COLUMNS, Say, entry_checksum, open_writer, row_checksum
+from .schema import ENTRY_COLUMNS, Say, open_writer, row_checksum
 from .shrinking import shrink
 from .wal import REFUSED, Wal
 
@@ -43,10 +43,18 @@ SLOT_PLACES = "(keyspace = ? AND key = ?)"
 
 REPLACE_MARK = "REPLACE INTO mark (name, value, checksum) VALUES {}"
 
-BLOCK_ROWS = (512, 256, 128, 64)
+BLOCK_ROWS = (2048, 512, 256, 128, 64)
 """Rows of one statement; what is left has one of its own size. After each the thread waits for the interpreter, up to
 5 ms while the main one has it (https://docs.python.org/3/library/sys.html#sys.setswitchinterval): so there are
 few."""
+
+SORTED_ROWS_MIN = 4096
+"""More rows go in the order of their keys: then each statement changes, and keeps in its journal, a part of that
+index."""
+
+# Saves the search for one, which costs thrice as much for each key and value as the rest of its way to SQLite:
+# https://docs.python.org/3/library/sqlite3.html#sqlite3-adapters
+sqlite3.register_adapter(bytes, bytes)
 
 
 class StorageFull(Exception):
@@ -86,7 +94,11 @@ class Writer:
         """Whether an older copy has taken the place of the database since its last commit."""
         self._commits = max(commits, self._count.number)
         rows = self._connection.execute("SELECT node, lineage, id FROM origin")
-        self._origins: dict[Origin, int] = {(NodeId(node), lineage): number for node, lineage, number in rows}
+        self._origins = Preparing({(NodeId(node), lineage): number for node, lineage, number in rows})
+        self._origins_stored = 0
+        """How many of the new ones."""
+        self.prepare = self._origins.prepare
+        """For one thread: the main one, once the store has its own."""
 
     def apply(self, stages: Iterable[Stage]) -> None:
         """Store the rows of all stages durably, or none of them.
@@ -115,55 +127,61 @@ class Writer:
         self._size = size
 
     def _transact(self, stages: Iterable[Stage]) -> None:
-        known = len(self._origins)
         try:
             self._connection.execute("BEGIN IMMEDIATE")
-            self._write(stages)
+            origins = self._write(stages)
             began_s = time.monotonic()
             self._connection.execute("COMMIT")
             self.sync_s = time.monotonic() - began_s
-            self._commits += 1
+            self._commits, self._origins_stored = self._commits + 1, origins
             self._count.set(self._commits)
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode not in REFUSED:
                 raise
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
-            while len(self._origins) > known:
-                self._origins.popitem()
             raise StorageFull(str(error)) from None
 
-    def _write(self, stages: Iterable[Stage]) -> None:
-        entries: dict[Slot, Entry] = {}
+    def _write(self, stages: Iterable[Stage]) -> int:
+        """Returns how many of the new origins are written then."""
+        origins = self._origins_stored
+        entries: dict[Slot, Columns] = {}
         dropped: list[Slot] = []
         heads: dict[Origin, HeadRow] = {}
         marks = {COMMITS_MARK: (self._commits + 1).to_bytes(8, "big")}
-        for stage in stages:
-            for row in stage.rows:
-                if isinstance(row, Entry):
-                    entries[row.keyspace, row.key] = row
-                elif isinstance(row, MarkRow):
+        for given in stages:
+            stage = given if isinstance(given, Prepared) else self.prepare(given)
+            while origins < stage.origins:
+                self._write_origin(self._origins.new[origins])
+                origins += 1
+            for slot in stage.dropped:
+                entries.pop(slot, None)
+            dropped += stage.dropped
+            entries |= stage.entries
+            for row in stage.others:
+                if isinstance(row, MarkRow):
                     marks[row.name] = row.value
                 elif isinstance(row, HeadRow):
                     heads[row.node, row.lineage] = row
-                elif isinstance(row, Dropped):
-                    entries.pop((row.keyspace, row.key), None)
-                    dropped.append((row.keyspace, row.key))
                 else:
                     self._write_record(row)
-        # Markers of expired values get new rows, side by side: so whole pages become free, not half of each.
-        ended: list[tuple[object, ...]] = []
-        others: list[tuple[object, ...]] = []
-        for entry in entries.values():
-            (ended if entry.value is None and entry.expires_ms else others).append(self._as_columns(entry))
         self._in_blocks(DELETE_ENTRY, SLOT_PLACES, " OR ", dropped)
-        self._in_blocks(REPLACE_ENTRY, ENTRY_PLACES, ", ", ended)
-        self._in_blocks(UPSERT_ENTRY, ENTRY_PLACES, ", ", others)
+        self._write_entries(list(entries.values()))
         for origin, head in heads.items():
             self._write_head(origin, head.head, encode_ranges(head.beyond), head.gone)
         self._in_blocks(
             REPLACE_MARK, "(?, ?, ?)", ", ", [(*mark, row_checksum(*mark)) for mark in marks.items()]
         )
+        return origins
+
+    def _write_entries(self, rows: list[Columns]) -> None:
+        # Markers of expired values get new rows, side by side: so whole pages become free, not half of each.
+        if ended := [it for it in rows if it[VALUE] is None and it[EXPIRES]]:
+            self._in_blocks(REPLACE_ENTRY, ENTRY_PLACES, ", ", ended)
+            rows = [it for it in rows if it[VALUE] is not None or not it[EXPIRES]]
+        if len(rows) > SORTED_ROWS_MIN:
+            rows.sort(key=itemgetter(KEY))
+        self._in_blocks(UPSERT_ENTRY, ENTRY_PLACES, ", ", rows)
 
     def _in_blocks(
         self, statement: str, places: str, between: str, rows: Sequence[tuple[object, ...]]
@@ -178,7 +196,7 @@ class Writer:
     def _write_head(self, origin: Origin, head: int, beyond: bytes, gone: int) -> None:
         self._connection.execute(
             "UPDATE origin SET head = ?, beyond = ?, gone = ?, checksum = ? WHERE id = ?",
-            (head, beyond, gone, row_checksum(*origin, head, beyond, gone), self._id(origin)),
+            (head, beyond, gone, row_checksum(*origin, head, beyond, gone), self._origins.numbers[origin]),
         )
 
     def _write_record(self, row: RecordRow) -> None:
@@ -190,21 +208,11 @@ class Writer:
                 (row.kind, row.key, row.value, row_checksum(row.kind, row.key, row.value)),
             )
 
-    def _as_columns(self, entry: Entry) -> tuple[object, ...]:
-        keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews = astuple(entry)
-        origin = self._origins.get((node, lineage)) or self._id((node, lineage))
-        checksum = entry_checksum(keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews)
-        return keyspace, key, origin, seq, hlc, expires_ms, checksum, value, renews
-
-    def _id(self, origin: Origin) -> int:
-        if origin not in self._origins:
-            added = self._connection.execute(
-                "INSERT INTO origin (node, lineage, head, beyond, checksum) VALUES (?, ?, 0, x'', ?)",
-                (*origin, row_checksum(*origin, 0, b"", 0)),
-            )
-            assert added.lastrowid is not None
-            self._origins[origin] = added.lastrowid
-        return self._origins[origin]
+    def _write_origin(self, origin: Origin) -> None:
+        self._connection.execute(
+            "INSERT INTO origin (id, node, lineage, head, beyond, checksum) VALUES (?, ?, ?, 0, x'', ?)",
+            (self._origins.numbers[origin], *origin, row_checksum(*origin, 0, b"", 0)),
+        )
 
 
 @cache

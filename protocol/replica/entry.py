@@ -34,12 +34,12 @@ Renewals = tuple[tuple[Counter, Stamp], ...]
 """The number of each row that renews another entry, and the stamp of the write that it renews."""
 
 
-def to_row(entry: Entry) -> Row:
-    return Row(entry.seq, entry.keyspace, entry.key, entry.hlc, entry.value, entry.expires_ms)
+def to_rows(entries: Iterable[Entry]) -> list[Row]:
+    return [Row(it.seq, it.keyspace, it.key, it.hlc, it.value, it.expires_ms) for it in entries]
 
 
 def renewals_in(entries: Iterable[Entry]) -> Renewals:
-    return tuple((entry.seq, entry.renews) for entry in entries if entry.renews)
+    return tuple([(entry.seq, entry.renews) for entry in entries if entry.renews])
 
 
 def from_rows(origin: Origin, rows: Iterable[Row], renewals: Renewals = ()) -> list[Entry]:
@@ -77,23 +77,22 @@ def _content(entry: Entry) -> tuple[bool, int, bytes]:
     return entry.value is None, -(entry.expires_ms or NEVER_MS), entry.value or b""
 
 
-def item_hash(entry: Entry, with_value: bool = True) -> int:
-    """What a live entry adds to the content digest: 128 bits over keyspace, key, value and version."""
+def hashes_of(entry: Entry, is_live: bool = True) -> tuple[int, int]:
+    """The *item hash*, which a live entry adds to the content digest: 128 bits over keyspace, key, version and value.
+
+    And the *row hash*, which it adds to the row digest. That tells a delete from an empty value, too. What expires
+    counts there without its value, as nodes drop that at different times (see erasing.py).
+    """
     hashed = _begun.copy()  # half as dear as a new one
     hashed.update(_encode((entry.keyspace, entry.key, entry.hlc, entry.node, entry.lineage, entry.seq)))
-    if with_value and entry.value:
-        hashed.update(entry.value)
-    return _as_number(hashed.digest())
-
-
-def row_hash(entry: Entry, hashed: int) -> int:
-    """What an entry with this item hash adds to the row digest: it tells a delete from an empty value, too.
-
-    What expires counts without its value, as nodes drop that at different times (see erasing.py).
-    """
-    if entry.expires_ms:
-        return item_hash(entry, with_value=False) ^ entry.expires_ms << 1
-    return hashed ^ (entry.value is None)
+    if not entry.expires_ms:
+        hashed.update(entry.value or b"")
+        return (whole := _as_number(hashed.digest())), whole ^ (entry.value is None)
+    row_hash = _as_number(hashed.digest()) ^ entry.expires_ms << 1
+    if not is_live:
+        return 0, row_hash
+    hashed.update(entry.value or b"")  # a digest does not end it
+    return _as_number(hashed.digest()), row_hash
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from itertools import islice
+from itertools import groupby, islice
 from operator import attrgetter
 from typing import Annotated
 
@@ -14,7 +14,7 @@ from ..limits import BATCH_BYTES_MAX, ORIGINS_MAX, ROLL_PIECE_MAX, ROW_BUCKETS
 from ..types import NodeId, Payload
 from ..wire.fields import Counter, Head, Heads, Id32, Stamp
 from ..wire.registry import Route, Stream
-from .entry import Renewals, Row, from_rows, renewals_in, row_bytes, to_row
+from .entry import Renewals, Row, from_rows, renewals_in, row_bytes, to_rows
 from .store import Origin
 from .tally import HASH_BYTES
 
@@ -190,7 +190,7 @@ def batches_of(lineage: int, first: int, entries: list[Entry], *, confirm: bool)
     ends = [*(piece[-1].seq for piece in pieces[:-1]), entries[-1].seq]
     starts = [first, *(end + 1 for end in ends)]
     return [
-        Batch(lineage, start, end, list(map(to_row, piece)), confirm, renewals_in(piece))
+        Batch(lineage, start, end, to_rows(piece), confirm, renewals_in(piece))
         for start, end, piece in zip(starts, ends, pieces, strict=False)
     ]
 
@@ -198,10 +198,10 @@ def batches_of(lineage: int, first: int, entries: list[Entry], *, confirm: bool)
 def grouped(entries: list[Entry]) -> tuple[list[Group], tuple[Renewals, ...]]:
     """Rows sorted by origin, so that each origin is told once; and what they renew."""
     groups: dict[Origin, list[Entry]] = {}
-    for entry in entries:
-        groups.setdefault(entry.origin, []).append(entry)
+    for origin, run in groupby(entries, attrgetter("node", "lineage")):
+        groups.setdefault(origin, []).extend(run)
     renews = tuple(renewals_in(group) for group in groups.values())
-    rows = [Group(*origin, list(map(to_row, group))) for origin, group in groups.items()]
+    rows = [Group(*origin, to_rows(group)) for origin, group in groups.items()]
     return rows, renews if any(renews) else ()
 
 

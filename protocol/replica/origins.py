@@ -22,7 +22,6 @@ from .folds import Folds, Vector, is_fold
 from .messages import Batch, batches_of
 from .pending import Block, Pending
 from .store import Origin, Store
-from .tally import TallySum
 
 LINEAGE_MARK = "lineage"
 RESERVED_MARK = "reserved"
@@ -176,5 +175,5 @@ class Origins:
 
     def _commit_of(self, turn: Turn) -> Pending:
         if self._current is None:
-            self._current = Pending(turn.number, TallySum(), [], {}, [])
+            self._current = Pending(turn.number, [], {}, [])
         return self._current

@@ -10,7 +10,6 @@ from ..types import CommitNumber, Slot
 from .coverage import Coverage
 from .entry import NEVER_MS
 from .store import Origin
-from .tally import TallySum
 
 GROUP_BYTES = 16
 """The hidden rows of one counter, or of the versions of one key, have at least so much of their keys in common."""
@@ -29,63 +28,67 @@ class Block(msgspec.Struct, frozen=True, array_like=True):
         return msgspec.msgpack.decode(stored, type=cls) if stored else cls()
 
 
-class Staged(msgspec.Struct, frozen=True, gc=False):
-    """An entry on its way to the disk."""
-
-    number: CommitNumber
-    entry: Entry
-
-
 class Overlay:
     """The newest entry of each key that is on its way to the disk."""
 
     def __init__(self) -> None:
-        self.by_slot: dict[Slot, Staged] = {}
+        self.by_slot: dict[Slot, Entry] = {}
         self.dropped: dict[Slot, CommitNumber] = {}
         """The keys whose entries are about to leave it. What is in `by_slot` came after that."""
-        self._groups: dict[Slot, set[bytes]] = {}
-        """The keys of the hidden rows among them, by how they begin."""
+        self._groups: dict[Slot, set[bytes]] | None = None
+        """The keys of the hidden rows among them, by how they begin; None: nobody has asked since it was empty."""
         self.definitions: set[bytes] = set()
         """The keys among them that say what names of keyspaces mean. They hold only when they are stored."""
 
-    def add(self, entry: Entry, number: CommitNumber) -> None:
-        self.by_slot[entry.keyspace, entry.key] = Staged(number, entry)
-        if entry.keyspace in _GROUPED:
-            self._groups.setdefault((entry.keyspace, entry.key[:GROUP_BYTES]), set()).add(entry.key)
-        elif entry.keyspace == SYSTEM_KEYSPACE:
+    def add(self, entry: Entry) -> None:
+        self.by_slot[entry.keyspace, entry.key] = entry
+        if entry.keyspace == SYSTEM_KEYSPACE:
             self.definitions.add(entry.key)
+        elif self._groups is not None:
+            _group(self._groups, entry)
 
-    def release(self, entries: list[Entry], number: CommitNumber) -> list[bytes]:
-        """This commit is durable; a later one may have newer entries. Returns its keys of the hidden keyspace."""
-        by_slot = self.by_slot
+    def release(self, entries: list[Entry]) -> list[bytes]:
+        """These are durable; a later commit may have newer ones. Returns their keys of the hidden keyspace."""
+        by_slot, groups = self.by_slot, self._groups
         for entry in entries:
-            staged = by_slot.get(slot := (entry.keyspace, entry.key))
-            if staged is not None and staged.number == number:
+            if by_slot.get(slot := (entry.keyspace, entry.key)) is entry:
                 del by_slot[slot]
-                if entry.keyspace in _GROUPED:
-                    self._ungroup(entry)
+                if groups and entry.keyspace in _GROUPED:
+                    _ungroup(groups, entry)
+        if not by_slot:
+            self._groups = None
+        if not self.definitions:
+            return []
         defining = [it.key for it in entries if it.keyspace == SYSTEM_KEYSPACE]
-        if defining:
-            self.definitions -= {key for key in defining if (SYSTEM_KEYSPACE, key) not in by_slot}
+        self.definitions -= {key for key in defining if (SYSTEM_KEYSPACE, key) not in by_slot}
         return defining
-
-    def _ungroup(self, entry: Entry) -> None:
-        group = (entry.keyspace, entry.key[:GROUP_BYTES])
-        self._groups[group].remove(entry.key)
-        if not self._groups[group]:
-            del self._groups[group]
 
     def rows(self, keyspace: int, begin: bytes) -> dict[bytes, Entry]:
         """The hidden rows whose keys begin so, whoever wrote them."""
+        if self._groups is None:
+            self._groups = {}
+            for entry in self.by_slot.values():
+                _group(self._groups, entry)
         keys = sorted(self._groups.get((keyspace, begin[:GROUP_BYTES]), ()))
-        return {key: self.by_slot[keyspace, key].entry for key in keys if key.startswith(begin)}
+        return {key: self.by_slot[keyspace, key] for key in keys if key.startswith(begin)}
+
+
+def _group(groups: dict[Slot, set[bytes]], entry: Entry) -> None:
+    if entry.keyspace in _GROUPED:
+        groups.setdefault((entry.keyspace, entry.key[:GROUP_BYTES]), set()).add(entry.key)
+
+
+def _ungroup(groups: dict[Slot, set[bytes]], entry: Entry) -> None:
+    group = (entry.keyspace, entry.key[:GROUP_BYTES])
+    groups[group].remove(entry.key)
+    if not groups[group]:
+        del groups[group]
 
 
 class Pending(msgspec.Struct):
     """What will be true when one commit is durable."""
 
     number: CommitNumber
-    change: TallySum
     entries: list[Entry]
     covered: dict[Origin, Coverage]
     own: list[Entry]
@@ -97,10 +100,6 @@ class Pending(msgspec.Struct):
     """What voters have decided, and another of them has stored again: it changes nothing."""
     reserved: Block | None = None
     size: int = 0
-    expires_ms: int = NEVER_MS
-    """When the first of its entries expires, or of those that they replace: no sweep goes past that before."""
-    compared_ms: int = NEVER_MS
-    """The same for those that still count in the row digest."""
     erasable_ms: int = NEVER_MS
     """When the first of its values ends. It may have ended already."""
 

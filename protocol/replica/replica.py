@@ -153,9 +153,9 @@ class Replica(Origins, Part):
         """The newest entry of a key, stored or staged, also a delete."""
         staged = self.overlay.by_slot.get(slot)
         if staged is not None:
-            return staged.entry
+            return staged
         try:
-            return None if slot in self.overlay.dropped else self._store.get(*slot)
+            return None if slot in self.overlay.dropped else self._store.get(slot[0], slot[1])
         except DamagedRow:
             return None  # any intact version is better than a damaged one
 
@@ -205,12 +205,11 @@ class Replica(Origins, Part):
 
     def is_under_way(self, entry: Entry) -> bool:
         """Whether this very entry is on its way to the disk. It may be there already, before its commit says so."""
-        staged = self.overlay.by_slot.get((entry.keyspace, entry.key))
-        return staged is not None and staged.entry == entry
+        return self.overlay.by_slot.get((entry.keyspace, entry.key)) == entry
 
     def staged(self) -> list[Entry]:
         """The staged entry of each key that has one. There may be many: this is not for every request."""
-        return [staged.entry for staged in self.overlay.by_slot.values()]
+        return list(self.overlay.by_slot.values())
 
     def staged_in(self, keyspace: int) -> list[Entry]:
         """The same, of one keyspace."""
@@ -225,9 +224,7 @@ class Replica(Origins, Part):
         self.walks[reader] = walk
         return walk
 
-    def merge(
-        self, turn: Turn, origin: Origin, entries: Iterable[Entry], *, covered_too: bool = False
-    ) -> int:
+    def merge(self, turn: Turn, origin: Origin, entries: list[Entry], *, covered_too: bool = False) -> int:
         """Stage those entries that are newer than what is here; returns how many. Raises RemoteFault QUOTA.
 
         Leaves out those from the future (see `held_back`). `covered_too`: what superseded a row here may be void now.
@@ -237,6 +234,7 @@ class Replica(Origins, Part):
         clock, now, covered_top = self._clock, turn.now, covered.top
         sane = 0 if self.voids.is_any else clock.last_sane(now)
         merged = top = 0
+        held, staged = self._store.may_hold(entries), self.overlay.by_slot
         for entry in entries:
             if entry.seq <= covered_top and covered.has(entry.seq) and not covered_too:
                 continue
@@ -247,13 +245,14 @@ class Replica(Origins, Part):
                 break  # whatever its author wrote later is further ahead still
             if 0 < entry.expires_ms <= self.erased_ms and entry.value is not None and not entry.is_counter:
                 entry = msgspec.structs.replace(entry, value=None)
-            current = self.newest((entry.keyspace, entry.key))
+            slot = entry.keyspace, entry.key
+            current = self.newest(slot) if entry.key in held else staged.get(slot)
             if current is None:
                 self.note_news(entry)
             if current is None or self._beats(turn, entry, current):
                 self._stage(turn, entry, current)
                 if current is not None and current.expires_ms and current.is_counter:
-                    self.on_counter_replaced((entry.keyspace, entry.key))
+                    self.on_counter_replaced(slot)
                 if covered_too and covered.has(entry.seq):
                     self.untold(turn, entry.keyspace)
                 top = entry.seq if entry.seq > top else top
@@ -287,8 +286,8 @@ class Replica(Origins, Part):
         return self.reached_head(origin) >= batch.last
 
     def note_news(self, entry: Entry) -> None:
-        if BEFORE_ALL < entry.set_at < (self.oldest_news or NEVER_MS):
-            self.oldest_news = entry.set_at
+        if BEFORE_ALL < (set_at := entry.set_at) < (self.oldest_news or NEVER_MS):
+            self.oldest_news = set_at
 
     # What goes
 
@@ -297,13 +296,12 @@ class Replica(Origins, Part):
         for walk in self.walks.values():
             walk.broken = walk.broken or walk.needs(entry)
         pending, slot = self._commit_of(turn), (entry.keyspace, entry.key)
-        self.tally.replace(entry, None)
-        self._hold_sweeps(pending, entry)
+        self.tally.went.append(entry)
         pending.dropped.append(entry)
         if entry.keyspace == COUNTERS and entry.value is not None:
             pending.vanished.append(entry)
         if staged := self.overlay.by_slot.get(slot):
-            self.overlay.release([entry], staged.number)
+            self.overlay.release([staged])
         self.overlay.dropped[slot] = turn.number
         turn.stage(Dropped(*slot))
 
@@ -334,7 +332,7 @@ class Replica(Origins, Part):
         if self._current is None:
             return
         pending, self._current = self._current, None
-        pending.change = self.tally.seal()
+        self.tally.seal()
         for (node, lineage), coverage in pending.covered.items():
             row = HeadRow(node, lineage, coverage.head, coverage.beyond, coverage.gone)
             turn.stage(row, can_wait=bool(pending.entries))
@@ -358,7 +356,7 @@ class Replica(Origins, Part):
         while self._pending and self._pending[0].number <= number:
             pending = self._pending.popleft()
             self._staged_bytes -= pending.size
-            self.tally.commit(pending.change, pending.expires_ms)
+            self.tally.commit()
             for origin, coverage in pending.covered.items():
                 self.moments.cover(origin, self.vector.get(origin, 0), coverage.head)
                 self.vector[origin] = coverage.head
@@ -372,7 +370,7 @@ class Replica(Origins, Part):
                 self._dropped(entry, pending.number)
             self.current += pending.news
             self.vanished += pending.vanished
-            for key in self.overlay.release(pending.entries, pending.number):
+            for key in self.overlay.release(pending.entries):
                 self._define(key)
         self.durable.update(covered)
         for origin, coverage in covered.items():
@@ -434,38 +432,32 @@ class Replica(Origins, Part):
         return entry
 
     def _stage(self, turn: Turn, entry: Entry, current: Entry | None, can_wait: bool = False) -> Pending:
-        if current is not None:
-            for walk in self.walks.values() if self.walks else ():
-                walk.replaced(current, entry)
-            if current.node != entry.node:
-                self.on_replaced(entry, current)
-            if self.on_met is not None:
-                self.on_met(entry, current)
         pending = self._current or self._commit_of(turn)
-        if current is not None and current.hlc == entry.hlc and self._keyspaces.has_voters(entry.keyspace):
-            pending.repeated.update([entry] if entry.value == current.value else ())
-        self.tally.replace(current, entry)
-        if entry.value is None and entry.keyspace == COUNTERS and current is not None:
-            pending.vanished.append(current)
-        if entry.expires_ms:
-            self._hold_sweeps(pending, entry)
-            if entry.expires_ms < pending.erasable_ms and entry.value is not None and not entry.is_counter:
-                pending.erasable_ms = entry.expires_ms
-        if current is not None and current.expires_ms:
-            self._hold_sweeps(pending, current)
+        if current is not None:
+            self._replace(pending, entry, current)
+        if 0 < entry.expires_ms < pending.erasable_ms and entry.value is not None and not entry.is_counter:
+            pending.erasable_ms = entry.expires_ms
         size = row_bytes(entry)
         pending.size += size
         self._staged_bytes += size
         pending.entries.append(entry)
-        self.overlay.add(entry, turn.number)
+        self.tally.came.append(entry)
+        self.overlay.add(entry)
         turn.stage(entry, can_wait=can_wait)
         return pending
 
-    def _hold_sweeps(self, pending: Pending, entry: Entry) -> None:
-        if self.tally.as_of_ms < entry.expires_ms < pending.compared_ms:
-            pending.compared_ms = entry.expires_ms
-        if 0 < entry.expires_ms < pending.expires_ms and self.tally.counts(entry):
-            pending.expires_ms = entry.expires_ms
+    def _replace(self, pending: Pending, entry: Entry, current: Entry) -> None:
+        for walk in self.walks.values() if self.walks else ():
+            walk.replaced(current, entry)
+        if current.node != entry.node:
+            self.on_replaced(entry, current)
+        if self.on_met is not None:
+            self.on_met(entry, current)
+        if current.hlc == entry.hlc and self._keyspaces.has_voters(entry.keyspace):
+            pending.repeated.update([entry] if entry.value == current.value else ())
+        if entry.value is None and entry.keyspace == COUNTERS:
+            pending.vanished.append(current)
+        self.tally.went.append(current)
 
     def _dropped(self, entry: Entry, number: CommitNumber) -> None:
         slot = (entry.keyspace, entry.key)

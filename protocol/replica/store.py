@@ -5,7 +5,7 @@ The daemon reads SQLite (`peernode.store`), tests have a store in memory.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable, Sequence
 from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Protocol
@@ -36,6 +36,10 @@ class Store(Protocol):
     """Stored rows. All methods are quick; they read single rows, or ranges of an index. Reads raise DamagedRow."""
 
     def get(self, keyspace: int, key: bytes) -> Entry | None: ...
+
+    def may_hold(self, entries: Sequence[Entry]) -> Container[bytes]:
+        """Their keys, less some or all of those that are not here. It costs a fraction of a `get` for each."""
+        ...
 
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, damaged: list[bytes] | None = None

@@ -1,11 +1,11 @@
 """What this node holds, in sums that every commit and every expiry keeps up to date.
 
-The *content digest* is the sum of `item_hash` over all entries that are alive, modulo 2**128; people compare it. The
-hidden keyspace never counts. Any other entry counts as long as it expires after `swept_ms`, the time up to which
+The *content digest* is the sum of the item hashes of all entries that are alive, modulo 2**128; people compare it.
+The hidden keyspace never counts. Any other entry counts as long as it expires after `swept_ms`, the time up to which
 expired entries have been taken out. The tally is stored together with that time, so after a restart it is right at
 once.
 
-The *row digest* is the sum of `row_hash` over all entries, alive or not; nodes compare it (see comparing.py). Where
+The *row digest* is the sum of the row hashes of all entries, alive or not; nodes compare it (see comparing.py). Where
 markers end, each node drops them at its own time. So there only that counts which is alive at `as_of_ms`, a time that
 moves in whole minutes. The row digest is not stored but counted: a `Census` reads the whole store after each start, a
 part at a time. So it tells what is there, and not what was written. Where the two differ, the tally is corrected.
@@ -13,8 +13,9 @@ part at a time. So it tells what is there, and not what was written. Where the t
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection, Iterable
+from itertools import chain, islice
 from zlib import crc32
 
 import msgspec
@@ -24,7 +25,7 @@ from ..keyspaces.names import HIDDEN
 from ..limits import CENSUS_BYTES_MAX, CENSUS_ROWS_MAX, ROW_BUCKETS, SWEPT_MAX
 from ..types import Slot
 from ..wire.fields import COUNTER_MAX
-from .entry import DIGEST_MODULUS, NEVER_MS, item_hash, row_bytes, row_hash
+from .entry import DIGEST_MODULUS, NEVER_MS, hashes_of, row_bytes
 from .store import Store
 
 FIRST_SLOT: Slot = (-1, b"")
@@ -56,7 +57,16 @@ class TallySum(msgspec.Struct, frozen=True):
 
 
 NOTHING = TallySum()
-_NO_WORTH = (0, 0, 0, 0)
+
+
+class Weight(msgspec.Struct, frozen=True, gc=False):
+    """What entries that come and go change. No sweep passes the end of one of them until that is durable."""
+
+    change: TallySum = NOTHING
+    expires_ms: int = NEVER_MS
+    """When the first of those ends that count in the content digest."""
+    compared_ms: int = NEVER_MS
+    """The same for the row digest."""
 
 
 def is_hidden(entry: Entry) -> bool:
@@ -76,14 +86,17 @@ class Tally:
         )
         self.durable = TallySum(int.from_bytes(digest, "big"), keys)
         """Its row digest and its entries are only right once there was a census."""
-        self._sealed = self.durable
-        self._digest = self._keys = self._rows = self._entries = 0
-        """What this turn has changed so far. The modulus would cost more than a few bits."""
-        self.census = Census()
+        self.came: list[Entry] = []
+        self.went: list[Entry] = []
+        """What is staged, and what that replaces or drops. They are weighed together, when somebody needs the
+        sums."""
+        self._staged = self.durable
+        self._under_way: deque[list[Weight]] = deque([[]])
+        """Those of each commit. The last one is that of this turn."""
+        self._census = Census()
         self.is_counted = False
-        """Whether there was one."""
-        self.sizes: Counter[Shape] | None = None
-        """How many keys of each shape there are, staged ones too; None: that is not known until a census is over."""
+        """Whether there was a census."""
+        self._sizes: Counter[Shape] | None = None
         self.expired = 0
         """How many keys it has taken out."""
         self._ending = ending
@@ -91,134 +104,157 @@ class Tally:
         self._next_ms = 0
         """No entry that counts expires before this time, so until then a sweep need not ask the store."""
 
-    def counts(self, entry: Entry | None) -> bool:
-        return entry is not None and entry.live_at(self.swept_ms) and not is_hidden(entry)
-
     @property
     def staged(self) -> TallySum:
-        return self._sealed + TallySum(self._digest, self._keys, self._rows, self._entries)
+        self._catch_up()
+        return self._staged
 
-    def replace(self, old: Entry | None, new: Entry | None) -> None:
-        """Note that `new` is staged in place of `old`. None: there was nothing, or it is dropped."""
-        digest, keys, rows, entries = _NO_WORTH if new is None else self._worth(new)
-        if old is not None:
-            less = self._worth(old)
-            digest, keys, rows, entries = digest - less[0], keys - less[1], rows - less[2], entries - less[3]
-        self._digest += digest
-        self._keys += keys
-        self._rows += rows
-        self._entries += entries
-        entry = old if new is None else new
-        assert entry is not None
-        self.census.note(entry, digest, keys, rows, entries)
-        if keys or entry.expires_ms or (old is not None and old.expires_ms):
-            for it, step in ((new, 1), (old, -1)):
-                if it is not None and self.counts(it):
-                    self._resize(it, step)
+    @property
+    def census(self) -> Census:
+        self._catch_up()
+        return self._census
 
-    def seal(self) -> TallySum:
-        """End a turn, and return what it has changed."""
-        change = TallySum(self._digest, self._keys, self._rows, self._entries)
-        self._sealed += change
-        self._digest = self._keys = self._rows = self._entries = 0
-        return change
+    @property
+    def sizes(self) -> Counter[Shape] | None:
+        """How many keys of each shape there are, staged ones too; None: that is not known until a census is over."""
+        self._catch_up()
+        return self._sizes
+
+    @property
+    def under_way(self) -> list[Weight]:
+        self._catch_up()
+        return [*chain.from_iterable(self._under_way)]
+
+    def seal(self) -> None:
+        """End a turn that has a commit."""
+        self._catch_up()
+        self._under_way.append([])
+
+    def commit(self) -> None:
+        """The first commit under way is durable."""
+        for weight in self._under_way.popleft():
+            self.durable += weight.change
+            self._next_ms = min(self._next_ms, weight.expires_ms)
+
+    def roll_back(self) -> None:
+        """Forget what was staged, as it was not stored."""
+        self.came, self.went, self._under_way = [], [], deque([[]])
+        self._staged, self._sizes = self.durable, None
+        self.recount()
 
     def expire(self, store: Store, time_ms: int) -> None:
         """Take out entries that have expired by `time_ms`; if there are very many, only the first of them."""
+        expired: list[Entry] = []
         if time_ms >= self._next_ms:
-            last_ms = 0
-            for count, entry in enumerate(store.expiring(self.swept_ms, time_ms)):
-                if count >= SWEPT_MAX and entry.expires_ms > last_ms:
-                    time_ms = last_ms
-                    break
-                last_ms = entry.expires_ms
-                self._add(entry, TallySum(-item_hash(entry), -1))
-                self.expired += not is_hidden(entry)
+            expired, time_ms = first_to_end(store.expiring(self.swept_ms, time_ms), SWEPT_MAX, time_ms)
             self._next_ms = store.next_expiry(time_ms) or NEVER_MS
-        self.swept_ms = time_ms
+        self.expired -= self._move(expired, time_ms, self.as_of_ms).keys
 
     def revive(self, store: Store, time_ms: int) -> None:
         """Add entries again that are still alive at `time_ms`, as the clock was corrected backwards."""
-        for entry in store.expiring(time_ms, self.swept_ms):
-            self._add(entry, TallySum(item_hash(entry), 1))
+        swept_ms, alive = self.swept_ms, iter(store.expiring(time_ms, self.swept_ms))
+        while some := list(islice(alive, SWEPT_MAX)):
+            self.swept_ms = swept_ms
+            self._move(some, time_ms, self.as_of_ms)
         self.swept_ms = self._next_ms = time_ms
 
     def pass_to(self, store: Store, time_ms: int) -> None:
         """Take what has ended by `time_ms` out of the row digest; if that is very much, only the first of it."""
-        last_ms = 0
-        for count, entry in enumerate(store.ended(self.as_of_ms, time_ms) if self._ending else ()):
-            if count >= CENSUS_ROWS_MAX and entry.expires_ms > last_ms:
-                time_ms = last_ms
-                break
-            last_ms = entry.expires_ms
-            if entry.keyspace in self._ending:
-                self._change(entry, TallySum(rows=-row_hash(entry, 0)))
-        self.as_of_ms = time_ms
+        ended = store.ended(self.as_of_ms, time_ms) if self._ending else ()
+        first, time_ms = first_to_end(ended, CENSUS_ROWS_MAX, time_ms)
+        self._move([it for it in first if it.keyspace in self._ending], self.swept_ms, time_ms)
 
     def recount(self) -> None:
-        self.census = Census()
-
-    def commit(self, change: TallySum, expires_ms: int) -> None:
-        """A change is durable. `expires_ms`: when the first of its entries expires."""
-        self.durable += change
-        self._next_ms = min(self._next_ms, expires_ms)
-
-    def roll_back(self) -> None:
-        """Forget what was staged, as it was not stored."""
-        self.seal()
-        self._sealed, self.sizes = self.durable, None
-        self.recount()
+        self._census = Census()
 
     def count_on(self, store: Store, staged: Iterable[Entry], dropped: Iterable[Slot]) -> TallySum | None:
         """Go on with the census. At its end the tally is what was found; returns by how much it was wrong."""
-        for entry in self.census.read_on(store, staged, dropped):
-            self.census.count(entry, *(worth := self._worth(entry)))
-            self.census.sizes[entry.keyspace, entry.is_timed] += worth[1]
-        if not self.census.is_complete:
+        census = self.census
+        self._count(census.read_on(store, staged, dropped), ())
+        if not census.is_complete:
             return None
-        wrong = self.census.found - self.staged
-        self._sealed += wrong
+        wrong = census.found - self._staged
+        self._staged += wrong
         self.durable += wrong
-        self.is_counted, self.sizes = True, self.census.sizes
+        self.is_counted, self._sizes = True, census.sizes
         return wrong
 
     def encode(self) -> bytes:
         """The tally with everything staged, to be stored in the commit that makes it true."""
-        sealed = self._sealed
-        return msgspec.msgpack.encode((sealed.digest.to_bytes(16, "big"), sealed.keys, self.swept_ms))
+        staged = self.staged
+        return msgspec.msgpack.encode((staged.digest.to_bytes(16, "big"), staged.keys, self.swept_ms))
 
-    def _add(self, entry: Entry, change: TallySum) -> None:
-        if not is_hidden(entry):
-            self._change(entry, change)
-            self._resize(entry, change.keys)
+    def _catch_up(self) -> None:
+        if self.came or self.went:
+            weight = self._note(self.came, self.went)
+            self.came, self.went = [], []
+            self._staged += weight.change
+            self._under_way[-1].append(weight)
 
-    def _resize(self, entry: Entry, step: int) -> None:
-        shape = entry.keyspace, entry.is_timed
-        if self.sizes is not None:
-            self.sizes[shape] += step
-        if not self.census.is_complete and self.census.has_passed(entry):
-            self.census.sizes[shape] += step
+    def _move(self, ended: list[Entry], swept_ms: int, as_of_ms: int) -> TallySum:
+        """Go to other times, at which these stored entries weigh something else."""
+        self._catch_up()
+        change = self._note((), ended).change if ended else NOTHING
+        self.swept_ms, self.as_of_ms = swept_ms, as_of_ms
+        if ended:
+            change += self._note(ended, ()).change
+            self.durable += change
+            self._staged += change
+        return change
 
-    def _change(self, entry: Entry, change: TallySum) -> None:
-        self.durable += change
-        self._sealed += change
-        self.census.note(entry, change.digest, change.keys, change.rows, change.entries)
+    def _note(self, came: Collection[Entry], went: Collection[Entry]) -> Weight:
+        """A census under way hears of the keys that it has counted already."""
+        census = self._census
+        if census.is_complete:
+            return self._weigh(came, went, census.buckets, census.sizes)
+        self._count(filter(census.has_passed, came), filter(census.has_passed, went))
+        return self._weigh(came, went, [0] * ROW_BUCKETS, Counter() if self._sizes is None else self._sizes)
 
-    def _is_compared(self, entry: Entry) -> bool:
-        """Of an entry of a keyspace in which markers end."""
-        return entry.expires_ms > self.as_of_ms if entry.expires_ms else entry.value is not None
+    def _count(self, came: Iterable[Entry], went: Iterable[Entry]) -> None:
+        census = self._census
+        census.found += self._weigh(came, went, census.buckets, census.sizes).change
 
-    def _worth(self, entry: Entry) -> tuple[int, int, int, int]:
-        """What an entry adds: the fields of a `TallySum`."""
-        counts = 1 if entry.key and entry.keyspace not in HIDDEN else 0
-        if not entry.expires_ms and entry.value is not None:
-            hashed = item_hash(entry)
-            return hashed if counts else 0, counts, hashed, counts
-        is_live = counts and entry.live_at(self.swept_ms)
-        hashed = item_hash(entry) if is_live or not entry.expires_ms else 0
-        is_compared = entry.keyspace not in self._ending or self._is_compared(entry)
-        rows = row_hash(entry, hashed) if is_compared else 0
-        return (hashed, 1, rows, 1) if is_live else (0, 0, rows, counts)
+    def _weigh(
+        self, came: Iterable[Entry], went: Iterable[Entry], buckets: list[int], sizes: Counter[Shape]
+    ) -> Weight:
+        """Also changes `buckets` and `sizes`. Each row of a node passes here, so `is_hidden`, `live_at` and
+        `bucket_of` are spelt out."""
+        swept_ms, as_of_ms, ending = self.swept_ms, self.as_of_ms, self._ending
+        digest = keys = rows = entries = 0
+        expires_ms = compared_ms = NEVER_MS
+        for sign, weighed in ((1, came), (-1, went)):
+            for entry in weighed:
+                keyspace, ends_ms, has_value = entry.keyspace, entry.expires_ms, entry.value is not None
+                is_live = False
+                if entry.key and keyspace not in HIDDEN:
+                    entries += sign
+                    is_live = has_value and not 0 < ends_ms <= swept_ms
+                is_compared = (ends_ms > as_of_ms if ends_ms else has_value) or keyspace not in ending
+                if not (is_live or is_compared):
+                    continue
+                item_hash, row_hash = hashes_of(entry, is_live)
+                if is_live:
+                    digest += sign * item_hash
+                    keys += sign
+                    sizes[keyspace, ends_ms > 0 and entry.is_timed] += sign
+                    if 0 < ends_ms < expires_ms:
+                        expires_ms = ends_ms
+                if is_compared:
+                    rows += (row_hash := sign * row_hash)
+                    buckets[crc32(entry.key) % ROW_BUCKETS] += row_hash
+                    if as_of_ms < ends_ms < compared_ms:
+                        compared_ms = ends_ms
+        return Weight(TallySum(digest, keys, rows, entries), expires_ms, compared_ms)
+
+
+def first_to_end(entries: Iterable[Entry], count_max: int, until_ms: int) -> tuple[list[Entry], int]:
+    """So many of them, and all that end with the last one; and the time up to which that is all."""
+    first: list[Entry] = []
+    for entry in entries:
+        if len(first) >= count_max and entry.expires_ms > first[-1].expires_ms:
+            return first, first[-1].expires_ms
+        first.append(entry)
+    return first, until_ms
 
 
 class Census:
@@ -228,33 +264,17 @@ class Census:
     """
 
     def __init__(self) -> None:
-        self._digest = self._keys = self._entries = 0
+        self.found = NOTHING
+        """Until it is complete. Then that has been compared, and only the rest is kept up to date."""
         self.sizes: Counter[Shape] = Counter()
-        self._buckets = [0] * ROW_BUCKETS
+        self.buckets = [0] * ROW_BUCKETS
         """The row digest of the keys of each bucket."""
         self._last = FIRST_SLOT
         """All up to this one was counted."""
         self.is_complete = False
 
-    @property
-    def found(self) -> TallySum:
-        return NOTHING + TallySum(self._digest, self._keys, sum(self._buckets), self._entries)
-
     def has_passed(self, entry: Entry) -> bool:
         return (entry.keyspace, entry.key) <= self._last
-
-    def note(self, entry: Entry, digest: int, keys: int, rows: int, entries: int) -> None:
-        """Something changes at an entry's key. It matters if that was counted already."""
-        if self.is_complete:  # what was found has been compared
-            self._buckets[bucket_of(entry.key)] += rows
-        elif self.has_passed(entry):
-            self.count(entry, digest, keys, rows, entries)
-
-    def count(self, entry: Entry, digest: int, keys: int, rows: int, entries: int) -> None:
-        self._digest += digest  # the modulus would cost more than a few bits
-        self._keys += keys
-        self._entries += entries
-        self._buckets[bucket_of(entry.key)] += rows
 
     def read_on(self, store: Store, staged: Iterable[Entry], dropped: Iterable[Slot]) -> Iterable[Entry]:
         """Read the next entries. They count from now on, and have to be noted."""
@@ -276,14 +296,14 @@ class Census:
 
     def hashes(self) -> bytes:
         """The row digests of all buckets."""
-        return b"".join(map(short_hash, self._buckets))
+        return b"".join(map(short_hash, self.buckets))
 
     def differing(self, hashes: bytes) -> set[int]:
         """The buckets in which a peer with these `hashes` holds something else."""
         size = HASH_BYTES
         return {
             bucket
-            for bucket, digest in enumerate(self._buckets)
+            for bucket, digest in enumerate(self.buckets)
             if short_hash(digest) != hashes[bucket * size : (bucket + 1) * size]
         }
 

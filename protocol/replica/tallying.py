@@ -55,11 +55,11 @@ class Tallying(Part):
 
         When cluster time was corrected backwards, entries that are alive again are added again.
         """
-        tally, under_way = self._tally, self._replica.under_way
-        time_ms = min([time_ms, *(pending.expires_ms - 1 for pending in under_way)])
+        tally, under_way = self._tally, self._tally.under_way
+        time_ms = min([time_ms, *(it.expires_ms - 1 for it in under_way)])
         if time_ms > tally.swept_ms:
             tally.expire(self._store, time_ms)
-        elif time_ms < tally.swept_ms - STEP_BACK_MS and not under_way:
+        elif time_ms < tally.swept_ms - STEP_BACK_MS and not self._replica.under_way:
             tally.revive(self._store, time_ms)
             self._replica.horizons.end_by(time_ms)
             if self._last_step_ms < tally.as_of_ms:

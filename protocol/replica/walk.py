@@ -104,7 +104,7 @@ class Walk:
                     self.damaged.setdefault(origin, last)
                 is_twin = entry.seq == self._after_seq
                 is_wanted = entry.hlc > self._above and self.wants(entry.keyspace)
-                if not piece.look_at(entry, is_wanted=is_wanted, is_twin=is_twin):
+                if not (piece.take(entry, is_twin=is_twin) if is_wanted else piece.pass_over()):
                     return False
                 self._after_seq = last = entry.seq
             if damaged:
@@ -166,10 +166,6 @@ class Piece:
     def __init__(self, rows_max: int) -> None:
         self.entries: list[Entry] = []
         self._rows_max, self._bytes, self._looks = rows_max, 0, 0
-
-    def look_at(self, entry: Entry, *, is_wanted: bool, is_twin: bool = False) -> bool:
-        """Take an entry if it is wanted. Returns False when the piece is full, or has taken too long."""
-        return self.take(entry, is_twin=is_twin) if is_wanted else self.pass_over()
 
     def pass_over(self) -> bool:
         """Leave an entry out. Returns False when that was done for too long."""

@@ -136,7 +136,8 @@ class Resetting(Part):
             self._hiding.setdefault(slot, None)
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
-        for row in self._replica.current:
+        is_joining = self._replica.blank is not None  # who has given it all has looked
+        for row in () if is_joining else self._replica.current:
             if row.keyspace == COUNTERS and row.node != self._me and (meant := counters.counter_of(row)):
                 entry = self._replica.newest((meant.keyspace, meant.key))
                 if entry is not None and _may_hide(entry):

@@ -12,7 +12,7 @@ from peernode.protocol.clock import ClusterTime, HybridClock
 from peernode.protocol.effects import Entry, StoreRow
 from peernode.protocol.keyspaces.names import Keyspaces
 from peernode.protocol.limits import MARKER_AGE_S
-from peernode.protocol.replica.entry import item_hash, row_hash
+from peernode.protocol.replica.entry import hashes_of
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.store import Origin
 from peernode.protocol.replica.tally import TallySum
@@ -60,7 +60,7 @@ class Copy:
         with self.turn() as turn:
             merged = 0
             for origin, group in groupby(entries, attrgetter("origin")):
-                merged += self.replica.merge(turn, origin, group)
+                merged += self.replica.merge(turn, origin, list(group))
             for origin, head in (heads or {}).items():
                 self.replica.advance(turn, origin, head)
             return merged
@@ -88,8 +88,11 @@ class Copy:
 
 def worth(entry: Entry, *, is_live: bool = True) -> TallySum:
     """What an entry adds to a tally."""
-    hashed = item_hash(entry)
-    return TallySum(hashed if is_live else 0, int(is_live), row_hash(entry, hashed), 1)
+    return TallySum(item_hash(entry) if is_live else 0, int(is_live), hashes_of(entry)[1], 1)
+
+
+def item_hash(entry: Entry) -> int:
+    return hashes_of(entry)[0]
 
 
 def winners(entries: Iterable[Entry]) -> dict[Slot, Entry]:

@@ -38,6 +38,7 @@ def test_keys_come_and_go_while_it_is_made_again_and_again(tmp_path: Path, monke
             known.add(new)
             there = there[-1500:] + new
             assert not any(map(known.lacks, there))
+            assert known.may_hold(there + gone) == {it for it in there + gone if not known.lacks(it)}
             for _ in range(20):
                 known.missed()
         assert sum(known.lacks(chance.randbytes(9)) for _ in range(1000)) > 700

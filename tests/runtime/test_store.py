@@ -10,10 +10,10 @@ from pathlib import Path
 import pytest
 
 from peernode.limits import WAL_BYTES_MAX
-from peernode.protocol.effects import Entry, MarkRow, Stage
+from peernode.protocol.effects import Dropped, Entry, MarkRow, Stage
 from peernode.protocol.types import CommitNumber, NodeId
 from peernode.store.reader import Reader
-from peernode.store.writer import StoreGone, Writer
+from peernode.store.writer import SORTED_ROWS_MIN, StoreGone, Writer
 
 
 def test_one_number_for_two_entries_stops_nobody(tmp_path: Path) -> None:
@@ -24,6 +24,18 @@ def test_one_number_for_two_entries_stops_nobody(tmp_path: Path) -> None:
         writer.apply([Stage(CommitNumber(1), tuple(entries))])
     with closing(Reader(tmp_path / "store.sqlite")) as reader:
         assert list(reader.by_origin((node, 7), 0)) == entries
+
+
+def test_a_large_group_is_what_its_stages_are_one_after_the_other(tmp_path: Path) -> None:
+    """Its rows are sorted. An origin that got its number for a stage that was never stored comes with the next."""
+    lost, node = NodeId(b"l" * 32), NodeId(bytes(32))
+    many = [Entry(1, b"%d" % -seq, 1, node, 7, seq, b"v") for seq in range(1, SORTED_ROWS_MIN + 9)]
+    back = Entry(1, many[0].key, 2, lost, 7, 2, b"back")
+    stages = [many, [Dropped(1, it.key) for it in many[:3]], [back]]
+    with closing(Writer(tmp_path / "s")) as writer, closing(Reader(tmp_path / "s")) as reader:
+        writer.prepare(Stage(CommitNumber(1), (Entry(1, b"lost", 1, lost, 7, 1, b"v"),)))
+        writer.apply([writer.prepare(Stage(CommitNumber(2), tuple(rows))) for rows in stages])
+        assert set(reader.scan(1, b"", None)) == {back, *many[3:]}
 
 
 def test_a_folder_may_have_any_name(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ from peernode.protocol.keyspaces.names import encode as encode_definition
 from peernode.protocol.keyspaces.voters import Voter
 from peernode.protocol.limits import OUTCOME_SEEN_S
 from peernode.protocol.outcomes import Elected
-from peernode.protocol.replica.entry import to_row
+from peernode.protocol.replica.entry import to_rows
 from peernode.protocol.replica.messages import Batch, Chunk, Group, Pull
 from peernode.protocol.types import NodeId
 
@@ -114,7 +114,7 @@ def begin_session(rig: Rig, entry: Entry) -> None:
     rig.receive(B, B.says(heartbeat((B.node_id, LINEAGE, entry.seq))))
     (pull,) = payloads(rig.wait(0.7), Pull)
     assert isinstance(pull, Pull)
-    group, cut = Group(B.node_id, LINEAGE, [to_row(entry)]), (B.node_id, LINEAGE, entry.seq)
+    group, cut = Group(B.node_id, LINEAGE, to_rows([entry])), (B.node_id, LINEAGE, entry.seq)
     rig.receive(B, B.says(Chunk(pull.session, 0, LINEAGE, [group], [cut], cut, False)))
     rig.commit()
 
@@ -126,7 +126,7 @@ def test_a_survey_tells_of_what_no_head_covers() -> None:
     assert len(told(hear(rig, B, Prepare(header, [[Op(b"k", 0, True, b"v")]])), Vote)) == 1
     begin_session(rig, Entry(BANK.id, b"k", STAMP, B.node_id, LINEAGE, 9, b"v"))
     hear(rig, B, Outcome(header, True))
-    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, [to_row(successor("d"))])))
+    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, to_rows([successor("d")]))))
     rig.commit()
 
     ((to, answer),) = told(hear(rig, D, Survey(SECOND, None)), Surveyed)
@@ -139,7 +139,7 @@ def test_a_survey_is_not_answered_in_doubt() -> None:
     rig = linked()
     header = Header(TxnId(B.node_id, B.run, 1), STAMP, None, [(BANK.id, 1)])
     hear(rig, B, Prepare(header, [[Op(b"k", 0, True, b"v")]]))
-    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, [to_row(successor("d"))])))
+    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, to_rows([successor("d")]))))
     rig.commit()
     assert told(hear(rig, D, Survey(SECOND, None)), Surveyed) == []
 
@@ -153,7 +153,7 @@ def test_a_long_survey_is_told_in_pages() -> None:
     headers = [Header(TxnId(B.node_id, B.run, n), STAMP, None, [(BANK.id, 1)]) for n in range(1100)]
     for some in (headers[:600], headers[600:]):
         hear(rig, B, *(Outcome(header, True) for header in some))
-    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, [to_row(successor("c", "d", "b"))])))
+    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, to_rows([successor("c", "d", "b")]))))
     rig.commit()
 
     heard: dict[Peer, list[Header]] = {C: [], D: []}
@@ -184,7 +184,7 @@ def in_doubt(rig: Rig) -> Header:
 
 def take_over(rig: Rig, *commits: tuple[Header, bool]) -> list[Effect]:
     """D has replaced B, and tells this node all."""
-    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, [to_row(successor("me", "c", "d"))])))
+    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, to_rows([successor("me", "c", "d")]))))
     rig.commit()
     effects = (
         stay_alive(rig, 0.5) + hear(rig, D, surveyed(commits=commits, seated=True)) + stay_alive(rig, 0.5)
@@ -223,7 +223,7 @@ def test_those_that_took_over_are_asked_how_something_old_ended() -> None:
     """A voter that is not named any more is in doubt: one word ends it."""
     rig = linked()
     header = in_doubt(rig)
-    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, [to_row(successor("b", "c", "d"))])))
+    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, to_rows([successor("b", "c", "d")]))))
     rig.commit()
     assert D.node_id in {to for to, _ in told(stay_alive(rig, 1.0), Ask)}
 
@@ -242,7 +242,7 @@ def test_a_mere_promise_in_an_old_epoch_is_dropped() -> None:
             take_over(rig)
             stay_alive(rig, 3 * OUTCOME_SEEN_S)
         else:
-            rig.receive(B, B.says(Batch(LINEAGE, 20, 20, [to_row(successor("b", "c", "d"))])))
+            rig.receive(B, B.says(Batch(LINEAGE, 20, 20, to_rows([successor("b", "c", "d")]))))
             rig.commit()
             assert D.node_id in {to for to, _ in told(stay_alive(rig, 3 * OUTCOME_SEEN_S), Ask)}
             hear(rig, D, Lapsed(header.txid, 0))
@@ -257,7 +257,7 @@ def test_what_spans_a_dropped_keyspace_is_finished() -> None:
     hear(rig, B, Prepare(header, [[Op(b"k", 0, True, b"v")]] * 2))
 
     drop = Entry(SYSTEM_KEYSPACE, shop.key, STAMP, B.node_id, LINEAGE, 20, None)
-    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, [to_row(drop)])))
+    rig.receive(B, B.says(Batch(LINEAGE, 20, 20, to_rows([drop]))))
     rig.commit()
 
     assert rig.node.parts.keyspaces.by_id(shop.id) is None

@@ -12,15 +12,16 @@ from hypothesis import strategies as st
 from peernode.protocol.effects import Entry
 from peernode.protocol.replica.entry import (
     from_rows,
-    item_hash,
+    hashes_of,
     outranks,
     renewals_in,
     row_bytes,
-    to_row,
+    to_rows,
     version_text,
 )
 from peernode.protocol.types import NodeId
 
+from ..copies import item_hash
 from ..samples import counters, stamps
 
 node_ids = st.binary(min_size=32, max_size=32).map(NodeId)
@@ -70,7 +71,7 @@ def test_equal_version_texts_mean_the_same_write(one: Entry, other: Entry) -> No
 @given(entries)
 def test_an_entry_survives_the_wire(entry: Entry) -> None:
     """As a row beside its origin, and never larger there than what is reckoned for it."""
-    row = to_row(entry)
+    (row,) = to_rows([entry])
     assert list(from_rows(entry.origin, [row], renewals_in([entry]))) == [entry]
     assert len(msgspec.msgpack.encode(row)) <= row_bytes(entry)
 
@@ -100,3 +101,22 @@ def test_an_entry_lives_until_its_expiry() -> None:
 def test_hashes_are_the_same_in_every_build() -> None:
     """A digest is compared between nodes: it may never change."""
     assert item_hash(BASE) == 0xC609CD98E4BBA5AE2A59F17262ECE4CC
+
+
+BARE = 0x00174DCC1F4E1B569E616273DC50E981
+WHOLE = 0x81E5A59FC0C8ED0FBBDED81AF93F8C33
+
+
+@pytest.mark.parametrize(
+    ("value", "expires_ms", "hashes"),
+    [
+        (b"v", 0, (WHOLE, WHOLE)),
+        (b"v", 5, (WHOLE, BARE ^ 10)),
+        (b"", 0, (BARE, BARE)),
+        (None, 0, (BARE, BARE ^ 1)),
+        (None, 5, (BARE, BARE ^ 10)),
+    ],
+)
+def test_row_hashes_are_those_of_the_releases(value: bytes | None, expires_ms: int, hashes: tuple) -> None:
+    """What expires counts without its value, and a delete is no empty value."""
+    assert hashes_of(Entry(1, b"k", 2, NodeId(bytes(32)), 3, 4, value, expires_ms)) == hashes

@@ -12,10 +12,11 @@ from peernode.protocol.effects import Altered
 from peernode.protocol.inputs import Count, Delete, Put, Touch
 from peernode.protocol.keyspaces.names import define
 from peernode.protocol.replica import tally as tallies
-from peernode.protocol.replica.entry import DIGEST_MODULUS, Row, item_hash
+from peernode.protocol.replica.entry import DIGEST_MODULUS, Row
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.replica.tally import Tally, is_hidden
 
+from ..copies import item_hash
 from ..rig import Peer, Rig, of
 
 AT_ONCE = 25

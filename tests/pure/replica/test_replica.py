@@ -17,7 +17,7 @@ from peernode.protocol.limits import (
     VALUE_BYTES_MAX,
 )
 from peernode.protocol.replica.coverage import Coverage
-from peernode.protocol.replica.entry import Row, from_rows, to_row, version_text
+from peernode.protocol.replica.entry import Row, from_rows, version_text
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.replica.origins import RESERVED_MARK
 from peernode.protocol.replica.pending import Block
@@ -313,7 +313,7 @@ def test_an_origin_too_many_is_refused_and_nothing_of_it_staged(monkeypatch: pyt
     copy = full_of_origins()
     with pytest.raises(RemoteFault) as refused, copy.turn() as turn:
         try:
-            copy.replica.merge(turn, ORIGINS[0], [to_row(Entry(KEYSPACE, b"k", 1, *ORIGINS[0], 1, b""))])
+            copy.replica.merge(turn, ORIGINS[0], [Entry(KEYSPACE, b"k", 1, *ORIGINS[0], 1, b"")])
         finally:
             assert turn.rows == []
     assert refused.value.fault == Fault.QUOTA

@@ -8,7 +8,7 @@ from peernode.protocol.clock import ClusterTime, HybridClock
 from peernode.protocol.config import Config
 from peernode.protocol.effects import Entry
 from peernode.protocol.keyspaces.names import Keyspaces
-from peernode.protocol.replica.entry import to_row
+from peernode.protocol.replica.entry import to_rows
 from peernode.protocol.replica.first_sync import FirstSync
 from peernode.protocol.replica.messages import Batch, Chunk, Floor, More, Pull
 from peernode.protocol.replica.reissuing import Reissuing
@@ -244,7 +244,7 @@ def batch_of(author: Store, key: bytes) -> Batch:
     """An entry that was written before, as the batch that told of it."""
     entry = author.disk.get(KEYSPACE, key)
     assert entry is not None
-    return Batch(entry.lineage, entry.seq, entry.seq, [to_row(entry)])
+    return Batch(entry.lineage, entry.seq, entry.seq, to_rows([entry]))
 
 
 def test_a_session_never_goes_on_at_another_store() -> None:

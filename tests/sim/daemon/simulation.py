@@ -117,7 +117,7 @@ class InlineCommitter:
         self._work = trio.lowlevel.ParkingLot()
 
     def submit(self, stage: Stage) -> None:
-        self._queue.append(stage)
+        self._queue.append(self._writer.prepare(stage))
         self._work.unpark()
 
     def acknowledge_failure(self) -> None:

@@ -7,8 +7,6 @@ from collections.abc import Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 
-import msgspec
-
 from peernode.protocol.effects import Stage
 from peernode.store.writer import Writer
 
@@ -70,7 +68,7 @@ class CommitsLater(Writer):
     def _transact(self, stages: Iterable[Stage]) -> None:
         self._settle()
         self._connection.execute("BEGIN IMMEDIATE")
-        self._write(stages)
+        self._origins_stored = self._write(stages)
 
     def _settle(self) -> None:
         if self._connection.in_transaction:
@@ -84,7 +82,7 @@ class CommitsInHalves(Writer):
         for stage in stages:
             half = len(stage.rows) // 2
             for rows in (stage.rows[:half], stage.rows[half:]):
-                super()._transact([msgspec.structs.replace(stage, rows=rows)])
+                super()._transact([Stage(stage.number, rows)])
 
 
 class CheckpointsUnsynced(Writer):

@@ -15,7 +15,7 @@ from peernode.protocol.effects import Entry
 from peernode.protocol.keyspaces.names import HIDDEN, VERSIONS
 from peernode.protocol.membership.table import State
 from peernode.protocol.replica.coverage import NOTHING
-from peernode.protocol.replica.entry import DIGEST_MODULUS, item_hash
+from peernode.protocol.replica.entry import DIGEST_MODULUS, hashes_of
 from peernode.protocol.replica.store import Origin
 from peernode.protocol.types import Instant, Slot
 
@@ -230,7 +230,7 @@ class Checks:
         tally = host.node.parts.replica.tally
         records = (entry for entry in host.disk.entries.values() if entry.keyspace not in HIDDEN)
         live = [entry for entry in records if entry.live_at(tally.swept_ms)]
-        digest = sum(map(item_hash, live)) % DIGEST_MODULUS
+        digest = sum(hashes_of(it)[0] for it in live) % DIGEST_MODULUS
         require(
             tally.durable.keys == len(live),
             f"T1: {host.name} counts {tally.durable.keys} keys of {len(live)}",

@@ -6,7 +6,7 @@ take is gone, as un-synced writes are.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
 from hashlib import blake2b
@@ -121,6 +121,9 @@ class Disk:
 
     def get(self, keyspace: int, key: bytes) -> Entry | None:
         return self.entries.get((keyspace, key))
+
+    def may_hold(self, entries: Sequence[Entry]) -> set[bytes]:
+        return {it.key for it in entries if (it.keyspace, it.key) in self.entries}
 
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, damaged: list[bytes] | None = None

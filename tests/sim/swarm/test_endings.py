@@ -75,7 +75,10 @@ MARKERS: dict[str, tuple[str, Wrong]] = {
     "rows_stay": ("E3", (StrayRows, "_is_stray", nothing)),
     "runs_stay": ("E3", (EndedRuns, "step", lambda *_: True)),
     "all_renewals_end": ("E2", wrapped(Late, "sift", lambda right, *args: right(*args[:-1], 1 << 61))),
-    "markers_compared": ("C1", (Tally, "_is_compared", lambda *_: True)),
+    "markers_compared": (
+        "C1",
+        (Tally, "__init__", lambda self, stored, _, begin=Tally.__init__: begin(self, stored)),
+    ),
     "watchers_go_on": ("W1", (Watcher, "has_gap", False)),
 }
 COUNTERS: dict[str, tuple[str, Wrong]] = {
