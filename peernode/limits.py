@@ -10,6 +10,10 @@ change."""
 GROUP_BYTES_MAX = 2 << 20
 """Bytes of the values of one transaction, for the same reason."""
 
+SEQUEL_WAIT_S = 0.1
+"""How long the chunks of a node that joins wait for the next one. Each transaction writes most of the index of
+keys."""
+
 CHECKPOINT_PAGES = 1024
 """After so many more pages (4 MiB) the WAL is moved into the database. A longer one slows down reads, and the start
 after a crash; a shorter one would have the database synced more often."""

@@ -116,10 +116,13 @@ class Stage(Effect, frozen=True):
 
     Stages are committed in the order of their numbers. When one fails, all that were staged after it fail, too: they
     were decided on top of rows that do not exist.
+
+    `has_sequel`: nobody waits for it, and more like it is on its way. The store may wait a moment for that.
     """
 
     number: CommitNumber
     rows: tuple[StoreRow, ...]
+    has_sequel: bool = False
 
 
 class Send(Effect, frozen=True):

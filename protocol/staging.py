@@ -25,7 +25,9 @@ class Staging:
         if turn.rows:
             if not self._waiting:
                 self.deadline_s = turn.now.mono_s + self._along_s
-            self._waiting.append(Stage(turn.number, tuple(turn.rows)))
+            self._waiting.append(
+                Stage(turn.number, tuple(turn.rows), turn.has_sequel and not turn.after_commit)
+            )
         if not (turn.is_urgent or turn.after_commit or turn.now.mono_s >= self.deadline_s):
             return []
         due, self._waiting, self.deadline_s = self._waiting, [], float("inf")

@@ -42,6 +42,8 @@ class Turn:
         self.rows: list[StoreRow] = []
         self.is_urgent = False
         """Whether its rows, and those before them, are to be stored at once (see staging.py)."""
+        self.has_sequel = False
+        """See `Stage`."""
         self.after_commit: list[AfterCommit] = []
         self.cut_links: dict[LinkId, str] = {}
         self.tells_early = False

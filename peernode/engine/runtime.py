@@ -118,7 +118,9 @@ class Runtime:
         self.checks: Checks | None = None
         self.losses = Losses(folder, log)
         self.disk = Disk(folder.path, log, trio.current_time)
-        self.trail = Trail(keys.node_id, lambda: self.node.time_ms(world.now()))
+        self.trail = Trail(
+            keys.node_id, lambda: self.node.time_ms(world.now()), lambda: bool(self.node.why_blank)
+        )
         self.damaged, self.damage_seen = reader.damaged, set[Slot]()
         """Keys whose rows are damaged, and those of which a person knows that."""
         self.refusing_seeds: dict[str, str] = {}

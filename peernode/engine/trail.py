@@ -36,12 +36,15 @@ class Mark(NamedTuple):
 
 
 class Trail:
-    """`time_ms` returns the time of the cluster, so that the trails of several nodes can be laid side by side."""
+    """`time_ms` returns the time of the cluster, so that the trails of several nodes can be laid side by side.
 
-    def __init__(self, me: NodeId, time_ms: Callable[[], int]) -> None:
-        self._me, self._time_ms = me, time_ms
+    While a node `is_joining` it forgets at once what it has no room for: the next rows would push that out.
+    """
+
+    def __init__(self, me: NodeId, time_ms: Callable[[], int], is_joining: Callable[[], bool]) -> None:
+        self._me, self._time_ms, self._is_joining = me, time_ms, is_joining
         self._notes: deque[tuple[int, What, bytes, NodeId | None]] = deque()
-        self._bytes = 0
+        self._bytes, self._is_full = 0, False
         self.since_ms = time_ms()
         """Nothing that came after this time is forgotten."""
         self.entries = 0
@@ -73,6 +76,9 @@ class Trail:
                     yield from (Mark(at_ms, what, entry, peer) for entry in entries)
 
     def _note(self, what: What, entries: Iterable[Entry], peer: NodeId | None = None) -> None:
+        if self._is_full and self._is_joining():
+            self.since_ms = self._time_ms()
+            return
         packed = _encode(
             [
                 (
@@ -92,8 +98,10 @@ class Trail:
         self._notes.append((self._time_ms(), what, packed, peer))
         self._bytes += len(packed) + NOTE_BYTES
         while self._bytes > TRAIL_BYTES_MAX:
-            self.since_ms, _, forgotten, _ = self._notes.popleft()
+            at_ms, _, forgotten, _ = self._notes.popleft()
+            self.since_ms = max(self.since_ms, at_ms)
             self._bytes -= len(forgotten) + NOTE_BYTES
+            self._is_full = True
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -23,7 +23,7 @@ EXPIRES: Final = 5
 VALUE: Final = 7
 
 
-class Prepared(Stage, frozen=True):
+class Prepared(Stage, frozen=True, kw_only=True):
     """A stage with its rows sorted out. What is `dropped` goes first, then `entries` are stored.
 
     `size`: the bytes of their values. `origins`: how many had a number by then.
@@ -64,7 +64,9 @@ class Preparing:
                 others.append(row)
                 if isinstance(row, HeadRow) and (row.node, row.lineage) not in numbers:
                     self._number((row.node, row.lineage))
-        return Prepared(stage.number, stage.rows, entries, dropped, others, size, len(self.new))
+        return Prepared(
+            *astuple(stage), entries=entries, dropped=dropped, others=others, size=size, origins=len(self.new)
+        )
 
     def _number(self, origin: Origin) -> int:
         self._last = self.numbers[origin] = self._last + 1

@@ -1,7 +1,8 @@
 """Group commit: many staged commits, one transaction, one sync, one wake-up of the main thread.
 
 The thread takes whatever has gathered while it was busy with the group before. So groups grow under load, and a
-single write waits for nobody. Outcomes are delivered in the order of the commits.
+single write waits for nobody; only the chunks of a node that joins wait for each other. Outcomes are delivered in the
+order of the commits.
 
 When a group fails, so does every commit that was staged before the core heard of it, as it was decided on rows that
 do not exist. Each commit carries how many failures the core had heard of, which tells those from later ones.
@@ -21,7 +22,7 @@ import msgspec
 
 from peernode.protocol.effects import Stage
 
-from ..limits import GROUP_BYTES_MAX, GROUP_GROWTH_MAX, GROUP_ROWS_MAX
+from ..limits import GROUP_BYTES_MAX, GROUP_GROWTH_MAX, GROUP_ROWS_MAX, SEQUEL_WAIT_S
 from .columns import Prepared
 from .writer import StorageFull, Writer
 
@@ -59,13 +60,19 @@ class Committer(Protocol):
 
 
 class Group:
-    """Commits that are stored in one transaction: `first`, and what `more` returns while there is room."""
+    """Commits that are stored in one transaction: `first`, and what `more` returns while there is room.
 
-    def __init__(self, first: Prepared, more: Callable[[], Prepared | None]) -> None:
+    It is told how long it may wait.
+    """
+
+    def __init__(self, first: Prepared, more: Callable[[float], Prepared | None]) -> None:
         self.stages = [first]
-        rows, size = len(first.rows), first.size
+        rows, size, wait_s = len(first.rows), first.size, SEQUEL_WAIT_S
         rows_max = max(GROUP_ROWS_MAX, GROUP_GROWTH_MAX * rows)
-        while rows < rows_max and size < GROUP_BYTES_MAX and (stage := more()) is not None:
+        while rows < rows_max and size < GROUP_BYTES_MAX:
+            wait_s = wait_s if self.stages[-1].has_sequel else 0.0
+            if (stage := more(wait_s)) is None:
+                break
             self.stages.append(stage)
             rows += len(stage.rows)
             size += stage.size
@@ -120,11 +127,11 @@ class ThreadCommitter:
         failures = 0
         is_closed = False
 
-        def take() -> Prepared | None:
+        def take(wait_s: float) -> Prepared | None:
             nonlocal is_closed
             while not is_closed:
                 try:
-                    item = self._queue.get_nowait()
+                    item = self._queue.get(wait_s > 0, wait_s)
                 except Empty:
                     return None
                 is_closed = item is None

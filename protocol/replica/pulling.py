@@ -107,6 +107,7 @@ class Pulling(msgspec.Struct):
         """A chunk is staged."""
         self.staged += [turn.number] if turn.rows else []
         self._ask(turn)
+        turn.has_sequel = bool(self.ahead) and self.asked >= self.index
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
         if self.staged:

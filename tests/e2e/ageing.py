@@ -110,6 +110,14 @@ class Site:
         self.redis.pop(daemon).close()
         daemon.kill()
 
+    def join_s(self, third: Daemon) -> float:
+        """From the start of a new node until it holds the same as the others. Then it goes again."""
+        took_s = timed(lambda: (self.start(third, "--seed", self.one.address), self.until_equal()))
+        print(f"a third one has joined after {took_s:.1f} s, and {cpu_s_of(third):.1f} s of CPU", flush=True)
+        self.redis.pop(third).close()
+        third.terminate()
+        return took_s
+
     def until_equal(self) -> None:
         """Each holds what the other has written."""
         wait_until(lambda: len({status(it)["digest"] for it in self.redis}) == 1, 300, "equal digests")
@@ -135,10 +143,10 @@ class Site:
 
 
 def use(
-    daemons: Daemons, kind: str, seconds: float, kept: int, age_s: float, ttl_s: int = 0
+    daemons: Daemons, kind: str, seconds: float, kept: int, age_s: float, ttl_s: int = 0, joins: int = 1
 ) -> dict[str, float]:
-    """Returns the largest database in bytes, the most markers on a node at the end, how long a join took, and the
-    rates of the first and the last minute."""
+    """Returns the largest database in bytes, the most markers on a node at the end, the median of the `joins`, and
+    the rates of the first and the last minute."""
     load = Limits(ttl_s or 60) if kind == "limits" else Visitors(ttl_s or 300)
     with closing(Site(daemons, forgetful(kept, age_s))) as site, closing(Site(daemons, (), "idle")) as idle:
         began_s, largest, cpu_s = time.monotonic(), 0, cpu_s_of(site.one)
@@ -169,9 +177,8 @@ def use(
         for redis in site.redis.values():
             site.until_equal()
             load.check(redis)
-        third = daemons("third", site.one.cluster)
-        join_s = timed(lambda: (site.start(third, "--seed", site.one.address), site.until_equal()))
-        found = {"largest": largest, "markers": markers, "join_s": join_s, "join_cpu_s": cpu_s_of(third)}
+        join_s = median(site.join_s(daemons(f"third-{it}", site.one.cluster)) for it in range(joins))
+        found = {"largest": largest, "markers": markers, "join_s": join_s}
         for when, samples in rates.items():
             found[f"set_{when}"], found[f"get_{when}"] = map(median, zip(*samples, strict=True))
         found["rolls"] = sum(status(daemon)["rolls"] for daemon in site.redis)
@@ -257,7 +264,7 @@ def main() -> None:
         if options.kind == "old":
             found = open_old(daemons, options.markers, options.kept, options.age_s)
         else:
-            found = use(daemons, options.kind, options.seconds, options.kept, options.age_s)
+            found = use(daemons, options.kind, options.seconds, options.kept, options.age_s, joins=3)
     print(", ".join(f"{name} {value:,.2f}" for name, value in found.items()))
 
 

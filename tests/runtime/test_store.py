@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from peernode.limits import WAL_BYTES_MAX
+from peernode.limits import SEQUEL_WAIT_S, WAL_BYTES_MAX
 from peernode.protocol.effects import Dropped, Entry, MarkRow, Stage
 from peernode.protocol.types import CommitNumber, NodeId
+from peernode.store.committer import Group
 from peernode.store.reader import Reader
 from peernode.store.writer import SORTED_ROWS_MIN, StoreGone, Writer
 
@@ -36,6 +37,15 @@ def test_a_large_group_is_what_its_stages_are_one_after_the_other(tmp_path: Path
         writer.prepare(Stage(CommitNumber(1), (Entry(1, b"lost", 1, lost, 7, 1, b"v"),)))
         writer.apply([writer.prepare(Stage(CommitNumber(2), tuple(rows))) for rows in stages])
         assert set(reader.scan(1, b"", None)) == {back, *many[3:]}
+
+
+def test_a_group_waits_for_a_sequel_only_while_nobody_waits_for_it(tmp_path: Path) -> None:
+    """Behind the write of a client it takes what is there, and no more."""
+    with closing(Writer(tmp_path / "s")) as writer:
+        first, *others = (writer.prepare(Stage(CommitNumber(1), (), it)) for it in (True, True, False, True))
+    waits_s: list[float] = []
+    Group(first, lambda wait_s: waits_s.append(wait_s) or (others.pop(0) if others else None))
+    assert waits_s == [SEQUEL_WAIT_S, SEQUEL_WAIT_S, 0, 0]
 
 
 def test_a_folder_may_have_any_name(tmp_path: Path) -> None:

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from peernode.protocol.effects import Stage
 from peernode.protocol.inputs import Tick
 from peernode.protocol.keyspaces.names import define
 from peernode.protocol.replica.entry import Row
 from peernode.protocol.replica.messages import Chunk, Group
 
-from ..rig import EPOCH_MS, Peer, Rig
+from ..rig import EPOCH_MS, Peer, Rig, of
 
 AHEAD_MS = 86_400_000
 ROW = Row(1, define("default").id, b"k", (EPOCH_MS + AHEAD_MS) << 16, b"v")
@@ -49,3 +50,16 @@ def test_what_stays_in_the_future_is_not_waited_for() -> None:
         rig.measure(peer)
         rig.wait(rig.node.parts.config.first_sync_s / 10)
     assert rig.node.queries.get("default", b"k", rig.now) is None
+
+
+def test_all_chunks_of_a_joiner_but_the_last_have_a_sequel() -> None:
+    """The store waits for it, and writes the index of keys once for many."""
+    rig, peer = Rig().start("a:1"), Peer("a", version=5)
+    rig.join(peer)
+    told = []
+    for index in range(3):
+        rows = [Row(index + 1, ROW.keyspace, b"%d" % index, EPOCH_MS << 16, b"v")]
+        cut = None if index else [(peer.node_id, 1, 3)]
+        chunk = Chunk(1, index, 1, [Group(peer.node_id, 1, rows)], cut, None, index == 2)
+        told += [it.has_sequel for it in of(rig.receive(peer, peer.says(chunk)), Stage)]
+    assert told == [True, True, False]

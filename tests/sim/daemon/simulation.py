@@ -147,7 +147,7 @@ class InlineCommitter:
             self._writer.wal.shorten()
 
     def _take(self) -> Group:
-        return Group(self._queue.popleft(), lambda: self._queue.popleft() if self._queue else None)
+        return Group(self._queue.popleft(), lambda _: self._queue.popleft() if self._queue else None)
 
 
 class Held:

@@ -1,0 +1,25 @@
+"""What a node remembers for `trace`, where it has no room for all."""
+
+from __future__ import annotations
+
+import pytest
+
+from peernode.engine import trail as trails
+from peernode.engine.trail import Trail
+from peernode.protocol.effects import Entry, Stage
+from peernode.protocol.types import CommitNumber, NodeId
+
+ME = NodeId(bytes(32))
+
+
+@pytest.mark.parametrize("is_joining", [False, True])
+def test_nothing_is_missing_behind_the_time_that_it_tells(is_joining: bool, monkeypatch) -> None:
+    """Also where a node that joins has not noted most of its rows at all."""
+    monkeypatch.setattr(trails, "TRAIL_BYTES_MAX", 1000)
+    now_ms = 0
+    trail = Trail(ME, lambda: now_ms, lambda: is_joining and now_ms < 19)
+    for now_ms in range(1, 21):
+        trail.stored([Stage(CommitNumber(now_ms), (Entry(1, b"key", 1, ME, 1, now_ms, b"v"),))])
+    known = [it.at_ms for it in trail.marks(b"key") if it.at_ms > trail.since_ms]
+    assert known == list(range(trail.since_ms + 1, 21))
+    assert len(known) == (2 if is_joining else 5)
