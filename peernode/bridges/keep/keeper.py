@@ -102,9 +102,10 @@ class Keeper:
         return self._bridge.exit_code if self._bridge.is_stopped else self._code or 0
 
     def _has_keyspace(self) -> bool:
-        """It is made under the lock, so that not both sides of a split make one."""
+        """It is made under the lock, so that not both sides of a split make one; and not for a mistyped name."""
         if not self._bridge.has_keyspace("coordinated"):
-            if (lease := self._acquire()) is None:
+            has_use = self._command or self._may_begin(math.inf)
+            if not has_use or (lease := self._acquire()) is None:
                 self._bridge.wait(ASK_S)
                 return False
             self._node.create_keyspace(self._bridge.keyspace, "coordinated")

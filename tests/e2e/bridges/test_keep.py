@@ -45,6 +45,17 @@ def test_files_are_equal_after_faults_and_nothing_is_lost(bridges, seed):
     play(bridges, seed)
 
 
+def test_a_file_that_nobody_has_makes_no_keyspace(bridges):
+    """Its name may be mistyped. When a node comes that has it, the copy follows."""
+    one, two = (bridges.folder / node / "app.db" for node in ("n1", "n2"))
+    bridges.start("n2", "sql", "keep", two).hears("waiting for a node that has app.db")
+    assert bridges.keyspace not in bridges.command("keyspace", "ls").stdout
+    write(one, TABLE)
+    bridges.start("n1", "sql", "keep", one)
+    shows(two, "first")
+    assert bridges.keyspace in bridges.command("keyspace", "ls").stdout
+
+
 def test_a_copy_is_read_only_until_its_node_takes_over(bridges):
     """The command moves along; a file is an ordinary database again when its bridge has ended."""
     one, two, writer, copy = pair(bridges, run=SLEEPER)
