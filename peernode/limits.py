@@ -130,6 +130,9 @@ quick requests to stay together: the puts of one read take 25 ms, and are one co
 CLIENTS_MAX = 1024
 """Clients of the local socket at a time."""
 
+ACCEPT_AGAIN_S = 0.1
+"""The pause of a listener that has no file left for a connection: some will be freed."""
+
 FILES_SPARED = 256
 """So many of the files that the daemon may open are for no client; at most a quarter."""
 

@@ -60,7 +60,11 @@ def files_max() -> int:
 
 
 def files_for_clients() -> int:
-    return (most := files_max()) - min(FILES_SPARED, most // 4)
+    return files_max() - files_spared()
+
+
+def files_spared() -> int:
+    return min(FILES_SPARED, files_max() // 4)
 
 
 def _who_is_at(sock: socket.socket) -> str:

@@ -26,6 +26,7 @@ from peernode.protocol.types import NodeId
 
 from ..api import cache, event, members, omens, report, watch
 from ..api.api import Api
+from ..api.doors import files_spared
 from ..api.examination import Examiner
 from ..api.meter import Meter
 from ..engine.checks import Checks
@@ -159,7 +160,7 @@ def start_tasks(
 ) -> None:
     runtime.log.event("daemon.started", version=VERSION, address=setup.address)
     gate = Gate(runtime, serve_program)
-    listener = Listener(gate.greet_peer, gate.greet_joiner, gate.refused, runtime.log)
+    listener = Listener(gate.greet_peer, gate.greet_joiner, gate.refused, runtime.log, files_spared())
     nursery.start_soon(listener.serve, setup.listener)
     nursery.start_soon(runtime.tick_forever)
     runtime.after_turn.append(partial(collect_young, cycle(range(TURNS_PER_COLLECTION))))

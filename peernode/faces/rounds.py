@@ -20,14 +20,13 @@ from typing import Any, Generic, Protocol, TypeVar
 import trio
 
 from ..api.api import Api
-from ..limits import CLIENTS_BURST_S, CLIENTS_TURN_S, STANDSTILL_S
+from ..limits import ACCEPT_AGAIN_S, CLIENTS_BURST_S, CLIENTS_TURN_S, STANDSTILL_S
 from ..log import Log
 from ..net.kernel import received_ago_s
 from ..readiness import ENDED, HANG_UP, READ, Readiness
 
 ACCEPTS_MAX = 64
 """How many new clients are accepted in one round."""
-ACCEPT_AGAIN_S = 0.1
 
 Ready = Callable[[int], None]
 

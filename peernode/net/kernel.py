@@ -39,6 +39,17 @@ def acks_of(sock: trio.socket.SocketType) -> Acks | None:
     return Acks(ago_ms / 1000, unacked + max(0, probes - 1))
 
 
+def reset_if_owed(sock: trio.socket.SocketType) -> None:
+    """Let `close` reset a connection on which something is not acknowledged (SO_LINGER, socket(7)).
+
+    An orderly end would wait behind that, which is sent again ever more rarely. Where large packets were lost for a
+    while, the other side would hold on for minutes to what looks like a paused process (see unanswered.py).
+    """
+    if (acks := acks_of(sock)) is not None and acks.owed:
+        with suppress(OSError):
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+
+
 class Line(NamedTuple):
     """What the kernel has measured on a connection. `sent`, `resent`: packets."""
 

@@ -15,10 +15,11 @@ import trio
 
 from peernode.protocol.errors import Fault, RemoteFault
 
-from ..limits import BACKLOG_MAX, HANDSHAKE_S, STRANGERS_MAX
+from ..limits import ACCEPT_AGAIN_S, BACKLOG_MAX, HANDSHAKE_S, STRANGERS_MAX
 from ..log import Log
 from .address import STREAM_ERRORS, join_address
 from .enrol import KNOCK
+from .kernel import reset_if_owed
 
 TLS_HANDSHAKE = b"\x16"
 
@@ -43,6 +44,20 @@ async def open_listener(host: str, port: int) -> trio.socket.SocketType:
     return sock
 
 
+async def accept(
+    sock: trio.socket.SocketType, failed: Callable[[OSError], None]
+) -> tuple[trio.socket.SocketType, str]:
+    """The next connection, and where it comes from. `failed` hears when there are no files left for it."""
+    while True:
+        try:
+            accepted, address = await sock.accept()
+        except OSError as error:
+            failed(error)
+            await trio.sleep(ACCEPT_AGAIN_S)
+        else:
+            return accepted, join_address(*address[:2])
+
+
 class Stranger:
     """A connection whose handshake is not over."""
 
@@ -52,10 +67,18 @@ class Stranger:
 
 
 class Listener:
-    """Accepts connections. `greet_peer` and `greet_joiner` do the handshakes, `refused` hears of failed ones."""
+    """Accepts connections. `greet_peer` and `greet_joiner` do the handshakes, `refused` hears of failed ones.
+
+    `files`: how many the daemon has for itself. Strangers get a quarter of them at most.
+    """
 
     def __init__(
-        self, greet_peer: Greet, greet_joiner: Greet, refused: Callable[[RemoteFault, str], None], log: Log
+        self,
+        greet_peer: Greet,
+        greet_joiner: Greet,
+        refused: Callable[[RemoteFault, str], None],
+        log: Log,
+        files: int,
     ) -> None:
         self._greet_peer, self._greet_joiner, self._refused, self._log = (
             greet_peer,
@@ -63,23 +86,22 @@ class Listener:
             refused,
             log,
         )
+        self._strangers_max = max(1, min(STRANGERS_MAX, files // 4))
         self._strangers: dict[Stranger, None] = {}
 
     async def serve(self, sock: trio.socket.SocketType) -> None:
         """Accept until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
-                try:
-                    accepted, address = await sock.accept()
-                except OSError as error:
-                    self._log.repeated("listener.not_accepted", why=str(error))
-                    await trio.sleep(0.1)  # out of file descriptors: some will be freed
-                    continue
+                accepted, address = await accept(sock, self._not_accepted)
                 self._make_room()
-                nursery.start_soon(self._serve_one, accepted, join_address(*address[:2]))
+                nursery.start_soon(self._serve_one, accepted, address)
+
+    def _not_accepted(self, error: OSError) -> None:
+        self._log.repeated("listener.not_accepted", why=str(error))
 
     def _make_room(self) -> None:
-        while len(self._strangers) >= STRANGERS_MAX:
+        while len(self._strangers) >= self._strangers_max:
             silent = next((stranger for stranger in self._strangers if not stranger.spoke), None)
             oldest = silent or next(iter(self._strangers))
             oldest.scope.cancel()
@@ -98,6 +120,8 @@ class Listener:
             self._not_greeted(error.__cause__ or error, address)
         finally:
             self._strangers.pop(stranger, None)
+            if stranger.scope.cancelled_caught:
+                reset_if_owed(accepted)
             if serve is None:
                 accepted.close()
         if serve is not None:

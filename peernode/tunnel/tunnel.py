@@ -12,9 +12,9 @@ import msgpack
 import trio
 
 from ..client.errors import UNSENT
-from ..faces.rounds import ACCEPT_AGAIN_S
 from ..faces.socket.rpc import NOT_READ, RESPONSE
 from ..faces.socket.server import open_listener
+from ..limits import ACCEPT_AGAIN_S
 from ..net.hangup import hang_up
 from ..net.relay import relay
 from .credential import Credential

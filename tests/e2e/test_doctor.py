@@ -18,6 +18,7 @@ from peernode.net.kernel import Line
 
 from ..waiting import wait_until
 from .daemons import Daemons
+from .hostile import dial
 from .hosts import hosts
 from .http.web import Web
 from .patched import patched
@@ -127,12 +128,15 @@ def test_a_node_that_stays_behind_is_named(daemons: Daemons) -> None:
 
 
 def test_a_program_that_leaks_connections_is_named_and_stops_nothing_else(daemons: Daemons) -> None:
-    """The daemon may open only 128 files, and still needs some: for a new link, and for its dashboard."""
+    """The daemon may open only 128 files, and still needs some: for a new link, and for its dashboard. Silent
+    strangers on the port of the peers do not take these either."""
     a, b = daemons("a").start(), daemons("b")
     web = Web(b).start("--seed", a.address, prefix=("prlimit", "--nofile=128"))
     with ExitStack() as leaked:
         for _ in range(200):
             leaked.enter_context(socket.socket(socket.AF_UNIX)).connect(str(b.folder / "sock"))
+        for _ in range(100):
+            leaked.enter_context(dial(b.address))
         here = daemons.command("--node", "b", "doctor")  # it may find a place that has just become free
         daemons("c").start("--seed", b.address)
         told = found(daemons)["clients"]
@@ -143,6 +147,7 @@ def test_a_program_that_leaks_connections_is_named_and_stops_nothing_else(daemon
         ):
             assert ("all of the 128 files" in text, f"process {os.getpid()}" in text) == (True, True), text
         assert web.get("/").status == 200
+        assert "not_accepted" not in b.log.read_text()
     wait_until(lambda: daemons.command("--node", "b", "set", "k", "v").returncode == 0)
 
 

@@ -13,6 +13,7 @@ from peernode.protocol.errors import Refused
 from ...api.api import Api
 from ...api.doors import files_for_clients
 from ...limits import HTTP_CLIENTS_MAX, HTTP_CLIENTS_SURE, HTTP_SEND_BUFFER_BYTES
+from ...net.listener import accept
 from .connection import Connection, Gone
 from .messages import Problem, Request, Response, invalid
 from .node import before_joining
@@ -36,8 +37,18 @@ async def serve(setup: Setup, api: Api | None) -> None:
             await converse(setup, api, connection)
         scopes.pop(connection, None)
 
-    listener = trio.SocketListener(trio.socket.from_stdlib_socket(setup.listener.dup()))
-    await trio.serve_listeners(welcome, [listener])
+    async def serve_one(sock: trio.socket.SocketType) -> None:
+        with sock:
+            await welcome(trio.SocketStream(sock))
+
+    def not_accepted(error: OSError) -> None:
+        if api is not None:
+            api.runtime.log.repeated("http.not_accepted", why=str(error))
+
+    with trio.socket.from_stdlib_socket(setup.listener.dup()) as listener:
+        async with trio.open_nursery() as nursery:
+            while True:
+                nursery.start_soon(serve_one, (await accept(listener, not_accepted))[0])
 
 
 async def converse(setup: Setup, api: Api | None, connection: Connection) -> None:
