@@ -69,9 +69,17 @@ def recorded(tell: Callable[[str], None]) -> Callable[..., object]:
 
 
 def values_of(told: object) -> object:
-    """The type and the fields of a value, whatever these are called. Functions are only said to be there."""
+    """The type and the fields of a value, whatever these are called. Functions are only said to be there.
+
+    Last fields that have their default are left out: so one that was added differs only where it is used.
+    """
     if isinstance(told, msgspec.Struct):
-        return (type(told).__name__, *(values_of(getattr(told, name)) for name in told.__struct_fields__))
+        values = [getattr(told, name) for name in told.__struct_fields__]
+        for default in reversed(told.__struct_defaults__):
+            if values[-1] != default:
+                break
+            values.pop()
+        return (type(told).__name__, *map(values_of, values))
     if isinstance(told, list | tuple):
         return tuple(map(values_of, told))
     if isinstance(told, set | frozenset):
