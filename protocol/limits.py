@@ -108,6 +108,9 @@ thousand rows are sent."""
 MOMENTS_MAX = 1024
 """Vectors of which it is remembered what was held: a second of a busy node."""
 
+WEIGHED_LATER_BYTES_MAX = 4096
+"""A longer value that is replaced is taken out of the tally at once: a turn may replace thousands."""
+
 SWEPT_MAX = 10_000
 """Entries whose time is over and that are taken out of the count in one turn: some 40 ms. The next turn goes on."""
 

@@ -27,7 +27,7 @@ from ..effects import Dropped, Entry, HeadRow, MarkRow, Outranked
 from ..errors import Refused
 from ..keyspaces.names import COUNTERS, SYSTEM_KEYSPACE, Keyspaces
 from ..life import BEFORE_ALL
-from ..limits import MARKER_AGE_S, STAGED_BYTES_MAX
+from ..limits import MARKER_AGE_S, STAGED_BYTES_MAX, WEIGHED_LATER_BYTES_MAX
 from ..part import Part
 from ..turn import Turn
 from ..types import CommitNumber, Instant, LinkId, NodeId, Slot, node_text
@@ -458,6 +458,8 @@ class Replica(Origins, Part):
         if entry.value is None and entry.keyspace == COUNTERS:
             pending.vanished.append(current)
         self.tally.went.append(current)
+        if current.value and len(current.value) > WEIGHED_LATER_BYTES_MAX:
+            self.tally.catch_up()
 
     def _dropped(self, entry: Entry, number: CommitNumber) -> None:
         slot = (entry.keyspace, entry.key)

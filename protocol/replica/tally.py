@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections import Counter, deque
 from collections.abc import Collection, Iterable
-from itertools import chain, islice
+from itertools import chain
 from zlib import crc32
 
 import msgspec
@@ -106,28 +106,28 @@ class Tally:
 
     @property
     def staged(self) -> TallySum:
-        self._catch_up()
+        self.catch_up()
         return self._staged
 
     @property
     def census(self) -> Census:
-        self._catch_up()
+        self.catch_up()
         return self._census
 
     @property
     def sizes(self) -> Counter[Shape] | None:
         """How many keys of each shape there are, staged ones too; None: that is not known until a census is over."""
-        self._catch_up()
+        self.catch_up()
         return self._sizes
 
     @property
     def under_way(self) -> list[Weight]:
-        self._catch_up()
+        self.catch_up()
         return [*chain.from_iterable(self._under_way)]
 
     def seal(self) -> None:
         """End a turn that has a commit."""
-        self._catch_up()
+        self.catch_up()
         self._under_way.append([])
 
     def commit(self) -> None:
@@ -144,25 +144,23 @@ class Tally:
 
     def expire(self, store: Store, time_ms: int) -> None:
         """Take out entries that have expired by `time_ms`; if there are very many, only the first of them."""
-        expired: list[Entry] = []
+        self.catch_up()
         if time_ms >= self._next_ms:
-            expired, time_ms = first_to_end(store.expiring(self.swept_ms, time_ms), SWEPT_MAX, time_ms)
+            keys, expiring = self.durable.keys, store.expiring(self.swept_ms, time_ms)
+            time_ms = self._pass(expiring, SWEPT_MAX, time_ms, self.as_of_ms) or time_ms
             self._next_ms = store.next_expiry(time_ms) or NEVER_MS
-        self.expired -= self._move(expired, time_ms, self.as_of_ms).keys
+            self.expired += keys - self.durable.keys
+        self.swept_ms = time_ms
 
     def revive(self, store: Store, time_ms: int) -> None:
         """Add entries again that are still alive at `time_ms`, as the clock was corrected backwards."""
-        swept_ms, alive = self.swept_ms, iter(store.expiring(time_ms, self.swept_ms))
-        while some := list(islice(alive, SWEPT_MAX)):
-            self.swept_ms = swept_ms
-            self._move(some, time_ms, self.as_of_ms)
+        self._pass(store.expiring(time_ms, self.swept_ms), COUNTER_MAX, time_ms, self.as_of_ms)
         self.swept_ms = self._next_ms = time_ms
 
     def pass_to(self, store: Store, time_ms: int) -> None:
         """Take what has ended by `time_ms` out of the row digest; if that is very much, only the first of it."""
         ended = store.ended(self.as_of_ms, time_ms) if self._ending else ()
-        first, time_ms = first_to_end(ended, CENSUS_ROWS_MAX, time_ms)
-        self._move([it for it in first if it.keyspace in self._ending], self.swept_ms, time_ms)
+        self.as_of_ms = self._pass(ended, CENSUS_ROWS_MAX, self.swept_ms, time_ms) or time_ms
 
     def recount(self) -> None:
         self._census = Census()
@@ -184,23 +182,40 @@ class Tally:
         staged = self.staged
         return msgspec.msgpack.encode((staged.digest.to_bytes(16, "big"), staged.keys, self.swept_ms))
 
-    def _catch_up(self) -> None:
+    def catch_up(self) -> None:
+        """Weigh what `came` and `went`."""
         if self.came or self.went:
             weight = self._note(self.came, self.went)
             self.came, self.went = [], []
             self._staged += weight.change
             self._under_way[-1].append(weight)
 
-    def _move(self, ended: list[Entry], swept_ms: int, as_of_ms: int) -> TallySum:
-        """Go to other times, at which these stored entries weigh something else."""
-        self._catch_up()
-        change = self._note((), ended).change if ended else NOTHING
+    def _pass(self, ending: Iterable[Entry], count_max: int, swept_ms: int, as_of_ms: int) -> int:
+        """Count stored entries as of other times: so many, and all that end with the last one. Returns its end if
+        more are left, else 0."""
+        self.catch_up()
+        piece: list[Entry] = []
+        size = last_ms = until_ms = 0
+        for count, entry in enumerate(ending):
+            if count >= count_max and entry.expires_ms > last_ms:
+                until_ms = last_ms
+                break
+            if size >= CENSUS_BYTES_MAX:
+                self._weigh_again(piece, swept_ms, as_of_ms)
+                piece, size = [], 0
+            piece.append(entry)
+            size, last_ms = size + row_bytes(entry), entry.expires_ms
+        if piece:
+            self._weigh_again(piece, swept_ms, as_of_ms)
+        return until_ms
+
+    def _weigh_again(self, entries: list[Entry], swept_ms: int, as_of_ms: int) -> None:
+        change, times = self._note((), entries).change, (self.swept_ms, self.as_of_ms)
         self.swept_ms, self.as_of_ms = swept_ms, as_of_ms
-        if ended:
-            change += self._note(ended, ()).change
-            self.durable += change
-            self._staged += change
-        return change
+        change += self._note(entries, ()).change
+        self.swept_ms, self.as_of_ms = times
+        self.durable += change
+        self._staged += change
 
     def _note(self, came: Collection[Entry], went: Collection[Entry]) -> Weight:
         """A census under way hears of the keys that it has counted already."""
@@ -245,16 +260,6 @@ class Tally:
                     if as_of_ms < ends_ms < compared_ms:
                         compared_ms = ends_ms
         return Weight(TallySum(digest, keys, rows, entries), expires_ms, compared_ms)
-
-
-def first_to_end(entries: Iterable[Entry], count_max: int, until_ms: int) -> tuple[list[Entry], int]:
-    """So many of them, and all that end with the last one; and the time up to which that is all."""
-    first: list[Entry] = []
-    for entry in entries:
-        if len(first) >= count_max and entry.expires_ms > first[-1].expires_ms:
-            return first, first[-1].expires_ms
-        first.append(entry)
-    return first, until_ms
 
 
 class Census:

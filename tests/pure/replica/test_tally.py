@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from types import SimpleNamespace
+
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
+from peernode.protocol.effects import Entry
+from peernode.protocol.limits import CENSUS_BYTES_MAX, WEIGHED_LATER_BYTES_MAX
 from peernode.protocol.replica import tally
 from peernode.protocol.replica.tally import Tally
 from peernode.protocol.replica.tallying import STEP_BACK_MS
@@ -86,3 +91,28 @@ def test_very_many_leave_the_count_a_part_at_a_time(monkeypatch: pytest.MonkeyPa
         assert copy.replica.tally.durable == copy.counted()
         left.append(copy.replica.tally.durable.keys)
     assert left == [3, 0, 0]
+
+
+def test_large_values_that_end_together_are_not_all_in_memory() -> None:
+    """As after one bulk write with a TTL."""
+    ending = (Entry(1, b"%d" % it, 1, ME[0], 1, it, bytes(1 << 19), 5) for it in range(60))
+    store, counted = SimpleNamespace(expiring=lambda *_: ending, next_expiry=lambda _: None), Tally(None)
+    tracemalloc.start()
+    try:
+        counted.expire(store, 5)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert (counted.expired, peak < 3 * CENSUS_BYTES_MAX) == (60, True)
+
+
+def test_a_turn_does_not_hold_the_large_values_that_it_replaces() -> None:
+    """Small requests would fill the memory."""
+    copy = Copy()
+    large = copy.put(b"k", bytes(WEIGHED_LATER_BYTES_MAX + 1))
+    copy.commit()
+    with copy.turn() as turn:
+        copy.replica.put(turn, (large.keyspace, large.key), None, 0)
+        assert copy.replica.tally.went == []
+    copy.commit()
+    assert copy.replica.tally.durable == copy.counted()
