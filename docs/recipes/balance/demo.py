@@ -3,13 +3,14 @@
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from threading import Lock
 
 from service import Service
 from stage import check, program, until
 
 REQUESTS, CLIENTS = 600, 12
 DELAY_S = {"quick": 0.01, "slow": 0.1, "doomed": 0.01}
-answers: list[str] = []
+gate = Lock()
 
 with ExitStack() as stack:
     backends = {
@@ -19,22 +20,24 @@ with ExitStack() as stack:
     urls = {name: backend.line("http") for name, backend in backends.items()}
     service = stack.enter_context(Service(list(urls.values())))
 
-    def ask(_: int) -> None:
+    def ask(number: int) -> tuple[bool, str]:
+        """Whether the request was sent after the kill, and who has answered it."""
+        with gate:
+            if number == REQUESTS // 2:
+                backends["doomed"].kill()  # other requests are under way
+            is_after = backends["doomed"].process.returncode is not None
         status, body = service.get("/")
         check(status == 200, "each request is answered well")
-        answers.append(body.decode())
+        return is_after, body.decode()
 
     with ThreadPoolExecutor(CLIENTS) as threads:
-        asked = threads.map(ask, range(REQUESTS))
-        until(lambda: len(answers) >= REQUESTS / 2, "half of the requests are answered")
-        backends["doomed"].kill()
-        before = len(answers)
-        list(asked)  # raises what has gone wrong
+        answers = list(threads.map(ask, range(REQUESTS)))
     check(len(answers) == REQUESTS, "no request is lost")
     print(f"{CLIENTS} clients have sent {REQUESTS} requests, and got {len(answers)} answers. Who gave them,")
     print("before and after one backend was killed:")
+    parts = [[name for is_after, name in answers if is_after == wanted] for wanted in (False, True)]
     for name in backends:
-        shares = [part.count(name) / len(part) for part in (answers[:before], answers[before:])]
+        shares = [part.count(name) / len(part) for part in parts]
         print(f"  {name:6} {shares[0]:4.0%} {shares[1]:4.0%}")
 
     until(lambda: service.checks[urls["doomed"]].state == "down", "the health check notices it")
