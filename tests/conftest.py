@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import signal
 from collections.abc import Iterator
 from pathlib import Path
@@ -31,6 +32,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--commit-seeds", type=int, default=60, help="how many seeds of it to run")
     parser.addoption("--tally-writes", type=int, default=4000, help="how many come before a recount")
     parser.addoption("--write-golden", action="store_true", help="write golden files that are missing")
+
+
+def pytest_collection_finish() -> None:
+    """Thousands of tests are no garbage, and simulators keep most of what they make."""
+    gc.freeze()
+    gc.set_threshold(50_000)
 
 
 @pytest.fixture(scope="session", params=["asyncio", "trio"])

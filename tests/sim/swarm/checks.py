@@ -160,16 +160,15 @@ class Checks:
         if self._is_anything_void():
             return
         for host in self._hosts.values():
-            coverage = host.disk.coverage()
+            coverage, entries = host.disk.coverage(), host.disk.entries
             for (node, lineage, seq), entry in self._dots.items():
-                is_covered = coverage.get((entry.node, lineage), NOTHING).has(seq)
-                if is_covered and not self._is_void(entry) and not self._is_altered(entry):
-                    held = host.disk.get(entry.keyspace, entry.key)
-                    if not self._stands_for(held, entry):
-                        text = (
-                            f"S2: {host.name} covers {node.hex()[:4]}:{seq} and does not hold it: {entry.key}"
-                        )
-                        raise Violation(text)
+                held = entries.get((entry.keyspace, entry.key))
+                if held == entry or not coverage.get((entry.node, lineage), NOTHING).has(seq):
+                    continue
+                if not (self._stands_for(held, entry) or self._is_void(entry) or self._is_altered(entry)):
+                    raise Violation(
+                        f"S2: {host.name} covers {node.hex()[:4]}:{seq} and does not hold it: {entry.key}"
+                    )
 
     def at_quiet(self, instant_of: Callable[[Host], Instant], earliest_ms: int) -> None:
         """After the faults: nothing acknowledged is missing, all are equal, all see all alive.

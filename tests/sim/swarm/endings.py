@@ -12,6 +12,7 @@ S2 and I2 say that nothing is lost that lives, S5 that all hold the same of it.
 from __future__ import annotations
 
 import argparse
+import gc
 import multiprocessing
 import sys
 from collections import Counter, defaultdict
@@ -252,7 +253,7 @@ def main() -> int:
     parser.add_argument("--jobs", type=int, default=2, help="processes")
     options = parser.parse_args()
     seeds, totals = range(options.first_seed, options.first_seed + options.seeds), Counter[str]()
-    with multiprocessing.get_context("spawn").Pool(options.jobs) as pool:
+    with multiprocessing.get_context("spawn").Pool(options.jobs, gc.set_threshold, (50_000,)) as pool:
         for wrong, stats in pool.imap_unordered(play, seeds):
             totals.update(stats + Counter(runs=1, wrong=int(bool(wrong))))
             if wrong:

@@ -6,6 +6,7 @@ take is gone, as un-synced writes are.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import deepcopy
@@ -80,6 +81,8 @@ class Disk:
 
     def __init__(self) -> None:
         self.entries: dict[Slot, Entry] = {}
+        self._slots: list[Slot] = []
+        """Those of the entries, in their order."""
         self._by_origin: dict[Origin, set[tuple[int, Slot]]] = {}
         """One number may stand for two entries, when a disk was set back."""
         self._coverage: dict[Origin, Coverage] = {}
@@ -110,6 +113,7 @@ class Disk:
     def lose(self, slot: Slot) -> None:
         """A row is gone without a trace: heads and tally do not know of it."""
         old = self.entries.pop(slot)
+        del self._slots[bisect_left(self._slots, slot)]
         self._by_origin[old.origin].discard((old.seq, slot))
 
     def _put(self, entry: Entry) -> None:
@@ -117,6 +121,7 @@ class Disk:
         if slot in self.entries:
             self.lose(slot)
         self.entries[slot] = entry
+        insort(self._slots, slot)
         self._by_origin.setdefault(entry.origin, set()).add((entry.seq, slot))
 
     def get(self, keyspace: int, key: bytes) -> Entry | None:
@@ -128,15 +133,17 @@ class Disk:
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, damaged: list[bytes] | None = None
     ) -> Iterator[Entry]:
-        for key in sorted([key for at, key in self.entries if at == keyspace and key.startswith(prefix)]):
-            if after is None or key > after:
-                yield self.entries[keyspace, key]
+        for slot in self._slots[bisect_left(self._slots, (keyspace, prefix)) :]:
+            if slot[0] != keyspace or not slot[1].startswith(prefix):
+                return
+            if after is None or slot[1] > after:
+                yield self.entries[slot]
 
     def behind(self, slot: Slot) -> Iterator[Entry]:
-        yield from [self.entries[other] for other in sorted(self.entries) if other > slot]
+        yield from [self.entries[other] for other in self._slots if other > slot]
 
     def slots_behind(self, slot: Slot) -> Iterator[Slot]:
-        yield from [other for other in sorted(self.entries) if other > slot]
+        yield from [other for other in self._slots if other > slot]
 
     def by_origin(
         self, origin: Origin, after_seq: int, damaged: list[bytes] | None = None
