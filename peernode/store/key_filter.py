@@ -1,14 +1,16 @@
 """Tells of most keys that are not in the store that they are not: SQLite takes twenty times as long for that, and a
 cache is asked for such keys all day, as is any store for each new key that is written.
 
-It has a bit for each hash of a key. Those who look in vain pay for it: every so often one of them reads the next keys
-of the index. Until all were read it knows nothing. Keys that leave keep their bits, so it is made anew when it fills.
+The hash of a key chooses a byte, and three bits in it. Those who look in vain pay for it: every so often one of them
+reads the next keys of the index. Until all were read it knows nothing. Keys that leave keep their bits, so it is made
+anew when it fills.
 """
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable
+from itertools import combinations
 
 from peernode.protocol.types import Slot
 
@@ -26,19 +28,21 @@ NEXT_KEYS = (
     f"SELECT keyspace, key FROM entry WHERE (keyspace, key) > (?, ?) ORDER BY keyspace, key LIMIT {STEP_KEYS}"
 )
 BEFORE_ALL: Slot = (-1, b"")
+MASKS = bytes(map(sum, combinations([1 << bit for bit in range(8)], 3)))
+CHOICES = len(MASKS)
 
 
 class Bits:
     def __init__(self, size: int) -> None:
         self.bytes = bytearray(size)
         self.count = 0
-        """How many are set."""
+        """How many keys have set a bit."""
 
     def add(self, keys: Iterable[bytes]) -> None:
         bits, size = self.bytes, len(self.bytes)
         for hashed in map(hash, keys):
-            if not bits[at := (hashed >> 3) % size] & (bit := 1 << (hashed & 7)):
-                bits[at] |= bit
+            if (mask := MASKS[hashed % CHOICES]) & ~bits[at := (hashed >> 8) % size]:
+                bits[at] |= mask
                 self.count += 1
 
 
@@ -49,7 +53,7 @@ class KeyFilter:
         self._connection = connection
         self._whole: Bits | None = None
         self._full_at = 0
-        """With so many bits set a new one is made."""
+        """With so many keys a new one is made."""
         self._next: Bits | None = None
         self._read: list[Slot] = []
         """The last slots that were read for that one."""
@@ -60,14 +64,16 @@ class KeyFilter:
         if self._whole is None:
             return False
         bits, hashed = self._whole.bytes, hash(key)
-        return not bits[(hashed >> 3) % len(bits)] >> (hashed & 7) & 1
+        return MASKS[hashed % CHOICES] & ~bits[(hashed >> 8) % len(bits)] != 0
 
     def may_hold(self, keys: list[bytes]) -> set[bytes]:
         """The same for many: those that it does not lack."""
         if self._whole is None:
             return set(keys)
         bits, size = self._whole.bytes, len(self._whole.bytes)
-        return {key for key in keys if bits[((hashed := hash(key)) >> 3) % size] >> (hashed & 7) & 1}
+        return {
+            key for key in keys if not MASKS[(hashed := hash(key)) % CHOICES] & ~bits[(hashed >> 8) % size]
+        }
 
     def add(self, keys: list[bytes]) -> None:
         for bits in filter(None, (self._whole, self._next)):
@@ -99,5 +105,7 @@ class KeyFilter:
         self._read = slots[-OVERLAP:]
         if len(slots) < STEP_KEYS:
             self._whole, self._next = self._next, None
-            self._full_at = self._whole.count + len(self._whole.bytes) // 2  # one more bit of 16
+            self._full_at = (
+                self._whole.count + len(self._whole.bytes) // 2
+            )  # then it errs about one key of 30
         return True

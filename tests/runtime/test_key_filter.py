@@ -44,6 +44,17 @@ def test_keys_come_and_go_while_it_is_made_again_and_again(tmp_path: Path, monke
         assert sum(known.lacks(chance.randbytes(9)) for _ in range(1000)) > 700
 
 
+def test_it_errs_about_few_keys(tmp_path: Path, monkeypatch) -> None:
+    """With a key for each eighth byte: one in 350. With one bit for each key it would be one in 64."""
+    monkeypatch.setattr(key_filter, "KEY_FILTER_BYTES_MIN", 80_000)
+    with closing(Writer(tmp_path / "s")), closing(open_reader(tmp_path / "s")) as connection:
+        known = KeyFilter(connection)
+        for _ in range(key_filter.STEP_MISSES):
+            known.missed()
+        known.add([b"there %d" % it for it in range(10_000)])
+        assert len(known.may_hold([b"not there %d" % it for it in range(50_000)])) < 50_000 / 150
+
+
 @pytest.mark.parametrize("place", [STEP_KEYS - OVERLAP, STEP_KEYS - 1, STEP_KEYS])
 def test_a_damaged_key_does_not_hide_those_behind_it(tmp_path: Path, place: int) -> None:
     """It sorts behind all others, and is where one step of reading ends."""
