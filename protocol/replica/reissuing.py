@@ -5,12 +5,16 @@ under which others hold other entries. Both count as covered, and sync carries n
 by what it knows or by what it holds (see comparing.py), the node writes what stands under those numbers again, with
 the old stamps but under a new lineage: first its own entries, then those that it gets back from every peer that has
 them (an audit, see sync.py).
+
+An audit cannot bring a delete whose marker is gone, and no peer calls the roll to a node that covers its number. So
+after each audit the node asks that peer once more, with a head that ends where this run began.
 """
 
 from __future__ import annotations
 
 from ..effects import Entry
 from ..turn import Turn
+from ..types import NodeId
 from .replica import HLC_MARK, Replica
 from .store import Origin, Store
 
@@ -24,6 +28,8 @@ class Reissuing:
         self._stamp = int.from_bytes(store.mark(HLC_MARK) or b"", "big")
         self.above = 0
         """Entries with later stamps are wanted from all peers, covered or not; 0: no number was used twice."""
+        self.unread: set[NodeId] = set()
+        """Peers that were audited, and have still to answer a lowered head."""
 
     def begin(self) -> None:
         """The folder had been set back before this run. What it has written so far is in doubt."""
@@ -38,6 +44,18 @@ class Reissuing:
             if held is not None and held.seq == entry.seq and held.hlc != entry.hlc:
                 return True
         return False
+
+    def audited(self, turn: Turn, peer: NodeId) -> bool:
+        """All that a peer holds above the stamp has come. Returns whether it is to be asked once more."""
+        self.write_again(turn)
+        if self.above:
+            self.unread.add(peer)
+        return self.above > 0
+
+    def heads_for(self, peer: NodeId, heads: dict[Origin, int]) -> dict[Origin, int]:
+        """What to tell a peer of these, when it is asked for all above them."""
+        is_lowered = peer in self.unread and heads.get(self._origin, 0) > self._head
+        return heads | {self._origin: self._head} if is_lowered else heads
 
     def write_again(self, turn: Turn) -> None:
         """Write what is current under the doubtful numbers again, under the new lineage."""

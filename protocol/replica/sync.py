@@ -377,7 +377,8 @@ class Sync(Part):
             self._cover(turn, pulling)
         elif not pulling.held_back:
             self._audited.add(pulling.node)
-            self._settling.reissuing.write_again(turn)
+            if self._settling.reissuing.audited(turn, pulling.node):
+                self._enqueue(turn, Ask(pulling.link))
         if self._tells_all(pulling):
             turn.do_after_commit(Synced(pulling.node, pulling.rows))
         self._end(turn)
@@ -400,6 +401,7 @@ class Sync(Part):
             for origin, head in folds.unfolded(news).items():
                 self._replica.advance(turn, origin, head)
             self._read_in[pulling.node] = pulling.run
+            self._settling.reissuing.unread.discard(pulling.node)
         if self._resume is not None:
             self._resume = None
             turn.stage(MarkRow(RESUME_MARK, b""))
@@ -478,6 +480,8 @@ class Sync(Part):
             pulling.staged_max = FIRST_SYNC_STAGED_MAX
             pulling.ahead = int(established.version >= AHEAD_SINCE)
         pulling.started_at, pulling.compares = ask.vector(self._replica.folds), ask.compares
+        if not above:
+            pulling.started_at = self._settling.reissuing.heads_for(node, pulling.started_at)
         if not (ask.named or above):
             pulling.folds = frozenset(filter(is_fold, pulling.started_at))
         floor = None

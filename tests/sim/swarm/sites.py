@@ -6,6 +6,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.effects import Entry
 from peernode.protocol.inputs import Count, Delete, LinkDown, Put, Touch
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, define
@@ -83,6 +84,14 @@ class Sites(Endings):
         self.delete(host, key)
         self.advance(AGE_S + 1.5)
         require(host.disk.get(KEYSPACE, key) is None, f"{host.name} keeps a marker")
+
+    def give_behind_a_gap(self, host: Host, author: Host) -> None:
+        """The key has come there under a number, and those before it never will."""
+        turn, origin = host.node.begin(self.instant(host)), (author.keys.node_id, 7)
+        stamp = self._true_ms - 100 << COUNTER_BITS
+        host.node.parts.replica.merge(turn, origin, [Entry(KEYSPACE, KEY, stamp, *origin, 5, b"v")])
+        for effect in host.node.finish(turn):
+            self._perform(host, effect)
 
     # Paths
 

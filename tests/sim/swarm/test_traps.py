@@ -1,4 +1,4 @@
-"""Markers end: each schedule of traps.py, and the wrong rule with which it goes wrong."""
+"""Markers end: each schedule of traps.py and counter_traps.py, and the wrong rule with which it goes wrong."""
 
 from __future__ import annotations
 
@@ -8,12 +8,14 @@ from contextlib import suppress
 import pytest
 from msgspec.structs import replace
 
+from peernode.protocol.clock import HybridClock
 from peernode.protocol.effects import Entry
 from peernode.protocol.membership.owners import Owners
 from peernode.protocol.replica.adopting import Adopting
 from peernode.protocol.replica.horizons import Horizons
 from peernode.protocol.replica.late import Late
 from peernode.protocol.replica.parting import Parting
+from peernode.protocol.replica.reissuing import Reissuing
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.returning import Returning
 from peernode.protocol.replica.roll import Calling
@@ -21,8 +23,9 @@ from peernode.protocol.replica.serving import Serving
 from peernode.protocol.replica.sync import Sync
 from peernode.protocol.replica.walk import Walk
 from peernode.protocol.requests.resetting import Resetting
+from peernode.protocol.turn import Turn
 
-from . import traps
+from . import counter_traps, traps
 from .sites import KEY, KEYSPACE
 from .traps import ALIVE, GONE, Shown
 
@@ -74,8 +77,24 @@ def striking_at_once(right: Callable, self: Sync, turn: object, link: object, ch
         self._replica.drop(turn, held)
 
 
+def never_stuck(right: Callable, self: Sync, turn: Turn, *rest: object) -> None:
+    if self._pulling is not None:
+        self._pulling.asked_s = turn.now.steady_s
+    right(self, turn, *rest)
+
+
+def with_its_stamp(right: Callable, self: Replica, turn: Turn, entry: Entry) -> None:
+    right(self, turn, replace(entry, hlc=entry.hlc - 1, renews=0))
+
+
 TRAPS: dict[str, tuple[Callable[[], Shown], Shown, Wrong]] = {
     "no_roll": (traps.restored, GONE, (Serving, "_is_behind", nothing)),
+    "clean_first": (traps.twice, ALIVE, (Reissuing, "write_again", nothing)),
+    "heads_not_lowered": (
+        traps.deleted_and_numbered_twice,
+        GONE,
+        (Reissuing, "heads_for", lambda *it: it[-1]),
+    ),
     "no_horizon": (traps.renewed, GONE, (Replica, "is_late", nothing)),
     "never_parted": (traps.renewed, GONE, (Parting, "stamp_for", lambda *_: 0)),
     "short_roll": (traps.resumed, GONE, wrapped(Returning, "strike", up_to_own_heads)),
@@ -113,10 +132,18 @@ TRAPS: dict[str, tuple[Callable[[], Shown], Shown, Wrong]] = {
     "struck_early": (traps.broke, ALIVE, wrapped(Sync, "on_chunk", striking_at_once)),
     "dead_is_over": (traps.service, ALIVE, (Owners, "is_over", Owners.hides)),
     "no_adoption": (traps.adopted, ALIVE, (Adopting, "_may_adopt", nothing)),
-    "nothing_weak": (traps.limited, GONE, (Entry, "is_decided", False)),
-    "remembered": (traps.counted_anew, {b"1"}, (Horizons, "outlives", nothing)),
-    "refused": (traps.counted_while_away, {b"1"}, (Returning, "make_way", nothing)),
-    "any_life": (traps.counted_behind_its_end, {b"1"}, (Resetting, "_clear_old", nothing)),
+    "adopted_low": (traps.adopted_by_one, ALIVE, wrapped(Replica, "write_again", with_its_stamp)),
+    "late_chunk": (traps.stuck, GONE, wrapped(Sync, "on_chunk", never_stuck)),
+    "old_clock": (traps.joined, ALIVE, (HybridClock, "follow", nothing)),
+    "old_served": (
+        traps.older,
+        GONE,
+        (Serving, "_on_pull", lambda self, _, link, __, it: self.on_pull(link.id, it)),
+    ),
+    "nothing_weak": (counter_traps.limited, GONE, (Entry, "is_decided", False)),
+    "remembered": (counter_traps.counted_anew, {b"1"}, (Horizons, "outlives", nothing)),
+    "refused": (counter_traps.counted_while_away, {b"1"}, (Returning, "make_way", nothing)),
+    "any_life": (counter_traps.counted_behind_its_end, {b"1"}, (Resetting, "_clear_old", nothing)),
 }
 
 

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import replace
 
-from peernode.protocol.effects import Entry
 from peernode.protocol.inputs import Put
 
 from .endings import AGE_S, ignore
@@ -34,6 +34,46 @@ def restored() -> Shown:
     sites.boot(c)
     sites.heal()
     return sites.shown()
+
+
+def numbered_twice() -> Sites:
+    """A whole disk is set back behind a delete, and the only peer in reach knows no better. So the number of the
+    delete is given to another write."""
+    sites = Sites()
+    a, c, d = sites.nodes
+    sites.put(c)
+    sites.advance(1)
+    backup = c.disk.copy()
+    sites.part(d)
+    sites.forget(c, KEY)
+    sites.part(c)
+    sites.crash(c)
+    c.disk = backup
+    sites.checks.restored(c)
+    sites.watchers.set_back(c)
+    sites.link(c, d)
+    sites.boot(c)
+    sites.until(lambda: c.node.parts.settling.is_confirmed, 30, "nobody confirms it")
+    sites.part(d)
+    sites.put(c, b"new")
+    sites.advance(CALM_S)
+    assert sites.stats["numbers used twice"]
+    sites.link(a, c)
+    sites.until(lambda: c.node.parts.sync.peers, 30, "no link")
+    sites.advance(CALM_S)
+    sites.heal()
+    sites.advance(10 * AGE_S)
+    return sites
+
+
+def twice() -> Shown:
+    """The later write under that number."""
+    return numbered_twice().shown(b"new")
+
+
+def deleted_and_numbered_twice() -> Shown:
+    """The key of that delete."""
+    return numbered_twice().shown()
 
 
 def renewed() -> Shown:
@@ -328,72 +368,76 @@ def adopted() -> Shown:
     a, b, c = sites.nodes
     sites.forget(a)
     sites.crash(c)
-    turn = a.node.begin(sites.instant(a))
-    origin = c.keys.node_id, 7
-    a.node.parts.replica.merge(
-        turn, origin, [Entry(KEYSPACE, KEY, a.node.parts.clock.last, *origin, 5, b"v")]
-    )
-    for effect in a.node.finish(turn):
-        sites._perform(a, effect)
+    sites.give_behind_a_gap(a, c)
     sites.advance(5 * AGE_S)
     return sites.shown() if all(it.node.parts.replica.moments.is_exact for it in (a, b)) else set()
 
 
-def counted_anew() -> Shown:
-    """One node has dropped the marker of a counter and counts; the other one has it still."""
-    sites = Sites(2)
-    a, b = sites.nodes
+def adopted_by_one() -> Shown:
+    """Two hold such an entry, and one writes it again. That takes its place, though its author would win a tie."""
+    sites = Sites()
+    a, b, c = sorted(sites.nodes, key=lambda it: it.keys.node_id)
+    sites.forget(a)
+    sites.crash(c)
     sites.keep_markers(b)
-    sites.put(a, value=b"40", ttl_ms=None)
-    sites.count(a, 2, ttl_ms=200)
-    sites.advance(AGE_S + 2)
-    assert a.disk.get(KEYSPACE, KEY) is None
-    sites.count(a, 1)
-    sites.advance(1)
+    for host in (a, b):
+        sites.give_behind_a_gap(host, c)
+    sites.advance(5 * AGE_S)
+    return sites.shown() if b.disk.get(KEYSPACE, KEY).node == a.keys.node_id else set()
+
+
+def stuck() -> Shown:
+    """Such an entry waits for a process that stands still, while it is deleted, and its marker goes."""
+    sites = Sites()
+    a, b, c = sites.nodes
+    sites.crash(c)
+    sites.part(a)
+    sites.keep_markers(b)
+    sites.give_behind_a_gap(b, c)
+    sites.lose_batches(a)
+    sites.hold_pulls(a, CALM_S)
+    sites.link(a, b)
+    sites.just_when(lambda: pulling(a))
+    sites.pause(a)
+    sites.advance(0.2)
+    sites.keep_markers(b, keeps=False)
+    sites.forget(b, KEY)
+    sites.resume(a)
+    sites.heal()
     return sites.shown()
 
 
-def counted_while_away() -> Shown:
-    """A counter is deleted and begun anew, while one that is away has the old one."""
-    sites = Sites(2)
-    a, c = sites.nodes
-    sites.put(a, value=b"40", ttl_ms=None)
-    sites.count(a, 2)
-    sites.advance(1)
-    sites.part(c)
-    sites.lose_batches(c)
+def joined() -> Shown:
+    """Two start with slow clocks. One is called the roll, and writes a key of which a third one has the marker."""
+    sites = logged_in()
+    a, b, c = sites.nodes
+    sites.forget(a)  # what the first one that goes writes would set the clock, too
+    sites.crash(c)
+    sites.keep_markers(b)
+    sites.advance(5)  # beyond the stamps that it has reserved
     sites.forget(a, KEY)
-    sites.count(a, 1)
+    sites.part(b)
+    sites.crash(a)
+    for host in (a, c):
+        host.skew_ms -= 8000
+        sites.boot(host)
+    sites.just_when(lambda: c.node.parts.replica.horizons.of)
+    sites.put(c)
+    sites.advance(CALM_S)
     sites.heal()
     return sites.shown()
 
 
-def counted_behind_its_end() -> Shown:
-    """What a node has counted alone does not go into the next window, when the marker of its own is gone."""
-    sites = Sites(2)
-    a, c = sites.nodes
-    sites.count(a, 2, ttl_ms=1500)
-    sites.advance(0.5)
-    sites.part(c)
-    sites.keep_markers(c)
-    sites.count(c, 40)
-    sites.advance(2 * AGE_S + 1)
-    sites.keep_markers(a)
-    sites.heal()
-    sites.count(a, 1)
-    sites.advance(1)
-    return sites.shown()
-
-
-def limited() -> Shown:
-    """One side begins a limit, and the other one begins to count later. It ends all the same."""
-    sites = Sites(2)
+def older() -> Shown:
+    """Who is behind comes back with a version that reads no roll, and is upgraded later."""
+    sites = logged_in(2)
     a, c = sites.nodes
     sites.part(c)
-    sites.count(a, 1, ttl_ms=10_000)
-    sites.advance(1)
-    sites.count(c, 1)
+    sites.forget(a, KEY)
+    sites.plan = replace(sites.plan, protocol=4)
+    sites.link(a, c)
+    sites.advance(3 * CALM_S)
+    sites.part(c)
+    sites.plan = replace(sites.plan, protocol=5)
     sites.heal()
-    assert sites.shown() == {b"2"}
-    sites.advance(10)
     return sites.shown()

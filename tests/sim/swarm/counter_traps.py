@@ -1,0 +1,67 @@
+"""Counters end with their markers: a schedule for each trap, as in traps.py."""
+
+from __future__ import annotations
+
+from .endings import AGE_S
+from .sites import KEY, KEYSPACE, Sites
+from .traps import Shown
+
+
+def counted_anew() -> Shown:
+    """One node has dropped the marker of a counter and counts; the other one has it still."""
+    sites = Sites(2)
+    a, b = sites.nodes
+    sites.keep_markers(b)
+    sites.put(a, value=b"40", ttl_ms=None)
+    sites.count(a, 2, ttl_ms=200)
+    sites.advance(AGE_S + 2)
+    assert a.disk.get(KEYSPACE, KEY) is None
+    sites.count(a, 1)
+    sites.advance(1)
+    return sites.shown()
+
+
+def counted_while_away() -> Shown:
+    """A counter is deleted and begun anew, while one that is away has the old one."""
+    sites = Sites(2)
+    a, c = sites.nodes
+    sites.put(a, value=b"40", ttl_ms=None)
+    sites.count(a, 2)
+    sites.advance(1)
+    sites.part(c)
+    sites.lose_batches(c)
+    sites.forget(a, KEY)
+    sites.count(a, 1)
+    sites.heal()
+    return sites.shown()
+
+
+def counted_behind_its_end() -> Shown:
+    """What a node has counted alone does not go into the next window, when the marker of its own is gone."""
+    sites = Sites(2)
+    a, c = sites.nodes
+    sites.count(a, 2, ttl_ms=1500)
+    sites.advance(0.5)
+    sites.part(c)
+    sites.keep_markers(c)
+    sites.count(c, 40)
+    sites.advance(2 * AGE_S + 1)
+    sites.keep_markers(a)
+    sites.heal()
+    sites.count(a, 1)
+    sites.advance(1)
+    return sites.shown()
+
+
+def limited() -> Shown:
+    """One side begins a limit, and the other one begins to count later. It ends all the same."""
+    sites = Sites(2)
+    a, c = sites.nodes
+    sites.part(c)
+    sites.count(a, 1, ttl_ms=10_000)
+    sites.advance(1)
+    sites.count(c, 1)
+    sites.heal()
+    assert sites.shown() == {b"2"}
+    sites.advance(10)
+    return sites.shown()
