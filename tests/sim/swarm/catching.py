@@ -16,14 +16,19 @@ from .swarm import Swarm
 DRILL_SEEDS = range(10)
 LIKELY = {
     "AlarmsAtOnce": 5,
+    "BelievesItsNumbers": 4,
     "ContinuesItsRow": 18,
     "CutsAtTheEnd": 5,
     "ForgetsTheClock": 7,
     "PullsNothing": 3,
-    "SeesNothingAcrossGaps": 5,
+    "SeesNothingAcrossGaps": 6,
+    "a_fence_that_is_not_durable": 5,
     "all_renewals_end": 10,
     "continues_its_row": 9,
+    "covered too early": 4,
+    "hidden": 3,
     "last_cover": 9,
+    "markers_compared": 9,
     "nothing_struck": 21,
     "the_others_are_forgotten": 5,
 }
