@@ -15,6 +15,9 @@ with nodes(3) as home:
         primary = until(lambda: n1.primary("prices")["primary"], "there is a primary")
     names = ["n1", "n2", "n3"]
     sockets = {name: str(home / "dev" / name / "sock") for name in names}
+    for name in names:  # for two seconds a node may tell what was before
+        with peernode.connect_sync(node=name) as node:
+            until(lambda node=node: node.get("nails", keyspace="prices"), "the price has come there")
 
     with peernode.Cluster(sockets.values()) as shop:
         prices = {price_of(shop, "nails") for _ in range(READS)}
@@ -37,4 +40,4 @@ with nodes(3) as home:
 
         newest = other.get("nails", keyspace="prices", max_lag=0)
         check(newest is not None and newest.value == b"270", "who wants no lag misses nothing")
-        print(f"  The other one, asked for what is right now, says {price_of(other, 'nails')}.")
+        print(f"  The other one, asked for what is right now, says {newest.value.decode()}.")
