@@ -7,6 +7,7 @@ import re
 import shutil
 import signal
 import time
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -38,40 +39,51 @@ def members(node: Daemon) -> list[dict[str, Any]]:
         return client.members()
 
 
-def stamps_ms(nodes: list[Daemon], key: str) -> list[int]:
-    """Write on each node at once; when each says that it was."""
-    clients = [node.connect() for node in nodes]
-    for client in clients:
-        client.put(f"{key}/{client.path.parent.name}", "v")
-    found = [client.get(f"{key}/{client.path.parent.name}") for client in clients]
-    for client in clients:
-        client.close()
-    return [item.modified_ms or 0 for item in found if item is not None]
+def now_ms() -> float:
+    return 1000 * time.monotonic()
+
+
+def are_near(spans_ms: Iterable[tuple[float, float]]) -> bool:
+    """Whether some values may be within AGREE_MS of each other. Each is known to lie between two others: a request
+    takes its time."""
+    least, most = zip(*spans_ms, strict=True)
+    return max(least) - min(most) < AGREE_MS
+
+
+def ahead_ms(node: Daemon, key: str) -> tuple[float, float]:
+    """How far the stamp of a write there is ahead of the clock of this test, at least and at most."""
+    with node.connect() as client:
+        asked_ms = now_ms()
+        client.put(f"{key}/{node.name}", "v")
+        answered_ms = now_ms()
+        stamp_ms = client.get(f"{key}/{node.name}").modified_ms
+    return stamp_ms - answered_ms, stamp_ms - asked_ms
 
 
 def agree(nodes: list[Daemon], key: str) -> bool:
-    stamps = stamps_ms(nodes, key)
-    return max(stamps) - min(stamps) < AGREE_MS
+    return are_near(ahead_ms(node, key) for node in nodes)
 
 
 def expire_together(nodes: list[Daemon]) -> None:
     """A TTL that one node sets ends on all of them within AGREE_MS of each other."""
     clients = [node.connect() for node in nodes]
     clients[0].put("short", "v", ttl=1.0)
-    for client in clients:
-        wait_until(lambda c=client: c.get("short"))
-    ended: dict[Path, float] = {}
+    seen_ms: dict[Client, float] = {}
+    missed_ms: dict[Client, float] = {}
 
     def look() -> bool:
-        for client in clients:
-            if client.path not in ended and client.get("short") is None:
-                ended[client.path] = time.monotonic()
-        return len(ended) == len(clients)
+        for client in (it for it in clients if it not in missed_ms):
+            asked_ms = now_ms()
+            if client.get("short") is not None:
+                seen_ms[client] = asked_ms
+            elif client in seen_ms:
+                missed_ms[client] = now_ms()
+        return len(missed_ms) == len(clients)
 
     wait_until(look)
     for client in clients:
         client.close()
-    assert max(ended.values()) - min(ended.values()) < AGREE_MS / 1000
+    assert are_near((seen_ms[it], missed_ms[it]) for it in clients)
 
 
 def no_key_is_frozen(nodes: list[Daemon], key: str) -> None:
