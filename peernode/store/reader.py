@@ -6,11 +6,12 @@ Runs in the main thread on a connection that cannot write. The cache holds what 
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+
+import msgspec
 
 from peernode.protocol.effects import Dropped, Entry, Stage
 from peernode.protocol.life import TIME_MS_MAX
@@ -18,7 +19,8 @@ from peernode.protocol.replica.coverage import Coverage, decode_ranges
 from peernode.protocol.replica.store import DamagedRow, Origin
 from peernode.protocol.types import NodeId, Slot
 
-from ..limits import CACHE_BYTES_MAX, DAMAGED_MAX, ENTRY_OVERHEAD_BYTES, MISSING_MAX
+from ..limits import CACHE_BYTES_MAX, DAMAGED_MAX, MISSING_MAX
+from .cache import EntryCache
 from .columns import Columns
 from .key_filter import KeyFilter
 from .schema import (
@@ -37,9 +39,6 @@ NOBODY: Origin = (NodeId(b""), 0)
 """The origin of a row whose origin number is unknown. No checksum fits it, so the row counts as damaged."""
 MARKERS = f"INDEXED BY entry_marker WHERE {IS_MARKER} AND"
 BY_SLOT = f"SELECT {ENTRY_COLUMNS} FROM entry WHERE keyspace = ? AND key = ?"
-CACHES = 32
-"""The cache is so many, by the hash of the key: a dict that is written to is rebuilt now and then, all at once, and
-one for all entries would hold up every client for 30 ms."""
 
 
 class Reader:
@@ -49,7 +48,7 @@ class Reader:
         self._connection = open_reader(path)
         self._origins: dict[int, Origin] = {}
         self._ids: dict[Origin, int] = {}
-        self._caches = [EntryCache(CACHE_BYTES_MAX // CACHES) for _ in range(CACHES)]
+        self._cache = EntryCache(CACHE_BYTES_MAX)
         self._filter = KeyFilter(self._connection)
         self._missing: set[Slot] = set()
         """Keys that were looked for and are not there."""
@@ -59,10 +58,9 @@ class Reader:
         """Hears of each new one: it may be the index that is wrong."""
 
     def get(self, keyspace: int, key: bytes) -> Entry | None:
-        slot, cache = (keyspace, key), self._caches[hash(key) % CACHES]
-        if (cached := cache.get(slot)) is not None:
+        if (cached := self._cache.get(keyspace, key)) is not None:
             return cached
-        if self._filter.lacks(key) or slot in self._missing:
+        if self._filter.lacks(key) or (slot := (keyspace, key)) in self._missing:
             return None
         row = self._connection.execute(BY_SLOT, slot).fetchone()
         if row is None:
@@ -72,7 +70,7 @@ class Reader:
             self._filter.missed()
             return None
         entry = self._entry(row)
-        cache.keep(slot, entry)
+        self._cache.keep(entry)
         return entry
 
     def may_hold(self, entries: Sequence[Entry]) -> set[bytes]:
@@ -104,9 +102,10 @@ class Reader:
 
     def numbers(self, origin: Origin, after_seq: int, limit: int) -> list[int]:
         query = "SELECT seq FROM entry WHERE origin = ? AND seq > ? AND typeof(seq) = 'integer' ORDER BY seq LIMIT ?"
-        return [
-            seq for (seq,) in self._connection.execute(query, (self._number_of(origin), after_seq, limit))
-        ]
+        arguments = (self._number_of(origin), after_seq, limit)
+        # As one text they come thrice as fast as in rows. Its order is arbitrary: https://sqlite.org/lang_aggfunc.html
+        (text,) = self._connection.execute(f"SELECT group_concat(seq) FROM ({query})", arguments).fetchone()
+        return sorted(msgspec.json.decode(f"[{text or ''}]", type=list[int]))
 
     def top(self, origin: Origin) -> int:
         query = "SELECT max(seq) FROM entry WHERE origin = ?"
@@ -199,24 +198,19 @@ class Reader:
         for stage in stages:
             for row in stage.rows:
                 if isinstance(row, Entry):
-                    slot, cache = (row.keyspace, row.key), self._caches[hash(row.key) % CACHES]
-                    if row.value is None and row.expires_ms:  # hardly anybody asks for what has expired
-                        cache.forget(slot)
-                    else:
-                        cache.keep(slot, row)
+                    self._cache.replace(row)
                     keys.append(row.key)
-                    self._missing.discard(slot)
-                    if self.damaged:
+                    if self._missing or self.damaged:
+                        self._missing.discard(slot := (row.keyspace, row.key))
                         self.damaged.discard(slot)
                 elif isinstance(row, Dropped):
-                    self._caches[hash(row.key) % CACHES].forget((row.keyspace, row.key))
+                    self._cache.forget(row.keyspace, row.key)
         self._filter.add(keys)
 
     def filled(self, stages: Iterable[Stage]) -> None:
         """The same while all of a store comes, of which a cache would only keep the last rows."""
         entries = [row for stage in stages for row in stage.rows if type(row) is Entry]
-        for cache in self._caches:
-            cache.clear()
+        self._cache = EntryCache(CACHE_BYTES_MAX)
         self._missing.clear()
         if self.damaged:
             self.damaged.difference_update((it.keyspace, it.key) for it in entries)
@@ -281,41 +275,6 @@ class Reader:
         for number, node, lineage in self._connection.execute(query, (last,)):
             self._origins[number] = (NodeId(node), lineage)
             self._ids[NodeId(node), lineage] = number
-
-
-class EntryCache:
-    """Entries by slot, bounded in bytes: what was used least recently leaves first."""
-
-    def __init__(self, bytes_max: int) -> None:
-        self._bytes_left = bytes_max
-        self.entries: OrderedDict[Slot, Entry] = OrderedDict()  # what was used last is last
-
-    def get(self, slot: Slot) -> Entry | None:
-        if (entry := self.entries.get(slot)) is not None:
-            self.entries.move_to_end(slot)
-        return entry
-
-    def clear(self) -> None:
-        while self.entries:
-            self.forget(next(iter(self.entries)))
-
-    def forget(self, slot: Slot) -> None:
-        if (entry := self.entries.pop(slot, None)) is not None:
-            self._bytes_left += _size(entry)
-
-    def keep(self, slot: Slot, entry: Entry) -> None:
-        replaced = self.entries.pop(slot, None)
-        self.entries[slot] = entry
-        self._bytes_left -= (
-            _size(entry) if replaced is None else len(entry.value or b"") - len(replaced.value or b"")
-        )
-        while self._bytes_left < 0:
-            _, oldest = self.entries.popitem(last=False)
-            self._bytes_left += _size(oldest)
-
-
-def _size(entry: Entry) -> int:
-    return ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.value or b"")
 
 
 def _behind(prefix: bytes) -> bytes | None:

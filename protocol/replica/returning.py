@@ -82,9 +82,9 @@ class Returning(Part):
 
     def make_way(self, turn: Turn, origin: Origin, entries: list[Entry], cut: Vector) -> None:
         """A counter that was begun from nothing ranks below an older one, which the roll is about to strike out."""
-        held, staged = self._store.may_hold(entries), self._replica.overlay.by_slot
-        met = [it for it in entries if it.key in held or (it.keyspace, it.key) in staged]
-        for entry in (it for it in met if it.is_counter):
+        counters = [it for it in entries if it.is_counter]
+        held, staged = self._store.may_hold(counters), self._replica.overlay.by_slot
+        for entry in [it for it in counters if it.key in held or (it.keyspace, it.key) in staged]:
             old = self._replica.newest((entry.keyspace, entry.key))
             if old is None or old.version == entry.version or not outranks(old, entry):
                 continue

@@ -104,6 +104,8 @@ class Roll:
         if known is None or not numbers:
             return []
         first, end = bisect_left(known, numbers[0]), bisect_right(known, numbers[-1])
+        if end - first == len(numbers) and known[first:end].tolist() == numbers:
+            return []
         if end - first > ROLL_PIECE_MAX * 4:  # few among very many
             return [seq for seq in numbers if self.unnamed(origin, [seq])]
         return sorted(set(numbers).difference(known[first:end]) - self._besides.get(origin, set()))

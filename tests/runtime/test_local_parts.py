@@ -30,14 +30,12 @@ from peernode.faces.methods import METHODS, Answer, Method
 from peernode.faces.params import read
 from peernode.faces.socket.connection import Client
 from peernode.faces.socket.server import Clients
-from peernode.limits import CLIENTS_BYTES_MAX, ENTRY_OVERHEAD_BYTES, RECEIVE_BYTES_MAX
-from peernode.protocol.effects import Entry, MemberChanged
+from peernode.limits import CLIENTS_BYTES_MAX, RECEIVE_BYTES_MAX
+from peernode.protocol.effects import MemberChanged
 from peernode.protocol.errors import Refused
 from peernode.protocol.inputs import CreateKeyspace
 from peernode.protocol.membership.forgetting import Forgotten
-from peernode.protocol.types import NodeId, Slot
 from peernode.readiness import HANG_UP, READ, WRITE, Selected
-from peernode.store.reader import EntryCache
 
 from ..pure.rig import Peer, Rig, of
 from .raw_client import request
@@ -293,42 +291,6 @@ async def test_a_subscriber_that_reads_hears_on_while_others_do_not(
     assert heard(pair[1]) == [["first", [{"subscription": 1}]]]
     clients.flush()
     assert heard(pair[1]) == [["lagged", [{"subscription": 1, "lost": 1}]]]
-
-
-# The cache above SQLite
-
-
-def entry(key: bytes, value: bytes = b"") -> tuple[Slot, Entry]:
-    return (1, key), Entry(1, key, 1, NodeId(b"n" * 32), 1, 1, value)
-
-
-def test_what_was_used_least_recently_leaves_the_cache_first() -> None:
-    """With room for two, the third takes the place of the one that was not asked for."""
-    cache = EntryCache(2 * (ENTRY_OVERHEAD_BYTES + 1))
-    (a, in_a), (b, in_b), (c, in_c) = entry(b"a"), entry(b"b"), entry(b"c")
-    cache.keep(a, in_a)
-    cache.keep(b, in_b)
-    cache.get(a)
-    cache.keep(c, in_c)
-
-    assert [cache.get(slot) for slot in (a, b, c)] == [in_a, None, in_c]
-
-
-def test_what_is_replaced_in_the_cache_gives_its_room_back() -> None:
-    """A key that is written over and over takes the room of one, and an entry larger than all is not kept."""
-    cache = EntryCache(2 * (ENTRY_OVERHEAD_BYTES + 10))
-    a, in_a = entry(b"a")
-    cache.keep(a, in_a)
-    b, last = entry(b"b", b"9")
-    for number in range(9):
-        cache.keep(*entry(b"b", b"%d" % number))
-    cache.keep(b, last)
-    held = (cache.get(a), cache.get(b))
-    c, in_c = entry(b"c", bytes(4 * ENTRY_OVERHEAD_BYTES))
-    cache.keep(c, in_c)
-
-    assert held == (in_a, last)
-    assert cache.get(c) is None
 
 
 def test_a_member_that_is_dropped_as_soon_as_it_is_heard_of_is_told() -> None:

@@ -1,0 +1,95 @@
+"""Committed entries in memory, above SQLite.
+
+A full cache lies all over the heap, and each object that a look-up touches is a wait for memory. So a hit changes
+nothing and compares only the key; and what is written again and again stays apart from the rest.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable
+from itertools import islice
+
+from peernode.protocol.effects import Entry
+
+from ..limits import ENTRY_OVERHEAD_BYTES
+
+SHARDS = 32
+"""A dict that is written to is rebuilt now and then, all at once: one for all entries would hold up every client for
+30 ms."""
+WRITTEN_SHARE = 128
+"""So small a part is for what was written last: of 64 MiB, a thousand entries."""
+EVICTED_SHARE = 8
+"""So small a part of a full shard leaves at once."""
+
+
+class EntryCache:
+    """Bounded in bytes. What came first leaves first: a key that is only read is fetched again once a round."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._written = Shard(bytes_max // WRITTEN_SHARE)
+        """The others may have older entries of these keys."""
+        self._shards = [Shard((bytes_max - bytes_max // WRITTEN_SHARE) // SHARDS) for _ in range(SHARDS)]
+
+    def get(self, keyspace: int, key: bytes) -> Entry | None:
+        if (entry := self._written.entries[keyspace].get(key)) is not None:
+            return entry
+        return self._shards[hash(key) % SHARDS].entries[keyspace].get(key)
+
+    def keep(self, entry: Entry) -> None:
+        """Keep what was read, as it was not here."""
+        shard = self._shards[hash(entry.key) % SHARDS]
+        shard.keep(entry)
+        while shard.bytes_left < 0:
+            shard.evict()
+
+    def replace(self, entry: Entry) -> None:
+        """Keep what was written. A marker stays only for a while: hardly anybody asks for what is over."""
+        written = self._written
+        written.keep(entry)
+        if written.bytes_left < 0:
+            for it in written.take_all():
+                if it.value is None:
+                    self._shards[hash(it.key) % SHARDS].forget(it.keyspace, it.key)
+                else:
+                    self.keep(it)
+
+    def forget(self, keyspace: int, key: bytes) -> None:
+        self._written.forget(keyspace, key)
+        self._shards[hash(key) % SHARDS].forget(keyspace, key)
+
+
+class Shard:
+    """Entries by keyspace and key, the oldest first."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = self.bytes_left = bytes_max
+        self.entries: defaultdict[int, dict[bytes, Entry]] = defaultdict(dict)
+
+    def keep(self, entry: Entry) -> None:
+        entries = self.entries[entry.keyspace]
+        replaced = entries.get(entry.key)
+        entries[entry.key] = entry
+        self.bytes_left -= (
+            _size(entry) if replaced is None else len(entry.value or b"") - len(replaced.value or b"")
+        )
+
+    def forget(self, keyspace: int, key: bytes) -> None:
+        if (entry := self.entries[keyspace].pop(key, None)) is not None:
+            self.bytes_left += _size(entry)
+
+    def evict(self) -> None:
+        """Each keyspace loses its oldest entries."""
+        for keyspace, entries in list(self.entries.items()):
+            for key in list(islice(entries, len(entries) // EVICTED_SHARE + 1)):
+                self.bytes_left += _size(entries.pop(key))
+            if not entries:
+                del self.entries[keyspace]
+
+    def take_all(self) -> Iterable[Entry]:
+        taken, self.entries, self.bytes_left = self.entries, defaultdict(dict), self._bytes_max
+        return (entry for entries in taken.values() for entry in entries.values())
+
+
+def _size(entry: Entry) -> int:
+    return ENTRY_OVERHEAD_BYTES + len(entry.key) + len(entry.value or b"")
