@@ -5,12 +5,9 @@ Shutdown: goodbye, links closed, clients closed, the store commits what is queue
 
 from __future__ import annotations
 
-import gc
 import socket as sockets
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
-from itertools import cycle
 
 import msgspec
 import trio
@@ -54,8 +51,6 @@ from .http_face import start_http
 from .own_address import follow_own_address
 from .store_thread import start_thread
 from .supervisor import keep_notified, notify
-
-TURNS_PER_COLLECTION = 32
 
 
 @dataclass
@@ -163,7 +158,6 @@ def start_tasks(
     listener = Listener(gate.greet_peer, gate.greet_joiner, gate.refused, runtime.log, files_spared())
     nursery.start_soon(listener.serve, setup.listener)
     nursery.start_soon(runtime.tick_forever)
-    runtime.after_turn.append(partial(collect_young, cycle(range(TURNS_PER_COLLECTION))))
     nursery.start_soon(runtime.arrivals.serve)
     if setup.local is not None:
         api = open_api(runtime, setup)
@@ -186,13 +180,6 @@ def start_tasks(
     nursery.start_soon(say_goodbye, runtime, stop)
     others = tuple(seed for seed in setup.seeds if seed != setup.address)
     nursery.start_soon(tell_when_ready, runtime, others, on_ready)
-
-
-def collect_young(turns: Iterator[int]) -> None:
-    """Python counts new objects less those that went (https://docs.python.org/3/library/gc.html#gc.set_threshold). So
-    a full cache, where each takes the place of another, is looked through only when all of it is new: for 15 ms."""
-    if not next(turns):
-        gc.collect(0)
 
 
 def open_api(runtime: Runtime, setup: Setup) -> Api:

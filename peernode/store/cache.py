@@ -1,7 +1,8 @@
 """Committed entries in memory, above SQLite.
 
 A full cache lies all over the heap, and each object that a look-up touches is a wait for memory. So a hit changes
-nothing and compares only the key; and what is written again and again stays apart from the rest.
+nothing and compares only the key; and what is written again and again stays apart from the rest. It holds nothing
+that the garbage collector follows: that would look through all of it at once.
 """
 
 from __future__ import annotations

@@ -3,6 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
+import signal
+from collections import deque
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +17,9 @@ from ..waiting import wait_until
 from .ageing import forgetful, use
 from .clusters import value
 from .daemons import Daemons, cut
+from .patched import patched
+from .redis.resp import Raw
+from .redis.servers import free_port
 
 KEPT, AGE_S = 10, 2.0
 
@@ -86,3 +93,26 @@ def test_a_file_that_is_mostly_empty_is_made_smaller_at_a_start(daemons: Daemons
         assert (value(node, "stays"), node.health()["reasons"]) == (b"v", [])
     assert (a.folder / "store.sqlite").stat().st_size < 1 << 20
     assert "made smaller" in a.log.read_text()
+
+
+def test_clients_that_have_come_and_gone_leave_no_memory(daemons: Daemons, tmp_path: Path) -> None:
+    """A connection and its session refer to each other, and each stays for a while: only the collector frees them."""
+    told, port, clients = tmp_path / "sessions", free_port(), 2000
+    counting = (
+        "import gc, pathlib, signal\nfrom peernode.faces.redis.session import Session\n"
+        "count = lambda: sum(type(it) is Session for it in gc.get_objects())\n"
+        f"signal.signal(signal.SIGUSR2, lambda *_: pathlib.Path({str(told)!r}).write_text(str(count())))\n"
+    )
+    daemon = daemons("a").start("--redis", f"127.0.0.1:{port}", prefix=patched(counting))
+    staying: deque[Raw] = deque()
+    for _ in range(clients):
+        staying.append(Raw(port))
+        assert staying[-1].ask(("SET", "k", "v")) == [b"+OK\r\n"]
+        if len(staying) > 40:
+            staying.popleft().close()
+    os.kill(daemon.pid, signal.SIGUSR2)
+    wait_until(lambda: told.exists() and told.read_text())
+    for client in staying:
+        client.close()
+
+    assert 40 <= int(told.read_text()) < clients / 2
