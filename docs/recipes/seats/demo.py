@@ -1,5 +1,7 @@
 """Two box offices sell the same seat while they cannot hear each other."""
 
+import time
+
 import peernode
 from office import SEATS, sell, sold_twice
 from stage import check, command, nodes, until
@@ -12,7 +14,9 @@ with nodes(2), peernode.connect_sync(node="n1") as north, peernode.connect_sync(
     print("Ada buys A1 at n1. At n2 Ben is told that it is sold.")
 
     command("cluster", "partition", "n1", "n2")
-    check(sell(north, "B7", "Cem") and sell(south, "B7", "Dora"), "both offices go on selling")
+    check(sell(north, "B7", "Cem"), "one office goes on selling")
+    time.sleep(0.25)  # two clocks tell who was first, and they may differ by some milliseconds
+    check(sell(south, "B7", "Dora"), "so does the other")
     print("The network between n1 and n2 fails. Both sell B7: to Cem, and then to Dora.")
 
     command("cluster", "heal")
