@@ -83,7 +83,8 @@ class LocalCluster:
                 new = [node for node in nodes if face not in node.ports]
                 _end(new)
                 for node in new:
-                    node.ports[face] = launch.free_port()
+                    promised = [port for it in state.nodes.values() for port in it.ports.values()]
+                    node.ports[face] = launch.free_port(promised)
             self._start(state, [node for node in nodes if node.state != "running"])
             launch.await_met(state, [node for node in state.nodes.values() if node.state == "running"])
 

@@ -12,6 +12,8 @@ import socket
 import sys
 import time
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from random import SystemRandom
 
 from .. import registry
 from ..client import Client, PeernodeError
@@ -20,6 +22,11 @@ from .node import Node
 from .paths import write_faults
 from .process import POLL_S, spawn, uninterrupted
 from .state import Roster
+
+PORTS = range(20_000, 32_768)
+"""Below those that the kernel hands out (ip_local_port_range in ip(7)): one of these could go to any connection
+before the daemon listens on it."""
+PORTS_TRIED_MAX = 100
 
 READY_S = 60.0
 """How long a daemon may take until it is ready. It needs half a second, but far more if many start on a busy
@@ -157,11 +164,14 @@ def _ready_address(state: Roster, node: Node, log_from: int) -> str | None:
     return None
 
 
-def free_port() -> int:
-    """A port of this machine that nobody uses now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+def free_port(promised: Collection[int] = ()) -> int:
+    """A port of this machine that nobody uses now, and none of those that are about to be. Raises ClusterError."""
+    for port in SystemRandom().sample(PORTS, PORTS_TRIED_MAX):
+        with socket.socket() as probe, suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            if port not in promised:
+                return port
+    raise ClusterError(f"no free port was found from {PORTS[0]} to {PORTS[-1]} on 127.0.0.1")
 
 
 def _said(node: Node, log_from: int) -> str:

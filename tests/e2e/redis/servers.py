@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 import subprocess
+from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from peernode.sandbox import launch
+
 from ...waiting import wait_until
 from .resp import Raw
 
+_promised: deque[int] = deque(maxlen=100)
+
 
 def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+    _promised.append(launch.free_port(_promised))
+    return _promised[-1]
 
 
 def need(program: str, package: str = "redis") -> str:
