@@ -47,12 +47,19 @@ def undecided(node: Client) -> dict[str, set[bytes | None]]:
     return {item["key"].decode(): {it["value"] for it in item["siblings"]} for item in node.conflicts()}
 
 
+def stamp_now(node: Client) -> int:
+    """Of a write to a key that only this node writes."""
+    return int(node.put(f"clock of {node.path}", "").split("-")[0], 16)
+
+
 def put_apart(daemons: Daemons, key: str, **keyspace: str) -> None:
-    """Write a key on both sides of a split."""
+    """Write a key on both sides of a split, at b later than at a: their clocks may differ by some milliseconds."""
     a, b = daemons.all
     with a.connect() as one, b.connect() as other:
         split(daemons)
         one.put(key, "a", **keyspace)
+        passed = stamp_now(one)
+        wait_until(lambda: stamp_now(other) > passed)
         other.put(key, "b", **keyspace)
         heal(daemons)
         for node in (one, other):
