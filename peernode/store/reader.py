@@ -103,7 +103,7 @@ class Reader:
     def numbers(self, origin: Origin, after_seq: int, limit: int) -> list[int]:
         query = "SELECT seq FROM entry WHERE origin = ? AND seq > ? AND typeof(seq) = 'integer' ORDER BY seq LIMIT ?"
         arguments = (self._number_of(origin), after_seq, limit)
-        # As one text they come thrice as fast as in rows. Its order is arbitrary: https://sqlite.org/lang_aggfunc.html
+        # One text spares a step and a tuple for each. Its order is arbitrary: https://sqlite.org/lang_aggfunc.html
         (text,) = self._connection.execute(f"SELECT group_concat(seq) FROM ({query})", arguments).fetchone()
         return sorted(msgspec.json.decode(f"[{text or ''}]", type=list[int]))
 
