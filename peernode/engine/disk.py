@@ -60,7 +60,9 @@ class Disk:
     def refused(self, size: int, why: str) -> None:
         if not self._why_full:  # not once for each write: the log may lie on the same disk
             self._log.warning("store.failed", why=why, hint=f"free space on the disk of {self._folder}")
-        self._why_full, self._had_room, self._refused_s = why, self._has_room(), self._now_s()
+        # Room may have been made since the commit failed: a disk that was seen without any has no quota for that.
+        self._had_room = (self._had_room or not self._why_full) and self._has_room()
+        self._why_full, self._refused_s = why, self._now_s()
         self._refused_bytes = max(self._refused_bytes, size)
 
     def _works(self) -> None:

@@ -14,6 +14,8 @@ from pathlib import Path
 import pytest
 
 from peernode.client import Client, PeernodeError
+from peernode.engine.disk import Disk
+from peernode.log import Log
 
 from ..waiting import wait_until
 from .daemons import Daemon, Daemons
@@ -201,6 +203,20 @@ def test_a_disk_is_full_until_it_has_room(daemons: Daemons) -> None:
         "warning store.failed",
         "info store.works",
     ]
+
+
+def test_a_refusal_that_is_heard_after_room_was_made_is_no_quota(tmp_path: Path) -> None:
+    """The store's thread fails, somebody frees space, and only then the main thread hears of the failure."""
+    with small_disk(folder := tmp_path / "disk"):
+        disk = Disk(folder, Log("error", lambda: 0), now_s=lambda: 0.0)
+        (folder / "ballast").write_bytes(bytes(2000 << 10))
+        disk.refused(8000, "full")
+        assert disk.why_full() == "full"
+        (folder / "ballast").unlink()
+        disk.refused(10, "full")
+        assert disk.why_full() == ""
+        disk.refused(10, "a quota")
+        assert disk.why_full() == "a quota"
 
 
 def refused_put(client: Client) -> PeernodeError:
