@@ -19,6 +19,8 @@ from pathlib import Path
 from threading import Timer
 from typing import Protocol
 
+from peernode.sandbox.launch import free_port
+
 from ..e2e.daemons import Daemon
 from ..waiting import wait_until
 from .wires import MessagePackRpc, Resp, Wire
@@ -214,12 +216,9 @@ def running(kind: Kind, home: Path, count: int = 1) -> Iterator[list[Server]]:
 
 
 def free_ports(count: int) -> list[int]:
-    sockets = [socket.socket() for _ in range(count)]
-    for sock in sockets:
-        sock.bind(("127.0.0.1", 0))
-    ports = [sock.getsockname()[1] for sock in sockets]
-    for sock in sockets:
-        sock.close()
+    ports: list[int] = []
+    while len(ports) < count:
+        ports.append(free_port(ports))
     return ports
 
 

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import socket
 
-from peernode.net.address import join_address
-
 from ..waiting import wait_until
 from .daemons import Daemons
+from .redis.servers import free_port
 
 
 def test_a_seed_may_start_last(daemons: Daemons) -> None:
@@ -39,9 +38,7 @@ def test_daemons_may_share_a_port_at_different_addresses(daemons: Daemons) -> No
 
 def test_the_only_seed_is_no_other_node(daemons: Daemons) -> None:
     """The same options for all nodes make no cluster, and the first one says why."""
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = join_address(*free.getsockname())
+    address = f"127.0.0.1:{free_port()}"
     a = daemons("a")
     a.launch("--seed", address, listen=address)
     assert a.wait() == 7
