@@ -45,7 +45,7 @@ from peernode.protocol.membership.evidence import Acks
 from peernode.protocol.membership.renewal import Certify
 from peernode.protocol.node import Node
 from peernode.protocol.turn import Turn
-from peernode.protocol.types import LinkId, NodeId, Slot, node_text
+from peernode.protocol.types import Instant, LinkId, NodeId, Slot, node_text
 from peernode.protocol.wire.hello import Hello, close_frame
 
 from ..log import Log
@@ -84,15 +84,23 @@ class Halted(Exception):
 class Burst:
     """`with burst:` makes one turn of all events that are dispatched inside; it ends with the block."""
 
-    def __init__(self, end_turn: Callable[[], None]) -> None:
-        self._end_turn = end_turn
+    def __init__(self, end_turn: Callable[[], None], read_clock: Callable[[], Instant]) -> None:
+        self._end_turn, self._read_clock = end_turn, read_clock
+        self._now: Instant | None = None
         self.is_open = False
+
+    def now(self) -> Instant:
+        """The time of the turn. It stands still in the block, so what a face finds alive the core does, too."""
+        if not self.is_open:
+            return self._read_clock()
+        self._now = self._now or self._read_clock()
+        return self._now
 
     def __enter__(self) -> None:
         self.is_open = True
 
     def __exit__(self, *_: object) -> None:
-        self.is_open = False
+        self.is_open, self._now = False, None
         self._end_turn()
 
 
@@ -135,7 +143,7 @@ class Runtime:
         self.starts_again = False
         self.first_sync = trio.Event()
         self.first_sync_from: NodeId | None = None
-        self.burst = Burst(self._end_turn)
+        self.burst = Burst(self._end_turn, world.now)
         self.arrivals = Arrivals(self.burst)
         self.after_turn: list[Callable[[], None]] = []
         """Called at the end of each turn: the local socket writes the answers that it gathered."""
@@ -193,7 +201,7 @@ class Runtime:
             self._events.append(event)
             return
         self._is_busy = True
-        self._turn = self._turn or self.core.begin(self.world.now())
+        self._turn = self._turn or self.core.begin(self.burst.now())
         self.core.take(self._turn, event)
         self._is_busy = False
         if not self.burst.is_open:

@@ -115,7 +115,7 @@ class Face(Rounds[Connection]):
     def look_around(self) -> None:
         """Note the time, and let databases see anew which keyspaces they are. It holds for the rest of a turn."""
         self.round += 1
-        self.time_ms = self.api.node.time_ms(self.api.now())
+        self.time_ms = self.api.node.time_ms(self.api.runtime.burst.now())
 
     @property
     def now_s(self) -> float:

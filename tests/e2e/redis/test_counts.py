@@ -42,3 +42,29 @@ def test_each_count_is_handed_out_once(daemons: Daemons) -> None:
         assert [it.result() for it in counting] == [None, None]
         assert (sum(taken), [number_in(redis("GET", "n")) for redis in nodes]) == (2 * COUNTS, [0, 0])
         assert len(list(filter(None, taken))) > 2
+
+
+def test_time_stands_still_in_a_transaction(daemons: Daemons) -> None:
+    """Also for its writes, when reads have taken long before them: else a count would begin anew, without an end."""
+    slow = [("EXISTS", "other")] * 2000
+    with closing(Site(daemons, ())) as site:
+        limit = [("SET", "limit", 40, "PX", 1), ("INCR", "limit"), ("GET", "limit"), ("PTTL", "limit")]
+        *_, answers = site.redis[site.one].ask(("MULTI",), *slow, *limit, ("EXEC",))
+        assert answers.endswith(b"+OK\r\n:41\r\n$2\r\n41\r\n:1\r\n")
+
+
+def test_a_limit_never_lacks_its_end(daemons: Daemons) -> None:
+    """Who is answered 1 gives the end, on two nodes at once: also where a window ends while a count is decided."""
+
+    def limit(redis: Raw) -> None:
+        for _ in range(COUNTS // 4):
+            *_, count = redis.ask(*[("EXISTS", "other")] * 20, ("INCR", "limit"))
+            if count == b":1\r\n":
+                redis("PEXPIRE", "limit", 10)
+
+    with closing(Site(daemons, ())) as site, ThreadPoolExecutor() as threads:
+        daemons.meet()
+        nodes = list(site.redis.values())
+        wait_until(lambda: all(redis("INCRBY", "ready", 0) == b":0\r\n" for redis in nodes))
+        list(threads.map(limit, nodes))
+        wait_until(lambda: all(redis("EXISTS", "limit") == b":0\r\n" for redis in nodes), what="its end")
