@@ -9,12 +9,19 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
+DEADLINE_S = 60.0
+"""How long a test waits for something that must happen eventually.
+
+The deadline only turns a hang into a failure with a useful message, so it is far longer than a loaded machine needs.
+It is half of pytest's timeout for a whole test. A test that expects a wait to expire passes its own short timeout.
+"""
+
 POLL_S, LATE_POLL_S = 0.01, 0.05
 """The pause between two looks grows from one to the other: each look takes a core from what is waited for."""
 LATE_SHARE = 1 / 40
 
 
-def wait_until(condition: Callable[[], T], timeout_s: float = 10.0, what: str = "the condition") -> T:
+def wait_until(condition: Callable[[], T], timeout_s: float = DEADLINE_S, what: str = "the condition") -> T:
     """Poll until the condition is true and return its value; fail with `what` otherwise."""
     began_s, commands_s = time.monotonic(), _commands_s()
     while not (value := condition()):

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from peernode.client import Client
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 
 
 class Daemon:
@@ -70,9 +70,9 @@ class Daemon:
         """SIGTERM, and the exit code."""
         assert self.process is not None
         self.process.send_signal(signal.SIGTERM)
-        return self.process.wait(15)
+        return self.process.wait(DEADLINE_S)
 
-    def wait(self, timeout_s: float = 15) -> int:
+    def wait(self, timeout_s: float = DEADLINE_S) -> int:
         assert self.process is not None
         return self.process.wait(timeout_s)
 
@@ -136,7 +136,7 @@ class Daemons:
             with daemon.connect() as client:
                 wait_until(lambda c=client: c.status()["links"] == len(self.all) - 1, what="all links")
 
-    def command(self, *arguments: str, timeout_s: float = 15) -> subprocess.CompletedProcess[str]:
+    def command(self, *arguments: str, timeout_s: float = DEADLINE_S) -> subprocess.CompletedProcess[str]:
         """One call of the command line."""
         return subprocess.run(
             [sys.executable, "-P", "-m", "peernode", *arguments],

@@ -173,9 +173,7 @@ class Processes:
         """It hands over what was written first: a drill's time begins when it is gone."""
         with self._cluster.connect(host.name) as client:
             client.call("cluster.leave")
-        wait_until(
-            lambda: {node["name"]: node["pid"] for node in self._cluster.nodes()}[host.name] is None, 20
-        )
+        wait_until(lambda: {node["name"]: node["pid"] for node in self._cluster.nodes()}[host.name] is None)
 
     def check_equal(self) -> None:
         """Raises Violation unless all nodes that run come to hold the same when no way is cut any more."""

@@ -23,13 +23,15 @@ from peernode.protocol.wire.envelope import DOMAIN, Envelope, Header
 from peernode.protocol.wire.frames import Framer, Kind, frame
 from peernode.protocol.wire.hello import HELLO_DOMAIN, Close, Handshake, Hello, Signed, read_close
 
+from ..waiting import DEADLINE_S
+
 encode = msgspec.msgpack.encode
 
 
 class Hostile:
     """Dials one daemon. `folder`: of an enrolled node that does not run."""
 
-    def __init__(self, folder: Path, address: str, timeout_s: float = 10.0) -> None:
+    def __init__(self, folder: Path, address: str, timeout_s: float = DEADLINE_S) -> None:
         opened = Folder(folder)
         self.keys = Ed25519Keys(opened.node_key(b""), opened.grant())
         self.context = Contexts(opened.chain_file, opened.key_file, root_pem(opened)).dial
@@ -142,6 +144,6 @@ class Hostile:
         return True
 
 
-def dial(address: str, timeout_s: float = 10.0) -> socket.socket:
+def dial(address: str, timeout_s: float = DEADLINE_S) -> socket.socket:
     host, _, port = address.rpartition(":")
     return socket.create_connection((host, int(port)), timeout=timeout_s)

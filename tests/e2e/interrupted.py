@@ -21,7 +21,7 @@ import anyio
 
 import peernode
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import daemons_in
 
 OURS = str(Path(peernode.__file__).parent)
@@ -88,7 +88,7 @@ def calls(node: peernode.Client, breaks: int) -> None:
         assert node.get("other").value == b"2"
     beside = threading.Thread(target=lambda: node.get("other").value == b"2" and is_over.set(), daemon=True)
     beside.start()
-    assert is_over.wait(10), "another thread cannot use it"
+    assert is_over.wait(DEADLINE_S), "another thread cannot use it"
     if isinstance(node, peernode.Cluster):
         assert [(it.in_flight, it.circuit) for it in node.nodes] == [(0, "closed")] * len(node.nodes)
 

@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, daemons_in, environment
 
 
@@ -51,7 +51,7 @@ class Shell:
             input=stdin,
             capture_output=True,
             env={**environment(home or self.home), **variables},
-            timeout=20,
+            timeout=DEADLINE_S,
             check=False,
         )
         return Done(done.returncode, done.stdout, done.stderr.decode())
@@ -61,7 +61,7 @@ class Shell:
         ours, theirs = pty.openpty()
         try:
             command = [sys.executable, "-P", "-m", "peernode", *arguments]
-            subprocess.run(command, stdout=theirs, env=environment(self.home), timeout=20, check=True)
+            subprocess.run(command, stdout=theirs, env=environment(self.home), timeout=DEADLINE_S, check=True)
             return os.read(ours, 65536)
         finally:
             os.close(theirs)

@@ -9,7 +9,7 @@ from threading import Thread
 
 import pytest
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons
 
 
@@ -43,7 +43,7 @@ def serve(address: str, answer: Callable[[socket.socket], None]) -> socket.socke
             while True:
                 client, _ = listener.accept()
                 with client, suppress(OSError):
-                    client.settimeout(5)
+                    client.settimeout(DEADLINE_S)
                     answer(client)
 
     Thread(target=run, daemon=True).start()
@@ -53,7 +53,7 @@ def serve(address: str, answer: Callable[[socket.socket], None]) -> socket.socke
 def forgotten(witness: Daemon, gone: Daemon, daemons: Daemons) -> bool:
     """Wait until one is dead to another one, or, of two, suspect. Then forget it."""
     state = "dead" if len(daemons.all) > 2 else "suspect"
-    wait_until(lambda: witness.state_of(gone.name) == state, timeout_s=30)
+    wait_until(lambda: witness.state_of(gone.name) == state)
     return daemons.command("forget", gone.name, "--node", witness.name, "--cluster", "dev").returncode == 0
 
 

@@ -30,7 +30,7 @@ def churn(node: Client, name: str) -> None:
     node.put_many((f"{name}/more/{number}", "v") for number in range(2 * KEPT))
     for number in range(2 * KEPT):
         node.delete(f"{name}/more/{number}")
-    wait_until(lambda: node.status()["markers"] in range(KEPT + 1), 30, "the markers to go")
+    wait_until(lambda: node.status()["markers"] in range(KEPT + 1), what="the markers to go")
 
 
 @pytest.mark.parametrize("kind", ["away", "limits"])
@@ -67,8 +67,8 @@ def test_a_site_comes_back_that_was_cut_off_and_used(daemons: Daemons) -> None:
         cut(b)
         wanted = {b"stays": b"old", b"logs in": b"there", b"setting": b"written there"}
         for node in (centre, site):
-            wait_until(lambda it=node: {item.key: item.value for item in it.scan()} == wanted, 30)
-        wait_until(lambda: centre.status()["rolls"] and site.status()["rolls"], 30)
+            wait_until(lambda it=node: {item.key: item.value for item in it.scan()} == wanted)
+        wait_until(lambda: centre.status()["rolls"] and site.status()["rolls"])
         assert centre.status()["written_anew"] == 2
         with centre.watch(resume=token) as changes:
             assert next(iter(changes)).type == "resync"

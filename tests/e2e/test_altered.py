@@ -54,10 +54,10 @@ def test_an_edited_database_is_noticed_and_mended(tmp_path: Path, edits: str, ch
         edit(b.folder / "store.sqlite", edits)
         b.start()
         with b.connect() as client:
-            wait_until(lambda: "this node held different entries" in str(client.health()), timeout_s=30)
+            wait_until(lambda: "this node held different entries" in str(client.health()))
         for daemon in (a, b, c):
             with daemon.connect() as client:
-                wait_until(lambda c=client: contents(c) == (b"1", changed, None), timeout_s=30)
+                wait_until(lambda c=client: contents(c) == (b"1", changed, None))
         assert "content.differs" in b.log.read_text()
 
 
@@ -86,5 +86,5 @@ def test_flipped_bits_harm_nobody(tmp_path: Path, flips: int) -> None:
             return found
 
         with a.connect() as one, b.connect() as other:
-            wait_until(lambda: served(other) == held, 20)
+            wait_until(lambda: served(other) == held)
             assert served(one) == held

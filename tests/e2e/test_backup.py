@@ -48,7 +48,7 @@ def clients(two: Daemons) -> Iterator[tuple[Client, Client]]:
 
 def done(daemons: Daemons, *arguments: str | Path) -> dict[str, Any]:
     """The document of a command that went well."""
-    called = daemons.command(*map(str, arguments), "--json", timeout_s=60)
+    called = daemons.command(*map(str, arguments), "--json")
     assert called.returncode == 0, called.stderr
     found = json.loads(called.stdout)
     assert isinstance(found, dict)

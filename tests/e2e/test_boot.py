@@ -18,7 +18,7 @@ import pytest
 
 import peernode
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, environment
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -43,7 +43,7 @@ def test_systemd_is_told_how_the_node_is(daemons: Daemons) -> None:
     """That it is ready when it answers, that it lives, who is there, and that it stops."""
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
         systemd.bind(f"\0{daemons.home}")
-        systemd.settimeout(20)
+        systemd.settimeout(DEADLINE_S)
 
         def hear(word: str) -> str:
             while word not in (told := systemd.recv(4096).decode()):
@@ -143,7 +143,7 @@ def test_the_first_process_of_a_container_ends_on_sigterm(
     with running(daemons, "--socket", str(sock), *arguments, prefix=CONTAINER) as outside:
         assert "^C" in outside.stderr.readline()
         os.kill(*children_of(outside.pid), signal.SIGTERM)
-        assert outside.wait(15) == 128 + signal.SIGTERM
+        assert outside.wait(DEADLINE_S) == 128 + signal.SIGTERM
 
 
 @needs_root
@@ -188,7 +188,7 @@ def test_a_registration_lives_as_long_as_its_command(daemons: Daemons) -> None:
             a.start()
             wait_until(lambda: (on_b.get("web/1") or first).version != first.version)
             os.kill(pid, signal.SIGKILL)
-            assert register.wait(15) == 128 + signal.SIGKILL
+            assert register.wait(DEADLINE_S) == 128 + signal.SIGKILL
         wait_until(lambda: on_b.get("web/1") is None)
         with running(daemons, "register", "web/2", "--node", "a", "--", *script) as register:
             wait_until(lambda: on_b.get("web/2"))

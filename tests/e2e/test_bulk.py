@@ -16,7 +16,7 @@ import pytest
 
 from peernode.client import Client, PeernodeError
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, daemons_in, environment
 
 VALUE_BYTES_MAX = 256 * 1024
@@ -53,7 +53,7 @@ def await_same(a: Client, b: Client) -> None:
 
 def done(pair: Daemons, *arguments: str | Path) -> dict[str, Any]:
     """The document of a command that went well."""
-    called = pair.command(*map(str, arguments), "--json", timeout_s=60)
+    called = pair.command(*map(str, arguments), "--json")
     assert called.returncode == 0, called.stderr
     return json.loads(called.stdout)
 
@@ -270,7 +270,7 @@ def call_with(daemons: Daemons, text: bytes, *arguments: str) -> subprocess.Comp
         input=text,
         capture_output=True,
         env=environment(daemons.home),
-        timeout=30,
+        timeout=DEADLINE_S,
         check=False,
     )
 
@@ -388,7 +388,7 @@ def test_an_import_goes_on_when_the_daemon_restarts(pair: Daemons, on: Clients) 
         b.put("k0", "mine")
         pair.all[1].kill()
         pair.all[1].start()
-        _, told = importing.communicate(b"".join(lines[1000:]), timeout=30)
+        _, told = importing.communicate(b"".join(lines[1000:]), timeout=DEADLINE_S)
     finally:
         importing.kill()
 
@@ -485,7 +485,7 @@ def told_on_a_terminal(daemons: Daemons, *arguments: str) -> str:
     try:
         command = [sys.executable, "-P", "-m", "peernode", "kv", *arguments, "--node", "a"]
         called = subprocess.run(
-            command, stderr=stderr, env=environment(daemons.home), timeout=30, check=False
+            command, stderr=stderr, env=environment(daemons.home), timeout=DEADLINE_S, check=False
         )
         os.write(stderr, b"END")
         told = b""

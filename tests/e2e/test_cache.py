@@ -13,7 +13,7 @@ from peernode.client import Client, Notice, PeernodeError
 from peernode.client.methods import cache_subscribe
 from peernode.client.wire import Wire
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, daemons_in
 
 THREE = ("a", "b", "c")
@@ -90,7 +90,7 @@ def test_an_invalidated_key_leaves_every_node(on: Clients) -> None:
     put_everywhere(on, "user/1", "user/2")
     with on["c"].cache_subscribe() as notices:
         assert on["a"].cache_invalidate("user/1") == 1
-        heard = notices.hear(10)
+        heard = notices.hear(DEADLINE_S)
         assert kept(on["c"], "user/1", "user/2") == ["user/2"], "told when it was dropped"
 
     assert heard == Notice("cache.invalidated", {"subscription": 1, "key": b"user/1", "origin": "a"})
@@ -104,7 +104,7 @@ def test_an_invalidated_pattern_leaves_every_node(on: Clients) -> None:
     put_everywhere(on, *keys)
     with on["a"].cache_subscribe() as notices:
         assert on["b"].cache_invalidate(pattern="user/1/*") == 2
-        assert notices.hear(10).params == {"subscription": 1, "pattern": b"user/1/*", "origin": "b"}
+        assert notices.hear(DEADLINE_S).params == {"subscription": 1, "pattern": b"user/1/*", "origin": "b"}
 
     for name in THREE:
         wait_until(lambda name=name: kept(on[name], *keys) == ["user/12/name", "group/1/name"])
@@ -115,9 +115,9 @@ def test_a_local_invalidation_stays_here(on: Clients) -> None:
     put_everywhere(on, "k", "witness")
     with on["a"].cache_subscribe() as here, on["b"].cache_subscribe() as there:
         assert on["a"].cache_invalidate("k", local=True) == 1
-        assert here.hear(10).params["key"] == b"k"
+        assert here.hear(DEADLINE_S).params["key"] == b"k"
         on["a"].cache_invalidate("witness")
-        assert there.hear(10).params["key"] == b"witness"
+        assert there.hear(DEADLINE_S).params["key"] == b"witness"
     assert (kept(on["a"], "k"), kept(on["b"], "k")) == ([], ["k"])
 
 
@@ -127,7 +127,7 @@ def test_what_was_written_before_is_read_by_who_hears_of_it(on: Clients) -> None
         for price in range(50):
             on["a"].put("price", str(price))
             on["a"].cache_invalidate("price")
-            assert notices.hear(10).method == "cache.invalidated"
+            assert notices.hear(DEADLINE_S).method == "cache.invalidated"
             assert on["b"].get("price").value == str(price).encode()
 
 
@@ -141,7 +141,7 @@ def test_a_subscriber_hears_what_it_asked_for(on: Clients) -> None:
             on["a"].cache_invalidate(key)
         for pattern in ("group/*", "us*", "*"):
             on["a"].cache_invalidate(pattern=pattern)
-        heard = [notices.hear(10).params for _ in range(3)]
+        heard = [notices.hear(DEADLINE_S).params for _ in range(3)]
 
     assert [what.get("key") or what["pattern"] for what in heard] == [b"user/1", b"us*", b"*"]
 
@@ -152,7 +152,7 @@ def test_a_subscriber_is_told_at_once(on: Clients) -> None:
     with on["a"].cache_subscribe() as notices:
         for number in range(100):
             on["a"].cache_invalidate(str(number), local=True)
-            assert notices.hear(10).params["key"] == str(number).encode()
+            assert notices.hear(DEADLINE_S).params["key"] == str(number).encode()
 
     assert time.monotonic() - began_s < 4
 
@@ -175,12 +175,12 @@ def test_a_subscriber_that_does_not_read_harms_nobody(on: Clients, cluster: Daem
         for start in range(0, len(keys), 100):
             some = keys[start : start + 100]
             on["a"].call_many([("cache.invalidate", {"key": key}) for key in some])
-            assert [awake.hear(10).params["key"] for _ in some] == some
+            assert [awake.hear(DEADLINE_S).params["key"] for _ in some] == some
         grown_kib = resident_kib(cluster.all[1]) - before_kib
 
         position = lost = 0
         while position < len(keys):
-            method, params = asleep.hear(10)
+            method, params = asleep.hear(DEADLINE_S)
             if method == "lagged":
                 lost += params["lost"]
                 position += params["lost"]
@@ -188,7 +188,7 @@ def test_a_subscriber_that_does_not_read_harms_nobody(on: Clients, cluster: Daem
                 assert params["key"] == keys[position]
                 position += 1
         on["a"].cache_invalidate("afterwards")
-        assert asleep.hear(10).params["key"] == b"afterwards"
+        assert asleep.hear(DEADLINE_S).params["key"] == b"afterwards"
 
     assert lost > 500
     assert grown_kib < 16 * 1024

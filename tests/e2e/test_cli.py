@@ -18,7 +18,7 @@ from peernode.cli.root import MODULES, run
 from peernode.cli.watch_members import STATES
 from peernode.protocol.membership.table import State
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, environment
 from .shell import Done, Shell, reached, shell_in
 
@@ -149,7 +149,7 @@ def test_streams_that_are_closed_or_full(cli: Shell, code: int, said: str, argum
         shell=True,
         capture_output=True,
         env=environment(cli.home),
-        timeout=20,
+        timeout=DEADLINE_S,
         check=False,
     )
 
@@ -200,7 +200,7 @@ def test_a_daemon_that_does_not_answer_is_exit_5(cli: Shell) -> None:
         waiting = subprocess.Popen(command, env=environment(cli.home), stderr=subprocess.PIPE)
         wait_until(lambda: is_connected(waiting.pid))
         waiting.send_signal(signal.SIGINT)
-        assert waiting.communicate(timeout=10)[1] == b"\n"
+        assert waiting.communicate(timeout=DEADLINE_S)[1] == b"\n"
         assert waiting.returncode == 130
     finally:
         os.kill(cli.b.pid, signal.SIGCONT)
@@ -290,7 +290,7 @@ def imported(cli: Shell, *arguments: str) -> set[str]:
     """The packages that a command loads, and the parts of this one."""
     command = [sys.executable, "-X", "importtime", "-P", "-m", "peernode", *arguments]
     done = subprocess.run(
-        command, capture_output=True, text=True, env=environment(cli.home), timeout=20, check=False
+        command, capture_output=True, text=True, env=environment(cli.home), timeout=DEADLINE_S, check=False
     )
     assert done.returncode == 0, done.stderr
     loaded = re.findall(r"^import time:.*\| +(peernode\.\w+|\w+)", done.stderr, re.M)

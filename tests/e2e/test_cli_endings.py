@@ -6,6 +6,8 @@ import os
 import subprocess
 import sys
 
+from ..waiting import DEADLINE_S
+
 INTERRUPTED_WHILE_IT_LOADS = """
 import runpy, signal, sys
 
@@ -22,7 +24,10 @@ runpy.run_module("peernode", run_name="__main__")
 def test_an_early_interrupt_shows_no_traceback() -> None:
     """^C is exit 130, also before the command line has been loaded."""
     done = subprocess.run(
-        [sys.executable, "-P", "-c", INTERRUPTED_WHILE_IT_LOADS], capture_output=True, timeout=20, check=False
+        [sys.executable, "-P", "-c", INTERRUPTED_WHILE_IT_LOADS],
+        capture_output=True,
+        timeout=DEADLINE_S,
+        check=False,
     )
 
     assert (done.returncode, done.stdout, done.stderr) == (130, b"", b"")
@@ -36,7 +41,7 @@ def test_a_reader_may_leave_early() -> None:
         [sys.executable, "-P", "-m", "peernode", "help", "--json"],
         stdout=writer,
         stderr=subprocess.PIPE,
-        timeout=20,
+        timeout=DEADLINE_S,
         check=False,
     )
     os.close(writer)

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import environment
 from .shell import Done, Shell, shell_in
 
@@ -77,7 +77,7 @@ def test_a_value_that_is_too_large_is_not_read(cli: Shell, write: tuple[str, ...
             stdin=endless,
             capture_output=True,
             env=environment(cli.home),
-            timeout=20,
+            timeout=DEADLINE_S,
             check=False,
         )
 
@@ -246,7 +246,7 @@ def test_ls_stops_when_nobody_reads(cli: Shell) -> None:
         client.call_many([("kv.put", {"key": f"many/{n}", "value": "v" * 500}) for n in range(1000)])
     command = f"{sys.executable} -P -m peernode ls many/ -o jsonl --node a | head -1"
     done = subprocess.run(
-        command, shell=True, capture_output=True, env=environment(cli.home), timeout=20, check=False
+        command, shell=True, capture_output=True, env=environment(cli.home), timeout=DEADLINE_S, check=False
     )
 
     assert (done.returncode, done.stdout.count(b"\n"), done.stderr) == (0, 1, b"")

@@ -16,7 +16,7 @@ import peernode
 from peernode.async_client.client import AsyncClient
 from peernode.client import Client, Closed, Events, Lease
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, daemons_in
 
 ARGUMENTS = {
@@ -96,7 +96,7 @@ def test_closing_wakes_a_thread(daemon: Daemon, function: str, wait: Callable[[C
         thread.start()
         wait_until(lambda: is_in(thread, function))
         node.close()
-        thread.join(20)
+        thread.join(DEADLINE_S)
 
     assert told == [f"this client is closed ({node.path})"]
 
@@ -116,9 +116,9 @@ def test_a_subscription_can_be_closed_alone(daemon: Daemon) -> None:
         thread.start()
         wait_until(lambda: is_in(thread, "hear"))
         closed.close()
-        thread.join(20)
+        thread.join(DEADLINE_S)
         node.publish("news", "1")
-        assert events.hear(10).data == b"1"
+        assert events.hear(DEADLINE_S).data == b"1"
 
     assert told == [f"this subscription is closed ({node.path})"]
 
@@ -132,7 +132,7 @@ def test_a_subscription_may_outlive_its_client(daemon: Daemon) -> None:
 
     with news() as events, daemon.connect() as node:
         node.publish("news", "1")
-        assert events.hear(10).data == b"1"
+        assert events.hear(DEADLINE_S).data == b"1"
 
 
 def test_each_method_says_that_the_client_is_closed(daemon: Daemon) -> None:
@@ -179,7 +179,7 @@ async def test_closing_wakes_a_task(daemon: Daemon) -> None:
         told.append(refused.value.message)
 
     with daemon.connect() as answering, answering.subscribe("nobody.answers", answers=True) as requests:
-        with anyio.fail_after(20):
+        with anyio.fail_after(DEADLINE_S):
             async with peernode.connect(daemon.folder / "sock", timeout_s=100) as node:
                 node.on("news", print)
                 async with anyio.create_task_group() as tasks_beside:

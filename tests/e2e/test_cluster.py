@@ -23,7 +23,7 @@ from peernode.net.address import split_address
 from peernode.sandbox import ClusterError, LocalCluster, NodeView
 from peernode.sandbox.paths import partition
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, daemons_in, environment
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc, and cuts with socket filters")
@@ -59,7 +59,7 @@ def processes_of(home: Path) -> list[int]:
 
 
 def command(home: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
-    return Daemons(home).command("cluster", *arguments, timeout_s=60)
+    return Daemons(home).command("cluster", *arguments)
 
 
 def node(cluster: LocalCluster, name: str) -> NodeView:
@@ -251,10 +251,10 @@ def test_a_cut_is_silence_both_ways_that_outlives_a_restart(cluster: LocalCluste
 
     cluster.heal()
     wait_until(lambda: link(cluster, "n1", "n2"), what="n1 and n2 to find each other")
-    wait_until(lambda: len(digests(cluster)) == 1, 15, "equal digests")
+    wait_until(lambda: len(digests(cluster)) == 1, what="equal digests")
     assert keys(cluster, "n2") == [b"a", b"b"]
     everybody = dict.fromkeys(("n1", "n2", "n3"), "alive")
-    wait_until(lambda: all(members(cluster, name) == everybody for name in everybody), 15, "all to be alive")
+    wait_until(lambda: all(members(cluster, name) == everybody for name in everybody), what="all to be alive")
 
 
 def test_one_way_loss_and_delay(cluster: LocalCluster, tmp_path: Path) -> None:
@@ -276,14 +276,14 @@ def test_one_way_loss_and_delay(cluster: LocalCluster, tmp_path: Path) -> None:
     for number in range(20):
         put(cluster, f"n{number % 3 + 1}", f"{number:02}")
     wait_until(
-        lambda: len(digests(cluster)) == 1 and len(keys(cluster, "n2")) == 20, 20, "all to be everywhere"
+        lambda: len(digests(cluster)) == 1 and len(keys(cluster, "n2")) == 20, what="all to be everywhere"
     )
 
     cluster.heal(["n1", "n2"])
     assert [sorted(view["faults"]) for view in cluster.nodes()] == [["n3"], ["n3"], ["n1", "n2"]]
     cluster.heal()
     everybody = dict.fromkeys(("n1", "n2", "n3"), "alive")
-    wait_until(lambda: all(members(cluster, name) == everybody for name in everybody), 15, "all to be alive")
+    wait_until(lambda: all(members(cluster, name) == everybody for name in everybody), what="all to be alive")
     wait_until(lambda: 0 < round_trip_ms(cluster, "n1", "n3") < 80, what="answers to be quick again")
 
 
@@ -301,7 +301,7 @@ def test_a_partition_keeps_sides_apart_and_heals_to_equal_data(cluster: LocalClu
     assert deaf_to(cluster) == [["n3"], ["n3"], ["n1", "n2"]]
     for name in ("n1", "n2", "n3"):
         put(cluster, name, f"by-{name}")
-    wait_until(lambda: keys(cluster, "n1") == keys(cluster, "n2") == [b"by-n1", b"by-n2"], 15)
+    wait_until(lambda: keys(cluster, "n1") == keys(cluster, "n2") == [b"by-n1", b"by-n2"])
     wait_until(lambda: is_silent(link(cluster, "n1", "n3")) and is_silent(link(cluster, "n2", "n3")))
     assert keys(cluster, "n1") == keys(cluster, "n2") == [b"by-n1", b"by-n2"]
     assert keys(cluster, "n3") == [b"by-n3"]
@@ -312,7 +312,7 @@ def test_a_partition_keeps_sides_apart_and_heals_to_equal_data(cluster: LocalClu
 
     cluster.heal(["n3"])
     assert deaf_to(cluster) == [[], [], []]
-    wait_until(lambda: len(digests(cluster)) == 1, 15, "equal digests")
+    wait_until(lambda: len(digests(cluster)) == 1, what="equal digests")
     with cluster.connect("n3") as other:
         assert other.status()["state"] == "alive"
     assert keys(cluster, "n1") == keys(cluster, "n3") == [b"by-n1", b"by-n2", b"by-n3"]
@@ -358,7 +358,7 @@ def test_an_interrupted_up_leaves_nothing(cluster: LocalCluster, tmp_path: Path)
     up = subprocess.Popen(starting, env=environment(tmp_path), stderr=subprocess.PIPE)
     wait_until(lambda: (tmp_path / "dev" / "cluster.json").exists(), what="the first daemon")
     up.send_signal(signal.SIGTERM)
-    up.communicate(timeout=30)
+    up.communicate(timeout=DEADLINE_S)
 
     assert up.returncode == 130
     assert processes_of(tmp_path) == []

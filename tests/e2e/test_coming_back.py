@@ -65,7 +65,7 @@ def cut_off(a: Daemon, b: Daemon) -> Iterator[Client]:
         yield node
         cut(a)
         cut(b)
-        wait_until(lambda: len(digests([node, other])) == 1 and node.sync_status()["in_sync"], 30)
+        wait_until(lambda: len(digests([node, other])) == 1 and node.sync_status()["in_sync"])
 
 
 def test_who_comes_back_counts_on(daemons: Daemons) -> None:
@@ -121,7 +121,7 @@ def test_a_machine_without_a_clock_begins_no_run_twice(daemons: Daemons, tmp_pat
         shutil.rmtree(b.folder)
         (tmp_path / "copy").rename(b.folder)
         b.launch(listen=b.address, prefix=NO_CLOCK)
-        wait_until(lambda: a.state_of("b") == "alive", 30)
+        wait_until(lambda: a.state_of("b") == "alive")
         with b.await_ready().connect() as back:
             assert again(lambda: back.incr("visits")) == 6
             assert (back.get("backend/b"), node.get("backend/b")) == (None, None)

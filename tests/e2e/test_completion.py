@@ -10,6 +10,7 @@ from shutil import which
 
 import pytest
 
+from ..waiting import DEADLINE_S
 from .daemons import environment
 from .shell import Shell, shell_in
 
@@ -64,7 +65,7 @@ def test_names_are_completed(cli: Shell, shell: str, line: str, offered: list[st
         capture_output=True,
         text=True,
         env={**env, "PATH": f"{cli.home / 'bin'}:{env['PATH']}", "HOME": str(cli.home)},
-        timeout=20,
+        timeout=DEADLINE_S,
         check=False,
     )
 

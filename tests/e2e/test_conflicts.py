@@ -14,7 +14,7 @@ import pytest
 from peernode import Conflict, NotFound, PeernodeError
 from peernode.client import Client
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, cut, daemons_in
 
 NOTES = {"keyspace": "notes"}
@@ -63,7 +63,7 @@ def put_apart(daemons: Daemons, key: str, **keyspace: str) -> None:
         other.put(key, "b", **keyspace)
         heal(daemons)
         for node in (one, other):
-            wait_until(lambda: undecided(node).get(key) == {b"a", b"b"}, 20)  # noqa: B023
+            wait_until(lambda: undecided(node).get(key) == {b"a", b"b"})  # noqa: B023
 
 
 def value(node: Client, key: str, **keyspace: str) -> bytes | None:
@@ -135,10 +135,10 @@ def test_a_delete_undoes_nothing_that_it_had_not_seen(daemons: Daemons) -> None:
             split(daemons)
             other.put("motd", "new", **NOTES)
             assert one.delete("motd", **NOTES)
-            assert changes.hear(5).type == "delete"
+            assert changes.hear(DEADLINE_S).type == "delete"
             heal(daemons)
-            wait_until(lambda: value(one, "motd", **NOTES) == b"new", 20)
-            change = changes.hear(5)
+            wait_until(lambda: value(one, "motd", **NOTES) == b"new")
+            change = changes.hear(DEADLINE_S)
             assert (change.type, change.key, change.value) == ("put", b"motd", b"new")
         for node in (one, other):
             wait_until(lambda: [item.value for item in node.scan(**NOTES)] == [b"new"])  # noqa: B023
@@ -216,7 +216,7 @@ def test_a_restored_folder_replaces_nothing_that_it_has_forgotten(daemons: Daemo
             other.put("k", "restored", **NOTES)
             heal(daemons)
             for node in (one, other):
-                wait_until(lambda: undecided(node) == {"k": {b"forgotten", b"restored"}}, 20)  # noqa: B023
+                wait_until(lambda: undecided(node) == {"k": {b"forgotten", b"restored"}})  # noqa: B023
 
 
 def test_a_damaged_version_is_not_left_out(daemons: Daemons) -> None:
@@ -245,7 +245,7 @@ def test_what_is_undecided_is_in_files_with_its_latest_version(daemons: Daemons,
     put_apart(daemons, "motd", **NOTES)
     with daemons.all[0].connect() as node:
         with node.watch(**NOTES) as changes:
-            assert changes.hear(5)[:3] == ("put", b"motd", None)
+            assert changes.hear(DEADLINE_S)[:3] == ("put", b"motd", None)
         for words in (("backup",), ("kv", "export", "--keyspace", "notes")):
             file = tmp_path / f"{words[0]}.jsonl"
             made = daemons.command(*words, str(file), "--node", "a", "--json")
@@ -289,7 +289,7 @@ def test_what_lost_in_an_ordinary_keyspace_can_be_had_back(daemons: Daemons) -> 
             ]
         one.resolve("motd", take=item["siblings"][0]["version"])
         for node in (one, other):
-            wait_until(lambda n=node: value(n, "motd") == b"a" and undecided(n) == {}, 20)
+            wait_until(lambda n=node: value(n, "motd") == b"a" and undecided(n) == {})
         with pytest.raises(NotFound, match="nothing has lost"):
             one.resolve("motd", "again")
 

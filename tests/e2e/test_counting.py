@@ -48,7 +48,7 @@ def test_both_sides_of_a_split_count(daemons: Daemons) -> None:
         cut(a)
         cut(b)
         for node in (one, other):
-            wait_until(lambda: (number(node, "visits"), number(node, "stock")) == (2000, 2100), 20)  # noqa: B023
+            wait_until(lambda: (number(node, "visits"), number(node, "stock")) == (2000, 2100))  # noqa: B023
         assert {item.key: item.value for item in one.scan()} == {b"visits": b"2000", b"stock": b"2100"}
         assert (one.incr("stock", -100), one.status()["keys"]) == (2000, 2)
 
@@ -76,7 +76,7 @@ def test_a_reset_undoes_only_what_it_had_seen(daemons: Daemons) -> None:
         cut(b)
         wanted = {b"both": b"12", b"stock": b"112", b"reset": b"12", b"deleted": b"5", b"limit": b"12"}
         for node in (one, other):
-            wait_until(lambda it=node: {item.key: item.value for item in it.scan()} == wanted, 20)
+            wait_until(lambda it=node: {item.key: item.value for item in it.scan()} == wanted)
             assert node.get("limit").expires_in_ms is not None
 
 
@@ -118,7 +118,7 @@ def test_a_restored_folder_forgets_nothing(daemons: Daemons, tmp_path: Path) -> 
         b.start()
         with b.connect() as again:
             count(again, "visits", 1000)
-            wait_until(lambda: number(one, "visits") == number(again, "visits") == 1110, 20)
+            wait_until(lambda: number(one, "visits") == number(again, "visits") == 1110)
 
 
 def test_a_counter_is_a_key_like_others(daemons: Daemons, tmp_path: Path) -> None:
@@ -183,4 +183,4 @@ def test_whoever_watches_is_told_each_sum(daemons: Daemons) -> None:
 
 def told(changes: Changes, value: bytes) -> Change:
     """The change that brings this value. The same may be told twice."""
-    return wait_until(lambda: next((it for it in [changes.hear(1)] if it and it.value == value), None), 20)
+    return wait_until(lambda: next((it for it in [changes.hear(1)] if it and it.value == value), None))

@@ -98,7 +98,7 @@ def test_a_large_store_is_checked_while_it_serves(daemons: Daemons) -> None:
     a = filled(daemons)
     hide_keys(a)
     a.launch(prefix=patched(NOT_AT_START))
-    wait_until(lambda: "and is rebuilt" in a.log.read_text() and listed(a) == HELD, 30)
+    wait_until(lambda: "and is rebuilt" in a.log.read_text() and listed(a) == HELD)
 
 
 def test_keys_that_an_index_hid_are_no_loss(daemons: Daemons) -> None:
@@ -106,7 +106,7 @@ def test_keys_that_an_index_hid_are_no_loss(daemons: Daemons) -> None:
     a = filled(daemons)
     hide_keys(a)
     a.launch(prefix=patched(ONLY_COUNTS))
-    wait_until(lambda: "and is rebuilt" in a.log.read_text() and listed(a) == HELD, 30)
+    wait_until(lambda: "and is rebuilt" in a.log.read_text() and listed(a) == HELD)
     with a.connect() as node:
         assert ("store.altered" in a.log.read_text(), "are gone" in str(node.health())) == (True, False)
 
@@ -120,7 +120,7 @@ def test_what_may_be_short_is_not_saved(daemons: Daemons, command: tuple[str, ..
     done = daemons.command(*command, str(file))
     assert (done.returncode, file.exists()) == (1, False)
     assert "what this node lists may be short: its store is damaged" in done.stderr
-    wait_until(lambda: listed(a) == HELD, 30)
+    wait_until(lambda: listed(a) == HELD)
     assert daemons.command(*command, str(file)).returncode == 0
     assert sum("key" in json.loads(line) for line in file.read_text().splitlines()) == len(HELD)
 

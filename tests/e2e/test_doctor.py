@@ -49,7 +49,7 @@ def test_faults_that_only_one_machine_knows_of(daemons: Daemons) -> None:
     b = daemons("b").start("--seed", a.address, prefix=clock.prefix)
     c = daemons("c").start("--seed", a.address, prefix=patched(OLDER))
     daemons.meet()
-    wait_until(lambda: not found(daemons), 30)
+    wait_until(lambda: not found(daemons))
     assert "0.1.9 on c" in found(daemons, "warning")["versions"]["text"]
 
     clock.set(600)
@@ -60,7 +60,7 @@ def test_faults_that_only_one_machine_knows_of(daemons: Daemons) -> None:
         ).returncode
         == 0
     )
-    wait_until(lambda: set(found(daemons)) == {"clock", "key files"}, 30)
+    wait_until(lambda: set(found(daemons)) == {"clock", "key files"})
     problems = found(daemons)
     assert (problems["clock"]["nodes"], problems["key files"]["nodes"]) == (["b"], ["c"])
     assert f"chmod 600 {c.folder}/node.key" in problems["key files"]["text"]
@@ -102,19 +102,17 @@ def test_a_firewall_and_a_wrong_address_are_told_apart(daemons: Daemons) -> None
         daemons("b").start("--seed", a.address, listen=f"{places[1].address}:7755", prefix=places[1].prefix)
         c, there = daemons("c"), {"listen": f"{places[2].address}:7755", "prefix": places[2].prefix}
         c.start("--seed", a.address, "--advertise", "10.77.0.99:7755", **there)
-        wait_until(lambda: {"ports", "address"} <= set(found(daemons)), 30)
+        wait_until(lambda: {"ports", "address"} <= set(found(daemons)))
         problems = found(daemons)
         assert "firewall" in problems["ports"]["text"] and problems["ports"]["text"].endswith(
             "(tried by a, c)"
         )
         assert problems["address"]["mend"].startswith(f"restart c with --advertise {places[2].address}:7755")
-        wait_until(
-            lambda: found(daemons).get("members", {}).get("text") == "b and c do not hear each other", 30
-        )
+        wait_until(lambda: found(daemons).get("members", {}).get("text") == "b and c do not hear each other")
         places[1].reject()
         c.terminate()
         c.start(**there)
-        wait_until(lambda: not found(daemons), 30)
+        wait_until(lambda: not found(daemons))
         assert found(daemons, "warning")["key files"]["text"].startswith(f"{a.folder}/cluster.key")
 
 
@@ -124,7 +122,7 @@ def test_a_node_that_stays_behind_is_named(daemons: Daemons) -> None:
     daemons("b").start("--seed", a.address, prefix=patched(TAKES_NOTHING))
     with a.connect() as node:
         node.put("new", "v")
-    assert wait_until(lambda: found(daemons).get("sync"), 30)["nodes"] == ["b"]
+    assert wait_until(lambda: found(daemons).get("sync"))["nodes"] == ["b"]
 
 
 def test_a_program_that_leaks_connections_is_named_and_stops_nothing_else(daemons: Daemons) -> None:
@@ -190,7 +188,7 @@ def test_a_slow_line_is_not_taken_for_a_firewall_or_a_busy_machine(daemons: Daem
         with b.connect() as node:
             node.put("large", os.urandom(100_000))
         doctor = partial(daemons.command, "--node", "a", "doctor")
-        text = wait_until(lambda: "the line to b is bad" in (told := doctor().stdout) and told, 30)
+        text = wait_until(lambda: "the line to b is bad" in (told := doctor().stdout) and told)
         assert ("there and back" in text, "firewall" in text, "ps, top" in text) == (True, False, False), text
 
 

@@ -113,7 +113,7 @@ def test_a_full_disk_refuses_writes_and_nothing_else(daemons: Daemons) -> None:
                 wait_until(lambda: accepted(on_a, "after", "there is space again"))
                 stored |= {b"from b": b"while a was full", b"after": b"there is space again"}
                 for client in (on_a, on_b):
-                    wait_until(lambda c=client: contents(c) == stored, timeout_s=20)
+                    wait_until(lambda c=client: contents(c) == stored)
                 wait_until(lambda: on_a.call("node.health") == {"healthy": True, "reasons": []})
 
             a.kill()

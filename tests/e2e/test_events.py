@@ -18,7 +18,7 @@ import peernode
 from peernode.client import Event
 from peernode.sandbox import LocalCluster
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import environment
 from .events import try_out
 
@@ -64,7 +64,7 @@ def test_an_event_goes_around_a_cut(cluster: LocalCluster) -> None:
         try:
             for number in range(20):
                 publisher.publish("cut.off", str(number))
-            heard = [events.hear(5) for _ in range(21)]
+            heard = [events.hear(DEADLINE_S) for _ in range(21)]
         finally:
             cluster.heal()
     assert [event and event.data for event in heard] == [b"", *(str(number).encode() for number in range(20))]
@@ -113,7 +113,7 @@ def command(cluster: LocalCluster, *arguments: str) -> subprocess.CompletedProce
         env=environment(cluster.folder.parent),
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=DEADLINE_S,
         check=False,
     )
 
@@ -136,12 +136,15 @@ def test_a_subscriber_goes_on_at_another_node(cluster: LocalCluster) -> None:
         with one.subscribe("moving") as events:
             one.publish("moving", "1")
             other.publish("moving", "2")
-            assert {event.data for event in (events.hear(5), events.hear(5)) if event} == {b"1", b"2"}
+            assert {event.data for event in (events.hear(DEADLINE_S), events.hear(DEADLINE_S)) if event} == {
+                b"1",
+                b"2",
+            }
             places = events.places
         one.publish("moving", "3")
         with cluster.connect("n3") as third, third.subscribe("moving", resume=places) as events:
             other.publish("moving", "4")
-            heard = [events.hear(5), events.hear(5)]
+            heard = [events.hear(DEADLINE_S), events.hear(DEADLINE_S)]
             assert {event.data for event in heard if event} == {b"3", b"4"}
             assert events.hear(0) is None
 
@@ -155,11 +158,11 @@ def test_a_client_that_does_not_read_loses_only_what_is_forgotten(
     with cluster.connect("n1") as node, node.subscribe(topic) as slow, node.subscribe(topic) as quick:
         for number in range(count):
             node.publish(topic, str(number).ljust(250_000), acks=0)
-            event = quick.hear(5)
+            event = quick.hear(DEADLINE_S)
             assert event and (int(event.data), event.lost) == (number, 0)
         heard = []
         while not heard or int(heard[-1].data) < count - 1:
-            event = slow.hear(5)
+            event = slow.hear(DEADLINE_S)
             assert event
             heard.append(event)
     lost = sum(event.lost for event in heard)
@@ -181,7 +184,7 @@ async def test_handlers_in_tasks(cluster: LocalCluster, caplog: pytest.LogCaptur
     async def take(event: Event) -> None:
         await told.send(("heard", event.data))
 
-    with told, calls, caplog.at_level(logging.ERROR, "peernode"), anyio.fail_after(10):
+    with told, calls, caplog.at_level(logging.ERROR, "peernode"), anyio.fail_after(DEADLINE_S):
         async with peernode.connect(cluster.folder / "n1" / "sock") as node:
             node.on("handled", fail)
             node.on("handled", take)
@@ -199,7 +202,7 @@ async def test_asking_in_tasks(cluster: LocalCluster, caplog: pytest.LogCaptureF
     async def double(event: Event) -> bytes:
         return event.data * 2
 
-    with anyio.fail_after(10):
+    with anyio.fail_after(DEADLINE_S):
         async with (
             peernode.connect(cluster.folder / "n1" / "sock") as node,
             peernode.connect(cluster.folder / "n2" / "sock") as other,
@@ -219,7 +222,7 @@ async def test_asking_in_tasks(cluster: LocalCluster, caplog: pytest.LogCaptureF
 @pytest.mark.anyio
 async def test_subscribing_in_tasks(cluster: LocalCluster) -> None:
     """Events of any node come one by one, and an error in the block is raised as it is."""
-    with anyio.fail_after(10):
+    with anyio.fail_after(DEADLINE_S):
         async with peernode.connect(cluster.folder / "n1" / "sock") as node:
             with pytest.raises(ZeroDivisionError):
                 async with node.subscribe("tasks.*") as events:

@@ -24,11 +24,11 @@ def test_one_node_tells_what_only_another_knows(daemons: Daemons) -> None:
 
     with a.connect() as node:
         node.put("k", "v", acks=2)
-    wait_until(lambda: asked("health")[0] == 0, 30)
+    wait_until(lambda: asked("health")[0] == 0)
     assert {name: row["keys"] for name, row in asked("status")[1].items()} == {"a": 1, "b": 1, "c": 1}
 
     clock.set(600)
-    wait_until(lambda: "clock is off" in str(asked("health")[1]["b"]["reasons"]), 30)
+    wait_until(lambda: "clock is off" in str(asked("health")[1]["b"]["reasons"]))
     assert (asked("health")[0], asked("status")[0], "clock" in str(asked("health")[1]["a"])) == (8, 0, False)
 
     c.kill()

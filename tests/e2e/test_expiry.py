@@ -20,7 +20,7 @@ def test_what_has_expired_leaves_the_disks(tmp_path: Path) -> None:
             assert min(node.status()["used_bytes"] for node in (one, other)) > KEYS * len(VALUE)
             one.put("stays", VALUE, acks=1)
             for node in (one, other):
-                wait_until(lambda: node.status()["used_bytes"] < KEYS * len(VALUE) / 2, 20)  # noqa: B023
+                wait_until(lambda: node.status()["used_bytes"] < KEYS * len(VALUE) / 2)  # noqa: B023
             assert [item.key for item in other.scan()] == [b"stays"]
             c = daemons("c").start("--seed", a.address)
             with c.connect() as joiner:

@@ -16,6 +16,7 @@ import pytest
 import peernode
 from peernode.client import Client, Conflict, PeernodeError
 
+from ..waiting import DEADLINE_S
 from .daemons import Daemon, Daemons, daemons_in
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
@@ -135,8 +136,8 @@ def test_a_subscription_stays_with_the_parent(node: Client) -> None:
         node.publish("news", "2")
         node.cache_invalidate("stale")
 
-        assert [events.hear(10).data, events.hear(10).data] == [b"1", b"2"]
-        assert notices.hear(10).params["key"] == b"stale"
+        assert [events.hear(DEADLINE_S).data, events.hear(DEADLINE_S).data] == [b"1", b"2"]
+        assert notices.hear(DEADLINE_S).params["key"] == b"stale"
 
 
 def test_a_lock_stays_with_the_parent(daemon: Daemon, node: Client) -> None:
@@ -208,7 +209,11 @@ def test_a_child_that_ends_leaves_everything_alone(daemon: Daemon, node: Client)
     """It leaves all blocks that the parent is in, and its copies are collected."""
     command = [sys.executable, "-P", "-W", "ignore::DeprecationWarning", "-c", UNWINDING]
     done = subprocess.run(
-        [*command, str(daemon.folder / "sock")], capture_output=True, text=True, timeout=60, check=False
+        [*command, str(daemon.folder / "sock")],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
     )
     assert (done.stdout, done.stderr) == ("still\n", "")
     assert node.get("left", keyspace="bank").value == b"by the parent"
@@ -232,7 +237,7 @@ async def test_an_async_client_tells_a_child(daemon: Daemon) -> None:
             == ["other_process"] * 6
         )
         await node.publish("news", "1")
-        with anyio.fail_after(10):
+        with anyio.fail_after(DEADLINE_S):
             assert (await anext(events)).data == b"1"
         await node.release(lease)
         assert await node.get("k") is None

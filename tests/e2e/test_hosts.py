@@ -55,10 +55,10 @@ def test_whom_a_firewall_hides_is_not_dead(number: int, daemons: Daemons) -> Non
         for host in places:
             host.reject(*(places[:-1] if host is places[-1] else places[-1:]))
         for other in others:
-            wait_until(lambda other=other: "firewall" in why(cut, other.name), timeout_s=30)
+            wait_until(lambda other=other: "firewall" in why(cut, other.name))
         for host in places:
             host.reject()
-        wait_until(lambda: alive(cut) == number, timeout_s=30)
+        wait_until(lambda: alive(cut) == number)
         assert "member.dead" not in cut.log.read_text()
 
 
@@ -89,12 +89,12 @@ def test_a_long_pause_is_not_dead(daemons: Daemons) -> None:
         *others, paused = start_all(daemons, places)
         os.kill(paused.pid, signal.SIGSTOP)
         for other in others:
-            wait_until(lambda other=other: links(other) == 1, timeout_s=60)  # only dials can tell from now on
+            wait_until(lambda other=other: links(other) == 1)  # only dials can tell from now on
             dials = failed_dials(other)
-            wait_until(lambda other=other, dials=dials: failed_dials(other) > dials + 3, timeout_s=60)
+            wait_until(lambda other=other, dials=dials: failed_dials(other) > dials + 3)
             assert other.state_of(paused.name) == "stalled"
         os.kill(paused.pid, signal.SIGCONT)
-        wait_until(lambda: min(map(alive, daemons.all)) == 3, timeout_s=30)
+        wait_until(lambda: min(map(alive, daemons.all)) == 3)
         assert not any("member.dead" in daemon.log.read_text() for daemon in daemons.all)
 
 
@@ -163,7 +163,7 @@ def test_an_address_that_moved_away_is_no_longer_told(daemons: Daemons) -> None:
             seeds = ("--seed", f"{places[0].address}:7755") if daemons.all else ()
             daemons(name).start(*seeds, listen="0.0.0.0:7755", prefix=host.prefix)
         places[1].run("ip address flush dev eth0 && ip address add 10.77.0.9/24 dev eth0")
-        wait_until(lambda: addresses(daemons.all[0]) == {"10.77.0.1:7755", "10.77.0.9:7755"}, timeout_s=30)
+        wait_until(lambda: addresses(daemons.all[0]) == {"10.77.0.1:7755", "10.77.0.9:7755"})
 
 
 def test_a_seed_on_the_same_machine_may_start_last(daemons: Daemons) -> None:

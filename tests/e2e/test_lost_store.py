@@ -10,7 +10,7 @@ import pytest
 from peernode import Cluster, connect_sync
 from peernode.client import Client, PeernodeError
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, cut
 
 
@@ -89,7 +89,7 @@ def test_a_founder_without_its_store_guesses_nothing(daemons: Daemons) -> None:
     for daemon in (a, b):
         cut(daemon)
     with a.connect() as client:
-        wait_until(lambda: client.health()["healthy"], 20, what="a to know what there is")
+        wait_until(lambda: client.health()["healthy"], what="a to know what there is")
         item = client.get("k", keyspace="bank", level="quorum")
         assert item is not None and item.value == b"before"
         client.put("k", "after", keyspace="bank")
@@ -101,7 +101,7 @@ def test_nobody_is_told_that_there_is_nothing(daemons: Daemons) -> None:
     with a.connect() as node:
         node.put("backends/1", "here", acks=1)
     with connect_sync(a.folder / "sock", reconnect_s=60) as node, node.watch("backends/") as changes:
-        assert changes.hear(10).key == b"backends/1"
+        assert changes.hear(DEADLINE_S).key == b"backends/1"
         lose_store(a)
         cut(a, b)
         cut(b, a)
@@ -118,7 +118,7 @@ def test_nobody_is_told_that_there_is_nothing(daemons: Daemons) -> None:
             cut(daemon)
         with b.connect() as other:
             other.put("backends/2", "too")
-        assert changes.hear(30).key == b"backends/2"
+        assert changes.hear(DEADLINE_S).key == b"backends/2"
 
 
 def test_a_folder_that_does_not_tell_may_have_had_others(daemons: Daemons) -> None:
@@ -137,7 +137,7 @@ def test_a_folder_that_does_not_tell_may_have_had_others(daemons: Daemons) -> No
     for daemon in (a, b):
         cut(daemon)
     with a.connect() as client:
-        wait_until(lambda: client.health()["healthy"], 30, what="a to know what there is")
+        wait_until(lambda: client.health()["healthy"], what="a to know what there is")
         item = client.get("k", keyspace="bank", level="quorum")
         assert item is not None and item.value == b"before"
 
@@ -188,7 +188,7 @@ def test_two_that_have_forgotten_all_do_not_tell_each_other(daemons: Daemons) ->
         with pytest.raises(PeernodeError, match="which keyspaces there are"):
             client.put("k", "guessed", keyspace="bank")
         b.start(listen=b.address)
-        wait_until(lambda: client.health()["healthy"], 30, what="a to know what there is")
+        wait_until(lambda: client.health()["healthy"], what="a to know what there is")
         assert [found["name"] for found in client.keyspaces()] == ["bank"]
 
 

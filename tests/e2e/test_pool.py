@@ -16,7 +16,7 @@ from peernode import Cluster, NoDaemon, NoNode, NotFound, PeernodeError
 from peernode.client.methods import Request, get
 from peernode.pool.route import Balance, Route, RoutedCall
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, cut, daemons_in
 from .one_node import play
 
@@ -143,7 +143,7 @@ async def test_tasks_share_a_cluster(trio_of_daemons: list[Daemon]) -> None:
             for number in range(30):
                 tasks.start_soon(ask, number)
             await node.publish("news", "heard")
-            with anyio.fail_after(10):
+            with anyio.fail_after(DEADLINE_S):
                 assert (await anext(events)).data == b"heard"
     assert found.keys() == {"a", "b", "c"}
 

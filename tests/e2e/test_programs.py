@@ -16,7 +16,7 @@ import peernode
 from peernode import NotAllowed, PeernodeError
 from peernode.catalogue import CATALOGUE
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, environment
 from .hosts import hosts
 
@@ -63,7 +63,9 @@ def test_a_program_needs_nothing_but_a_ticket(daemons: Daemons, tmp_path: Path) 
         for _ in range(2):
             command = [*there.prefix, sys.executable, "-P", "-c", PROGRAM, ticket]
             env = environment(tmp_path / "elsewhere")
-            done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
+            done = subprocess.run(
+                command, env=env, capture_output=True, text=True, timeout=DEADLINE_S, check=False
+            )
             assert done.stdout == "hello from afar ['a']\n", done.stderr
 
 
@@ -119,7 +121,7 @@ def test_an_expelled_program_is_cut_off_everywhere(
         (used,) = (it for it in tickets if it["client"])
         assert daemons.command("revoke", *used["used_by"], "--node", "a").returncode == 0
         with pytest.raises(NotAllowed, match="expelled for good"):
-            events.hear(10)
+            events.hear(DEADLINE_S)
         with pytest.raises(PeernodeError, match="may not call the cluster any more"):
             node.get("k")
 
@@ -166,7 +168,7 @@ def run_program(ticket: str, home: Path, program: str = PROGRAM) -> subprocess.C
     command, env = [sys.executable, "-P", "-c", program, ticket], environment(home)
     home.mkdir(parents=True, exist_ok=True)
     env["TMPDIR"] = str(home)
-    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
+    return subprocess.run(command, env=env, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
 
 
 def test_a_program_follows_the_members(daemons: Daemons, elsewhere: Path) -> None:
@@ -256,7 +258,7 @@ def test_both_ends_notice_a_machine_that_is_off(daemons: Daemons, tmp_path: Path
                 with a.connect() as on_a, b.connect() as on_b:
                     on_b.put("news", "heard")
                     assert program.stdout.readline() == "heard\n"
-                    wait_until(lambda: on_a.get("here") is None, timeout_s=20)
+                    wait_until(lambda: on_a.get("here") is None)
             finally:
                 program.kill()
 
@@ -272,7 +274,9 @@ def test_a_tunnel_outlives_its_terminal_under_nohup(
         try:
             wait_until(lambda: b"ready" in tunnel.stderr.readline())
             tunnel.send_signal(signal.SIGHUP)
-            assert subprocess.run(command, capture_output=True, timeout=30, check=False).returncode == 1
+            assert (
+                subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=False).returncode == 1
+            )
             assert daemons.command("set", "k", "v", "--socket", str(path)).returncode == 0
         finally:
             tunnel.terminate()

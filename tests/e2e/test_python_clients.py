@@ -14,6 +14,7 @@ import peernode
 from peernode.async_client.client import AsyncClient
 from peernode.client import Client, Conflict, PeernodeError, answers
 
+from ..waiting import DEADLINE_S
 from .daemons import Daemons, daemons_in
 
 
@@ -101,7 +102,7 @@ async def test_a_batch_in_tasks_outlives_a_restart(cluster: Daemons) -> None:
 @pytest.mark.anyio
 async def test_the_cache_and_the_members_in_tasks(cluster: Daemons, node: Client) -> None:
     """Subscriptions are blocks, and hear what another program does."""
-    with anyio.fail_after(10):
+    with anyio.fail_after(DEADLINE_S):
         async with peernode.connect(node.path) as tasks, tasks.cache_subscribe() as notices:
             await tasks.cache_put("k", "v", ttl=60)
             assert node.cache_get("k").value == (await tasks.cache_get("k")).value == b"v"

@@ -81,8 +81,8 @@ def test_a_restored_voter_has_no_vote(cluster: Daemons, restore: Restore, tmp_pa
             assert refused.value.code in ("unavailable", "timeout", "unknown_outcome")
         assert "peernode keyspace vouch" in str(client.health()["reasons"])
         b.start()
-        wait_until(lambda: voting(client) == {"a", "b", "c"}, timeout_s=30)
-        wait_until(lambda: is_written(client), timeout_s=30)
+        wait_until(lambda: voting(client) == {"a", "b", "c"})
+        wait_until(lambda: is_written(client))
         item = client.get("x", keyspace="bank", level="quorum")
         assert item is not None and item.value == b"70"
 
@@ -128,7 +128,7 @@ def test_a_person_vouches_for_folders_that_were_only_moved(cluster: Daemons) -> 
         wait_until(lambda: voting(client) >= {"a", "b"})
         item = client.get("x", keyspace="bank", level="quorum")
         assert item is not None and item.value == b"100"
-        wait_until(lambda: voting(client) == {"a", "b", "c"}, timeout_s=30)
+        wait_until(lambda: voting(client) == {"a", "b", "c"})
     refused = cluster.command("keyspace", "vouch", "--node", "c")
     assert refused.returncode == 6
 

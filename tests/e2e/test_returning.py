@@ -15,7 +15,7 @@ import pytest
 import peernode
 from peernode.client import Closed, NoDaemon
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, daemons_in, environment
 
 Pair = tuple[Daemon, Daemon]
@@ -116,7 +116,7 @@ def test_closing_wakes_who_waits_for_a_daemon(pair: Pair, caplog: pytest.LogCapt
     thread.start()
     wait_until(lambda: "waiting for it" in caplog.text)
     node.close()
-    thread.join(10)
+    thread.join(DEADLINE_S)
     assert [type(error) for error in told] == [Closed]
 
 
@@ -137,7 +137,7 @@ def test_reply_goes_on_after_a_restart(pair: Pair, tmp_path: Path) -> None:
             a.kill()
             a.start()
             wait_until(lambda: node.request("up") == [("a", b"yes", None)])
-            asking.join(10)
+            asking.join(DEADLINE_S)
     finally:
         replying.kill()
         replying.wait()
@@ -153,7 +153,7 @@ async def test_tasks_go_on_after_a_restart(pair: Pair) -> None:
     """Loops and handlers: of events, requests, members and the cache."""
     a, b = pair
     handled, calls = anyio.create_memory_object_stream[bytes](1)
-    with handled, calls, anyio.fail_after(30):
+    with handled, calls, anyio.fail_after(DEADLINE_S):
         async with (
             peernode.connect(a.folder / "sock", reconnect_s=20) as node,
             node.subscribe("news") as events,

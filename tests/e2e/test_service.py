@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .older import ROOT
 
 NOWHERE = "/dev/null"
@@ -59,14 +59,14 @@ class Machine:
             text=True,
             env=self.environment(),
             cwd=self.folder,
-            timeout=15,
+            timeout=DEADLINE_S,
         )
         return done.stdout + done.stderr
 
     def stop(self) -> None:
         for daemon in self.started:
             daemon.terminate()
-            daemon.wait(15)
+            daemon.wait(DEADLINE_S)
         self.started.clear()
 
 
@@ -141,7 +141,7 @@ def test_ctrl_c_ends_a_background_job(machine: Machine, options: tuple[str, ...]
     machine.prefix = ("sh", "-c", 'trap "" INT && exec "$0" "$@"')
     daemon, _ = machine.run(*options, until="join.waiting" if options else "ready ")
     daemon.send_signal(signal.SIGINT)
-    assert daemon.wait(15) == (130 if options else 0)
+    assert daemon.wait(DEADLINE_S) == (130 if options else 0)
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -151,7 +151,7 @@ def test_a_container_can_be_stopped_while_it_waits(machine: Machine) -> None:
     outside, _ = machine.run(*WAITS, until="join.waiting")
     (first,) = Path(f"/proc/{outside.pid}/task/{outside.pid}/children").read_text().split()
     os.kill(int(first), signal.SIGTERM)
-    assert outside.wait(15) == 0
+    assert outside.wait(DEADLINE_S) == 0
 
 
 def test_a_relative_state_folder_is_ignored(machine: Machine) -> None:
@@ -250,7 +250,7 @@ def test_a_first_run_that_may_not_install_says_so(machine: Machine) -> None:
     shutil.copytree(ROOT / "bin", clone / "bin")
     script = 'mount --bind "$0" "$0" && mount -o remount,bind,ro "$0" && "$0/bin/peernode" version'
     done = subprocess.run(
-        ["unshare", "--mount", "sh", "-c", script, clone], capture_output=True, text=True, timeout=15
+        ["unshare", "--mount", "sh", "-c", script, clone], capture_output=True, text=True, timeout=DEADLINE_S
     )
     assert done.stderr == (
         f"peernode: the first run makes {clone}/.venv, and this user may not: let the owner of {clone} run it once\n"

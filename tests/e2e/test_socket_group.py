@@ -17,6 +17,7 @@ from peernode.client import Client, PeernodeError, find_socket
 from peernode.faces.methods import METHODS
 from peernode.sharing import FOLDER, group_number, is_trusted, share
 
+from ..waiting import DEADLINE_S
 from .daemons import Daemon, Daemons, daemons_in, environment
 from .hosts import hosts
 
@@ -74,7 +75,7 @@ def as_user(group: int, act: Callable[[], object]) -> object:
     child = FORK.Process(target=call)
     child.start()
     try:
-        assert here.poll(30), "the child is stuck"
+        assert here.poll(DEADLINE_S), "the child is stuck"
         told: object = here.recv()
         return told
     finally:
@@ -94,7 +95,7 @@ def test_the_group_uses_the_cluster(daemon: Daemon) -> None:
             node.put("k", "v")
             node.publish("news", "1")
             node.cache_put("k", "cached")
-            event, item, cached = events.hear(5), node.get("k"), node.cache_get("k")
+            event, item, cached = events.hear(DEADLINE_S), node.get("k"), node.cache_get("k")
             return event and event.data, item and item.value, cached and cached.value
 
     assert as_user(GROUP, work) == (b"1", b"v", b"cached")
@@ -174,12 +175,12 @@ def test_another_user_hears_whose_daemon_runs_here(daemons: Daemons) -> None:
         env = environment(Path(home))
 
         done = subprocess.run(
-            [*command, "set", "k", "v"], env=env, capture_output=True, text=True, timeout=30
+            [*command, "set", "k", "v"], env=env, capture_output=True, text=True, timeout=DEADLINE_S
         )
         assert (done.returncode, "but one of the user root does" in done.stderr) == (4, True)
         assert "ask root to start it with --socket-group GROUP" in done.stderr
         done = subprocess.run(
-            [*command, "run", "--name", "b"], env=env, capture_output=True, text=True, timeout=30
+            [*command, "run", "--name", "b"], env=env, capture_output=True, text=True, timeout=DEADLINE_S
         )
         assert (done.returncode, "this would found a second cluster" in done.stderr) == (7, True)
         assert done.stderr.endswith("peernode init --name b\n")

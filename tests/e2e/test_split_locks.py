@@ -38,7 +38,7 @@ def test_locks_go_on_after_both_sides_of_a_split_made_them(daemons: Daemons) -> 
         for daemon in (a, b):
             cut(daemon)
         for client in (on_a, on_b):
-            wait_until(lambda c=client: locks(c) == [first], 20, what="one keyspace of locks to be left")
+            wait_until(lambda c=client: locks(c) == [first], what="one keyspace of locks to be left")
             wait_until(lambda c=client: c.health()["healthy"], what="all to be well")
         for client, lost in ((on_b, late), (on_b, only_late)):
             with pytest.raises(Conflict, match="both sides of a split"):

@@ -8,7 +8,7 @@ import pytest
 
 from peernode.client import Client, PeernodeError
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons
 
 
@@ -41,7 +41,7 @@ def test_tags_change_while_the_node_runs_and_outlast_a_kill(daemons: Daemons) ->
             wait_until(lambda: seen(node, "a") == call())
             a.kill()
             wait_until(lambda: b.state_of("a") != "alive")
-            first = notices.hear(10)
+            first = notices.hear(DEADLINE_S)
         assert first is not None and first.params["state"] != "alive"
 
         a.start("--tag", "zone=north", "--tag", "old=1")

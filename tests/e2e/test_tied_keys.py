@@ -23,7 +23,7 @@ def daemons(tmp_path: Path) -> Iterator[Daemons]:
 
 def next_change(changes: Changes) -> Change:
     """The next one, however long it takes to come."""
-    return wait_until(lambda: changes.hear(1), 20)
+    return wait_until(lambda: changes.hear(1))
 
 
 def test_a_key_ends_with_its_node(daemons: Daemons) -> None:
@@ -54,11 +54,11 @@ def test_a_key_returns_with_its_node(daemons: Daemons) -> None:
             cut(b, a, c)
             cut(a, b)
             cut(c, b)
-            wait_until(lambda: a.state_of("b") == "suspect", 20)
+            wait_until(lambda: a.state_of("b") == "suspect")
             assert node.get("backend/b").value == b"here"
             for daemon in (a, b, c):
                 cut(daemon)
-            wait_until(lambda: a.state_of("b") == "alive", 20)
+            wait_until(lambda: a.state_of("b") == "alive")
             assert node.get("backend/b").value == b"here"
 
 
@@ -152,9 +152,9 @@ def test_an_old_connection_ends_no_newer_registration(daemons: Daemons) -> None:
         wait_until(lambda: node.get("backend") is None)
         node.put("sign", "")
         cut(a)
-        wait_until(lambda: new.get("sign"), 30)
+        wait_until(lambda: new.get("sign"))
         assert new.get("backend").version == version
-        wait_until(lambda: node.get("backend"), 30)
+        wait_until(lambda: node.get("backend"))
 
 
 def test_a_write_with_too_few_acks_ends_with_its_connection(daemons: Daemons) -> None:

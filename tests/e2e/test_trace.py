@@ -58,7 +58,7 @@ def test_the_way_of_writes_across_a_partition(daemons: Daemons) -> None:
         later = node.put("color", "blue")
     healed_ms = now_ms()
     cut(a), cut(b), cut(c)
-    wait_until(lambda: {version_on(it, "color") for it in daemons.all} == {later}, 30)
+    wait_until(lambda: {version_on(it, "color") for it in daemons.all} == {later})
     daemons.meet()
     whole = traced(daemons, "color")
     assert list(whole) == [first, earlier, later]
@@ -120,7 +120,7 @@ def test_logs_of_all_are_in_one_order_and_outlive_restarts(daemons: Daemons) -> 
     def of_all() -> list[dict]:
         return [json.loads(it) for it in daemons.command("logs", "--all", "--json").stdout.splitlines()]
 
-    wait_until(lambda: all(abs(line["at_ms"] - now_ms()) < 600_000 for line in of_all()), 30)
+    wait_until(lambda: all(abs(line["at_ms"] - now_ms()) < 600_000 for line in of_all()))
     lines = of_all()
     assert ({it["node"] for it in lines}, lines) == (
         {"a", "b", "c"},
@@ -148,7 +148,7 @@ def test_logs_of_all_are_in_one_order_and_outlive_restarts(daemons: Daemons) -> 
             a.kill()
             wait_until(lambda: b.state_of("a") == "dead")
             a.start(listen=address)
-            wait_until(lambda: told("b", "member.dead") and told("a", "link.up") >= links + 2, 30)
+            wait_until(lambda: told("b", "member.dead") and told("a", "link.up") >= links + 2)
             assert told("b", "member.dead") == 1
         finally:
             follower.kill()

@@ -19,7 +19,7 @@ import pytest
 import peernode
 from peernode.client import Client, Conflict, Lease, NotFound, PeernodeError, UnknownOutcome
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, daemons_in, environment
 
 
@@ -56,7 +56,7 @@ def txn(cluster: Daemons, *arguments: str, stdin: str = "") -> tuple[int, Any]:
         text=True,
         input=stdin,
         env=environment(cluster.home),
-        timeout=15,
+        timeout=DEADLINE_S,
         check=False,
     )
     return done.returncode, json.loads(done.stdout or done.stderr)
@@ -313,7 +313,7 @@ def locked(cluster: Daemons, name: str, *arguments: str, node: str = "a") -> sub
 def test_a_command_runs_under_a_lock(cluster: Daemons, a: Client) -> None:
     """With its fence in the environment, its own exit code, and the lock free afterwards."""
     done = locked(cluster, "job", "--", "sh", "-c", "echo $PEERNODE_FENCE $PEERNODE_LOCK; exit 3")
-    out, err = done.communicate(timeout=15)
+    out, err = done.communicate(timeout=DEADLINE_S)
     fence, name = out.split()
     assert (done.returncode, name, err) == (3, "job", "")
     assert a.acquire("job").fence > int(fence)
@@ -325,7 +325,7 @@ def test_an_interrupt_reaches_the_command(cluster: Daemons, a: Client) -> None:
     assert running.stdout is not None
     assert running.stdout.readline() == "in\n"
     running.send_signal(signal.SIGINT)
-    running.communicate(timeout=15)
+    running.communicate(timeout=DEADLINE_S)
     assert running.returncode == 130
     a.acquire("interrupted")
 
@@ -337,12 +337,12 @@ def test_others_wait_for_a_lock(cluster: Daemons, tmp_path: Path) -> None:
     first = locked(cluster, "queue", "--ttl", "2s", "--", "sh", "-c", script)
     wait_until(entered.exists)
     at_once = locked(cluster, "queue", "--wait", "0s", "--", "true", node="b")
-    assert (at_once.wait(10), at_once.communicate()[0]) == (6, "")
+    assert (at_once.wait(DEADLINE_S), at_once.communicate()[0]) == (6, "")
     second = locked(cluster, "queue", "--", "sh", "-c", f"test -e {leave}", node="b")
     assert second.stderr is not None
     assert second.stderr.readline().startswith("waiting: the lock 'queue' is held on a")
     leave.touch()
-    assert (first.wait(10), second.wait(10)) == (0, 0)
+    assert (first.wait(DEADLINE_S), second.wait(DEADLINE_S)) == (0, 0)
     for one in (first, at_once, second):
         one.communicate()
 
@@ -357,7 +357,7 @@ def test_a_daemon_that_is_late_ends_no_wait(cluster: Daemons) -> None:
         assert waiting.stderr.readline().startswith("waiting: no answer from ")
     finally:
         os.kill(last.pid, signal.SIGCONT)
-    assert (waiting.wait(15), waiting.communicate()[0]) == (0, "")
+    assert (waiting.wait(DEADLINE_S), waiting.communicate()[0]) == (0, "")
 
 
 def test_a_lost_lock_stops_the_command(cluster: Daemons, a: Client, tmp_path: Path) -> None:
@@ -367,7 +367,7 @@ def test_a_lost_lock_stops_the_command(cluster: Daemons, a: Client, tmp_path: Pa
     running = locked(cluster, "stolen", "--ttl", "600ms", "--", "sh", "-c", script)
     wait_until(entered.exists)
     a.delete("stolen", keyspace="locks")
-    _, err = running.communicate(timeout=15)
+    _, err = running.communicate(timeout=DEADLINE_S)
     assert (running.returncode, told.exists()) == (6, True)
     assert "the lock 'stolen' was lost" in err
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .clusters import Cluster, Load, digests, states
 from .older import NoHistory, skip, version_1
 
@@ -40,7 +40,7 @@ def test_nodes_are_upgraded_one_by_one_under_load(
                 check_relayed(cluster, *names[:2])
 
     nodes = cluster.clients(*names)
-    wait_until(lambda: len(digests(nodes)) == 1, timeout_s=20)
+    wait_until(lambda: len(digests(nodes)) == 1)
     for node in nodes:
         held = {item.key: item.value for item in node.scan()}
         assert {key: held.get(key) for key in load.acknowledged} == load.acknowledged
@@ -60,7 +60,7 @@ def check_relayed(cluster: Cluster, one: str, other: str) -> None:
     ):
         for number in range(3):
             publisher.publish("news", str(number), acks=0)
-        heard = [events.hear(10) for _ in range(3)]
+        heard = [events.hear(DEADLINE_S) for _ in range(3)]
     assert [event and event.data for event in heard] == [b"0", b"1", b"2"]
     cluster.heal()
 

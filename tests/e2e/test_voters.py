@@ -71,7 +71,7 @@ def test_a_voter_that_lost_its_disk_is_replaced_by_itself(cluster: Daemons) -> N
         file.unlink()
     c.start()
     with a.connect() as client:
-        wait_until(lambda: client.keyspace("bank")["epoch"] == 2, timeout_s=30)
+        wait_until(lambda: client.keyspace("bank")["epoch"] == 2)
         assert all(voter["has_store"] for voter in client.keyspace("bank")["voters"])
     wait_until(lambda: "voter.ready" in c.log.read_text())
     b.kill()
@@ -91,10 +91,10 @@ def test_one_voter_becomes_three(tmp_path: Path) -> None:
             assert voters(client) == ["a"]
             for name in "bc":
                 daemons(name).start("--seed", a.address)
-            wait_until(lambda: voters(client) == ["a", "b", "c"], timeout_s=30)
+            wait_until(lambda: voters(client) == ["a", "b", "c"])
         b, c = daemons.all[1:]
         for daemon in (b, c):
-            wait_until(lambda log=daemon.log: "voter.ready" in log.read_text(), timeout_s=30)
+            wait_until(lambda log=daemon.log: "voter.ready" in log.read_text())
         a.kill()
         with b.connect(10) as client:
             client.put("key/1", "after", keyspace="bank")

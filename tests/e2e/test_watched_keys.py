@@ -20,7 +20,7 @@ import peernode
 from peernode import Change, Changes, PeernodeError
 from peernode.client import Client
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, daemons_in, environment
 
 RESUMES = 30
@@ -45,7 +45,7 @@ def watching(daemons: Daemons, *options: str, node: str = "a") -> Iterator[Path]
             wait_until(lambda: "watching" in said.read_text(), what="the watch")
             yield out
             process.send_signal(signal.SIGINT)
-            assert process.wait(5) == 130
+            assert process.wait(DEADLINE_S) == 130
         finally:
             process.kill()
             process.wait()
@@ -55,7 +55,7 @@ def told(changes: Changes, count: int) -> list[tuple[str, bytes, bytes | None]]:
     """The next changes."""
     found: list[Change] = []
     while len(found) < count:
-        change = changes.hear(10)
+        change = changes.hear(DEADLINE_S)
         assert change is not None or changes.is_complete, f"heard {found}, and no more"
         found += [change] if change is not None else []
     return [(change.type, change.key, change.value) for change in found]
@@ -90,7 +90,7 @@ def test_a_token_goes_on_anywhere(daemons: Daemons) -> None:
         node.put("short", "2", ttl=0.5)
         with node.watch(changes_only=True) as changes:
             node.put("x", "3")
-            (change,) = (changes.hear(5),)
+            (change,) = (changes.hear(DEADLINE_S),)
             assert change is not None
             assert (change.key, changes.is_complete) == (b"x", True)
         node.delete("gone")
@@ -114,13 +114,13 @@ def test_a_lost_history_is_told(daemons: Daemons) -> None:
     with a.connect() as node, node.watch() as changes:
         told(changes, 1)
         node.put("k", "new")
-        change = changes.hear(5)
+        change = changes.hear(DEADLINE_S)
         assert change is not None
         assert change.value == b"new"
     a.kill()
     b.start()
     with b.connect() as node, node.watch(resume=change.token) as changes:
-        resync = changes.hear(5)
+        resync = changes.hear(DEADLINE_S)
         assert resync is not None
         assert resync.type == "resync"
         assert told(changes, 1) == [("put", b"k", b"old")]
@@ -171,9 +171,7 @@ def test_a_command_runs_for_each_burst(daemons: Daemons) -> None:
 
     def ran(*values: int) -> None:
         runs.append("[" + "\n".join(f'"value": "{value}"' for value in values) + "]")
-        wait_until(
-            lambda: out.read_text() == "\n".join(runs) + "\n", 10, what=f"{runs}, not {out.read_text()}"
-        )
+        wait_until(lambda: out.read_text() == "\n".join(runs) + "\n", what=f"{runs}, not {out.read_text()}")
 
     command = ["--", "sh", "-c", f"cd {daemons.home}; {script}"]
     with watching(daemons, "config/", "--settle", "300ms", *command) as out, a.connect() as node:
@@ -212,7 +210,7 @@ def test_a_watcher_that_does_not_read_costs_nothing(daemons: Daemons) -> None:
             node.put(f"k{number % 3}", value + str(number).encode())
         known: dict[bytes, bytes | None] = {}
         while len(known) < 3 or any(it is None or int(it[len(value) :]) < 297 for it in known.values()):
-            if (change := changes.hear(5)) is not None:
+            if (change := changes.hear(DEADLINE_S)) is not None:
                 known[change.key] = change.value
         assert {int((it or b"")[len(value) :]) for it in known.values()} == {297, 298, 299}
 

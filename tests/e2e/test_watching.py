@@ -17,7 +17,7 @@ import pytest
 from peernode.client import Client, Notices
 from peernode.registry import process_started
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, daemons_in, environment
 
 
@@ -52,7 +52,7 @@ def heard_until(notices: Notices, state: str) -> list[dict[str, Any]]:
     """What a subscriber hears up to that."""
     heard: list[dict[str, Any]] = []
     while not heard or heard[-1]["state"] != state:
-        notice = notices.hear(5)
+        notice = notices.hear(DEADLINE_S)
         assert notice is not None, f"heard of {heard}, not of {state}"
         heard.append(notice.params)
     return heard
@@ -99,7 +99,7 @@ def test_the_command_line_tells_of_changes_one_a_line(daemons: Daemons) -> None:
         wait_until(lambda: len(lines(out)) == 2, what="its leaving to be told of")
         assert [(line["name"], line["state"]) for line in lines(out)] == [("b", "alive"), ("b", "left")]
         process.send_signal(signal.SIGINT)
-        assert process.wait(5) == 130
+        assert process.wait(DEADLINE_S) == 130
 
 
 def test_a_command_runs_for_each_change_of_interest(daemons: Daemons) -> None:
@@ -123,7 +123,7 @@ def test_a_command_that_does_not_exist_ends_it(daemons: Daemons) -> None:
     (a,) = daemons.all
     with watching(daemons, "--", "./no-such-command") as (_, process):
         daemons("b").start("--seed", a.address)
-        assert process.wait(5) == 2
+        assert process.wait(DEADLINE_S) == 2
         assert "cannot run ./no-such-command" in (daemons.home / "watch.err").read_text()
 
 
@@ -140,7 +140,7 @@ def test_it_outlives_its_daemon(daemons: Daemons) -> None:
         c.terminate()
         wait_until(lambda: len(lines(out)) == 2, what=f"the changes, not {out.read_text()}")
         process.send_signal(signal.SIGINT)
-        assert process.wait(5) == 130
+        assert process.wait(DEADLINE_S) == 130
 
     assert sorted((line["name"], line["state"]) for line in lines(out)) == [("b", "left"), ("c", "left")]
     said = (daemons.home / "watch.err").read_text()
@@ -152,12 +152,12 @@ def test_it_waits_as_long_as_its_user_lets_it(daemons: Daemons) -> None:
     (a,) = daemons.all
     with watching(daemons, "--timeout", "2s") as (_, process):
         a.kill()
-        assert process.wait(10) == 5
+        assert process.wait(DEADLINE_S) == 5
     a.start()
     with watching(daemons) as (_, process):
         a.kill()
         shutil.rmtree(a.folder)
-        assert process.wait(10) == 4
+        assert process.wait(DEADLINE_S) == 4
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGINT])
@@ -169,5 +169,5 @@ def test_a_handler_ends_with_its_watcher(daemons: Daemons, number: signal.Signal
         daemons("b").start("--seed", a.address)
         sleeper = int(wait_until(out.read_text, what="the handler to run"))
         process.send_signal(number)
-        assert process.wait(20) == (130 if number is signal.SIGINT else -number)
+        assert process.wait(DEADLINE_S) == (130 if number is signal.SIGINT else -number)
         assert process_started(sleeper) is None

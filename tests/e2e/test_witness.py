@@ -8,7 +8,7 @@ import pytest
 import peernode
 from peernode.client import PeernodeError
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import cut
 from .primary import STOCK
 from .witness import BANK, PATIENCE_S, begin, play, until_all_works
@@ -63,7 +63,9 @@ def test_a_witness_votes_by_itself_serves_nothing_and_makes_way(daemons):
             one.put(f"k{number}", "", keyspace=BANK)
         wait_until(lambda: one.sync_status()["in_sync"])
         one.put("last", "", keyspace=BANK)
-        assert [*(b"k%d" % it for it in range(20)), b"last"] == [changes.hear(5).key for _ in range(21)]
+        assert [*(b"k%d" % it for it in range(20)), b"last"] == [
+            changes.hear(DEADLINE_S).key for _ in range(21)
+        ]
         for refused, words in (
             (lambda: witness.get("k"), "is a witness"),
             (lambda: one.put("k", "v", acks=2), "linked"),

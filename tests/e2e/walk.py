@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from peernode.client import Client, PeernodeError
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .clusters import Cluster, states
 
 NODES = 6
@@ -243,7 +243,7 @@ class Things(Mapping[str, str]):
 
         def answer() -> None:
             with events:
-                if (asked := events.hear(10)) is not None:
+                if (asked := events.hear(DEADLINE_S)) is not None:
                     events.reply(asked, "hello")
 
         threading.Thread(target=answer).start()

@@ -8,13 +8,15 @@ from typing import Any
 
 import msgpack
 
+from ..waiting import DEADLINE_S
+
 ANSWER_BYTES_MAX = 16 << 20
 
 
 class RawClient:
     """One blocking connection, with a deadline on every read and write."""
 
-    def __init__(self, path: Path, timeout_s: float = 10.0) -> None:
+    def __init__(self, path: Path, timeout_s: float = DEADLINE_S) -> None:
         self.sock = socket.socket(socket.AF_UNIX)
         self.sock.settimeout(timeout_s)
         self.sock.connect(str(path))

@@ -16,6 +16,8 @@ from peernode.cli.lines import line_of
 from peernode.client import Item, NewItem, PeernodeError
 from peernode.client.answers import Status
 
+from ..waiting import DEADLINE_S
+
 
 def whole_backup() -> bytes:
     file = io.BytesIO()
@@ -90,6 +92,6 @@ with whole_file(Path({str(tmp_path / "x")!r})) as file:
         assert process.stdout is not None
         assert process.stdout.readline() == b"open\n"
         process.send_signal(number)
-        process.wait(15)
+        process.wait(DEADLINE_S)
 
     assert list(tmp_path.iterdir()) == []

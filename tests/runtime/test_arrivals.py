@@ -12,6 +12,8 @@ import trio.testing
 
 from peernode.net.arrivals import Arrivals
 
+from ..waiting import DEADLINE_S
+
 
 class Ear:
     """One end of a connection, and what it heard: enough after a `.`, and an `x` is too much for it."""
@@ -68,10 +70,10 @@ async def test_an_error_is_raised_where_somebody_listens(ears: list[Ear], nurser
     arrivals = Arrivals(nullcontext())
     nursery.start_soon(arrivals.serve)
     await ears[0].mouth.send(b"ax.")
-    with trio.fail_after(10), pytest.raises(ValueError, match="ax"):
+    with trio.fail_after(DEADLINE_S), pytest.raises(ValueError, match="ax"):
         await arrivals.listen(ears[0].sock, ears[0].read)
     await ears[1].mouth.send(b"b.")
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         await arrivals.listen(ears[1].sock, ears[1].read)
     assert [ear.heard for ear in ears] == [b"ax", b"b."]
 
@@ -84,6 +86,6 @@ async def test_who_gives_up_may_listen_again(ears: list[Ear], nursery: trio.Nurs
     with trio.move_on_after(0):
         await arrivals.listen(ears[0].sock, ears[0].read)
     await ears[0].mouth.send(b"a.")
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         await arrivals.listen(ears[0].sock, ears[0].read)
     assert ears[0].heard == b"a."

@@ -17,6 +17,8 @@ import pytest
 
 from peernode.version import VERSION
 
+from ..waiting import DEADLINE_S
+
 BIN = Path(__file__).parents[2] / "bin"
 
 
@@ -34,7 +36,9 @@ def test_a_moved_checkout_runs_its_own_source(tmp_path: Path) -> None:
     )
     python.chmod(0o755)
 
-    done = subprocess.run([root / "bin/peernode"], capture_output=True, text=True, timeout=20, check=False)
+    done = subprocess.run(
+        [root / "bin/peernode"], capture_output=True, text=True, timeout=DEADLINE_S, check=False
+    )
     assert (done.stdout, done.stderr) == (f"{root.resolve()}\n", "")
 
 

@@ -14,6 +14,8 @@ from peernode.net.address import DialError, connect
 from peernode.protocol.effects import DialOutcome
 from peernode.protocol.errors import Fault, RemoteFault
 
+from ..waiting import DEADLINE_S
+
 PATIENCE_S = 0.3
 
 
@@ -66,7 +68,7 @@ async def test_a_closed_port_is_refused() -> None:
 @pytest.mark.trio
 async def test_a_connection_that_is_not_made_in_time_is_unreachable() -> None:
     """No answer to a SYN, within the patience of this dial."""
-    with full_listener() as port, trio.fail_after(10):
+    with full_listener() as port, trio.fail_after(DEADLINE_S):
         assert await result_of(f"127.0.0.1:{port}") is DialOutcome.UNREACHABLE
 
 
@@ -88,7 +90,7 @@ async def test_a_name_is_refused_only_when_all_its_addresses_refuse() -> None:
 @pytest.mark.trio
 async def test_one_address_that_swallows_packets_does_not_hold_up_the_others() -> None:
     """All addresses of a name are dialled at once; the first connection counts."""
-    with full_listener() as lost, socket.socket() as listener, trio.fail_after(10):
+    with full_listener() as lost, socket.socket() as listener, trio.fail_after(DEADLINE_S):
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         trio.socket.set_custom_hostname_resolver(Names(("127.0.0.1", lost), listener.getsockname()))
@@ -99,7 +101,7 @@ async def test_one_address_that_swallows_packets_does_not_hold_up_the_others() -
 @pytest.mark.trio
 async def test_of_the_addresses_of_a_name_that_of_this_machine_comes_last() -> None:
     """One name may stand for all members: whoever dials it wants one of the others."""
-    with socket.socket() as own, socket.socket() as other, trio.fail_after(10):
+    with socket.socket() as own, socket.socket() as other, trio.fail_after(DEADLINE_S):
         own.bind(("127.0.0.1", 0))
         other.bind(("127.0.0.2", 0))  # connections there come from 127.0.0.1, as if it were another machine
         own.listen()

@@ -16,7 +16,7 @@ import trio.testing
 
 from peernode.engine.faults import FaultPoint, FaultsError, Late, can_cut, hear, lose
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.skipif(not can_cut(), reason="this system has no socket filters")
 
@@ -35,8 +35,8 @@ def listener() -> Iterator[socket.socket]:
 def pair(listener: socket.socket) -> Iterator[tuple[socket.socket, socket.socket]]:
     """Both ends of a TCP connection."""
     with socket.create_connection(listener.getsockname()) as one, listener.accept()[0] as other:
-        one.settimeout(10)
-        other.settimeout(10)
+        one.settimeout(DEADLINE_S)
+        other.settimeout(DEADLINE_S)
         yield one, other
 
 

@@ -16,6 +16,8 @@ from peernode.log import Log
 from peernode.net import listener as listeners
 from peernode.net.listener import TLS_HANDSHAKE, Listener, open_listener
 
+from ..waiting import DEADLINE_S
+
 LOAD_LENGTH = 0x80
 
 
@@ -49,6 +51,6 @@ async def test_who_never_got_the_certificate_hears_that_the_handshake_is_over(mo
             lose_large_packets(dialling)
             await dialling.connect(port.getsockname())
             await dialling.send(TLS_HANDSHAKE)
-            with trio.fail_after(10), pytest.raises(ConnectionResetError):
+            with trio.fail_after(DEADLINE_S), pytest.raises(ConnectionResetError):
                 await dialling.recv(1)
             nursery.cancel_scope.cancel()

@@ -38,6 +38,7 @@ from peernode.protocol.membership.forgetting import Forgotten
 from peernode.readiness import HANG_UP, READ, WRITE, Selected
 
 from ..pure.rig import Peer, Rig, of
+from ..waiting import DEADLINE_S
 from .raw_client import request
 
 
@@ -152,7 +153,7 @@ async def subscribed(
     """A client that has subscribed, and heard that it has, where every request takes the time of a round."""
     monkeypatch.setattr("peernode.faces.rounds.CLIENTS_BURST_S", 0)
     ours, theirs = pair
-    theirs.settimeout(10)
+    theirs.settimeout(DEADLINE_S)
     subscriptions: dict[Subscription, None] = {}
     runtime = SimpleNamespace(faults=None, burst=nullcontext(), on_stored=[], on_decided=[])
     api = cast(

@@ -18,7 +18,7 @@ from peernode.cli.lock import run
 from peernode.client import Lease, TimedOut
 from peernode.registry import process_started
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 
@@ -99,7 +99,7 @@ def test_whoever_ends_the_holder_ends_its_command(tmp_path: Path, number: int) -
     """With all that it has started, and before the holder gives the lock back."""
     with holding(tmp_path, 2.0, f"{FAMILY} wait") as (holder, pids):
         holder.send_signal(number)
-        assert holder.wait(20) == 128 + number
+        assert holder.wait(DEADLINE_S) == 128 + number
         assert [process_started(pid) for pid in pids] == [None, None]
 
 
@@ -113,7 +113,7 @@ def test_a_holder_that_is_killed_takes_its_command_along(tmp_path: Path) -> None
 def test_a_lost_lock_ends_all_that_the_command_has_started(tmp_path: Path) -> None:
     """Also what has detached itself."""
     with holding(tmp_path, 0.5, f"{FAMILY.replace('trap', ': ')} wait") as (holder, pids):
-        assert holder.wait(20) == 6
+        assert holder.wait(DEADLINE_S) == 6
         assert [process_started(pid) for pid in pids] == [None, None]
 
 
@@ -121,7 +121,7 @@ def test_what_a_command_leaves_running_goes_on(tmp_path: Path) -> None:
     """When it ends by itself: somebody may start a service under a lock."""
     with holding(tmp_path, 5.0, FAMILY) as (holder, pids):
         try:
-            assert holder.wait(5) == 0
+            assert holder.wait(DEADLINE_S) == 0
             assert None not in {process_started(pid) for pid in pids}
         finally:
             for pid in pids:

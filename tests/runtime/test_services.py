@@ -26,7 +26,7 @@ from peernode import CircuitBreaker, CircuitOpen, HealthCheck, LeastInFlight, No
 from peernode.services.circuit import Circuit
 
 from ..e2e.hosts import hosts
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 
 # Circuit breakers
 
@@ -159,13 +159,13 @@ def test_threads_share_a_breaker() -> None:
         try:
             with breaker:
                 began.set()
-                return may_end.wait(10)
+                return may_end.wait(DEADLINE_S)
         except CircuitOpen:
             return False
 
     with ThreadPoolExecutor(8) as threads:
         calls = [threads.submit(call, number) for number in range(8)]
-        assert began.wait(10)
+        assert began.wait(DEADLINE_S)
         wait_until(lambda: sum(it.done() for it in calls) == 7)
         may_end.set()
     assert sorted(it.result() for it in calls) == [False] * 7 + [True]
@@ -388,7 +388,7 @@ class Answers(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         if self.path == "/silent":
             self.wfile.write(b"HTTP/1.1 ")
-            self.server.may_end.wait(20)  # type: ignore[attr-defined]
+            self.server.may_end.wait(DEADLINE_S)  # type: ignore[attr-defined]
             return
         if self.path.startswith("/hints"):
             self.wfile.write(b"HTTP/1.1 103 Early Hints\r\nLink: </a.css>; rel=preload\r\n\r\n")

@@ -25,6 +25,7 @@ from peernode.protocol.types import Grant, LinkId, NodeId
 from peernode.protocol.wire.frames import Framer, Kind, frame
 
 from ..pure.samples import ALICE_GRANT, BOB_GRANT, key
+from ..waiting import DEADLINE_S
 
 Ends = tuple[Stream, Stream]
 DATA = bytes(range(256)) * 12_000
@@ -76,7 +77,7 @@ async def arrivals() -> AsyncIterator[Arrivals]:
 async def read(stream: Stream, until: Callable[[bytes], bool] = lambda _: False) -> bytes:
     """All that comes, until it is enough or the peer hangs up."""
     heard = bytearray()
-    with trio.fail_after(10):
+    with trio.fail_after(DEADLINE_S):
         try:
             while not until(bytes(heard[-64:])) and (chunk := await stream.receive_some()):
                 heard += chunk
@@ -186,7 +187,7 @@ async def test_a_link_hears_what_came_before_a_bad_record(secured: Ends, arrival
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(speak)
-        with trio.fail_after(10), pytest.raises(trio.BrokenResourceError):
+        with trio.fail_after(DEADLINE_S), pytest.raises(trio.BrokenResourceError):
             await far.receive_all(arrivals, take)
     assert said == b"hello, the reason"
 
@@ -214,7 +215,7 @@ async def test_a_link_ends_when_the_peer_says_that_this_was_all(secured: Ends, a
 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(speak)
-        with trio.fail_after(10), pytest.raises(ValueError, match="all"):
+        with trio.fail_after(DEADLINE_S), pytest.raises(ValueError, match="all"):
             await far.receive_all(arrivals, take)
     assert said == [b"hello", b"goodbye", b""]
 
@@ -260,7 +261,7 @@ async def test_a_peer_that_reads_late_misses_nothing_but_bulk(secured: Ends, arr
         say(b"c", count)
 
         framer, heard = Framer(), []
-        with trio.fail_after(10):
+        with trio.fail_after(DEADLINE_S):
             while sum(said[:1] == b"b" for said in heard) < count - link.outbox.shed:
                 heard += [payload[:5] for _, payload in framer.feed(await far.receive_some())]
         far.socket.close()

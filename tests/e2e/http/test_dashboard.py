@@ -38,7 +38,7 @@ def test_a_visit(daemons: Daemons) -> None:
             node.put_many((f"many/{number:02}", "v") for number in range(30))
             browser.shows("#verdict", "All is well")
             wait_until(
-                lambda: node.publish("news", MARKUP) and MARKUP in browser("page.innerText('#events')"), 20
+                lambda: node.publish("news", MARKUP) and MARKUP in browser("page.innerText('#events')")
             )
             browser.shows("#keys", MARKUP)
             browser.shows("#conflicts pre", MARKUP)
@@ -72,7 +72,5 @@ def test_a_visit(daemons: Daemons) -> None:
         web.start()
         browser.shows("#link", "live")
         with a.connect() as node:
-            wait_until(
-                lambda: node.publish("again", "") and "again" in browser("page.innerText('#events')"), 20
-            )
+            wait_until(lambda: node.publish("again", "") and "again" in browser("page.innerText('#events')"))
         assert browser("errors") == []

@@ -182,19 +182,17 @@ def test_a_node_that_waits_for_its_seed_is_alive_and_not_ready(daemons: Daemons)
     assert wait_until(lambda: status_of("/livez")) == 200
     assert "not joined" in web.get("/readyz").json["reasons"][0]
     founder.start(listen=seed)
-    wait_until(lambda: status_of("/readyz") == 200, 30)
+    wait_until(lambda: status_of("/readyz") == 200)
 
 
 def test_a_local_cluster_serves_and_only_who_is_asked_loads_the_libraries(daemons: Daemons) -> None:
     """`cluster up --http` tells the ports."""
     try:
-        nodes = json.loads(
-            daemons.command("cluster", "up", "-n", "2", "--http", "--json", timeout_s=60).stdout
-        )["nodes"]
+        nodes = json.loads(daemons.command("cluster", "up", "-n", "2", "--http", "--json").stdout)["nodes"]
         web = Web(daemons("unused"), int(nodes[0]["http"].rpartition(":")[2]))
         assert [it["targets"] for it in web.get("/v1/sd/prometheus").json] == [[it["http"]] for it in nodes]
     finally:
-        daemons.command("cluster", "down", timeout_s=60)
+        daemons.command("cluster", "down")
     plain = daemons("plain", "other").start(prefix=("env", "PYTHONPROFILEIMPORTTIME=1"))
     assert [it in plain.log.read_text() for it in (" trio", " h11", " prometheus_client")] == [
         True,

@@ -68,7 +68,7 @@ def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> Non
 
         def fires(alert: str, at: str) -> None:
             wait_until(
-                lambda: query(f'ALERTS{{alertname="{alert}",node="{at}",alertstate="firing"}}'), 30, alert
+                lambda: query(f'ALERTS{{alertname="{alert}",node="{at}",alertstate="firing"}}'), what=alert
             )
             fired.add(alert)
 
@@ -78,17 +78,17 @@ def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> Non
             daemons.meet()
             node.create_keyspace("voted", policy="coordinated", voters=["a", "b", "c"])
             wait_until(
-                lambda: len(query("peernode_keyspace_failure_tolerance == 1")) == 3, 60, "three targets"
+                lambda: len(query("peernode_keyspace_failure_tolerance == 1")) == 3, what="three targets"
             )
             for panel in json.loads((FILES / "grafana.json").read_text())["panels"]:
-                wait_until(lambda it=panel: query(it["targets"][0]["expr"]), 20, panel["title"])
-            wait_until(lambda: not query("ALERTS"), 20, "no alert")
+                wait_until(lambda it=panel: query(it["targets"][0]["expr"]), what=panel["title"])
+            wait_until(lambda: not query("ALERTS"), what="no alert")
 
             cut(a.daemon, b.daemon, c.daemon)
             fires("PeernodeIsolated", "a")
             assert (a.get("/livez").status, a.get("/readyz").status) == (200, 200)
             cut(a.daemon)
-            wait_until(lambda: not query("ALERTS"), 60, "no alert again")
+            wait_until(lambda: not query("ALERTS"), what="no alert again")
 
             clock.set(600)
             fires("PeernodeClockSuspect", "b")

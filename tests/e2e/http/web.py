@@ -9,6 +9,7 @@ from contextlib import closing, contextmanager
 from http.client import HTTPConnection, HTTPResponse
 from typing import Any, NamedTuple
 
+from ...waiting import DEADLINE_S
 from ..daemons import Daemon
 from ..redis.servers import free_port
 
@@ -77,7 +78,7 @@ class Web:
 
     @contextmanager
     def _asked(self, verb: str, target: str, body: Any, headers: dict[str, str]) -> Iterator[HTTPResponse]:
-        with closing(HTTPConnection("127.0.0.1", self.port, timeout=20)) as connection:
+        with closing(HTTPConnection("127.0.0.1", self.port, timeout=DEADLINE_S)) as connection:
             connection.request(
                 verb, target, body, {name.replace("_", "-"): it for name, it in headers.items()}
             )

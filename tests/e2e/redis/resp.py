@@ -5,13 +5,15 @@ from __future__ import annotations
 import socket
 from collections.abc import Iterable
 
+from ...waiting import DEADLINE_S
+
 Request = Iterable[bytes | str | int]
 
 
 class Raw:
     """One connection. `ask` sends requests together, and returns an answer to each."""
 
-    def __init__(self, port: int, timeout_s: float = 10.0) -> None:
+    def __init__(self, port: int, timeout_s: float = DEADLINE_S) -> None:
         self.sock = socket.create_connection(("127.0.0.1", port), timeout_s)
         self._file = self.sock.makefile("rb")
 

@@ -14,7 +14,7 @@ import pytest
 
 from peernode.sandbox import launch
 
-from ...waiting import wait_until
+from ...waiting import DEADLINE_S, wait_until
 from .resp import Raw
 
 _promised: deque[int] = deque(maxlen=100)
@@ -48,7 +48,7 @@ def real_redis(folder: Path, *options: str) -> Iterator[int]:
         yield port
     finally:
         process.terminate()
-        process.wait(10)
+        process.wait(DEADLINE_S)
 
 
 def answers(port: int) -> bool:

@@ -138,7 +138,7 @@ def test_a_database_is_emptied_whole(redis: Raw, port: int) -> None:
     with Raw(port) as other:
         other.sock.sendall(b"FLUSHDB\r\n")
         wait_until(lambda: redis("DBSIZE") != b":20000\r\n", what="the first keys to go")
-    wait_until(lambda: redis("DBSIZE") == b":0\r\n", 60, "the last ones")
+    wait_until(lambda: redis("DBSIZE") == b":0\r\n", what="the last ones")
 
 
 def test_clients_are_told_what_they_ask_when_they_connect(redis: Raw) -> None:

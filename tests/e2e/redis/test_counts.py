@@ -38,7 +38,7 @@ def test_each_count_is_handed_out_once(daemons: Daemons) -> None:
             taken.append(number_in(answer))
             return sum(taken) >= 2 * COUNTS and all(it.done() for it in counting)
 
-        wait_until(take, 60, "all counts")
+        wait_until(take, what="all counts")
         assert [it.result() for it in counting] == [None, None]
         assert (sum(taken), [number_in(redis("GET", "n")) for redis in nodes]) == (2 * COUNTS, [0, 0])
         assert len(list(filter(None, taken))) > 2
