@@ -13,6 +13,7 @@ import pytest
 
 import peernode
 
+from ..waiting import DEADLINE_S
 from .daemons import Daemons
 from .older import ROOT
 
@@ -47,7 +48,7 @@ def test_a_block_may_be_left_by_another_task(daemons: Daemons, opening: Opening)
 def test_a_lease_runs_out_while_its_machine_sleeps(daemons: Daemons, monkeypatch: pytest.MonkeyPatch) -> None:
     """The monotonic clock of Linux stands still meanwhile, and those of the voters do not."""
     with daemons("a").start().connect() as node:
-        lease = node.acquire("leader", ttl=600, wait=10)
+        lease = node.acquire("leader", ttl=600, wait=DEADLINE_S)
     assert lease.left_s > 0
     real = time.clock_gettime
     monkeypatch.setattr(

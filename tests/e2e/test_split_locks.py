@@ -6,7 +6,7 @@ import pytest
 
 from peernode.client import Client, Conflict
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, cut
 
 
@@ -33,7 +33,7 @@ def test_locks_go_on_after_both_sides_of_a_split_made_them(daemons: Daemons) -> 
         (first,), (second,) = locks(on_a), locks(on_b)
         assert first != second
         early, late = on_a.acquire("job", ttl=2), on_b.acquire("job", ttl=2)
-        only_late = on_b.acquire("other", ttl=60)
+        only_late = on_b.acquire("other", ttl=600)
 
         for daemon in (a, b):
             cut(daemon)
@@ -45,7 +45,7 @@ def test_locks_go_on_after_both_sides_of_a_split_made_them(daemons: Daemons) -> 
                 client.renew(lost)
         with pytest.raises(Conflict, match="held on b"):
             on_a.acquire("other")
-        taken = on_b.acquire("job", wait=10)
+        taken = on_b.acquire("job", ttl=600, wait=DEADLINE_S)
         assert taken.fence > max(early.fence, late.fence)
         with pytest.raises(Conflict):
             on_a.renew(early)

@@ -14,6 +14,7 @@ from typing import Any
 
 import anyio
 import anyio.lowlevel
+import anyio.to_thread
 import pytest
 
 import peernode
@@ -21,6 +22,7 @@ from peernode.client import Client, Conflict, Lease, NotFound, PeernodeError, Un
 
 from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, daemons_in, environment
+from .locking import RENEWS_OFTEN, TTL_S, await_renewals, locked, renew_often
 
 
 @pytest.fixture(scope="module")
@@ -227,7 +229,7 @@ def test_a_commit_that_nobody_answers_has_an_unknown_outcome(cluster: Daemons) -
 
 def test_only_one_holds_a_lock(a: Client, b: Client) -> None:
     """The second is refused and told by whom; after the release it gets a higher fence."""
-    lease = a.acquire("one")
+    lease = a.acquire("one", ttl=TTL_S)
     with pytest.raises(Conflict, match="held on a") as held:
         b.acquire("one")
     assert (held.value.details["holder"], held.value.details["fence"]) == ("a", lease.fence)
@@ -238,7 +240,7 @@ def test_only_one_holds_a_lock(a: Client, b: Client) -> None:
 def test_a_lease_that_is_not_renewed_is_taken_over(a: Client, b: Client) -> None:
     """The old holder's renewals and releases are refused then, so that it knows."""
     lease = a.acquire("expiring", ttl=0.3)
-    taken = b.acquire("expiring", ttl=10, wait=5)
+    taken = b.acquire("expiring", ttl=TTL_S, wait=DEADLINE_S)
     assert taken.fence > lease.fence
     with pytest.raises(Conflict, match="is not held with the fence"):
         a.renew(lease)
@@ -249,11 +251,11 @@ def test_a_lease_that_is_not_renewed_is_taken_over(a: Client, b: Client) -> None
 
 def test_a_renewed_lease_is_not_taken_over(a: Client, b: Client) -> None:
     """Not even long after its first time is over."""
-    lease = a.acquire("renewed", ttl=1.0)
-    for _ in range(8):
-        with pytest.raises(Conflict):
-            b.acquire("renewed", wait=0.2)
-        a.renew(lease)
+    lease = a.acquire("renewed", ttl=0.3)
+    lease.ttl_s = TTL_S
+    a.renew(lease)
+    with pytest.raises(Conflict):
+        b.acquire("renewed", wait=1.0)
     a.release(lease)
 
 
@@ -285,29 +287,19 @@ def test_what_stands_in_a_locks_place_is_not_overwritten(a: Client, value: str) 
         a.acquire("odd")
 
 
-def test_a_lock_for_a_block(a: Client, b: Client) -> None:
+def test_a_lock_for_a_block(a: Client, b: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     """It is renewed inside the block, given back behind it, and its loss is seen inside and raised at the end."""
-    with a.lock("block", ttl=0.4) as lease, pytest.raises(Conflict):
-        b.acquire("block", wait=1.0)
+    renew_often(monkeypatch)
+    with a.lock("block", ttl=TTL_S) as lease, pytest.raises(Conflict):
+        await_renewals(lease)
+        b.acquire("block")
     assert b.acquire("block").fence > lease.fence
-    with pytest.raises(ZeroDivisionError), a.lock("failing"):
+    with pytest.raises(ZeroDivisionError), a.lock("failing", ttl=TTL_S):
         _ = 1 / 0
     assert isinstance(b.acquire("failing"), Lease)
-    with pytest.raises(Conflict, match="the lock 'lost' was lost"), a.lock("lost", ttl=0.4) as lease:
+    with pytest.raises(Conflict, match="the lock 'lost' was lost"), a.lock("lost", ttl=TTL_S) as lease:
         b.delete("lost", keyspace="locks")
         wait_until(lambda: lease.left_s <= 0)
-
-
-def locked(cluster: Daemons, name: str, *arguments: str, node: str = "a") -> subprocess.Popen[str]:
-    """`lock NAME ...` on a node, running."""
-    return subprocess.Popen(
-        [sys.executable, "-P", "-m", "peernode", "lock", name, "--node", node, *arguments],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        env=environment(cluster.home),
-        start_new_session=True,  # away from the terminal of who runs the tests
-    )
 
 
 def test_a_command_runs_under_a_lock(cluster: Daemons, a: Client) -> None:
@@ -321,7 +313,7 @@ def test_a_command_runs_under_a_lock(cluster: Daemons, a: Client) -> None:
 
 def test_an_interrupt_reaches_the_command(cluster: Daemons, a: Client) -> None:
     """Also when a supervisor sends it, and no terminal tells the command: it ends, and the lock is free."""
-    running = locked(cluster, "interrupted", "--", "sh", "-c", "echo in; exec sleep 60")
+    running = locked(cluster, "interrupted", "--", "sh", "-c", "echo in; exec sleep 600")
     assert running.stdout is not None
     assert running.stdout.readline() == "in\n"
     running.send_signal(signal.SIGINT)
@@ -334,7 +326,7 @@ def test_others_wait_for_a_lock(cluster: Daemons, tmp_path: Path) -> None:
     """One after the other, said on stderr; with --wait 0s it is exit 6 and not waited for."""
     entered, leave = tmp_path / "entered", tmp_path / "leave"
     script = f"touch {entered}; while [ ! -e {leave} ]; do sleep 0.02; done"
-    first = locked(cluster, "queue", "--ttl", "2s", "--", "sh", "-c", script)
+    first = locked(cluster, "queue", "--ttl", "10m", "--", "sh", "-c", script)
     wait_until(entered.exists)
     at_once = locked(cluster, "queue", "--wait", "0s", "--", "true", node="b")
     assert (at_once.wait(DEADLINE_S), at_once.communicate()[0]) == (6, "")
@@ -364,7 +356,7 @@ def test_a_lost_lock_stops_the_command(cluster: Daemons, a: Client, tmp_path: Pa
     """Somebody takes the lock away: the command gets SIGTERM, and the exit code is 6."""
     entered, told = tmp_path / "entered", tmp_path / "told"
     script = f"trap 'touch {told}; exit 0' TERM; touch {entered}; while :; do sleep 0.02; done"
-    running = locked(cluster, "stolen", "--ttl", "600ms", "--", "sh", "-c", script)
+    running = locked(cluster, "stolen", "--ttl", "10m", "--", "sh", "-c", script, prefix=RENEWS_OFTEN)
     wait_until(entered.exists)
     a.delete("stolen", keyspace="locks")
     _, err = running.communicate(timeout=DEADLINE_S)
@@ -434,21 +426,24 @@ async def test_a_transaction_in_tasks(cluster: Daemons) -> None:
 
 
 @pytest.mark.anyio
-async def test_a_lock_in_tasks(cluster: Daemons, b: Client, anyio_backend_name: str) -> None:
+async def test_a_lock_in_tasks(
+    cluster: Daemons, b: Client, anyio_backend_name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It is renewed inside the block, given back behind it, and its loss ends the block with a Conflict."""
+    renew_often(monkeypatch)
     tasks, failing = (f"{name} of {anyio_backend_name}" for name in ("tasks", "failing"))
     async with peernode.connect(cluster.all[0].folder / "sock") as node:
-        async with node.lock(tasks, ttl=0.4) as lease:
-            await anyio.sleep(1.0)
+        async with node.lock(tasks, ttl=TTL_S) as lease:
+            await anyio.to_thread.run_sync(await_renewals, lease)
             with pytest.raises(Conflict):
                 b.acquire(tasks)
-        assert b.acquire(tasks).fence > lease.fence
+        assert b.acquire(tasks, ttl=TTL_S).fence > lease.fence
         with pytest.raises(ZeroDivisionError):
-            async with node.lock(failing):
+            async with node.lock(failing, ttl=TTL_S):
                 _ = 1 / 0
         assert isinstance(b.acquire(failing), Lease)
         with pytest.raises(Conflict, match="the lock 'lost' was lost"):
-            async with node.lock("lost", ttl=0.4):
+            async with node.lock("lost", ttl=TTL_S):
                 b.delete("lost", keyspace="locks")
                 await anyio.sleep_forever()
         with pytest.raises(Conflict):

@@ -10,7 +10,7 @@ import pytest
 
 from peernode.client import Client, PeernodeError
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, daemons_in
 
 
@@ -114,7 +114,7 @@ def test_whoever_leaves_hands_over_its_votes(tmp_path: Path) -> None:
             for leaving in (c, b):
                 assert daemons.command("leave", "--node", leaving.name).returncode == 0
                 assert leaving.wait() == 0
-            with client.lock("job", wait=5):
+            with client.lock("job", wait=DEADLINE_S):
                 assert voters(client, "locks") == ["a"]
 
 

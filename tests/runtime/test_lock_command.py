@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,12 +14,24 @@ from typing import Any
 import pytest
 
 from peernode.cli.lock import run
-from peernode.client import Lease, TimedOut
+from peernode.client import Lease, TimedOut, lock
 from peernode.registry import process_started
 
 from ..waiting import DEADLINE_S, wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
+
+
+@pytest.fixture
+def lease(monkeypatch: pytest.MonkeyPatch) -> Lease:
+    """A lease that is soon due for renewal but never expires, because its clock is stopped."""
+    monkeypatch.setattr(lock, "boot_time_s", lambda: 0.0)
+    return Lease("job", 0.3, 1, 0.0)
+
+
+def test_a_lease_is_renewed_long_before_it_expires(lease: Lease) -> None:
+    """The first renewal is due after a third of the TTL, which leaves time to repeat one that fails."""
+    assert lock.next_renewal_s(lease, None) == pytest.approx(lease.ttl_s / 3)
 
 
 class Silent:
@@ -36,13 +47,13 @@ class Silent:
         raise TimedOut("no answer", retryable=True)
 
 
-def test_a_command_that_ends_before_the_lease_has_its_own_exit_code(tmp_path: Path) -> None:
+def test_a_command_that_ends_before_the_lease_has_its_own_exit_code(tmp_path: Path, lease: Lease) -> None:
     """The lock was held all the time, and nobody waits for a renewal that is not needed any more."""
     asked = tmp_path / "asked"
     silent: Any = Silent(asked)
     script = f"until [ -e {asked} ]; do sleep 0.02; done; exit 3"
 
-    assert run(silent, Lease("job", 6.0, 1, time.monotonic()), ["sh", "-c", script], 5.0) == 3
+    assert run(silent, lease, ["sh", "-c", script], 5.0) == 3
 
 
 class Interrupted(Silent):
@@ -53,28 +64,33 @@ class Interrupted(Silent):
         super().renew(lease)
 
 
-def test_an_interrupt_while_the_lock_is_renewed(tmp_path: Path) -> None:
+def test_an_interrupt_while_the_lock_is_renewed(tmp_path: Path, lease: Lease) -> None:
     """The command decides when to end, and nobody gives its lock away before."""
     asked = tmp_path / "asked"
     interrupted: Any = Interrupted(asked)
     script = f"trap : INT; until [ -e {asked} ]; do sleep 0.02; done; exit 3"
 
-    assert run(interrupted, Lease("job", 6.0, 1, time.monotonic()), ["sh", "-c", script], 5.0) == 3
+    assert run(interrupted, lease, ["sh", "-c", script], 5.0) == 3
 
 
 HOLDER = """
-import sys, time
+import sys
 from pathlib import Path
-from peernode.client import Lease
+from peernode.client import Lease, lock
 from tests.runtime.test_lock_command import Silent, run
-code = run(Silent(Path(sys.argv[1])), Lease("job", float(sys.argv[2]), 1, time.monotonic()), sys.argv[3:], 5.0)
+asked, ttl_s = Path(sys.argv[1]), float(sys.argv[2])
+lock.boot_time_s = lambda: ttl_s if asked.with_name("expired").exists() else 0.0
+code = run(Silent(asked), Lease("job", ttl_s, 1, 0.0), sys.argv[3:], 5.0)
 sys.exit(6 if code is None else code)
 """
 
 
 @contextmanager
 def holding(folder: Path, ttl_s: float, script: str) -> Iterator[tuple[subprocess.Popen[bytes], list[int]]]:
-    """A process that holds a lock for so long, and what its command has written: process ids."""
+    """Yield a process that holds a lock, and the process ids that its command has printed.
+
+    The clock of the lease is stopped, with `ttl_s` left, until a file named `expired` appears in `folder`.
+    """
     out = folder / "pids"
     with out.open("wb") as stdout:
         command = [sys.executable, "-P", "-c", HOLDER, str(folder / "asked"), str(ttl_s), "sh", "-c", script]
@@ -88,7 +104,7 @@ def holding(folder: Path, ttl_s: float, script: str) -> Iterator[tuple[subproces
 
 
 FAMILY = """
-sleep 60 & echo $!
+sleep 600 & echo $!
 (setsid sh -c 'trap "" TERM; echo $$ in; while :; do sleep 0.05; done' &)
 """
 """A child that ends when it is asked to, and one that has detached itself and does not."""
@@ -113,6 +129,7 @@ def test_a_holder_that_is_killed_takes_its_command_along(tmp_path: Path) -> None
 def test_a_lost_lock_ends_all_that_the_command_has_started(tmp_path: Path) -> None:
     """Also what has detached itself."""
     with holding(tmp_path, 0.5, f"{FAMILY.replace('trap', ': ')} wait") as (holder, pids):
+        (tmp_path / "expired").touch()
         assert holder.wait(DEADLINE_S) == 6
         assert [process_started(pid) for pid in pids] == [None, None]
 

@@ -25,8 +25,10 @@ def test_a_lock_has_one_holder_on_all_nodes(daemons: Daemons) -> None:
         assert other("EVAL", RELEASE, 1, "lock:a", "other") == b":0\r\n"
         first_fence = int(one("PEERNODE", "FENCE", "lock:a")[1:])
         assert one("EVAL", RELEASE, 1, "lock:a", "one") == b":1\r\n"
-        assert one("SET", "lock:a", "again", "NX", "PX", "1000") == b"+OK\r\n"
+        assert one("SET", "lock:a", "again", "NX", "PX", "60000") == b"+OK\r\n"
         assert int(other("PEERNODE", "FENCE", "lock:a")[1:]) > first_fence
+        assert one("EVAL", RELEASE, 1, "lock:a", "again") == b":1\r\n"
+        assert one("SET", "lock:a", "last", "NX", "PX", "1000") == b"+OK\r\n"
         nodes[0].kill()
         assert other("SET", "lock:a", "other", "NX", "PX", "60000") in (NOBODY, b"+OK\r\n")
         wait_until(
