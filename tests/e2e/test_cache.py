@@ -66,11 +66,13 @@ def test_entries_are_not_replicated(on: Clients) -> None:
 
 def test_the_default_ttl_is_five_minutes(on: Clients) -> None:
     """And a TTL that is given is shown as what is left of it."""
-    on["a"].cache_put("default", "v")
-    on["a"].cache_put("given", "v", ttl=7)
+    for ttl_s, options in ((300, {}), (700, {"ttl": 700})):
+        began_s = time.monotonic()
+        on["a"].cache_put("k", "v", **options)
+        left_ms = on["a"].cache_get("k").expires_in_ms
+        spent_ms = 1000 * (time.monotonic() - began_s)
 
-    assert 290_000 < on["a"].cache_get("default").expires_in_ms <= 300_000
-    assert 1_000 < on["a"].cache_get("given").expires_in_ms <= 7_000
+        assert 1000 * ttl_s - spent_ms - 1 <= left_ms <= 1000 * ttl_s
 
 
 def test_expired_entries_leave_without_being_asked_for(on: Clients) -> None:
@@ -147,14 +149,12 @@ def test_a_subscriber_hears_what_it_asked_for(on: Clients) -> None:
 
 
 def test_a_subscriber_is_told_at_once(on: Clients) -> None:
-    """Not with the next heartbeat, also where the invalidation begins nothing else: a hundred in a few seconds."""
-    began_s = time.monotonic()
+    """The notice does not wait for the next heartbeat: it is sent before the daemon answers another request."""
     with on["a"].cache_subscribe() as notices:
         for number in range(100):
             on["a"].cache_invalidate(str(number), local=True)
-            assert notices.hear(DEADLINE_S).params["key"] == str(number).encode()
-
-    assert time.monotonic() - began_s < 4
+            on["a"].cache_get("k")  # like the invalidation, this gives the node nothing else to send
+            assert notices.hear(0).params["key"] == str(number).encode()
 
 
 def test_a_subscription_ends_with_its_connection(on: Clients) -> None:
@@ -241,7 +241,7 @@ def test_the_command_line_puts_gets_and_drops(on: Clients, cluster: Daemons) -> 
         done = cluster.command("cache", *arguments, "--node", "a")
         return done.returncode, done.stdout, done.stderr
 
-    assert run("put", "k", "v", "--ttl", "10s") == (0, "", "ok\n")
+    assert run("put", "k", "v", "--ttl", "10m") == (0, "", "ok\n")
     assert run("get", "k") == (0, "v", "")
     code, out, _ = run("get", "k", "--json")
     shown = json.loads(out)
@@ -251,7 +251,7 @@ def test_the_command_line_puts_gets_and_drops(on: Clients, cluster: Daemons) -> 
         "v",
         ["expires_in_ms", "key", "value"],
     )
-    assert 0 < shown["expires_in_ms"] <= 10_000
+    assert 0 < shown["expires_in_ms"] <= 600_000
     assert run("del", "k", "never") == (0, "", "deleted 1 of 2\n")
     assert run("del", "k", "--json") == (3, '{"deleted": 0}\n', "")
     code, out, err = run("get", "k")

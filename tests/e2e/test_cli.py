@@ -196,7 +196,7 @@ def test_a_daemon_that_does_not_answer_is_exit_5(cli: Shell) -> None:
         assert (late.code, late.error["code"]) == (5, "timeout")
         assert late.error["hint"] == "the request may still be carried out"
 
-        command = [sys.executable, "-P", "-m", "peernode", "get", "k", "--node", "b", "--timeout", "15s"]
+        command = [sys.executable, "-P", "-m", "peernode", "get", "k", "--node", "b", "--timeout", "1h"]
         waiting = subprocess.Popen(command, env=environment(cli.home), stderr=subprocess.PIPE)
         wait_until(lambda: is_connected(waiting.pid))
         waiting.send_signal(signal.SIGINT)

@@ -1,4 +1,7 @@
-"""Clusters of real daemons that are cut, killed and left behind: they always end up equal, and nothing is lost."""
+"""Clusters of real daemons that are cut, killed and left behind: they always end up equal, and nothing is lost.
+
+tests/sim/daemon/test_three_daemons.py checks in virtual time how soon they converge.
+"""
 
 from __future__ import annotations
 
@@ -17,25 +20,25 @@ def test_five_nodes_read_what_each_wrote(cluster: Cluster) -> None:
     for name, node in zip(names, nodes, strict=True):
         node.put(f"from {name}", name)
         for other in nodes:
-            wait_until(lambda o=other, n=name: value(o, f"from {n}") == n.encode(), timeout_s=1)
+            wait_until(lambda o=other, n=name: value(o, f"from {n}") == n.encode())
 
-    wait_until(lambda: len(digests(nodes)) == 1, timeout_s=1)
+    wait_until(lambda: len(digests(nodes)) == 1)
     everybody = {(name, "alive") for name in names}
     assert all(set(states(node).items()) == everybody for node in nodes)
 
 
 def test_gossip_goes_round_a_cut(cluster: Cluster) -> None:
-    """With a path cut both ways, a write still arrives over the third node, soon, and nobody is called dead."""
+    """With a path cut both ways, a write still arrives over the third node, and nobody is called dead."""
     cluster.up(3)
     nodes = cluster.clients("n1", "n2", "n3")
     cluster.cut("n1", "n2")
     for number in range(10):
         nodes[0].put("k", str(number))
-        wait_until(lambda n=number: value(nodes[1], "k") == str(n).encode(), timeout_s=1)
+        wait_until(lambda n=number: value(nodes[1], "k") == str(n).encode())
         assert dead(nodes) == []
     wait_until(lambda: "suspect" in states(nodes[0]).values() or "suspect" in states(nodes[1]).values())
     nodes[1].put("k", "back")
-    wait_until(lambda: value(nodes[0], "k") == b"back", timeout_s=1)
+    wait_until(lambda: value(nodes[0], "k") == b"back")
     assert dead(nodes) == []
 
 
@@ -54,7 +57,7 @@ def test_a_healed_partition_is_equal_again(cluster: Cluster) -> None:
 
     cluster.heal()
 
-    wait_until(lambda: len(digests(nodes)) == 1, timeout_s=3)
+    wait_until(lambda: len(digests(nodes)) == 1)
     wait_until(lambda: all(set(states(node).values()) == {"alive"} for node in nodes))
 
 
@@ -72,7 +75,7 @@ def test_no_acknowledged_write_is_missing_after_kills(cluster: Cluster, request:
             cluster.restart([victim])
 
     nodes = cluster.clients(*names)
-    wait_until(lambda: len(digests(nodes)) == 1, timeout_s=20)
+    wait_until(lambda: len(digests(nodes)) == 1)
     for node in nodes:
         held = {item.key: item.value for item in node.scan()}
         assert {key: held.get(key) for key in load.acknowledged} == load.acknowledged
@@ -90,7 +93,7 @@ def test_who_was_away_gets_what_changed_and_little_more(cluster: Cluster) -> Non
         items = [{"key": f"k{first + n}", "value": content} for n in range(500)]
         nodes[0].call("kv.mput", items=items)
     (away,) = cluster.clients("n3")
-    wait_until(lambda: len(digests([*nodes, away])) == 1, timeout_s=30)
+    wait_until(lambda: len(digests([*nodes, away])) == 1)
     cluster.kill(["n3"])
     changed = [f"k{n * 20}" for n in range(1000)]
     for first in range(0, 1000, 100):

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from ..sim.swarm.drills import killed_one_by_one
+from ..waiting import DEADLINE_S
 from .clusters import Cluster
 from .drills import play
 
 
 def test_a_drill_is_played_by_real_processes(cluster: Cluster) -> None:
     """Each of three that is killed is called dead by all who are left."""
-    play(killed_one_by_one, cluster, 3, slack_s=5)
+    play(killed_one_by_one, cluster, 3, slack_s=DEADLINE_S)

@@ -97,8 +97,9 @@ def test_waiting_ends_with_the_timeout(cluster: LocalCluster) -> None:
     """Exit 5 when --timeout is over before so many events came, or when nobody answers; then in JSON, too."""
     with cluster.connect("n1") as publisher:
         publisher.publish("rare", "one")
-    rare = ("subscribe", "rare", "--replay", "--timeout", "500ms", "--json", "--count")
-    found, missed = command(cluster, *rare, "1"), command(cluster, *rare, "2")
+    rare = ("subscribe", "rare", "--replay", "--json")
+    found = command(cluster, *rare, "--count", "1", "--timeout", "1h")
+    missed = command(cluster, *rare, "--count", "2", "--timeout", "500ms")
     asked = command(cluster, "request", "nobody", "--json")
 
     assert (found.returncode, missed.returncode, asked.returncode) == (0, 5, 5)
@@ -123,7 +124,7 @@ def test_all_who_answer_are_asked(cluster: LocalCluster, tmp_path: Path) -> None
     with ExitStack() as stack:
         for name, script in (("n1", "cat; echo"), ("n2", "exit 3"), ("n3", "echo $PEERNODE_EVENT_ORIGIN")):
             stack.enter_context(listening(cluster, tmp_path, name, "reply", "up", "--", "sh", "-c", script))
-        with cluster.connect("n1", timeout_s=60) as client:
+        with cluster.connect("n1", timeout_s=300) as client:
             replies = client.request("up", "hey")
             assert len(client.request("up", "hey", want=1)) < 3
             assert client.request("nobody") == []

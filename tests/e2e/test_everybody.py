@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 
 from ..waiting import wait_until
-from .daemons import Daemons
+from .daemons import Daemons, environment
 from .wrong_clock import Clock
 
 
@@ -46,10 +48,21 @@ def test_one_node_tells_what_only_another_knows(daemons: Daemons) -> None:
 def test_top_tells_who_writes(daemons: Daemons) -> None:
     """One writes, and both store it."""
     a, _ = daemons.start("ab")
+    command = [sys.executable, "-P", "-m", "peernode", "--node", "b", "top", "--every", "300ms", "--json"]
     with ThreadPoolExecutor(1) as pool, a.connect() as node:
-        top = pool.submit(daemons.command, "--node", "b", "top", "--every", "300ms", "--count", "2", "--json")
-        while not top.done():
-            node.put("k", "v", acks=1)
-    _, rows = map(json.loads, top.result().stdout.splitlines())
-    rates = {row["name"]: (row["written_per_s"] > 0, row["stored_per_s"] > 0) for row in rows}
-    assert rates == {"a": (True, True), "b": (False, True)}
+        top = subprocess.Popen(command, stdout=subprocess.PIPE, env=environment(daemons.home))
+        with top:
+            try:
+                seen = pool.submit(wait_until, lambda: shows_the_writes(json.loads(top.stdout.readline())))
+                while not seen.done():
+                    node.put("k", "v", acks=1)
+                seen.result()
+            finally:
+                top.kill()
+
+
+def shows_the_writes(rows: list[dict]) -> bool:
+    """Whether this report of `top` shows the writes of a. On a slow machine an interval may contain none."""
+    rates = {row["name"]: (bool(row.get("written_per_s")), bool(row.get("stored_per_s"))) for row in rows}
+    assert not rates["b"][0], "b writes nothing"
+    return rates == {"a": (True, True), "b": (False, True)}

@@ -1,4 +1,7 @@
-"""Verdicts between real processes: who is dead, who left, who only stands still, and how long it takes to know."""
+"""Failure detection between real processes: which member is dead, has left or is stalled, and for what reason.
+
+The drills in tests/sim/swarm check the detection times in virtual time, and tests/bench/detection.py measures them.
+"""
 
 from __future__ import annotations
 
@@ -11,12 +14,6 @@ import pytest
 
 from ..waiting import wait_until
 from .daemons import Daemon, Daemons
-
-NOTICED_MS = 2000
-"""Some 300 ms are usual; the rest is for a machine that is busy with other tests."""
-
-STALL_NOTICED_MS = 4000
-"""Some 1100 ms are usual."""
 
 
 def cluster(daemons: Daemons, size: int) -> list[Daemon]:
@@ -52,14 +49,12 @@ def test_every_survivor_calls_the_killed_one_dead_and_nobody_else(daemons: Daemo
     """kill -9: closed connections and a refused port, said by a majority."""
     *survivors, victim = cluster(daemons, size)
 
-    killed_ms = time.time_ns() // 1_000_000
     victim.kill()
     for node in survivors:
         wait_until(lambda n=node: row_of(n, victim.name)["state"] == "dead", what=f"{node.name} to notice")
 
     for node in survivors:
         row = row_of(node, victim.name)
-        assert row["since_ms"] - killed_ms < NOTICED_MS
         assert row["why"].startswith("closed: ")
         assert row["why"].endswith(f"(the link closed and {victim.address} refuses connections)")
         assert len(calls_dead(node)) == 1
@@ -91,7 +86,6 @@ def test_a_stopped_process_is_stalled_and_blames_nobody_when_it_goes_on(daemons:
         wait_until(
             lambda n=node: row_of(n, sleeper.name)["state"] == "stalled", what=f"{node.name} to notice"
         )
-        assert row_of(node, sleeper.name)["since_ms"] - stopped_ms < STALL_NOTICED_MS
     wait_until(lambda: time.time_ns() // 1_000_000 > stopped_ms + 5000)
     rows = [row_of(node, sleeper.name) for node in others]
     assert [row["state"] for row in rows] == ["stalled", "stalled"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import time
 from collections import defaultdict
@@ -15,7 +16,7 @@ import pytest
 import peernode
 from peernode.client import Client, NoDaemon, TimedOut
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons
 from .patched import patched
 from .test_forks import in_child
@@ -29,7 +30,7 @@ class Stale(AssertionError):
     """A value came after its connection had told of a later state."""
 
 
-def near(daemon: Daemon, timeout_s: float = 5.0, *, old: bool = False) -> Client:
+def near(daemon: Daemon, timeout_s: float = DEADLINE_S, *, old: bool = False) -> Client:
     return peernode.connect_sync(daemon.folder / "sock", timeout_s=timeout_s, near=NEAR, near_old=old)
 
 
@@ -145,10 +146,18 @@ def test_what_a_dead_node_had_is_gone(daemons: Daemons) -> None:
 def test_a_key_expires_in_time(daemons: Daemons) -> None:
     """What is left to live is told anew at each read."""
     with near(daemons("a").start()) as node:
+        node.put("session", "s", ttl=3600)
+
+        def is_counted_down_in_the_cache() -> bool:
+            before_ms, hits = node.get("session").expires_in_ms, node.near.hits
+            return any(
+                node.get("session").expires_in_ms < before_ms and node.near.hits == hits + reads
+                for reads in range(1, 10_000)
+            )
+
+        wait_until(is_counted_down_in_the_cache)
         node.put("session", "s", ttl=0.3)
-        left = [item.expires_in_ms or 0 for item in iter(lambda: node.get("session"), None)]
-        assert left[-1] < left[0] <= 300
-        assert node.near.hits > 1
+        assert all(0 < item.expires_in_ms <= 300 for item in iter(lambda: node.get("session"), None))
 
 
 def test_a_key_in_its_last_millisecond(daemons: Daemons) -> None:
@@ -174,19 +183,21 @@ def test_a_keyspace_that_means_something_else(daemons: Daemons) -> None:
 def test_a_paused_daemon(daemons: Daemons) -> None:
     """What is kept is served for 2 s; then there is an error, or the old value if that was wished for."""
     one, other = daemons.start("ab")
-    with near(one, 0.3) as node, near(one, old=True) as patient, other.connect() as there:
+    with near(one) as node, near(one, old=True) as patient, other.connect() as there:
         there.put("flag", "on", acks=1)
         assert value(node, "flag") == value(patient, "flag") == b"on"
         one.process.send_signal(signal.SIGSTOP)  # type: ignore[union-attr]
-        paused_s = last_s = time.monotonic()
+        os.waitpid(one.pid, os.WUNTRACED)
+        stale_from_s = time.monotonic() + 2
+        node.timeout_s = 0.3
         try:
             there.put("flag", "off")
             with pytest.raises(TimedOut):
                 while True:
-                    asked_s = time.monotonic()
+                    must_fail = time.monotonic() > stale_from_s
                     assert value(node, "flag") == b"on"
-                    last_s = asked_s
-            assert last_s - paused_s <= 2
+                    assert not must_fail, "a cached value was served after it had become stale"
+            wait_until(lambda: time.monotonic() > stale_from_s)
             assert [value(patient, "flag") for _ in range(1000)] == [b"on"] * 1000
             assert patient.near.old == 1000
             with pytest.raises(TimedOut):
@@ -195,16 +206,18 @@ def test_a_paused_daemon(daemons: Daemons) -> None:
         finally:
             one.process.send_signal(signal.SIGCONT)  # type: ignore[union-attr]
         for client in (node, patient):
+            client.timeout_s = DEADLINE_S
             wait_until(lambda it=client: value(it, "flag") == b"off")
 
 
 def test_a_daemon_that_is_gone(daemons: Daemons) -> None:
     """The same, also if it stood still before. When it is back it is asked anew: nobody has told of changes."""
     one = daemons("a").start()
-    with near(one, 0.3) as node, near(one, old=True) as patient:
+    with near(one) as node, near(one, old=True) as patient:
         node.put("flag", "on")
         assert value(node, "flag") == value(patient, "flag") == b"on"
         one.process.send_signal(signal.SIGSTOP)  # type: ignore[union-attr]
+        node.timeout_s = 0.3
         with pytest.raises(TimedOut):
             while True:
                 assert value(node, "flag") == b"on"
@@ -217,6 +230,7 @@ def test_a_daemon_that_is_gone(daemons: Daemons) -> None:
         with one.connect() as there:
             there.put("flag", "off")
         for client in (node, patient):
+            client.timeout_s = DEADLINE_S
             wait_until(lambda it=client: value(it, "flag") == b"off")
 
 

@@ -28,12 +28,11 @@ import pytest
 
 from peernode.cli.daemon import run
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, environment
 from .redis.servers import need
 
 ROOT = Path(__file__).parents[2]
-DEADLINE_S = 15.0
 NPM_S = 100.0
 READS = re.compile(r"bin/peernode (get|members|health|status|ls)\b")
 PLACEHOLDER = re.compile(r"(<[a-z-]+>|\.\.\.)")

@@ -23,14 +23,14 @@ from peernode.client import Client, PeernodeError
 
 from ..sim.histories.history import in_order
 from ..sim.histories.registers import Linearizable, check_registers
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, cut, daemons_in
 from .ordeal.coordinated import BANK, Registers
 from .ordeal.locks import Locks, check_locks
 from .ordeal.work import Work
 from .primary import STOCK, Writers, lost, shared_fences
 
-PATIENCE_S = 30.0
+PATIENCE_S = DEADLINE_S
 
 
 class Played(NamedTuple):

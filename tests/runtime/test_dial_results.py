@@ -16,13 +16,17 @@ from peernode.protocol.errors import Fault, RemoteFault
 
 from ..waiting import DEADLINE_S
 
-PATIENCE_S = 0.3
+SHORT_S = 0.3
+"""The timeout of a dial that is expected to time out."""
+
+LONG_S = 3600.0
+"""The timeout of any other dial. A dial that waited for it would fail the test."""
 
 
-async def result_of(address: str) -> DialOutcome:
+async def result_of(address: str, timeout_s: float = LONG_S) -> DialOutcome:
     """What comes of a dial that must fail."""
     with pytest.raises(DialError) as failed:
-        await connect(address, PATIENCE_S)
+        await connect(address, timeout_s)
     return failed.value.outcome
 
 
@@ -69,7 +73,7 @@ async def test_a_closed_port_is_refused() -> None:
 async def test_a_connection_that_is_not_made_in_time_is_unreachable() -> None:
     """No answer to a SYN, within the patience of this dial."""
     with full_listener() as port, trio.fail_after(DEADLINE_S):
-        assert await result_of(f"127.0.0.1:{port}") is DialOutcome.UNREACHABLE
+        assert await result_of(f"127.0.0.1:{port}", SHORT_S) is DialOutcome.UNREACHABLE
 
 
 @pytest.mark.trio
@@ -78,7 +82,7 @@ async def test_a_name_is_refused_only_when_all_its_addresses_refuse() -> None:
     port = closed_port()
     with full_listener() as full:
         trio.socket.set_custom_hostname_resolver(Names(("127.0.0.1", port), ("127.0.0.1", full)))
-        assert await result_of("name.invalid:1") is DialOutcome.UNREACHABLE
+        assert await result_of("name.invalid:1", SHORT_S) is DialOutcome.UNREACHABLE
 
     trio.socket.set_custom_hostname_resolver(Names(("127.0.0.1", port), ("255.255.255.255", port)))
     assert await result_of("name.invalid:1") is DialOutcome.REFUSED
@@ -94,7 +98,7 @@ async def test_one_address_that_swallows_packets_does_not_hold_up_the_others() -
         listener.bind(("127.0.0.1", 0))
         listener.listen()
         trio.socket.set_custom_hostname_resolver(Names(("127.0.0.1", lost), listener.getsockname()))
-        with await connect("name.invalid:1", PATIENCE_S) as sock:
+        with await connect("name.invalid:1", LONG_S) as sock:
             assert sock.getpeername() == listener.getsockname()
 
 
@@ -107,7 +111,7 @@ async def test_of_the_addresses_of_a_name_that_of_this_machine_comes_last() -> N
         own.listen()
         other.listen()
         trio.socket.set_custom_hostname_resolver(Names(own.getsockname(), other.getsockname()))
-        with await connect("name.invalid:1", PATIENCE_S) as sock:
+        with await connect("name.invalid:1", LONG_S) as sock:
             assert sock.getpeername() == other.getsockname()
 
 

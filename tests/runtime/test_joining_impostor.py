@@ -78,7 +78,9 @@ async def test_all_who_share_a_name_are_asked(monkeypatch: pytest.MonkeyPatch) -
 
 
 @pytest.mark.trio
-async def test_a_name_that_nobody_looks_up_holds_up_no_other_seed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_name_that_nobody_looks_up_holds_up_no_other_seed(
+    monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.abc.Clock
+) -> None:
     """A name server that is away answers nothing, for a long time."""
     joined = Joined(BOB_GRANT, ())
 

@@ -7,7 +7,7 @@ const require = createRequire(`${packages}/`);
 const browser = await require('playwright-core').chromium.launch({ executablePath, args: ['--no-proxy-server'] });
 const page = await browser.newPage({ viewport: { width: 1200, height: 800 } });
 const errors = [];
-page.setDefaultTimeout(20_000);
+page.setDefaultTimeout(60_000); // DEADLINE_S of tests/waiting.py
 page.on('pageerror', (error) => errors.push(error.message));
 page.on('dialog', (dialog) => errors.push(dialog.message()) && dialog.dismiss());
 

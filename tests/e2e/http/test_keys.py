@@ -12,7 +12,9 @@ import pytest
 
 from peernode.limits import HTTP_STREAMS_MAX
 
-from ...waiting import wait_until
+from ...waiting import DEADLINE_S, wait_until
+from ..daemons import Daemons
+from ..patched import patched
 from .web import Web
 
 
@@ -61,7 +63,7 @@ def test_no_update_is_lost_with_if_match(web: Web) -> None:
         )
 
     with ThreadPoolExecutor(4) as threads:
-        list(threads.map(lambda _: wait_until(add_one, 30), range(40)))
+        list(threads.map(lambda _: wait_until(add_one), range(40)))
     assert web.get("/v1/kv/sum").body == b"40"
 
 
@@ -96,7 +98,7 @@ def test_pages_have_each_key_once(web: Web) -> None:
 
 def test_one_connection_takes_many_requests(web: Web) -> None:
     """Also after an answer without a body, and after a refusal."""
-    with closing(HTTPConnection("127.0.0.1", web.port, timeout=20)) as connection:
+    with closing(HTTPConnection("127.0.0.1", web.port, timeout=DEADLINE_S)) as connection:
         connection.connect()
         sock, answers = connection.sock, []
         for verb, body in (("GET", None), ("PUT", iter([b"in ", b"chunks"])), ("HEAD", None), ("GET", None)):
@@ -163,13 +165,15 @@ def test_readers_that_do_not_read_cost_no_memory(web: Web) -> None:
 
         assert resident_mb(web) < before_mb + 20
         for stream in slow:
-            wait_until(lambda it=stream: it.next()[1]["value"] == "last", 60)
+            wait_until(lambda it=stream: it.next()[1]["value"] == "last")
 
 
-def test_streams_leave_room_for_probes(web: Web) -> None:
-    """And the place of a reader that has hung up is free at once."""
+def test_streams_leave_room_for_probes(daemons: Daemons) -> None:
+    """The slot of a reader that has disconnected is freed without waiting for the next heartbeat."""
+    no_heartbeat = patched("from peernode.faces.http import streams; streams.HTTP_BEAT_S = 3600")
+    web = Web(daemons("a")).start(prefix=no_heartbeat)
     with ExitStack() as streams:
         for _ in range(HTTP_STREAMS_MAX):
             streams.enter_context(web.stream("/v1/events?pattern=nothing"))
         assert (web.get("/v1/events").status, web.get("/livez").status) == (429, 200)
-    wait_until(lambda: web.ask("HEAD", "/v1/events").status == 200, 5)
+    wait_until(lambda: web.ask("HEAD", "/v1/events").status == 200)

@@ -35,7 +35,7 @@ async def life_of_a_cluster(simulation: Simulation) -> None:
     await all_alive(simulation, a, b, c)
     for host in (a, b, c):
         await host.put(b"from " + host.name.encode(), b"v")
-    await equal(simulation, 3, a, b, c)
+    assert await equal(simulation, 3, a, b, c) < 1
     await simulation.until(lambda: a.has_reached(c) and b.has_reached(c), "c to be reached at its address")
 
     await c.kill()
@@ -48,6 +48,7 @@ async def life_of_a_cluster(simulation: Simulation) -> None:
     simulation.network.cut(a.ip, b.ip)
     await simulation.until(lambda: a.state_of(b) == b.state_of(a) == "suspect", "a and b to miss each other")
     await a.put(b"during the cut", b"v")
+    assert await equal(simulation, 5, a, b, c) < 1, "gossip goes through c"
     assert c.state_of(a) == c.state_of(b) == "alive"
     simulation.network.heal()
     await all_alive(simulation, a, b, c)
@@ -82,8 +83,7 @@ async def life_of_a_split(simulation: Simulation) -> None:
     await b.put(b"written by two", b"v")
     simulation.network.heal()
     took_s = await all_alive(simulation, a, b, c)
-    assert took_s < 3
-    await equal(simulation, 2, a, b, c)
+    assert took_s + await equal(simulation, 2, a, b, c) < 3
 
 
 async def a_burst(simulation: Simulation) -> None:
@@ -106,12 +106,12 @@ async def all_alive(simulation: Simulation, *hosts: Host) -> float:
     return await simulation.until(hold, "all to see all alive")
 
 
-async def equal(simulation: Simulation, keys: int, *hosts: Host) -> None:
+async def equal(simulation: Simulation, keys: int, *hosts: Host) -> float:
     def hold() -> bool:
         tallies = {(host.digest, host.runtime.core.parts.replica.tally.durable.keys) for host in hosts}
         return len(tallies) == 1 and tallies.pop()[1] == keys
 
-    await simulation.until(hold, f"{keys} equal keys everywhere")
+    return await simulation.until(hold, f"{keys} equal keys everywhere")
 
 
 @pytest.mark.parametrize("seed", range(3))

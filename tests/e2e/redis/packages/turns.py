@@ -24,7 +24,7 @@ def url(port: int) -> str:
 def soon(condition: object) -> None:
     """Wait until what was written by one node is read by the other."""
     assert callable(condition)
-    wait_until(condition, timeout_s=20)
+    wait_until(condition)
 
 
 def await_kill() -> None:
