@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from base64 import b64encode
 from collections.abc import Iterator
 from datetime import datetime
@@ -255,9 +256,10 @@ def test_ls_stops_when_nobody_reads(cli: Shell) -> None:
 def test_a_key_with_a_ttl_expires(cli: Shell) -> None:
     """It is there, and then it is gone: for get, for ls and in the count."""
     keys = cli("status", "--node", "a", "--json").json["keys"]
-    cli("set", "ttl", "v", "--ttl", "2s", "--node", "a")
+    cli("set", "ttl", "v", "--ttl", "1h", "--node", "a")
     assert cli("get", "ttl", "--node", "a").out == b"v"
 
+    cli("set", "ttl", "v", "--ttl", "100ms", "--node", "a")
     wait_until(lambda: cli("get", "ttl", "--node", "a").code == 3)
     assert cli("ls", "ttl", "--node", "a").out == b""
     wait_until(lambda: cli("status", "--node", "a", "--json").json["keys"] == keys)
@@ -276,13 +278,15 @@ def test_a_key_with_a_ttl_expires(cli: Shell) -> None:
 )
 def test_durations(cli: Shell, text: str, ms: int) -> None:
     """`250ms 5s 10m 24h`, and fractions of them; a bare number is seconds."""
+    began_s = time.monotonic()
     written = cli("set", "duration", "v", "--ttl", text, "--node", "a")
     assert written.code == 0
     with cli.a.connect() as client:
         item = client.get("duration")
     left_ms = item.expires_in_ms if item is not None else 0
+    spent_ms = 1000 * (time.monotonic() - began_s)
 
-    assert ms - 10_000 <= left_ms <= ms
+    assert ms - spent_ms <= left_ms <= ms
 
 
 @pytest.mark.parametrize("text", ["5x", "s", "-1s", "0s", "1000000h", "9" * 400 + "s"])

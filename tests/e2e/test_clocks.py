@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import re
 import shutil
 import signal
@@ -67,8 +68,10 @@ def agree(nodes: list[Daemon], key: str) -> bool:
 def expire_together(nodes: list[Daemon]) -> None:
     """A TTL that one node sets ends on all of them within AGREE_MS of each other."""
     clients = [node.connect() for node in nodes]
-    clients[0].put("short", "v", ttl=1.0)
-    seen_ms: dict[Client, float] = {}
+    clients[0].put(
+        "short", "v", ttl=1.0, acks=len(nodes) - 1
+    )  # so a missing key has expired, and is not late
+    seen_ms = dict.fromkeys(clients, -math.inf)
     missed_ms: dict[Client, float] = {}
 
     def look() -> bool:
@@ -76,7 +79,7 @@ def expire_together(nodes: list[Daemon]) -> None:
             asked_ms = now_ms()
             if client.get("short") is not None:
                 seen_ms[client] = asked_ms
-            elif client in seen_ms:
+            else:
                 missed_ms[client] = now_ms()
         return len(missed_ms) == len(clients)
 

@@ -22,6 +22,7 @@ from .daemons import Daemon, Daemons
 from .full_disk import fill, small_disk
 from .patched import patched
 from .system_calls import Call, read_calls, traced
+from .wrong_clock import Clock
 
 CALLS = "pwrite64,write,fdatasync,fsync,sendto,sendmsg,recvfrom"
 SYNCHRONOUS_OFF = """
@@ -300,11 +301,11 @@ def test_a_damaged_row_that_expires_does_no_harm(daemons: Daemons) -> None:
     """The daemon looks for expired rows by itself: one that is damaged must not end it."""
     a = daemons("a").start()
     with a.connect() as client:
-        client.put("bad", "to be damaged", ttl=1.0)
-        client.put("good", "expires with it", ttl=1.0)
+        client.put("bad", "to be damaged", ttl=3600)
+        client.put("good", "expires with it", ttl=3600)
     a.kill()
     flip(a.folder / "store.sqlite", b"to be damaged")
-    a.start()
+    a.start(prefix=Clock(daemons.home, "a", 7200).prefix)  # both rows have expired meanwhile
 
     with a.connect() as client:
         wait_until(lambda: client.status()["keys"] <= 1)  # the damaged one counts until all is counted anew

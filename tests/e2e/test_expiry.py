@@ -16,8 +16,10 @@ def test_what_has_expired_leaves_the_disks(tmp_path: Path) -> None:
         a = daemons("a").start()
         b = daemons("b").start("--seed", a.address)
         with a.connect() as one, b.connect() as other:
-            one.put_many({f"k{number}": VALUE for number in range(KEYS)}, ttl=3, acks=1)
+            items = {f"k{number}": VALUE for number in range(KEYS)}
+            one.put_many(items, ttl=3600, acks=1)
             assert min(node.status()["used_bytes"] for node in (one, other)) > KEYS * len(VALUE)
+            one.put_many(items, ttl=1, acks=1)
             one.put("stays", VALUE, acks=1)
             for node in (one, other):
                 wait_until(lambda: node.status()["used_bytes"] < KEYS * len(VALUE) / 2)  # noqa: B023

@@ -69,17 +69,16 @@ def test_each_change_is_told_in_order(daemons: Daemons) -> None:
         with node.watch("config/") as changes:
             assert told(changes, 2) == [("put", b"config/a", b"1"), ("put", b"config/b", b"2")]
             wait_until(lambda: changes.hear(0.01) is None and changes.is_complete)
-            other.put("config/a", "4", ttl=0.3, acks=1)
+            other.put("config/a", "4", acks=1)
             other.put("other", "5", acks=1)
             wait_until(lambda: node.sync_status()["in_sync"])
             node.delete("config/b")
-            heard = told(changes, 3)
-            assert sorted(heard) == [
-                ("delete", b"config/b", None),
-                ("expire", b"config/a", None),
-                ("put", b"config/a", b"4"),
-            ]
-            assert heard.index(("put", b"config/a", b"4")) < heard.index(("expire", b"config/a", None))
+            assert sorted(told(changes, 2)) == [("delete", b"config/b", None), ("put", b"config/a", b"4")]
+            other.put("config/a", "5", ttl=0.3, acks=1)
+            heard = told(changes, 1)
+            if heard == [("put", b"config/a", b"5")]:  # a watcher that reads late sees only the last state
+                heard = told(changes, 1)
+            assert heard == [("expire", b"config/a", None)]
 
 
 def test_a_token_goes_on_anywhere(daemons: Daemons) -> None:
@@ -87,14 +86,18 @@ def test_a_token_goes_on_anywhere(daemons: Daemons) -> None:
     a, b, _ = daemons.all
     with a.connect() as node, b.connect() as other:
         node.put_many({"gone": "1", "short": "2"}, ttl=None)
-        node.put("short", "2", ttl=0.5)
-        with node.watch(changes_only=True) as changes:
-            node.put("x", "3")
-            (change,) = (changes.hear(DEADLINE_S),)
-            assert change is not None
-            assert (change.key, changes.is_complete) == (b"x", True)
+        for ttl_s in (0.5, 2, 8, 32):  # the key has to outlive this block, however long the machine takes
+            node.put("short", "2", ttl=ttl_s, acks=2)
+            with node.watch(changes_only=True) as changes:
+                node.put("x", "3")
+                change = changes.hear(DEADLINE_S)
+                is_complete = changes.is_complete
+            if node.get("short") is not None:
+                break
+        assert change is not None
+        assert (change.key, is_complete) == (b"x", True)
         node.delete("gone")
-        wait_until(lambda: node.get_many(["short"]) and next(iter(node.get_many(["short"]))) is None)
+        wait_until(lambda: other.get("short") is None)
         with other.watch(resume=change.token) as changes:
             assert sorted(told(changes, 2)) == [("delete", b"gone", None), ("expire", b"short", None)]
         with pytest.raises(PeernodeError, match="other keys"):

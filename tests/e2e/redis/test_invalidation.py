@@ -145,14 +145,20 @@ def test_clients_hear_of_what_other_nodes_change(daemons: Daemons) -> None:
         cache("CLIENT", "TRACKING", "ON")
         listener("CONFIG", "SET", "notify-keyspace-events", "Egx$")
         listener("PSUBSCRIBE", "__keyevent@0__:*")
-        heard = []
-        for request in (("SET", "k", "1"), ("DEL", "k"), ("SET", "k", "2", "PX", "300")):
+        for request in (("SET", "k", "1"), ("DEL", "k"), ("SET", "k", "2", "EX", "3600")):
             cache("GET", "k")
             writer(*request)
             assert cache.answer() == b">2\r\n$10\r\ninvalidate\r\n*1\r\n$1\r\nk\r\n"
-        for _ in range(5):
-            heard.append(listener.answer().split(b"\r\n")[6].decode().partition(":")[2])
-        assert heard == ["set", "del", "set", "expire", "expired"]
+
+        def next_event() -> str:
+            return listener.answer().split(b"\r\n")[6].decode().partition(":")[2]
+
+        assert [next_event() for _ in range(4)] == ["set", "del", "set", "expire"]
+        writer("PEXPIRE", "k", "100")
+        assert list(iter(next_event, "expired")) in (
+            ["expire"],
+            [],
+        )  # the new TTL may be over when it arrives
 
 
 BITS: list[Step] = [
