@@ -24,7 +24,7 @@ from peernode.client import Client, Conflict, NoDaemon, PeernodeError, UnknownOu
 from peernode.client.methods import commit
 from peernode.client.wire import Wire
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, daemons_in
 
 NAMES = ("a", "b", "c")
@@ -105,7 +105,8 @@ class Transfers:
         self.wrong: list[str] = []
         self.kills = 0
 
-    def run(self, seconds: float, clients: int) -> None:
+    def run(self, seconds: float, clients: int, moves_min: int = 0) -> None:
+        """Kill voters for `seconds`, and beyond that until `moves_min` transfers and a snapshot have succeeded."""
         with self._daemons.all[0].connect() as client, client.transaction(KEYSPACE) as opening:
             for account in ACCOUNTS:
                 opening.put(account, str(BALANCE))
@@ -121,7 +122,12 @@ class Transfers:
         until_s = time.monotonic() + seconds
         told_s = time.monotonic()
         try:
-            while time.monotonic() < until_s:
+            while (
+                time.monotonic() < until_s
+                or self.results["moved"] < moves_min
+                or not self.results["snapshots"]
+            ):
+                assert time.monotonic() < until_s + DEADLINE_S, f"too little progress: {dict(self.results)}"
                 self._kill_one()
                 if time.monotonic() - told_s > TELL_EVERY_S:
                     told_s = time.monotonic()

@@ -29,7 +29,7 @@ def test_a_coordinator_that_dies_between_the_phases_holds_nobody_up(cluster: Dae
 def test_money_is_neither_made_nor_lost(cluster: Daemons) -> None:
     """Clients move it while voters are killed: the same total in every snapshot, and at the end on every node."""
     transfers = Transfers(cluster, seed=7)
-    transfers.run(4.0, clients=4)
+    transfers.run(4.0, clients=4, moves_min=21)
     transfers.check_end()
 
     assert transfers.wrong == []

@@ -177,12 +177,12 @@ def test_a_table_that_is_made_anew_deletes_nothing(sides):
 def test_each_mutant_is_caught(bridges, sides, mutant):
     """By the schedule of the next test."""
     with pytest.raises(AssertionError, match=CAUGHT[mutant]):
-        close_calls(bridges, sides, (mutant,), 3)
+        close_calls(bridges, sides, (mutant,))
 
 
 def test_close_calls_lose_nothing(bridges, sides):
     """A row changes while it goes out, and while another version comes in; then its table is rebuilt."""
-    close_calls(bridges, sides, (), PATIENCE_S)
+    close_calls(bridges, sides, ())
 
 
 CAUGHT = {
@@ -193,7 +193,11 @@ CAUGHT = {
 }
 
 
-def close_calls(bridges, sides, mutants, patience_s):
+def close_calls(bridges, sides, mutants):
+    def patience_s(step):
+        """Only the wait that a mutant breaks is expected to expire, so only that one is short."""
+        return 3 if step in map(CAUGHT.get, mutants) else PATIENCE_S
+
     one, two = sides(changes=("interferes", *mutants))
     (node,) = bridges.cluster.clients("n2")
     one("INSERT INTO item VALUES ('a', 'plain', 0)")
@@ -202,12 +206,14 @@ def close_calls(bridges, sides, mutants, patience_s):
     wait_until(lambda: one("SELECT * FROM item WHERE id = 'z'"), PATIENCE_S)
     assert b"n2" not in node.get('["item","a"]', keyspace=bridges.keyspace).value[10:], "an echo"
     one("UPDATE item SET mark = 'goes' WHERE id = 'a'")
-    shows(two, "SELECT mark FROM item WHERE id = 'a'", [("second",)], patience_s)
+    shows(two, "SELECT mark FROM item WHERE id = 'a'", [("second",)], patience_s("second"))
     one("UPDATE item SET mark = 'comes' WHERE id = 'a'")
     found = "SELECT mark FROM item UNION ALL SELECT lost FROM _pn_conflicts"
-    wait_until(lambda: "meanwhile" in str(one(found)), patience_s, "a write that was lost unlisted")
+    wait_until(
+        lambda: "meanwhile" in str(one(found)), patience_s("unlisted"), "a write that was lost unlisted"
+    )
     one.script(f"{REBUILT}; UPDATE item SET mark = 'rebuilt'")
-    shows(two, "SELECT DISTINCT mark FROM item", [("rebuilt",)], patience_s)
+    shows(two, "SELECT DISTINCT mark FROM item", [("rebuilt",)], patience_s("rebuilt"))
 
 
 REFUSED = {

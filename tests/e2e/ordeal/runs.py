@@ -6,6 +6,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 from random import Random
 from typing import NamedTuple
@@ -41,8 +42,11 @@ CLIENTS: tuple[type[Worker], ...] = (
     Locks,
 )
 
-FLOOR_PER_S = {Registers.kind: 1.0, Lists.kind: 0.3, Plain.kind: 1.0}
-"""Operations of each kind that were done, at least: a run in which nothing works proves nothing."""
+FLOOR_PER_ROUND = {Registers.kind: 15, Lists.kind: 5, Plain.kind: 15}
+"""The least number of successful operations of each kind: a run in which nothing works proves nothing.
+
+On a slow machine the clients go on working after the faults until they have reached it.
+"""
 
 LOCKS_ROUND = 2
 """Locks are first taken in a split, or at the latest in this round."""
@@ -126,6 +130,8 @@ class Run:
             self.faults.update(fault.kind for fault in faults)
             self.breaker.check_alive()
             self.breaker.mend()
+            with suppress(AssertionError):  # `_judged` reports what is missing
+                wait_until(lambda: not self._kinds_below_floor())
             self.work.pause()
             self.seconds += time.monotonic() - began_s
             self.work.wrong += await_well(self.cluster, self.names, self.breaker.tend) or self._read_all()
@@ -189,9 +195,12 @@ class Run:
             yield str(verdict)
         yield from (str(anomaly) for anomaly in check_appends(self._history(Lists))[:SHOWN])
         yield from check_locks(self._held())
-        for kind, per_s in FLOOR_PER_S.items():
-            if self.work.done[kind] < per_s * self.seconds:
-                yield f"only {self.work.done[kind]} {kind} in {self.seconds:.0f} s: {dict(self.work.answers)}"
+        for kind in self._kinds_below_floor():
+            yield f"only {self.work.done[kind]} {kind} in {self.seconds:.0f} s: {dict(self.work.answers)}"
+
+    def _kinds_below_floor(self) -> list[str]:
+        rounds = self.work.round + 1
+        return [kind for kind, floor in FLOOR_PER_ROUND.items() if self.work.done[kind] < floor * rounds]
 
     def _written(self) -> list[Written]:
         return [one for worker in self.workers if isinstance(worker, Plain) for one in worker.written]
