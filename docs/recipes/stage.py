@@ -17,7 +17,8 @@ from typing import TypeVar
 T = TypeVar("T")
 
 PEERNODE = str(Path(__file__).resolve().parents[2] / "bin" / "peernode")
-PATIENCE_S = 20.0
+PATIENCE_S = 60.0
+"""The deadline of every wait. It only guards against a hang, so a loaded machine must not reach it."""
 ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 

@@ -31,7 +31,8 @@ from ..sandbox.state import Roster
 from .cluster import one_interrupt
 from .common import JSON, OUTPUT, Inheriting
 
-STEP_S = 10.0
+STEP_S = 60.0
+"""The deadline of a step. It only guards against a hang, so a loaded machine must not reach it."""
 POLL_S = 0.01
 
 T = TypeVar("T")

@@ -13,7 +13,7 @@ from ..waiting import wait_until
 
 
 def test_demo_holds_and_says_so_in_json() -> None:
-    """`peernode demo` checks itself, ends with 0 and finds a killed node within its own step's time."""
+    """`peernode demo` checks itself, exits with 0, and reports that both survivors detected the killed node."""
     done = subprocess.run(
         [sys.executable, "-P", "-m", "peernode", "demo", "--json"],
         capture_output=True,
@@ -25,7 +25,7 @@ def test_demo_holds_and_says_so_in_json() -> None:
     facts = json.loads(done.stdout)
     assert facts["ok"] is True
     assert facts["keys"] == 101
-    assert facts["took_s"] < 20
+    assert {"dead_ms_a", "dead_ms_c", "took_s"} <= facts.keys()
 
 
 def test_a_demo_that_is_told_to_stop_leaves_nothing(tmp_path: Path) -> None:

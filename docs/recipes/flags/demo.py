@@ -5,7 +5,7 @@ import time
 from urllib.request import urlopen
 
 import peernode
-from stage import command, nodes, program, until
+from stage import PATIENCE_S, command, nodes, program, until
 
 WORKERS = 3
 
@@ -15,7 +15,7 @@ def all_show(colour: str, *ports: str) -> bool:
     for port in ports:
         seen = set[str]()
         while len(seen) < WORKERS:
-            with urlopen(f"http://127.0.0.1:{port}", timeout=5) as answer:
+            with urlopen(f"http://127.0.0.1:{port}", timeout=PATIENCE_S) as answer:
                 shown, worker = answer.read().decode().split(" page of worker ")
             if shown != colour:
                 return False

@@ -9,7 +9,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import peernode
-from stage import PEERNODE, check, command, nodes, program, until
+from stage import PATIENCE_S, PEERNODE, check, command, nodes, program, until
 
 if not (shutil.which("haproxy") and shutil.which("openssl")):
     sys.exit("this needs haproxy and openssl: apt-get install haproxy openssl")
@@ -66,7 +66,7 @@ with nodes(2) as home, ExitStack() as machines:
             node.watch(keyspace="files", changes_only=True) as sent,
         ):
             (machine / "shared/shop.cfg").write_text(SITE.format(f"closed on {machine.name}"))
-            check(sent.hear(10) is not None, "its node takes the edit")
+            check(sent.hear(PATIENCE_S) is not None, "its node takes the edit")
     command("cluster", "heal")
     said = until(lambda: (it := served(one)).startswith("closed") and it, "n1 is reloaded")
     check(said in (two / "shared/shop.cfg").read_text(), "both have that")

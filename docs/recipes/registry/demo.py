@@ -13,7 +13,7 @@ from pathlib import Path
 from threading import Thread
 from urllib.request import urlopen
 
-from stage import PEERNODE, Program, check, command, nodes, program, until
+from stage import PATIENCE_S, PEERNODE, Program, check, command, nodes, program, until
 
 RATE = 200
 ALL = {"n1", "n2", "n3"}
@@ -23,7 +23,7 @@ answers: list[tuple[float, str]] = []
 
 def ask() -> str:
     try:
-        with urlopen(f"http://127.0.0.1:{port}", timeout=5) as answer:
+        with urlopen(f"http://127.0.0.1:{port}", timeout=PATIENCE_S) as answer:
             return str(answer.read().decode())
     except (OSError, HTTPException):
         return ""

@@ -16,7 +16,7 @@ from pathlib import Path
 from urllib.parse import urlencode
 from urllib.request import HTTPCookieProcessor, ProxyHandler, build_opener
 
-from stage import PEERNODE, check, command, nodes, program, until
+from stage import PATIENCE_S, PEERNODE, check, command, nodes, program, until
 
 if find_spec("django") is None:
     sys.exit("this needs Django: .venv/bin/pip install django")
@@ -41,9 +41,10 @@ def send(path: str, **form: str) -> str:
     for name, port in ports.items():
         url = f"http://127.0.0.1:{port}/admin/{path}"
         with suppress(OSError, HTTPException):
-            browser.open(url, timeout=10).close()
+            browser.open(url, timeout=PATIENCE_S).close()
             token = next(it.value for it in cookies if it.name == "csrftoken")
-            with browser.open(url, urlencode({**form, "csrfmiddlewaretoken": token}).encode(), 10) as page:
+            body = urlencode({**form, "csrfmiddlewaretoken": token}).encode()
+            with browser.open(url, body, PATIENCE_S) as page:
                 return name if "login" not in page.url and page.url != url else ""
     return ""
 
