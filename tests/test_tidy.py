@@ -21,6 +21,8 @@ from peernode.catalogue import CATALOGUE
 from peernode.cli.root import MODULES, root
 from peernode.client import errors
 
+from .speed_assertions import speed_assertions
+
 ROOT = Path(__file__).parents[1]
 LINES_MAX = 500
 LONGER: dict[str, str] = {}
@@ -205,6 +207,30 @@ def test_tests_do_not_sleep() -> None:
         return isinstance(node, ast.Call) and ast.unparse(node.func) == "time.sleep"
 
     nothing(nodes_that(is_bad, [path for path in python_files("tests") if path.name != "waiting.py"]))
+
+
+def test_no_test_asserts_a_speed() -> None:
+    """No test or recipe puts an upper bound on real time. Simulators, whose time is virtual, may do so."""
+    virtual = set(python_files("tests/sim", "tests/pure"))
+    paths = [path for path in python_files("tests", "docs/recipes") if path not in virtual]
+    nothing(at(path, it.lineno, ast.unparse(it)) for path in paths for it in speed_assertions(tree_of(path)))
+
+
+@pytest.mark.parametrize(
+    ("code", "is_rejected"),
+    [
+        ("assert time.monotonic() - began < 4", True),
+        ("assert LIMIT_S >= time.perf_counter() - began", True),
+        ("spent = 1000 * (time.monotonic() - began); check(0 < spent < 3000, 'soon')", True),
+        ("killed = time.time_ns() // 1000; assert row['since'] - killed < 2 * LIMIT", True),
+        ("assert facts['took_s'] < 20", True),
+        ("assert time.monotonic() - began >= TIMEOUT_S", False),
+        ("spent = time.monotonic() - began; assert TTL - spent <= left <= TTL", False),
+    ],
+)
+def test_an_assertion_of_speed_is_found(code: str, is_rejected: bool) -> None:
+    """The rule above rejects upper bounds, and accepts bounds that a slow machine cannot break."""
+    assert any(speed_assertions(ast.parse(code))) == is_rejected
 
 
 LIMITS = (ROOT / "protocol" / "limits.py", ROOT / "peernode" / "limits.py")
