@@ -23,7 +23,7 @@ from statistics import median, quantiles
 
 from peernode.protocol.limits import MARKER_AGE_S, MARKERS_KEPT
 
-from ..release import LATEST
+from ..release import SCHEMA_4
 from ..waiting import wait_until
 from .daemons import Daemon, Daemons, daemons_in
 from .older import code_of
@@ -190,7 +190,7 @@ def open_old(daemons: Daemons, markers: int, kept: int, age_s: float) -> dict[st
     at a daemon of that release, which drops nothing."""
     daemon, released = daemons("old"), daemons("released", "idle")
     for it in (daemon, released):
-        it.start(prefix=("env", f"PYTHONPATH={code_of(LATEST, daemons.home)}"))
+        it.start(prefix=("env", f"PYTHONPATH={code_of(SCHEMA_4, daemons.home)}"))
         with it.connect(60) as node:
             node.put_many((b"live:%d" % number, SESSION) for number in range(1000))
     with daemon.connect(60) as node:

@@ -1,4 +1,9 @@
-"""What was released keeps working: commands, answers, the library, folders, and clusters of old and new nodes."""
+"""The release guard: tests that programs, data and clusters that rely on a released version keep working."""
 
-COMMITS = FIRST, LATEST = "2d99dc6", "a5f9300"
-"""What these commits offer is released."""
+COMMITS = SCHEMA_3, SCHEMA_4, SCHEMA_5 = "2d99dc6", "a5f9300", "66f572b"
+"""The released commits, oldest first. Each is named after the database schema that it writes."""
+
+NEWEST = COMMITS[-1]
+
+VERSIONS = {SCHEMA_3: "0.1.0", SCHEMA_4: "0.1.0", SCHEMA_5: "0.2.0"}
+"""The version that each released commit reports."""

@@ -6,10 +6,12 @@ stands in PYTHONPATH.
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 from typing import Any
 
 from ..waiting import wait_until
+from .answers_0_2 import SINCE_0_2
 from .questions import Questions
 
 
@@ -17,13 +19,13 @@ def answers(home: Path) -> dict[str, Any]:
     """Ask everything, on daemons in this empty folder."""
     to = Questions(home)
     try:
-        to.say("cluster up", "-n", "2")
+        to.http_address = to.say("cluster up", "-n", "2", "--http")["nodes"][0]["http"]
         with to.connected():
-            for questions in (keys, cache, keyspaces, events, operating, faults, members):
+            for questions in (keys, cache, keyspaces, events, operating, faults, *SINCE_0_2, members):
                 questions(to)
     finally:
         to.say("cluster down", "--purge")
-    return {"commands": to.commands, "socket": to.socket}
+    return {"commands": to.commands, "socket": to.socket, "http": to.http}
 
 
 # What is asked
@@ -137,8 +139,11 @@ def operating(to: Questions) -> None:
         to.ask(method)
     to.say("ticket revoke", to.say("ticket create")["id"])
     to.ask("ticket.revoke", id=to.ask("ticket.create")["id"])
-    to.say("join", "127.0.0.1:1")
-    to.ask("cluster.join", seeds=["127.0.0.1:1"])
+    with socket.socket() as unanswered:
+        unanswered.bind(("127.0.0.1", 0))
+        seed = f"127.0.0.1:{unanswered.getsockname()[1]}"
+        to.say("join", seed)
+        to.ask("cluster.join", seeds=[seed])
     to.say("init", "--name", "new")
 
 
@@ -162,6 +167,7 @@ def members(to: Questions) -> None:
         watch.first_line()
     to.hear("members.changed")
     to.say("health")
+    to.say("doctor")
     to.ask("node.health")
     to.ask("cluster.forget", name="n2")
     to.say("cluster restart", "n2")

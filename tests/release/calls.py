@@ -12,16 +12,15 @@ import json
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from inspect import Parameter, Signature
-from pathlib import Path
 from typing import Any, get_args, is_typeddict
 
 import msgspec
 
 import peernode
-from peernode.client.errors import from_answer
-from peernode.faces.methods import METHODS
+
+from .sources import PACKAGE, modules_containing
 
 MADE_BY_THE_LIBRARY = (
     "Events",
@@ -84,11 +83,23 @@ def by_name(option: str) -> tuple[bool, str]:
 def methods() -> dict[str, str]:
     """Each method of the socket, and each kind of map in a list that it takes."""
     calls = {}
-    for name, method in METHODS.items():
+    for name, method in method_table().items():
         calls[name] = call_of_struct(method.params)
         for field in msgspec.structs.fields(method.params):
             calls |= {f"{name}: each of {field.name}": call_of_struct(it) for it in structs_in(field.type)}
     return calls
+
+
+def method_table() -> Mapping[str, Any]:
+    """Find the table that the daemon dispatches on. It is in the module that raises `unknown_method`."""
+    tables = [
+        table
+        for module in modules_containing('"unknown_method"')
+        for table in vars(module).values()
+        if isinstance(table, Mapping) and hasattr(table.get("kv.put"), "params")
+    ]
+    assert tables, "no module that mentions unknown_method has a table of methods with their `params`"
+    return min(tables, key=len)  # a larger table adds the methods that exist only for tests
 
 
 def call_of_struct(struct: type[msgspec.Struct]) -> str:
@@ -174,12 +185,11 @@ def call_of(it: Any) -> str:
 
 def errors() -> dict[str, dict[str, str | int]]:
     """Each code of the documented table: what the library raises, and how commands exit."""
-    package = Path(peernode.__file__).parent
-    pages = (
-        package.parent / "docs" / "socket.md",
-        package / "README.md",
-    )  # where it stands, and where it stood
-    page = next(page for page in pages if page.exists()).read_text()
-    table = page.partition("# Errors\n")[2].partition("\n## ")[0]
-    found = {code: from_answer({"code": code}) for code in re.findall(r"^\| `(\w+)` \|", table, re.MULTILINE)}
+    from_answer = sys.modules[peernode.PeernodeError.__module__].from_answer
+    pages = [*(PACKAGE.parent / "docs").rglob("*.md"), PACKAGE / "README.md"]
+    sections = (
+        page.read_text().partition("# Errors\n")[2].partition("\n## ")[0] for page in pages if page.exists()
+    )
+    codes = re.findall(r"^\| `(\w+)` \|", "\n".join(sections), re.MULTILINE)
+    found = {code: from_answer({"code": code}) for code in codes}
     return {code: {"exit": it.exit_code, "raised": type(it).__name__} for code, it in found.items()}

@@ -3,13 +3,13 @@
 An entry is either no part of what was promised, or a wrong result that has been mended.
 """
 
-from . import FIRST
+from . import SCHEMA_3
 
 LOSSES: dict[str, str] = {}
 """Lines of `losses.py`, as a failing test shows them."""
 
 TESTS = {
-    FIRST: {
+    SCHEMA_3: {
         "tests/e2e/test_cli.py::test_a_daemon_that_does_not_start_has_its_exit_code[7-arguments7]": (
             "nobody listened at that seed, so nobody could ask for a ticket: it may only start later"
         ),

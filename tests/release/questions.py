@@ -7,18 +7,23 @@ import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 from typing import Any
 
 from ..runtime.raw_client import RawClient, request
 from ..waiting import wait_until
 
-BY_NAME = ("faults", "members", "offsets_ms", "refused", "refusing_seeds", "tags")
+BY_NAME = ("faults", "fields", "members", "offsets_ms", "refused", "refusing_seeds", "tags")
 """Maps whose keys are no fields, but names of nodes and the like."""
 
-MAYBE_NULL = ("last_sync_ms", "percent", "rtt_ms")
+MAYBE_NULL = ("last_sync_ms", "markers", "percent", "rtt_ms")
 """Numbers that are null until there is something to measure."""
+
+MAYBE_NULL_STRINGS = ("cause",)
+"""Strings that are null or not, depending on timing."""
 
 TYPES = {str: "string", bytes: "bytes", bool: "boolean", int: "number", float: "number", type(None): "null"}
 
@@ -26,31 +31,39 @@ ANSWER_S = 30.0
 
 
 class Questions:
-    """`commands` and `socket` have the shapes so far, each by what was asked."""
+    """`commands`, `socket` and `http` have the shapes so far, each by what was asked."""
 
     def __init__(self, home: Path) -> None:
         self.home = home
         self.commands: dict[str, Any] = {}
         self.socket: dict[str, Any] = {}
+        self.http: dict[str, Any] = {}
         self._environment = {
             **{name: value for name, value in os.environ.items() if not name.startswith("PEERNODE_")},
             "PEERNODE_HOME": str(home),
         }
         self._heard: list[list[Any]] = []
         self._number = 0
+        self.http_address = ""
 
     # Commands
 
-    def say(self, command: str, *arguments: str | bytes, node: str = "n1", stdin: bytes = b"") -> Any:
-        """Run a command. Returns the first thing that it printed; what it refuses is noted apart."""
+    def say(
+        self, command: str, *arguments: str | bytes, node: str = "n1", stdin: bytes = b"", variant: str = ""
+    ) -> Any:
+        """Run a command and return the first JSON document that it prints.
+
+        Errors are recorded under a name of their own, and so is a `variant`: a use whose output has another shape.
+        """
         done = subprocess.run(
-            [*self._command(command), "--node", node, *arguments],
+            [*self._command(command), *(("--node", node) if node else ()), *arguments],
             input=stdin,
             capture_output=True,
             env=self._environment,
             timeout=ANSWER_S,
             check=False,
         )
+        command = f"{command}: {variant}" if variant else command
         if done.stdout:
             told = [json.loads(line) for line in done.stdout.splitlines()]
         else:
@@ -60,11 +73,19 @@ class Questions:
             note(self.commands, command, each)
         return told[0]
 
+    def peek(self, command: str, *arguments: str) -> Any:
+        """Run a command without recording its output. Use this to poll, as intermediate states depend on timing."""
+        recorded, self.commands = self.commands, {}
+        try:
+            return self.say(command, *arguments)
+        finally:
+            self.commands = recorded
+
     @contextmanager
     def beside(self, command: str, *arguments: str) -> Iterator[Beside]:
         """A command that goes on until it is ended here."""
-        log = self.home / f"{command}.log"
-        with log.open("wb") as stderr:
+        with NamedTemporaryFile(dir=self.home, prefix=command, suffix=".log", delete=False) as stderr:
+            log = Path(stderr.name)
             process = subprocess.Popen(
                 [*self._command(command), *arguments],
                 stdout=subprocess.PIPE,
@@ -80,6 +101,21 @@ class Questions:
 
     def _command(self, name: str) -> list[str]:
         return [sys.executable, "-P", "-m", "peernode", *name.split(), "--json"]
+
+    # HTTP
+
+    def fetch(self, route: str, key: str = "", query: str = "", body: bytes | None = None) -> Any:
+        """Send a request to n1, and record the status, peernode's own headers and the JSON fields of the response."""
+        method, path = route.split()
+        with closing(HTTPConnection(self.http_address, timeout=ANSWER_S)) as connection:
+            connection.request(method, f"{path.format(key=key)}?{query}", body)
+            response = connection.getresponse()
+            content = response.read()
+        headers = {name.lower(): value for name, value in response.getheaders()}
+        document = json.loads(content) if "json" in headers["content-type"] else None
+        own = {name: value for name, value in headers.items() if name.startswith(("etag", "peernode-"))}
+        note(self.http, f"{route}: {response.status}", {"headers": own, "json": document})
+        return document
 
     # The socket
 
@@ -153,6 +189,8 @@ def shape_of(value: object, name: str = "") -> Any:
         return shape
     if isinstance(value, dict):
         return {field: shape_of(it, field) for field, it in value.items()}
+    if name in MAYBE_NULL_STRINGS:
+        return "null|string"
     return "null|number" if name in MAYBE_NULL else TYPES[type(value)]
 
 

@@ -1,6 +1,6 @@
-"""Prints what a commit offers, as the file beside this one has it: `python -m tests.release.record COMMIT`.
+"""Prints the public interface of a commit as an offer file: `python -m tests.release.record COMMIT`.
 
-Without COMMIT it is today's code.
+Without COMMIT it describes today's code. The questions follow the newest release, so older commits cannot answer all.
 """
 
 from __future__ import annotations
@@ -11,19 +11,23 @@ import subprocess
 import sys
 from collections.abc import Callable
 from pathlib import Path
-from tempfile import TemporaryDirectory
+from tempfile import TemporaryDirectory, mkdtemp
 from typing import Any
 
 from ..e2e.older import code_of
 from . import calls
 from .answers import answers
+from .log_events import log_events
+from .ports import ports
 
 PARTS: dict[str, Callable[[Path], dict[str, Any]]] = {
     "answers": answers,
     "commands": lambda home: calls.commands(),
     "errors": lambda home: calls.errors(),
     "import peernode": lambda home: calls.names(),
+    "log events": lambda home: log_events(),
     "methods of the socket": lambda home: calls.methods(),
+    "ports": ports,
 }
 """What the `peernode` offers that Python finds. Daemons run in the folder that is given, which is empty."""
 
@@ -33,7 +37,7 @@ LINE_CHARACTERS = 118
 def main(commit: str | None) -> None:
     with TemporaryDirectory() as folder:
         if commit is None:
-            print(readable({name: part(Path(folder)) for name, part in PARTS.items()}))
+            print(readable({name: part(Path(mkdtemp(dir=folder))) for name, part in PARTS.items()}))
             return
         environment = {**os.environ, "PYTHONPATH": code_of(commit, Path(folder))}
         subprocess.run([sys.executable, "-P", "-m", "tests.release.record"], env=environment, check=True)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from . import COMMITS, FIRST
+from . import COMMITS, NEWEST, SCHEMA_3
 from .differences import LOSSES
 from .losses import losses
 from .record import PARTS
@@ -17,17 +17,42 @@ OFFERS = {it: json.loads(Path(__file__).with_name(f"offer-{it}.json").read_text(
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("part", PARTS)
+@pytest.mark.parametrize(
+    "part", [pytest.param(it, marks=pytest.mark.slow) if it == "answers" else it for it in PARTS]
+)
 def test_nothing_that_was_offered_is_lost(part: str, tmp_path: Path) -> None:
     """Whoever built on it finds it as it was. A loss that is right belongs in differences.py, with its reason."""
     today = PARTS[part](tmp_path)
     lost = [
         f"{loss} (since {commit})"
         for commit, offer in OFFERS.items()
-        for loss in losses(offer[part], today, part)
+        for loss in losses(offer.get(part, {}), today, part)
         if loss not in LOSSES
     ]
     assert not lost, "\n" + "\n".join(lost)
+
+
+WITHOUT_RECORDED_RESULT = {
+    "completion": "prints a shell script",
+    "demo": "prints a narrative",
+    "files keep": "prints only messages",
+    "keyspace vouch": "succeeds only in a data directory that was moved",
+    "keyspace.vouch": "succeeds only in a data directory that was moved",
+    "lock": "prints the output of its command",
+    "register": "prints only messages",
+    "reply": "prints only messages",
+    "sql keep": "prints only messages",
+    "sql sync": "prints only messages",
+    "cluster.leave": "returns an empty map",
+}
+
+
+def test_every_command_and_method_has_a_recorded_result() -> None:
+    """A release that adds a command or a socket method cannot be recorded without its JSON fields."""
+    offer = OFFERS[NEWEST]
+    methods = {name for name in offer["methods of the socket"] if ": each of " not in name}
+    recorded = {*offer["answers"]["commands"], *offer["answers"]["socket"]}
+    assert WITHOUT_RECORDED_RESULT.keys() == {*offer["commands"], *methods} - recorded
 
 
 SET, GET, PUT = (
@@ -92,7 +117,7 @@ def test_additions_are_no_loss() -> None:
 
 
 def part_at(place: str) -> Any:
-    found = OFFERS[FIRST]
+    found = OFFERS[SCHEMA_3]
     for name in place.split(" > "):
         found = found[name]
     return found

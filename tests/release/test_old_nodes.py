@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from base64 import urlsafe_b64decode
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from uuid import uuid4
 
@@ -19,33 +15,23 @@ from peernode.version import VERSION
 
 from ..e2e.clusters import value
 from ..e2e.daemons import Daemon, Daemons
-from ..e2e.older import NoHistory, code_of, skip
 from ..e2e.patched import patched
 from ..waiting import wait_until
-from . import COMMITS, FIRST, LATEST
+from . import COMMITS, NEWEST, SCHEMA_3, SCHEMA_4, SCHEMA_5, VERSIONS
+from .released import released, released_code
 
 HOUR_MS = 3_600_000
 
 
-@pytest.fixture(scope="module", params=COMMITS)
-def then(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> str:
-    """The PYTHONPATH of the released code. The commit is in it."""
-    try:
-        path = code_of(request.param, tmp_path_factory.mktemp(request.param))
-    except NoHistory as missing:
-        skip(missing)
-    with released(path):
-        where = [sys.executable, "-P", "-c", "import peernode; print(peernode.__file__)"]
-        assert subprocess.check_output(where, text=True).startswith(path)
-    return path
+@pytest.fixture(params=COMMITS)
+def commit(request: pytest.FixtureRequest) -> str:
+    return request.param
 
 
-@contextmanager
-def released(then: str) -> Iterator[None]:
-    """What is started within this block runs the released code."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("PYTHONPATH", then)
-        yield
+@pytest.fixture
+def then(commit: str, tmp_path_factory: pytest.TempPathFactory) -> str:
+    """The PYTHONPATH of the released code."""
+    return released_code(commit, tmp_path_factory)
 
 
 def everything(node: Client, keyspace: str | None = None) -> dict[bytes, tuple[bytes, str]]:
@@ -60,6 +46,9 @@ def keyspace_ids(node: Client) -> dict[str, str]:
 # A folder
 
 
+@pytest.mark.parametrize(
+    "commit", [*(pytest.param(it, marks=pytest.mark.slow) for it in COMMITS[:-1]), NEWEST]
+)
 def test_a_folder_is_opened_whole(daemons: Daemons, then: str) -> None:
     """Values and versions, deletes, TTLs, keyspaces, fences, answers to repeated requests, and an unused ticket."""
     a = daemons("a")
@@ -99,7 +88,8 @@ def test_a_folder_is_opened_whole(daemons: Daemons, then: str) -> None:
             assert used_by[ticket["id"]] == [joined.status()["id"]]
 
 
-@pytest.mark.parametrize("then", [FIRST], indirect=True)
+@pytest.mark.parametrize("commit", [SCHEMA_3])
+@pytest.mark.slow
 def test_exports_and_names_of_then(daemons: Daemons, then: str, tmp_path: Path) -> None:
     """An export looks as it did, and is imported; a keyspace is listed by its id until a write tells its name."""
     a = daemons("a")
@@ -126,7 +116,8 @@ def test_exports_and_names_of_then(daemons: Daemons, then: str, tmp_path: Path) 
         assert [one["name"] for one in node.keyspaces()] == ["copy", "shop"]
 
 
-@pytest.mark.parametrize("then", [LATEST], indirect=True)
+@pytest.mark.parametrize("commit", [SCHEMA_4])
+@pytest.mark.slow
 def test_counters_of_then_go_on_and_there_is_a_way_back(daemons: Daemons, then: str) -> None:
     """What a set had undone stays undone. An old node that joins reads what was counted and reset since."""
     a = daemons("a")
@@ -187,7 +178,8 @@ def fill(node: Client) -> None:
 # A cluster
 
 
-def test_old_and_new_nodes_are_one_cluster(daemons: Daemons, then: str) -> None:
+@pytest.mark.slow
+def test_old_and_new_nodes_are_one_cluster(daemons: Daemons, commit: str, then: str) -> None:
     """Writes, events, transactions and locks go both ways, and to who was away; so do tags; one is upgraded."""
     old, a, b = nodes = [daemons(name) for name in ("old", "a", "b")]
     with released(then):
@@ -204,7 +196,7 @@ def test_old_and_new_nodes_are_one_cluster(daemons: Daemons, then: str) -> None:
 
     check_exchange(old, a)
     check_exchange(b, old)
-    if FIRST in then:
+    if commit == SCHEMA_3:
         check_refusals(a, because_of=old)
     with released(then):
         restart(old, others=(a, b))
@@ -214,7 +206,8 @@ def test_old_and_new_nodes_are_one_cluster(daemons: Daemons, then: str) -> None:
     wait_until(lambda: len({digest(node) for node in nodes}) == 1)
 
 
-@pytest.mark.parametrize("then", [LATEST], indirect=True)
+@pytest.mark.parametrize("commit", [SCHEMA_4, SCHEMA_5])
+@pytest.mark.slow
 def test_counters_and_tokens_go_both_ways(daemons: Daemons, then: str) -> None:
     """Both count in one counter, also after the upgrade; a key of a connection ends on both."""
     old, a = daemons("old"), daemons("a")
@@ -244,6 +237,8 @@ serve.config_of = lambda setup: msgspec.structs.replace(config_of(setup), fold_m
 """
 
 
+@pytest.mark.parametrize("commit", [SCHEMA_3, SCHEMA_4])
+@pytest.mark.slow
 def test_an_old_node_joins_where_origins_were_folded_up(daemons: Daemons, then: str) -> None:
     """It holds the folds without knowing them, and hands them on."""
     a, gone, old, b = (daemons(name) for name in ("a", "gone", "old", "b"))
@@ -336,14 +331,15 @@ def restart(node: Daemon, others: tuple[Daemon, Daemon]) -> None:
     wait_until(lambda: all(reaches_all(each) for each in (node, *others)))
 
 
-def test_members_shows_who_is_left_to_upgrade(daemons: Daemons, then: str) -> None:
+@pytest.mark.slow
+def test_members_shows_who_is_left_to_upgrade(daemons: Daemons, commit: str, then: str) -> None:
     """Only while there is one. Such a node passes on tickets for programs, and counts them as no keys."""
     new = daemons("new").start()
     assert "VERSION" not in daemons.command("members", "--node", "new").stdout
     with released(then):
         old = daemons("old").start("--seed", new.address)
     head, *rows = (line.split() for line in daemons.command("members", "--node", "new").stdout.splitlines())
-    assert [row[head.index("VERSION")] for row in rows] == [VERSION, "0.1.0"]
+    assert [row[head.index("VERSION")] for row in rows] == [VERSION, VERSIONS[commit]]
     assert daemons.command("invite", "--client", "--node", "new").returncode == 0
     with new.connect() as node, old.connect() as there:
         node.put("k", "v", acks=1)

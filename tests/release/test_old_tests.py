@@ -13,11 +13,15 @@ from pathlib import Path
 import pytest
 
 from ..e2e.older import ROOT, NoHistory, skip, take_out
-from . import COMMITS
+from . import COMMITS, SCHEMA_3, SCHEMA_4
 from .differences import README, TESTS
+
+pytestmark = pytest.mark.slow
 
 README_TESTS = "tests/e2e/test_readme.py"
 COMMAND_TESTS = ("tests/e2e/test_cli.py", "tests/e2e/test_cli_endings.py", "tests/e2e/test_cli_keys.py")
+FULLY_REPLAYED = (SCHEMA_3, SCHEMA_4)
+"""Of later releases only the quick start of the README is run, because their other tests repeat today's."""
 
 
 @pytest.fixture(scope="module", params=COMMITS)
@@ -42,11 +46,14 @@ def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRe
 @pytest.mark.timeout(900)
 def test_old_tests_pass_on_todays_code(released: Path) -> None:
     """A difference that is right belongs in differences.py, with its reason."""
-    others = [file for file in COMMAND_TESTS if not is_in_todays_suite(released, file)]
+    if released.name in FULLY_REPLAYED:
+        tests = [README_TESTS, *(file for file in COMMAND_TESTS if not is_in_todays_suite(released, file))]
+    else:
+        tests = [f"{README_TESTS}::test_quick_start"]
     left_out = [f"--deselect={test}" for test in TESTS.get(released.name, ())]
     command = [sys.executable, "-P", "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     done = subprocess.run(
-        [*command, README_TESTS, *others, *left_out],
+        [*command, *tests, *left_out],
         cwd=released,
         capture_output=True,
         text=True,

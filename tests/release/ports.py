@@ -1,0 +1,87 @@
+"""Lists HTTP routes, metrics and Redis commands by asking a running daemon."""
+
+from __future__ import annotations
+
+import socket
+from pathlib import Path
+from typing import Any
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from ..e2e.daemons import Daemon, daemons_in
+from ..e2e.http.web import Web
+from ..e2e.redis.resp import Raw, parts
+from ..e2e.redis.servers import free_port
+from ..waiting import wait_until
+
+ARGUMENT_COUNTS = range(7)
+"""The numbers of arguments that are recorded for a Redis command. No command requires more."""
+
+
+def ports(home: Path) -> dict[str, Any]:
+    """Start a cluster in the empty directory `home`, and describe what its HTTP and Redis ports offer."""
+    with daemons_in(home) as daemons:
+        redis_port = free_port()
+        web = Web(daemons("a")).start("--redis", f"127.0.0.1:{redis_port}")
+        daemons("b").start("--seed", web.daemon.address)
+        commands = redis_commands(redis_port)
+        populate_metrics(web.daemon)
+        return {"HTTP routes": routes(web), "metrics": metrics(web), "Redis commands": commands}
+
+
+def routes(web: Web) -> dict[str, Any]:
+    """Return the parameters and media types of each route. The OpenAPI document is generated from the router."""
+    return {
+        f"{method.upper()} {path}": {
+            "parameters": sorted(parameter["name"] for parameter in operation["parameters"]),
+            "media types": sorted(operation["responses"]["200"]["content"]),
+        }
+        for path, operations in web.get("/openapi.json").json["paths"].items()
+        for method, operation in operations.items()
+    }
+
+
+def populate_metrics(daemon: Daemon) -> None:
+    """Give every metric a sample, because a metric without samples does not show its labels."""
+    host, _, port = daemon.address.rpartition(":")
+    with socket.create_connection((host, int(port))) as stranger, daemon.connect() as node:
+        stranger.sendall(b"GET / HTTP/1.1\r\n\r\n")  # counted as a link fault
+        node.create_keyspace("bank", "coordinated", voters=[daemon.name])
+        wait_until(lambda: node.status()["refused"], what="a link fault")
+        wait_until(lambda: node.status()["markers"] is not None, what="the count of tombstones")
+        wait_until(
+            lambda: any(not it["self"] and it["rtt_ms"] is not None for it in node.members()),
+            what="a round-trip time",
+        )
+
+
+def metrics(web: Web) -> dict[str, Any]:
+    """Return the type and the labels of each metric, and the values of its `state` label if it has one."""
+    found = {}
+    for family in text_string_to_metric_families(web.get("/metrics").body.decode()):
+        name = f"{family.name}_total" if family.type == "counter" else family.name
+        labels = {label for sample in family.samples for label in sample.labels}
+        found[name] = {"type": family.type, "labels": sorted(labels)}
+        if "state" in labels:
+            found[name]["states"] = sorted({sample.labels["state"] for sample in family.samples})
+    return found
+
+
+def redis_commands(port: int) -> dict[str, list[int]]:
+    """Return the numbers of arguments that each supported command and subcommand accepts."""
+    with Raw(port) as redis:
+        pending = parts(redis("COMMAND"))
+    found = {}
+    while pending:
+        quoted_name, quoted_arity, *_, subcommands = parts(pending.pop())
+        name, arity = quoted_name.split()[1].decode(), int(quoted_arity[1:])
+        pending += parts(subcommands)
+        if arity != -1 or is_supported(port, name):
+            found[name] = [n for n in ARGUMENT_COUNTS if n + 1 == arity or 0 < -arity <= n + 1]
+    return found
+
+
+def is_supported(port: int, name: str) -> bool:
+    """Run a command that needs no arguments. COMMAND lists unsupported commands, such as LPUSH, in that form too."""
+    with Raw(port) as redis:
+        return not redis(name).startswith(b"-")

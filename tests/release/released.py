@@ -1,0 +1,37 @@
+"""Runs the code of a released commit, which is extracted from git once per test run."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from ..e2e.older import NoHistory, skip, take_out
+
+
+def released_code(commit: str, directories: pytest.TempPathFactory) -> str:
+    """Return a PYTHONPATH that selects the code of a commit. Skip the test if the clone lacks that commit."""
+    directory = directories.getbasetemp() / f"release-{commit}"
+    if directory.exists():
+        return str(directory)
+    try:
+        take_out(commit, directory, "peernode", "protocol")
+    except NoHistory as missing:
+        skip(missing)
+    with released(str(directory)):
+        where = [sys.executable, "-P", "-c", "import peernode; print(peernode.__file__)"]
+        assert Path(subprocess.check_output(where, text=True).strip()).is_relative_to(directory)
+    return str(directory)
+
+
+@contextmanager
+def released(code: str) -> Iterator[None]:
+    """Make every process that is started within the block run `code`, a result of `released_code`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("PYTHONPATH", code)
+        patch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)  # or each process would compile it again
+        yield

@@ -1,0 +1,86 @@
+"""Breaks a copy of the newest release in known ways, and checks that the guard reports exactly those losses.
+
+The edits are applied to released code, which never changes, so they stay valid when today's code is reorganized.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+
+import pytest
+
+from . import SCHEMA_5
+from .log_events import log_events
+from .losses import losses
+from .ports import ports
+from .released import released, released_code
+from .test_offer import OFFERS
+
+pytestmark = pytest.mark.slow
+
+ROUTES, METRICS = "peernode/faces/http/routes.py", "peernode/faces/http/metrics.py"
+REDIS = "peernode/faces/redis"
+
+PORT_EDITS = {
+    "HTTP routes > GET /livez: it is gone": (ROUTES, '"/livez"', '"/alive"'),
+    "HTTP routes > DELETE /v1/kv/{key}: it is gone": (ROUTES, '"DELETE"', '"POST"'),
+    "HTTP routes > GET /v1/events > parameters: pattern is gone": (ROUTES, '("pattern",)', "()"),
+    "metrics > peernode_tombstones: it is gone": (METRICS, '"tombstones"', '"markers"'),
+    "metrics > peernode_link_faults_total > labels: fault is gone": (
+        METRICS,
+        'faults, "fault"',
+        'faults, "kind"',
+    ),
+    "metrics > peernode_events_total > type: was counter, is gauge": (
+        METRICS,
+        'counter("events",',
+        'gauge("events_total",',
+    ),
+    "Redis commands > getdel: it is gone": (f"{REDIS}/strings.py", 'Command("getdel"', 'Command("getrm"'),
+    "Redis commands > client|id: it is gone": (f"{REDIS}/connection.py", '"client|id"', '"client|number"'),
+    "Redis commands > strlen: it is gone": (f"{REDIS}/refused.py", '"lcs"', '"lcs strlen"'),
+    "Redis commands > client|reply: 2 is gone": (
+        f"{REDIS}/connection.py",
+        '"client|reply", 3',
+        '"client|reply", 4',
+    ),
+}
+"""Each loss, and the edit that causes it: a file, a text in it, and the replacement."""
+
+LOG_EDITS = {
+    "node.rejoined: it is gone": ("protocol/membership/observer.py", '"node.rejoined"', '"node.back"'),
+    "link.up: it is gone": ("peernode/engine/runtime.py", 'self.log.event("link.up"', 'print("link.up"'),
+    "log.lost: it is gone": ("peernode/log.py", '"log.lost"', '"log.dropped"'),
+    "lineage.new > always: why is gone": (
+        "protocol/replica/settling.py",
+        '"lineage.new", why=why',
+        '"lineage.new", reason=why',
+    ),
+}
+
+
+@pytest.fixture
+def copy(tmp_path, tmp_path_factory):
+    return shutil.copytree(released_code(SCHEMA_5, tmp_path_factory), tmp_path / "code", symlinks=True)
+
+
+def edit(code: Path, edits: dict[str, tuple[str, str, str]]) -> None:
+    for file, old, new in edits.values():
+        source = (code / file).read_text()
+        assert old in source, f"{file} does not contain {old}"
+        (code / file).write_text(source.replace(old, new))
+
+
+def test_changed_routes_metrics_and_redis_commands_are_reported(copy, tmp_path):
+    """The guard reports an item that was renamed, removed, refused, or given another type, label or arity."""
+    edit(copy, PORT_EDITS)
+    with released(str(copy)):
+        assert set(PORT_EDITS) == set(losses(OFFERS[SCHEMA_5]["ports"], ports(tmp_path)))
+
+
+def test_changed_log_events_are_reported_and_moved_modules_are_not(copy):
+    """The guard reports a renamed or removed event, and a field that only one of two log calls has lost."""
+    edit(copy, LOG_EDITS)
+    (copy / "peernode/engine").rename(copy / "peernode/runtime")
+    assert set(LOG_EDITS) == set(losses(OFFERS[SCHEMA_5]["log events"], log_events(copy / "peernode")))
