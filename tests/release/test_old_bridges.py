@@ -1,0 +1,307 @@
+"""Today's `files`, `sql keep` and `sql sync` continue from the state that the released bridges left behind.
+
+Each test runs released bridges on two released daemons, and then upgrades the machines. Changes made while a bridge
+is down show whether its state was understood: a bridge without state would restore deleted items, report edits as
+conflicts, or send everything again. The tests observe only files, rows, keys and JSON output, never message texts.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+import subprocess
+import sys
+from contextlib import closing, nullcontext
+from ctypes.util import find_library
+from pathlib import Path
+
+import pytest
+
+from ..e2e.daemons import Daemon, environment
+from ..e2e.redis.servers import need
+from ..waiting import wait_until
+from . import SCHEMA_5
+from .released import released, released_code
+
+pytestmark = pytest.mark.slow
+
+DEADLINE_S = 60.0
+
+
+class Machine:
+    """A daemon and one bridge. Both run the released code until `upgrade` is called."""
+
+    def __init__(self, daemon: Daemon, code: str) -> None:
+        self.daemon, self._code = daemon, code
+        self.directory = daemon.home / f"{daemon.name}-files"
+        self.directory.mkdir()
+        self.log = daemon.home / f"{daemon.name}-bridge.log"
+        self.bridge: subprocess.Popen[bytes] | None = None
+
+    def start_bridge(self, *arguments: object) -> None:
+        """Start the bridge; without arguments, with those of its last start."""
+        if arguments:
+            self._arguments = [*map(str, arguments)]
+        command = [sys.executable, "-P", "-m", "peernode", "--node", self.daemon.name, *self._arguments]
+        with released(self._code) if self._code else nullcontext(), self.log.open("a") as log:
+            self.bridge = subprocess.Popen(command, stdout=log, stderr=log, env=environment(self.daemon.home))
+
+    def stop_bridge(self) -> None:
+        self.bridge.terminate()
+        assert self.bridge.wait(DEADLINE_S) == 0
+
+    def kill_bridge(self) -> None:
+        if self.bridge is not None:
+            self.bridge.kill()
+            self.bridge.wait()
+
+    def upgrade(self) -> None:
+        """Restart the daemon with today's code. The bridge must be down, and will start with today's code too."""
+        assert self.daemon.terminate() == 0
+        self._code = ""
+        self.daemon.start(listen=self.daemon.address)
+
+    def versions(self, keyspace: str, containing: bytes) -> dict[bytes, str]:
+        """Return the version of each matching key. A key gets a new version whenever it is written."""
+        with self.daemon.connect() as node:
+            found = {it.key: it.version for it in node.scan(keyspace=keyspace) if containing in it.key}
+        assert found, f"no key of {keyspace} contains {containing!r}"
+        return found
+
+
+@pytest.fixture
+def machines(daemons, tmp_path_factory):
+    code = released_code(SCHEMA_5, tmp_path_factory)
+    with released(code):
+        both = [Machine(daemon, code) for daemon in daemons.start("ab")]
+    yield both
+    for machine in both:
+        machine.kill_bridge()
+        print(machine.log.read_text() if machine.log.exists() else "")  # shown if the test has failed
+
+
+def await_contents(read, places, expected) -> None:
+    for place in places:
+        wait_until(lambda it=place: read(it) == expected, DEADLINE_S, f"{expected} in {place}")
+
+
+# files
+
+
+def files_in(directory: Path) -> dict[str, str] | None:
+    """Return the text of each file, or None if one has disappeared while they were read."""
+    try:
+        return {str(it.relative_to(directory)): it.read_text() for it in directory.rglob("*") if it.is_file()}
+    except FileNotFoundError:
+        return None
+
+
+def test_files_continues_through_a_rolling_upgrade(machines):
+    """Offline edits and deletes arrive, no conflict file appears, and unchanged files are not sent again."""
+    a, b = machines
+    directories = a.directory, b.directory
+    expected = dict.fromkeys(("sub/untouched", "edit-a", "delete-a", "edit-b", "delete-b", "live"), "first")
+    (a.directory / "sub").mkdir()
+    for name, text in expected.items():
+        (a.directory / name).write_text(text)
+    (a.directory / "sub/untouched").chmod(0o600)
+    for machine in machines:
+        machine.start_bridge("files", machine.directory)
+    await_contents(files_in, directories, expected)
+
+    def untouched():
+        found = [(it / "sub/untouched").stat() for it in directories]
+        return a.versions("files", b"untouched"), [(it.st_ino, it.st_mtime_ns, it.st_mode) for it in found]
+
+    def write(machine, name, text):
+        (machine.directory / name).write_text(text)
+        expected[name] = text
+
+    before = untouched()
+    for upgraded, other in ((a, b), (b, a)):
+        name = upgraded.daemon.name
+        upgraded.stop_bridge()
+        write(upgraded, f"edit-{name}", "edited while down")
+        write(upgraded, f"new-{name}", "created while down")
+        (upgraded.directory / f"delete-{name}").unlink()
+        del expected[f"delete-{name}"]
+        write(other, "live", f"edited while {name} was down")
+        upgraded.upgrade()
+        upgraded.start_bridge()
+        await_contents(files_in, directories, expected)
+        write(upgraded, "live", f"edited by today's bridge on {name}")
+        await_contents(files_in, directories, expected)
+    assert before == untouched()
+
+
+# sql keep
+
+ITEMS = "CREATE TABLE item (id text PRIMARY KEY, mark text NOT NULL)"
+BULK = "CREATE TABLE bulk AS SELECT randomblob(100000)"
+"""Fills pages that no later transaction changes."""
+
+
+def execute(address: Path | str, *statements: str) -> list[tuple]:
+    """Run statements in a SQLite file or, given a URL, in PostgreSQL. Return the rows of the last one."""
+    if isinstance(address, Path):
+        connection = sqlite3.connect(address, timeout=DEADLINE_S, isolation_level=None)
+    else:
+        import psycopg
+
+        connection = psycopg.connect(address, autocommit=True)
+    with closing(connection):
+        for statement in statements:
+            cursor = connection.execute(statement)
+        return cursor.fetchall() if cursor.description else []
+
+
+def items_in(address: Path | str) -> dict[str, str] | None:
+    """Return the table `item`, or None if a standby does not have it yet."""
+    if isinstance(address, Path) and not (
+        address.exists() and execute(address, "SELECT 1 FROM sqlite_master WHERE name = 'item'")
+    ):
+        return None
+    return dict(execute(address, "SELECT id, mark FROM item"))
+
+
+def change(address: Path | str, expected: dict[str, str], **marks: str | None) -> None:
+    """Insert, update or (for None) delete rows, both in the database and in `expected`."""
+    for key, mark in marks.items():
+        if mark is None:
+            execute(address, f"DELETE FROM item WHERE id = '{key}'")
+            del expected[key]
+        else:
+            upsert = "ON CONFLICT (id) DO UPDATE SET mark = excluded.mark"
+            execute(address, f"INSERT INTO item VALUES ('{key}', '{mark}') {upsert}")
+            expected[key] = mark
+
+
+def start_keep(a: Machine, b: Machine) -> tuple[Path, Path, dict[str, str]]:
+    """Make `a` the writer and `b` the standby. Return both files and their rows."""
+    one, two, expected = a.directory / "app.db", b.directory / "app.db", {}
+    execute(one, ITEMS, BULK)
+    change(one, expected, edited="first", deleted="first", offline="first")
+    for machine, path in ((a, one), (b, two)):
+        application = ("sh", "-c", 'touch "$0" && exec tail -f /dev/null', machine.directory / "writing")
+        machine.start_bridge("sql", "keep", path, "--keyspace", "app", "--ttl", "20s", "--", *application)
+        if machine is a:
+            await_writer(a)
+    await_contents(items_in, [two], expected)
+    return one, two, expected
+
+
+def await_writer(machine: Machine) -> None:
+    """Wait until the bridge has started the application, which it does only on the writer."""
+    marker = machine.directory / "writing"
+    wait_until(marker.exists, DEADLINE_S, f"{machine.daemon.name} to become the writer")
+    marker.unlink()
+
+
+def saved_files(machine: Machine) -> list[Path]:
+    return [it for it in machine.directory.glob("*.lost-*") if not it.name.endswith(("-wal", "-shm"))]
+
+
+def test_sql_keep_continues_after_both_machines_are_upgraded(machines):
+    """A standby that was killed catches up, and an offline edit of the writer's file is replicated."""
+    a, b = machines
+    one, two, expected = start_keep(a, b)
+    b.kill_bridge()
+    change(one, expected, edited="missed by the standby", deleted=None)
+    a.stop_bridge()
+    published, pages = dict(expected), a.versions("app", b"page/")
+    change(one, expected, offline="edited while down")
+
+    for machine in machines:
+        machine.upgrade()
+    a.start_bridge()
+    await_writer(a)
+    b.start_bridge()
+    await_contents(items_in, [one, two], expected)
+
+    assert execute(one, "SELECT * FROM bulk") == execute(two, "SELECT * FROM bulk")
+    with pytest.raises(sqlite3.OperationalError, match="readonly"):
+        execute(two, "DELETE FROM item")
+    assert pages == a.versions("app", b"page/")
+    # The writer cannot tell an offline edit from a restore, so it saves what the cluster had. The release does too.
+    assert ([published], []) == ([items_in(it) for it in saved_files(a)], saved_files(b))
+
+
+def test_sql_keep_fails_over_between_a_released_bridge_and_todays(machines):
+    """Each version follows the other as a standby and takes over from it, and neither saves a file."""
+    a, b = machines
+    one, two, expected = start_keep(a, b)
+    pages = a.versions("app", b"page/")
+    b.stop_bridge()
+    b.upgrade()
+    b.start_bridge()
+    change(one, expected, edited="by the released writer", deleted=None)
+    await_contents(items_in, [two], expected)
+
+    for old_writer, new_writer, path in ((a, b, two), (b, a, one)):
+        old_writer.stop_bridge()
+        await_writer(new_writer)
+        old_writer.start_bridge()
+        change(path, expected, edited=f"by {new_writer.daemon.name} after a failover")
+        await_contents(items_in, [one, two], expected)
+    assert pages == a.versions("app", b"page/")
+    assert saved_files(a) + saved_files(b) == []
+
+
+# sql sync
+
+
+@pytest.fixture(params=["SQLite", "PostgreSQL"])
+def first_database(request, tmp_path):
+    if request.param == "SQLite":
+        yield tmp_path / "first.db"
+        return
+    if not find_library("pq"):
+        need("psql", "postgresql")  # psycopg cannot be imported without libpq
+    from ..e2e.bridges.postgres import INITDB, postgres
+
+    need(INITDB or "initdb", "postgresql")
+    with postgres() as server:
+        yield server.database()
+
+
+def test_sql_sync_continues_through_a_rolling_upgrade(first_database, machines, daemons):
+    """Changes logged by the released triggers arrive, conflicts stay listed, and other rows are not sent again."""
+    a, b = machines
+    addresses = {a: first_database, b: b.directory / "second.db"}
+    expected = {}
+    for address in addresses.values():
+        execute(address, ITEMS)
+    keys = ("untouched", "edit_a", "delete_a", "edit_b", "delete_b", "live", "contested")
+    change(addresses[a], expected, **dict.fromkeys(keys, "first"))
+    for machine, address in addresses.items():
+        machine.start_bridge("sql", "sync", address, "--table", "item")
+    await_contents(items_in, addresses.values(), expected)
+
+    def conflicts():
+        outputs = (daemons.command("sql", "conflicts", str(it), "--json").stdout for it in addresses.values())
+        return [[(it["id"], it["kept"], it["other"]) for it in json.loads(output)] for output in outputs]
+
+    b.stop_bridge()
+    for machine, address in addresses.items():
+        change(address, expected, contested=machine.daemon.name)
+    b.start_bridge()
+    wait_until(lambda: all(conflicts()), DEADLINE_S, "a conflict in both databases")
+    expected["contested"] = items_in(addresses[a])["contested"]  # either may have won
+    before = a.versions("sql", b"untouched"), conflicts()
+
+    for upgraded, other in ((a, b), (b, a)):
+        name = upgraded.daemon.name
+        upgraded.stop_bridge()
+        offline = {
+            f"edit_{name}": "edited while down",
+            f"new_{name}": "inserted while down",
+            f"delete_{name}": None,
+        }
+        change(addresses[upgraded], expected, **offline)
+        change(addresses[other], expected, live=f"edited while {name} was down")
+        upgraded.upgrade()
+        upgraded.start_bridge()
+        await_contents(items_in, addresses.values(), expected)
+        change(addresses[upgraded], expected, live=f"edited by the new bridge on {name}")
+        await_contents(items_in, addresses.values(), expected)
+    assert before == (a.versions("sql", b"untouched"), conflicts())
