@@ -29,7 +29,7 @@ from peernode.protocol.types import node_text
 from peernode.protocol.wire.frames import Kind, frame
 from peernode.protocol.wire.hello import Close
 
-from ..waiting import wait_until
+from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, daemons_in
 from .hostile import Hostile, dial
 from .patched import patched
@@ -148,7 +148,7 @@ def test_a_handshake_that_stops_is_timed_out(cluster: Cluster) -> None:
     """Who begins TLS and says no more is hung up on within the handshake's time."""
     with (
         faults(cluster.a, Fault.TIMEOUT, "did not finish its handshake"),
-        dial(cluster.a.address, timeout_s=HANDSHAKE_S + 10) as plain,
+        dial(cluster.a.address, timeout_s=HANDSHAKE_S + DEADLINE_S) as plain,
     ):
         plain.sendall(b"\x16\x03\x01")
         assert ends(plain)

@@ -164,7 +164,7 @@ def test_it_waits_as_long_as_its_user_lets_it(daemons: Daemons) -> None:
 def test_a_handler_ends_with_its_watcher(daemons: Daemons, number: signal.Signals) -> None:
     """It and what it has started, before the watcher does; that ends as it would without one."""
     (a,) = daemons.all
-    script = "trap '' HUP INT; sleep 60 & echo $!; wait; sleep 60"
+    script = "trap '' HUP INT; sleep 600 & echo $!; wait; sleep 600"
     with watching(daemons, "--", "sh", "-c", script) as (out, process):
         daemons("b").start("--seed", a.address)
         sleeper = int(wait_until(out.read_text, what="the handler to run"))
