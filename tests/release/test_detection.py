@@ -15,12 +15,12 @@ from .log_events import log_events
 from .losses import losses
 from .ports import ports
 from .released import released, released_code
+from .sources import source_files
 from .test_offer import OFFERS
 
 pytestmark = pytest.mark.slow
 
-ROUTES, METRICS = "peernode/faces/http/routes.py", "peernode/faces/http/metrics.py"
-REDIS = "peernode/faces/redis"
+ROUTES, METRICS = "http/routes.py", "http/metrics.py"
 
 PORT_EDITS = {
     "HTTP routes > GET /livez: it is gone": (ROUTES, '"/livez"', '"/alive"'),
@@ -37,23 +37,23 @@ PORT_EDITS = {
         'counter("events",',
         'gauge("events_total",',
     ),
-    "Redis commands > getdel: it is gone": (f"{REDIS}/strings.py", 'Command("getdel"', 'Command("getrm"'),
-    "Redis commands > client|id: it is gone": (f"{REDIS}/connection.py", '"client|id"', '"client|number"'),
-    "Redis commands > strlen: it is gone": (f"{REDIS}/refused.py", '"lcs"', '"lcs strlen"'),
+    "Redis commands > getdel: it is gone": ("redis/strings.py", 'Command("getdel"', 'Command("getrm"'),
+    "Redis commands > client|id: it is gone": ("redis/connection.py", '"client|id"', '"client|number"'),
+    "Redis commands > strlen: it is gone": ("redis/refused.py", '"lcs"', '"lcs strlen"'),
     "Redis commands > client|reply: 2 is gone": (
-        f"{REDIS}/connection.py",
+        "redis/connection.py",
         '"client|reply", 3',
         '"client|reply", 4',
     ),
 }
-"""Each loss, and the edit that causes it: a file, a text in it, and the replacement."""
+"""Each loss, and the edit that causes it: the end of a path in the release, a text in that file, and the replacement."""
 
 LOG_EDITS = {
-    "node.rejoined: it is gone": ("protocol/membership/observer.py", '"node.rejoined"', '"node.back"'),
-    "link.up: it is gone": ("peernode/engine/runtime.py", 'self.log.event("link.up"', 'print("link.up"'),
-    "log.lost: it is gone": ("peernode/log.py", '"log.lost"', '"log.dropped"'),
+    "node.rejoined: it is gone": ("membership/observer.py", '"node.rejoined"', '"node.back"'),
+    "link.up: it is gone": ("engine/runtime.py", 'self.log.event("link.up"', 'print("link.up"'),
+    "log.lost: it is gone": ("log.py", '"log.lost"', '"log.dropped"'),
     "lineage.new > always: why is gone": (
-        "protocol/replica/settling.py",
+        "replica/settling.py",
         '"lineage.new", why=why',
         '"lineage.new", reason=why',
     ),
@@ -67,9 +67,8 @@ def copy(tmp_path, tmp_path_factory):
 
 def edit(code: Path, edits: dict[str, tuple[str, str, str]]) -> None:
     for file, old, new in edits.values():
-        source = (code / file).read_text()
-        assert old in source, f"{file} does not contain {old}"
-        (code / file).write_text(source.replace(old, new))
+        (path,) = (it for it in source_files(code / "peernode") if it.match(file) and old in it.read_text())
+        path.write_text(path.read_text().replace(old, new))
 
 
 def test_changed_routes_metrics_and_redis_commands_are_reported(copy, tmp_path):
@@ -82,5 +81,5 @@ def test_changed_routes_metrics_and_redis_commands_are_reported(copy, tmp_path):
 def test_changed_log_events_are_reported_and_moved_modules_are_not(copy):
     """The guard reports a renamed or removed event, and a field that only one of two log calls has lost."""
     edit(copy, LOG_EDITS)
-    (copy / "peernode/engine").rename(copy / "peernode/runtime")
+    (copy / "peernode" / "engine").rename(copy / "peernode" / "moved")
     assert set(LOG_EDITS) == set(losses(OFFERS[SCHEMA_5]["log events"], log_events(copy / "peernode")))
