@@ -46,7 +46,7 @@ PORT_EDITS = {
         '"client|reply", 4',
     ),
 }
-"""Each loss, and the edit that causes it: the end of a path in the release, a text in that file, and the replacement."""
+"""Each loss, and the edit that causes it: the end of a released path, a text in that file, and the replacement."""
 
 LOG_EDITS = {
     "node.rejoined: it is gone": ("membership/observer.py", '"node.rejoined"', '"node.back"'),
@@ -67,8 +67,10 @@ def copy(tmp_path, tmp_path_factory):
 
 def edit(code: Path, edits: dict[str, tuple[str, str, str]]) -> None:
     for file, old, new in edits.values():
-        (path,) = (it for it in source_files(code / "peernode") if it.match(file) and old in it.read_text())
-        path.write_text(path.read_text().replace(old, new))
+        paths = [it for it in source_files(code / "peernode") if it.match(file) and old in it.read_text()]
+        assert paths, f"no {file} contains {old}"
+        for path in paths:
+            path.write_text(path.read_text().replace(old, new))
 
 
 def test_changed_routes_metrics_and_redis_commands_are_reported(copy, tmp_path):
