@@ -10,12 +10,12 @@ import json
 import math
 import os
 import signal
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from pathlib import Path
-from queue import Empty, SimpleQueue
 from typing import Any
 
 from .. import registry
@@ -49,7 +49,10 @@ class Bridge:
     ) -> None:
         self.node, self.place, self.keyspace, self.say = node, place, keyspace, say
         self._signal: int | None = None
-        self._bell = SimpleQueue[None]()  # its `put` may be called by a signal
+        # Unlocked means "wake up". A signal handler may release a lock, but may not set an Event. SimpleQueue.get can
+        # block for ever on CPython 3.11 if its timeout expires before it starts to wait.
+        self._bell = threading.Lock()
+        self._bell.acquire()
         self._state = ""
         self._reported, self._reported_s = b"", -math.inf
         self.is_report_late = False
@@ -74,12 +77,12 @@ class Bridge:
 
     def ring(self) -> None:
         """End a `wait`. Other threads may call this."""
-        if self._bell.empty():
-            self._bell.put(None)
+        with suppress(RuntimeError):  # it has been rung already
+            self._bell.release()
 
     def wait(self, for_s: float) -> None:
-        with suppress(Empty):
-            self._bell.get(timeout=max(0.0, for_s))
+        """Sleep until `ring` is called or `for_s` seconds have passed."""
+        self._bell.acquire(timeout=max(0.0, for_s))
 
     def tell(self, state: str) -> None:
         """Say how things stand, unless that was said last."""
