@@ -39,18 +39,27 @@ class Stored(NamedTuple):
 
     @property
     def standing(self) -> list[Version]:
-        """Those that no other one has come from."""
+        """The current versions: the unreplaced ones, or all of them if there is a cycle."""
+        return self.unreplaced or list(self.versions)
+
+    @property
+    def unreplaced(self) -> list[Version]:
+        """The versions that no other one lists in its `past`. There are none if they list each other in a cycle."""
         old = {change for it in self.versions for change in it.past if change != it.change}
-        return [it for it in self.versions if it.change not in old] or list(self.versions)
+        return [it for it in self.versions if it.change not in old]
 
     @property
     def changes(self) -> set[bytes]:
         """All that are known to have been stored."""
         return {change for it in self.versions for change in (it.change, *it.past)}
 
-    def is_before(self, past: tuple[bytes, ...]) -> bool:
-        """Whether it has lost a version with this past: the node was restored, or has not got everything yet."""
-        return all(it.change in past for it in self.versions)
+    def is_before(self, change: bytes, past: tuple[bytes, ...]) -> bool:
+        """Whether the store has lost this change: it was restored from a backup, or has not caught up yet.
+
+        It is not enough that the change lists every stored version in its `past`. Bridges that resolve a conflict
+        concurrently can produce two versions that list each other, and each would send its own version for ever.
+        """
+        return change not in self.changes and all(it.change in past for it in self.versions)
 
 
 def unpacked(value: bytes) -> Version | None:

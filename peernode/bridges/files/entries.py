@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from hashlib import blake2b
-from itertools import count
+from itertools import count, zip_longest
 from typing import Any, NamedTuple
 
 from ...client.bulk import KEY_BYTES_MAX
@@ -103,16 +103,38 @@ def is_body(body: Any) -> bool:
 
 
 def decide(stored: Stored) -> tuple[Version, list[Version]]:
-    """The version that stands, and those that are to lie beside it. An edit beats a delete, a folder a file."""
+    """Return the version that wins a conflict, and the versions to save as conflict copies.
 
-    def rank(version: Version) -> tuple[object, ...]:
-        kind = body_of(version).kind
-        return kind != GONE, kind == FOLDER, version.at_ms, version.change, version.past
-
-    winner, *others = sorted(stored.standing, key=rank, reverse=True)
+    The winner's `past` also lists the other versions and their ancestors. A version that was deleted or overwritten
+    is then still known to be obsolete when the version that replaced it loses a conflict.
+    """
+    winner, *others = sorted(stored.unreplaced, key=rank, reverse=True) or [break_cycle(stored.versions)]
     kept = {body_of(it)[:2]: it for it in (*others, winner) if body_of(it).kind in (FILE, LINK)}
-    past = past_of(sorted(it.change for it in stored.versions if it.change != winner.change), winner.past)
+    losers = sorted((it for it in stored.versions if it.change != winner.change), key=rank)
+    generations = zip_longest(winner.past, *(it.past for it in losers), fillvalue=b"")
+    ancestors = (change for generation in generations for change in generation if change != winner.change)
+    past = past_of(sorted(it.change for it in losers), ancestors)
     return winner._replace(past=past), [it for it in kept.values() if it is not winner]
+
+
+def rank(version: Version) -> tuple[bool, bool, int, bytes, tuple[bytes, ...]]:
+    """The order of concurrent versions: an edit beats a delete, a directory beats a file, then the later one wins."""
+    kind = body_of(version).kind
+    return kind != GONE, kind == FOLDER, version.at_ms, version.change, version.past
+
+
+def break_cycle(versions: tuple[Version, ...]) -> Version:
+    """Choose among versions that all list one another as obsolete, because bridges resolved a conflict differently.
+
+    Each of them was replaced by a user or saved as a conflict copy, so no choice loses data. A version can list one
+    of lower rank merely because it won against it. It lists one of higher rank only if that one was obsolete.
+    """
+    obsolete: set[bytes] = set()
+    for version in sorted(versions, key=rank):
+        if version.change not in obsolete:
+            winner = version
+        obsolete.update(version.past)
+    return winner
 
 
 def conflict_paths(path: bytes, node: str) -> Iterator[bytes]:

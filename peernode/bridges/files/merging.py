@@ -96,7 +96,7 @@ class Merging:
                 )  # it was made alike in two places
             else:
                 version = self._change(known, found, is_late=known.version is None and winner is not None)
-        elif known.version and stored.is_before(known.version.past):
+        elif known.version and stored.is_before(known.version.change, known.version.past):
             version, context = known.version._replace(body=known.changed_to(found)), stored.context
         known = batch.before[path] = known._replace(stamp=stamp)
         if version is not None:

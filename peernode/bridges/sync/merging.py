@@ -149,7 +149,7 @@ class Merging:
             policy = body_of(decide(stored).shown).policy if stored.versions else self._policy
             body = Body(known.completed, policy)
             version = Version(known.change, known.past, known.at_ms, known.node, body)
-            context = stored.context if stored.is_before(known.past) else context
+            context = stored.context if stored.is_before(known.change, known.past) else context
         else:
             return Going(pending, entry)
         try:
@@ -169,7 +169,7 @@ class Merging:
             if known.is_changed(current):
                 side.log(table, key)
                 return
-            if stored.versions and not stored.is_before(known.past):
+            if stored.versions and not stored.is_before(known.change, known.past):
                 known = self._show(entry, table, key, stored, known, current)
         except Misfit as misfit:
             side.know(entry, known, str(misfit))

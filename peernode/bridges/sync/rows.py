@@ -63,7 +63,7 @@ class Known(NamedTuple):
 
     def is_due(self, stored: Stored) -> bool:
         """Whether it is to be sent again, though nobody has changed it."""
-        if not self.change or stored.is_before(self.past):
+        if not self.change or stored.is_before(self.change, self.past):
             return bool(self.change)
         is_current = any(it.change == self.change for it in stored.standing)
         return is_current and len(self.completed or ()) > len(self.row or ())

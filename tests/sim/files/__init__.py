@@ -1,0 +1,1 @@
+"""A deterministic simulator for the merge decisions of `peernode files`."""

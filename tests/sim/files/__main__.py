@@ -1,0 +1,28 @@
+"""python -m tests.sim.files: run random schedules of the `files` simulator. The same seed gives the same run."""
+
+import argparse
+import sys
+import tempfile
+from pathlib import Path
+
+from .simulation import play
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", type=int, default=1000, help="the number of schedules")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    options, failed = parser.parse_args(), 0
+    for seed in range(options.first, options.first + options.seeds):
+        with tempfile.TemporaryDirectory(prefix="files-") as home:
+            try:
+                play(Path(home), seed)
+            except AssertionError as failure:
+                failed += 1
+                print(f"seed {seed}: {failure}", flush=True)
+    print(f"{options.seeds} schedules, {failed} failed")
+    sys.exit(bool(failed))
+
+
+if __name__ == "__main__":
+    main()

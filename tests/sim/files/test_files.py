@@ -1,0 +1,100 @@
+"""The merge decisions of `peernode files`, under schedules that can be replayed."""
+
+import pytest
+
+from peernode.bridges.files import merging
+from peernode.bridges.files.entries import FILE, body_of, rank
+from peernode.bridges.versions import Stored, past_of
+
+from .simulation import NAME, play, simulation_in
+
+THREE_EDITS_AND_A_DELETE = "n2:edit n3:edit n1:edit n1>n3 n3:run n3:run n1:delete"
+TWO_EDITS_LIST_EACH_OTHER = f"{THREE_EDITS_AND_A_DELETE} n2>n1 n3>n2 n2:run n2:run n3>n1 n1:run n1:run"
+AN_EDIT_AND_ITS_DELETE_LIST_EACH_OTHER = (
+    f"{THREE_EDITS_AND_A_DELETE} n1>n3 n3>n1 n2>n1 n1:run n1>n3 n3:run n2>n3 n3:run n3>n2 n2:run n2:run "
+    "n2>n1 n2>n3 n3:run n1>n2 n2:run n2:run n3>n2 n2:run"
+)
+CYCLES = pytest.mark.parametrize(
+    "script", [TWO_EDITS_LIST_EACH_OTHER, AN_EDIT_AND_ITS_DELETE_LIST_EACH_OTHER], ids=["edits", "delete"]
+)
+
+
+def outcome_of(home, script):
+    """Run a script and return the final files.
+
+    `n1>n2` delivers n1's writes to n2. `n1:run` runs n1's bridge once, and so do `n1:edit` and `n1:delete`, after
+    changing the file.
+    """
+    with simulation_in(home) as simulation:
+        machines = {machine.name: machine for machine in simulation.machines}
+        for step in script.split():
+            machine, argument = machines[step[:2]], step[3:]
+            if step[2] == ">":
+                machines[argument].replica.pull(machine.replica)
+                continue
+            if argument != "run":
+                getattr(machine, argument)(NAME)
+            machine.run_bridge()
+        return simulation.settle()
+
+
+@CYCLES
+def test_a_conflict_that_was_resolved_in_opposite_ways_converges(tmp_path, script):
+    """Two bridges saw different siblings, so each result lists the other as obsolete. The deleted edit stays gone."""
+    assert {"n2 at 1", "n3 at 2"} == set(outcome_of(tmp_path, script).values())
+
+
+def test_a_deleted_edit_does_not_return_by_winning_a_conflict_elsewhere(tmp_path):
+    """n3 lets n1's edit beat n2's, while n1, which has deleted its edit, lets n2's edit beat the delete."""
+    files = outcome_of(tmp_path, "n2:edit n1:edit n1>n3 n1:delete n2>n1 n1:run n2>n3 n3:run")
+    assert files[NAME] == "n2 at 1"
+    assert set(files.values()) == {"n2 at 1"}
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(10), *(pytest.param(it, marks=pytest.mark.slow) for it in range(10, 100))]
+)
+def test_directories_converge_and_no_edit_is_lost(tmp_path, seed):
+    """Concurrent edits, deletes and crashes, with writes delivered in any order."""
+    play(tmp_path, seed)
+
+
+def test_the_same_seed_gives_the_same_files(tmp_path_factory):
+    """A failing seed can be replayed."""
+    first, second = (play(tmp_path_factory.mktemp("run"), 1) for _ in range(2))
+    assert first == second != {}
+
+
+def decide_as_version_0_2(stored):
+    """The released rule: the winner does not list the losers' ancestors, and the highest rank wins in a cycle."""
+    winner, *others = sorted(stored.standing, key=rank, reverse=True)
+    past = past_of(sorted(it.change for it in stored.versions if it.change != winner.change), winner.past)
+    return winner._replace(past=past), [it for it in others if body_of(it).kind == FILE]
+
+
+@CYCLES
+def test_a_cycle_that_released_bridges_made_converges(tmp_path, monkeypatch, script):
+    """A bridge accepts a stored version that lists its own, even if its own lists that version too."""
+    monkeypatch.setattr(merging, "decide", decide_as_version_0_2)
+    assert set(outcome_of(tmp_path, script).values()) >= {"n2 at 1", "n3 at 2"}
+
+
+@CYCLES
+def test_the_termination_check_catches_bridges_that_resend_in_a_cycle(tmp_path, monkeypatch, script):
+    """The mutant resends its version whenever that version lists all stored ones."""
+    monkeypatch.setattr(merging, "decide", decide_as_version_0_2)
+    monkeypatch.setattr(
+        Stored, "is_before", lambda stored, _, past: all(it.change in past for it in stored.versions)
+    )
+    with pytest.raises(AssertionError, match="never stop writing"):
+        outcome_of(tmp_path, script)
+
+
+@pytest.mark.parametrize(
+    ("method", "message"), [("_beside", "edits were lost"), ("_write", "the directories differ")]
+)
+def test_the_other_checks_catch_bridges_that_skip_a_step(tmp_path, monkeypatch, method, message):
+    """One mutant makes no conflict copies, and the other writes no files."""
+    monkeypatch.setattr(merging.Merging, method, lambda *_: [])
+    with pytest.raises(AssertionError, match=message):
+        outcome_of(tmp_path, "n1:edit n2:edit")
