@@ -3,6 +3,9 @@
 FRAME_BYTES_MAX = 1 << 20
 """One frame on a link: the largest value four times over, and still small enough to buffer per peer."""
 
+NESTING_MAX = 128
+"""Levels of arrays and maps in a relayed message: far more than any message needs, and few enough for any Python."""
+
 KEY_BYTES_MAX = 1024
 """A key is an index term, not a document."""
 

@@ -12,6 +12,7 @@ from ..membership.membership import Membership
 from ..membership.words import Word
 from ..types import Keys, NodeId, Payload
 from ..wire.envelope import Unopened, check_header, check_signature, read_header
+from ..wire.nesting import is_too_deep
 from ..wire.registry import GOSSIP_TYPES_FROM, Registry, Route, Stream
 from .peer import PeerLink
 
@@ -22,6 +23,10 @@ class Opened(msgspec.Struct, frozen=True):
     route: Route
     unopened: Unopened
     payload: Payload
+
+
+class TooDeep(Exception):
+    """A relayed message is nested more than NESTING_MAX levels deep."""
 
 
 class Opener:
@@ -44,10 +49,12 @@ class Opener:
     def open(self, link: PeerLink, envelope: bytes, now_s: float) -> Opened | None:
         """Check an envelope, and decode its message. None: it is no news, or nested too deeply. Raises RemoteFault.
 
-        How deep one can read depends on the stack at that moment. So whoever hands on such a message is not to blame.
+        Older versions relay whatever their interpreter can decode, so excessive nesting is not the peer's fault.
         """
         try:
             return self._open(link, envelope, now_s)
+        except TooDeep:
+            return None
         except RemoteFault as fault:
             if isinstance(fault.__context__, RecursionError):
                 return None
@@ -72,8 +79,11 @@ class Opener:
         return read_header(envelope)
 
     def check(self, unopened: Unopened, route: Route) -> Payload:
-        """Check the signature, and decode the message. Raises RemoteFault."""
+        """Check the signature, and decode the message. Raises RemoteFault or TooDeep."""
         check_signature(unopened, self._keys)
+        is_relayed = route.stream is not Stream.LINK
+        if is_relayed and (is_too_deep(unopened.raw) or is_too_deep(unopened.envelope.body)):
+            raise TooDeep
         return self._registry.decode(route, unopened.header.payload)
 
     def _is_news(self, link: PeerLink, unopened: Unopened, route: Route) -> bool:

@@ -14,6 +14,7 @@ from peernode.protocol.keyspaces.epochs import Epochs, Successor, encode, succes
 from peernode.protocol.keyspaces.names import SYSTEM_KEYSPACE, Keyspaces, define
 from peernode.protocol.keyspaces.names import encode as encode_definition
 from peernode.protocol.keyspaces.voters import Voter
+from peernode.protocol.limits import NESTING_MAX
 from peernode.protocol.replica.entry import Row
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.wire.fields import COUNTER_MAX
@@ -115,12 +116,20 @@ def test_two_keyspaces_may_have_one_id(monkeypatch: pytest.MonkeyPatch) -> None:
     assert table.all() == []
 
 
-def test_who_hands_on_what_is_nested_deeply_is_not_cut_off() -> None:
-    """A member can make a record that some nodes can just read, and others with more on their stack cannot."""
+@pytest.mark.parametrize("levels", [NESTING_MAX, 5000, 100_000])
+@pytest.mark.parametrize("place", ["payload", "envelope"])
+def test_who_hands_on_what_is_nested_deeply_is_not_cut_off(place: str, levels: int) -> None:
+    """Every Python drops the same records, whether the author or a relay added the nesting, and keeps the link."""
     ann, bob, mallory = Peer("ann"), Peer("bob"), Peer("mallory")
     rig = Rig().start()
     rig.join(ann)
-    deep = mallory.announces_more(msgspec.Raw(b"\x91" * 5000 + b"\xc0"))
+    nested = b"\x91" * levels + b"\xc0"
+    if place == "payload":
+        deep = mallory.announces_more(msgspec.Raw(nested))
+    else:
+        deep = (
+            b"\x93" + mallory.announces()[1:] + nested
+        )  # a third element, which the signature does not cover
     assert of(rig.receive(ann, deep), Disconnect) == []
     rig.receive(ann, bob.announces())
     assert [it.record.name for it in rig.node.parts.membership.table.members.values()] == ["ann", "bob"]

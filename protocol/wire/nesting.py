@@ -1,0 +1,58 @@
+"""Measures how deeply MessagePack is nested, without recursion.
+
+The depth at which msgspec gives up depends on the interpreter: under 1,000 levels on Python 3.11, and about 10,000 on
+Python 3.13. A fixed limit below both makes all nodes accept the same messages.
+"""
+
+from __future__ import annotations
+
+from ..limits import NESTING_MAX
+
+_NOT_CONTAINERS = bytes(byte for byte in range(256) if not (0x80 <= byte <= 0x9F or 0xDC <= byte <= 0xDF))
+_COUNTED_BYTES_MAX = 1024
+"""In longer data, so many bytes of keys and values look like containers that counting them rarely decides."""
+
+_FIXED_SIZES = (
+    {0xA0 + length: 1 + length for length in range(32)}
+    | {0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9}
+    | {0xD4: 3, 0xD5: 4, 0xD6: 6, 0xD7: 10, 0xD8: 18}
+    | dict.fromkeys((*range(0x80), 0xC0, 0xC2, 0xC3, *range(0xE0, 0x100)), 1)
+)
+_SIZES = [_FIXED_SIZES.get(byte, 0) for byte in range(256)]
+"""The size of a scalar by its first byte, or 0 if that byte alone does not give it."""
+_STRINGS = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
+"""The width of the length field of the bin, ext and str formats."""
+
+
+def is_too_deep(packed: bytes) -> bool:
+    """Whether arrays and maps are nested more than NESTING_MAX levels deep. `packed` must be well-formed."""
+    if len(packed) <= _COUNTED_BYTES_MAX and len(packed.translate(None, _NOT_CONTAINERS)) <= NESTING_MAX:
+        return False
+    at, left = 0, 1
+    outer: list[int] = []  # the number of elements left in each enclosing container
+    while left or outer:
+        if not left:
+            left = outer.pop()
+            continue
+        left -= 1
+        first = packed[at]
+        if size := _SIZES[first]:
+            at += size
+        elif width := _STRINGS.get(first):
+            has_type = 0xC7 <= first <= 0xC9
+            at += 1 + width + has_type + int.from_bytes(packed[at + 1 : at + 1 + width])
+        elif len(outer) == NESTING_MAX:
+            return True
+        else:
+            outer.append(left)
+            at, left = _enter(packed, at)
+    return False
+
+
+def _enter(packed: bytes, at: int) -> tuple[int, int]:
+    """Read the header of an array or a map. Returns the offset of its first element, and the number of elements."""
+    first = packed[at]
+    if first <= 0x9F:
+        return at + 1, (first & 0x0F) * (2 if first <= 0x8F else 1)
+    end = at + (5 if first & 1 else 3)
+    return end, int.from_bytes(packed[at + 1 : end]) * (2 if first >= 0xDE else 1)

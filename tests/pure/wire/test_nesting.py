@@ -1,0 +1,37 @@
+"""The limit on nesting is exact, whatever formats a message contains."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from peernode.protocol.limits import NESTING_MAX
+from peernode.protocol.wire.nesting import is_too_deep
+
+LENGTHS = (0, 1, 2, 3, 4, 8, 16, 31, 32, 256, 65536)
+SCALARS: list[object] = [
+    *(None, True, False, 0.5, msgspec.Raw(b"\xca\x91\x91\x91\x91")),
+    *(sign * (1 << bits) for sign in (1, -1) for bits in (0, 6, 7, 14, 30, 62)),
+    *(b"\x91" * length for length in LENGTHS),
+    *("x" * length for length in LENGTHS),
+    *(msgspec.msgpack.Ext(1, b"\x91" * length) for length in LENGTHS),
+]
+CONTAINERS = {
+    "fixarray": b"\x91",
+    "array 16": b"\xdc\x00\x01",
+    "array 32": b"\xdd\x00\x00\x00\x01",
+    "fixmap": b"\x81\x00",
+    "map 16": b"\xde\x00\x01\x00",
+    "map 32": b"\xdf\x00\x00\x00\x01\x00",
+}
+
+
+@pytest.mark.parametrize("container", CONTAINERS.values(), ids=list(CONTAINERS))
+@pytest.mark.parametrize("before", [[], SCALARS, [[], {}, [[1]]] * 200], ids=["alone", "scalars", "siblings"])
+def test_the_limit_is_exact(container: bytes, before: list[object]) -> None:
+    """NESTING_MAX levels are accepted and one more is not; preceding elements do not count."""
+    deepest, too_deep = (
+        msgspec.msgpack.encode([*before, msgspec.Raw(container * (levels - 1) + b"\xc0")])
+        for levels in (NESTING_MAX, NESTING_MAX + 1)
+    )
+    assert (is_too_deep(deepest), is_too_deep(too_deep)) == (False, True)
