@@ -191,9 +191,11 @@ def test_a_disk_is_full_until_it_has_room(daemons: Daemons) -> None:
     a = daemons("a")
     with small_disk(a.folder):
         try:
-            (a.folder / "ballast").write_bytes(bytes(1400 << 10))
+            (a.folder / "ballast").write_bytes(bytes(1300 << 10))
+            (a.folder / "gap").write_bytes(bytes(100 << 10))
             with a.start().connect() as node:
                 wait_until(lambda: not accepted(node, "large", "x" * 250_000 + os.urandom(8).hex()))
+                (a.folder / "gap").unlink()  # whether SQLite leaves one by itself depends on its version
                 wait_until(lambda: accepted(node, "small", "v"))
                 assert (node.status()["store"], node.health()["healthy"]) == ("full", False)
                 (a.folder / "ballast").unlink()
