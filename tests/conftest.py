@@ -11,6 +11,8 @@ import pytest
 
 from .e2e.daemons import Daemons, daemons_in
 
+pytest_plugins = ["tests.tiers"]
+
 for number in (signal.SIGINT, signal.SIGHUP):
     if signal.getsignal(number) is signal.SIG_IGN:
         # A shell's background job ignores the first one, what runs under nohup the second, and so would each process
@@ -25,11 +27,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption("--upgrade-nodes", type=int, default=3, help="how many are upgraded under load")
     parser.addoption("--kill-seed", type=int, default=1, help="which one each time")
-    parser.addoption("--swarm-seeds", type=int, default=10, help="how many seeds of it to run")
+    parser.addoption("--swarm-seeds", type=int, default=60, help="how many seeds of it to run")
     parser.addoption("--drill-seeds", type=int, default=1, help="how many seeds of each drill to run")
     parser.addoption("--swarm-first", type=int, default=0, help="the first of them")
     parser.addoption("--commit-seed", type=int, help="run only this seed of the commit model")
-    parser.addoption("--commit-seeds", type=int, default=60, help="how many seeds of it to run")
+    parser.addoption("--commit-seeds", type=int, default=120, help="how many seeds of it to run")
     parser.addoption("--tally-writes", type=int, default=4000, help="how many come before a recount")
     parser.addoption("--write-golden", action="store_true", help="write golden files that are missing")
 

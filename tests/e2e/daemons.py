@@ -8,12 +8,15 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from peernode.client import Client
 
 from ..waiting import DEADLINE_S, wait_until
+
+IS_MEASURING_COVERAGE = any(name.startswith("COVERAGE_PROCESS_") for name in os.environ)
+"""A process writes its coverage data when it exits, so daemons are then stopped with SIGTERM instead of SIGKILL."""
 
 
 class Daemon:
@@ -157,4 +160,8 @@ def daemons_in(home: Path) -> Iterator[Daemons]:
     finally:
         for daemon in made.all:
             if daemon.process is not None and daemon.process.poll() is None:
+                if IS_MEASURING_COVERAGE:
+                    daemon.process.send_signal(signal.SIGCONT)
+                    with suppress(subprocess.TimeoutExpired):
+                        daemon.terminate()
                 daemon.kill()

@@ -6,8 +6,12 @@ import os
 import re
 import shutil
 import signal
+import subprocess
+import sys
+import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +20,7 @@ import pytest
 from .daemons import Daemon
 
 LINE = re.compile(r"(?P<thread>\d+) +(?:<\.\.\. (?P<resumed>\w+) resumed>|(?P<name>\w+)\()(?P<rest>.*)")
-UNFINISHED = "<unfinished ...>"
+UNFINISHED = " <unfinished ...>"
 
 
 class Call(NamedTuple):
@@ -42,6 +46,18 @@ def traced(daemon: Daemon, calls: str, prefix: tuple[str, ...] = ()) -> Iterator
         for child in Path(f"/proc/{daemon.pid}/task/{daemon.pid}/children").read_text().split():
             os.kill(int(child), signal.SIGKILL)
         daemon.wait()
+
+
+@cache
+def sqlite_sync_call() -> str:
+    """The system call with which this build of SQLite syncs files: `fdatasync` or `fsync`."""
+    program = "import sqlite3, sys; sqlite3.connect(sys.argv[1]).execute('CREATE TABLE t (a)')"
+    with tempfile.TemporaryDirectory() as folder:
+        trace = Path(folder) / "trace"
+        strace = ("strace", "-f", "-e", "trace=fsync,fdatasync", "-o", str(trace))
+        subprocess.run([*strace, sys.executable, "-I", "-S", "-c", program, f"{folder}/probe"], check=True)
+        (name,) = {call.name for call in read_calls(trace)}
+    return name
 
 
 def read_calls(trace: Path) -> list[Call]:

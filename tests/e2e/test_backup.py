@@ -59,6 +59,7 @@ def held(node: Client, keyspace: str | None = None) -> dict[bytes, bytes]:
     return {item.key: item.value for item in node.scan(keyspace=keyspace)}
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize("name", ["all.jsonl", "all.jsonl.gz"])
 def test_everything_comes_back_in_another_cluster(
     two: Daemons, clients: tuple[Client, Client], tmp_path: Path, name: str

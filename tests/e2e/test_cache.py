@@ -87,6 +87,7 @@ def test_expired_entries_leave_without_being_asked_for(on: Clients) -> None:
 # What reaches all
 
 
+@pytest.mark.fast
 def test_an_invalidated_key_leaves_every_node(on: Clients) -> None:
     """The others drop it too, and keep the rest; a subscriber on another node is told who began it."""
     put_everywhere(on, "user/1", "user/2")
@@ -136,6 +137,7 @@ def test_what_was_written_before_is_read_by_who_hears_of_it(on: Clients) -> None
 # Who is told
 
 
+@pytest.mark.fast
 def test_a_subscriber_hears_what_it_asked_for(on: Clients) -> None:
     """Keys that match its pattern, and patterns that may share a key with it."""
     with on["b"].cache_subscribe("user/?") as notices:
@@ -234,6 +236,7 @@ def test_what_is_out_of_bounds_is_refused(
 # The command line
 
 
+@pytest.mark.fast
 def test_the_command_line_puts_gets_and_drops(on: Clients, cluster: Daemons) -> None:
     """Data on stdout, talk on stderr, exit 3 for a miss."""
 

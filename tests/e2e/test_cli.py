@@ -55,6 +55,7 @@ def test_no_command_shows_the_help_on_stderr(cli: Shell) -> None:
     assert bare.err == cli("--help").out.decode() + "\n" or bare.err == cli("--help").out.decode()
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize("command", sorted(MODULES))
 def test_every_command_explains_itself(command: str, capsys: pytest.CaptureFixture[str]) -> None:
     """`COMMAND --help` exits 0, says nothing on stderr, and does not need a daemon."""

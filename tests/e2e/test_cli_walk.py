@@ -18,6 +18,8 @@ from peernode.cli.root import run
 from .clusters import Cluster
 from .walk import ANSWERS, STREAMS, WAYS, Things
 
+pytestmark = pytest.mark.fast
+
 PAGE = (Path(__file__).parents[2] / "docs" / "socket.md").read_text()
 EXITS = {code: int(number) for code, number in re.findall(r"^\| `(\w+)` \| (\d) \|", PAGE, re.MULTILINE)}
 NOBODY = {"asked": "x", "answered": "x", "staying": "n1"}

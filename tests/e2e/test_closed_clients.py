@@ -19,6 +19,8 @@ from peernode.client import Client, Closed, Events, Lease
 from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, daemons_in
 
+pytestmark = pytest.mark.fast
+
 ARGUMENTS = {
     "acks": 0,
     "handler": print,

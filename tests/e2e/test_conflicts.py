@@ -270,6 +270,7 @@ def test_a_backup_has_them_all(daemons: Daemons, tmp_path: Path) -> None:
             node.resolve("motd", "x", **NOTES)
 
 
+@pytest.mark.fast
 def test_what_lost_in_an_ordinary_keyspace_can_be_had_back(daemons: Daemons) -> None:
     """On every node, with who wrote it and when; what was replaced knowingly has not lost."""
     a, b = daemons.all
@@ -316,6 +317,7 @@ def test_equal_values_are_no_conflict(daemons: Daemons) -> None:
         assert [one.get(key, **NOTES).value for key in ("same", "read")] == [b"next", b"next"]
 
 
+@pytest.mark.fast
 def test_each_item_of_a_batch_replaces_what_its_context_has_seen(tmp_path: Path) -> None:
     """The empty one has seen nothing. Nothing is written where one of them is refused."""
     with daemons_in(tmp_path) as own, own("a").start().connect() as node:

@@ -121,6 +121,7 @@ def test_a_restored_folder_forgets_nothing(daemons: Daemons, tmp_path: Path) -> 
             wait_until(lambda: number(one, "visits") == number(again, "visits") == 1110)
 
 
+@pytest.mark.fast
 def test_a_counter_is_a_key_like_others(daemons: Daemons, tmp_path: Path) -> None:
     """Its keyspace has a name, a backup has its number, and whoever watches is told that."""
     with daemons.all[0].connect() as node:

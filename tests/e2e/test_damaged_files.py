@@ -150,6 +150,7 @@ def test_a_loss_is_told_though_the_run_ends_before_its_check(daemons: Daemons) -
         assert "7 keys are gone from the disk" in str(node.health())
 
 
+@pytest.mark.fast
 def test_keys_of_a_page_that_is_lost_are_not_taken_for_absent(daemons: Daemons) -> None:
     """By no read, no write that depends on one, and no watcher. They can be deleted, or written again."""
     a = filled(daemons)

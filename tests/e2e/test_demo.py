@@ -9,9 +9,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from ..waiting import wait_until
 
 
+@pytest.mark.fast
 def test_demo_holds_and_says_so_in_json() -> None:
     """`peernode demo` checks itself, exits with 0, and reports that both survivors detected the killed node."""
     done = subprocess.run(

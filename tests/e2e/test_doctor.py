@@ -149,6 +149,7 @@ def test_a_program_that_leaks_connections_is_named_and_stops_nothing_else(daemon
     wait_until(lambda: daemons.command("--node", "b", "set", "k", "v").returncode == 0)
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize(
     ("why", "has_bad_line", "mends"),
     [
@@ -170,6 +171,7 @@ def test_only_a_dial_that_is_not_taken_points_at_a_firewall(
     assert [it["mend"][: len(mends[0])] for it in findings_in(examined)] == mends
 
 
+@pytest.mark.fast
 def test_lost_packets_count_by_their_share() -> None:
     """A cable that was pulled for a moment makes no bad line."""
     lines = Line(0.001, 6, 30), Line(0.001, 50, 10_000), Line(0.001, 50, 200)

@@ -22,6 +22,8 @@ from ..waiting import DEADLINE_S, wait_until
 from .daemons import environment
 from .events import try_out
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:

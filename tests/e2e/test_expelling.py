@@ -46,6 +46,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield Cluster(daemons, a, b, c.start(), x)
 
 
+@pytest.mark.fast
 def test_the_expelled_one_is_told_what_to_do(cluster: Cluster) -> None:
     """When it is expelled, and at each start after it."""
     cluster.x.launch()

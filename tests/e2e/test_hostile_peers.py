@@ -319,17 +319,26 @@ def test_a_member_may_announce_any_address(cluster: Cluster, address: str) -> No
             wait_until(lambda d=daemon: address_of(d, "mallory") == address)
 
 
-def test_too_many_messages_are_cut(cluster: Cluster) -> None:
+LOW_QUOTA = """
+from peernode.protocol.links import peer
+peer.LINK_FRAMES_PER_S_MAX = 10
+peer.LINK_FRAMES_BURST_MAX = 500
+"""
+"""A busy machine reads fewer frames per second than the real quota allows, so no flood could exceed it."""
+
+
+def test_too_many_messages_are_cut(daemons: Daemons) -> None:
     """A member that floods its link is over its quota."""
+    a = daemons("a").start(prefix=patched(LOW_QUOTA))
+    assert daemons.command("init", "--name", "mallory").returncode == 0
     with (
-        faults(cluster.a, Fault.QUOTA, "messages a second"),
-        Hostile(cluster.mallory, cluster.a.address) as mallory,
+        faults(a, Fault.QUOTA, "messages a second"),
+        Hostile(a.folder.with_name("mallory"), a.address) as mallory,
     ):
         mallory.shake_hands()
         known = mallory.seal(mallory.record("h:1"), seq=0)  # so cheap that only its count can stop it
         try:
-            for _ in range(60):
-                mallory.send(known * 1000)
+            mallory.send(known * 1000)
         except ConnectionError:
             pass
         assert mallory.told().fault == Fault.QUOTA

@@ -234,6 +234,7 @@ def test_a_daemon_that_is_gone(daemons: Daemons) -> None:
             wait_until(lambda it=client: value(it, "flag") == b"off")
 
 
+@pytest.mark.fast
 def test_a_fork_has_a_cache_of_its_own(daemons: Daemons) -> None:
     """Parent and child each hear of what the other one writes."""
     with near(daemons("a").start()) as node:

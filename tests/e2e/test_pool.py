@@ -193,6 +193,7 @@ WRITE = Request("kv.put", {"key": "k", "value": "v"})
 READ = get("k", None, None)
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize(
     ("request_", "was_sent", "asks_again"), [(READ, True, True), (WRITE, False, True), (WRITE, True, False)]
 )
@@ -212,6 +213,7 @@ def test_what_is_repeated_elsewhere(request_: Request[Any], was_sent: bool, asks
         fail()
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize("balance", ["round_robin", "weighted", "least_in_flight"])
 def test_an_answer_that_is_an_error_is_an_answer(balance: Balance) -> None:
     """It says nothing against the node."""

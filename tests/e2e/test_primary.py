@@ -28,6 +28,7 @@ def other_than(daemons: Daemons, primary: Daemon) -> Daemon:
     return next(daemon for daemon in daemons.all if daemon is not primary)
 
 
+@pytest.mark.fast
 def test_every_node_takes_writes(daemons: Daemons) -> None:
     """With conditions, several at once, in transactions, and deletes; each is seen at once where it was asked for."""
     for daemon in daemons.all:

@@ -81,6 +81,7 @@ def test_a_program_changes_nothing_about_the_cluster(
                 node.call(method)
 
 
+@pytest.mark.fast
 def test_a_program_spreads_its_calls_over_members(
     pair: tuple[Daemon, Daemon], daemons: Daemons, elsewhere: Path
 ) -> None:
@@ -190,6 +191,7 @@ def test_a_program_follows_the_members(daemons: Daemons, elsewhere: Path) -> Non
             node.status()
 
 
+@pytest.mark.fast
 def test_a_program_that_has_closed_its_clients_calls_nobody(daemons: Daemons, elsewhere: Path) -> None:
     """It would go on dialling for as long as it runs."""
     a = daemons("a").start()
@@ -199,8 +201,9 @@ def test_a_program_that_has_closed_its_clients_calls_nobody(daemons: Daemons, el
 
 
 FORKING = """
-import os, signal, sys, peernode
+import os, signal, sys, warnings, peernode
 
+warnings.filterwarnings("ignore", "This process .* is multi-threaded")  # the tunnel is a thread; Python 3.12 warns
 node = peernode.connect_sync(ticket=sys.argv[1])
 node.put("k", "of the parent")
 parent, (gone, lives) = os.getpid(), os.pipe()

@@ -17,6 +17,8 @@ from peernode.client import Client, Conflict, PeernodeError, answers
 from ..waiting import DEADLINE_S
 from .daemons import Daemons, daemons_in
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemons]:

@@ -62,6 +62,7 @@ AT_HOME = "export HOME=$PWD; unset PEERNODE_HOME XDG_STATE_HOME"
 """Whoever removes folders below `~` shall remove them here."""
 
 
+@pytest.mark.fast
 def test_every_block_is_run() -> None:
     """No block stands outside the sections that these tests run, and no page is left out."""
     pages = [
@@ -75,6 +76,7 @@ def test_every_block_is_run() -> None:
     assert played == {page: blocks_of(page) for page in pages}
 
 
+@pytest.mark.fast
 def test_quick_start(tmp_path: Path) -> None:
     """Every block of the quick start prints what the README shows, from the demo to the removal of all data."""
     with shell_in(tmp_path) as shell:
@@ -110,6 +112,7 @@ def test_other_clients(tmp_path: Path, page: str, client: str, package: str) -> 
             shell.run("bin/peernode cluster down --purge")
 
 
+@pytest.mark.fast
 def test_looking_into_a_cluster(tmp_path: Path) -> None:
     """Its first block starts one."""
     with shell_in(tmp_path) as shell:
@@ -119,6 +122,7 @@ def test_looking_into_a_cluster(tmp_path: Path) -> None:
             shell.run("bin/peernode cluster down --purge")
 
 
+@pytest.mark.fast
 def test_a_file_of_settings(tmp_path: Path) -> None:
     """Each setting of the example is one."""
     (block,) = blocks_of(OPERATING, "A file of settings")
@@ -131,12 +135,14 @@ def test_a_file_of_settings(tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.fast
 def test_other_machines(tmp_path: Path) -> None:
     """Who comes from another machine needs a ticket, and gets in with it."""
     with shell_in(tmp_path) as shell:
         play(OPERATING, "Other machines", shell, {})
 
 
+@pytest.mark.fast
 def test_service(tmp_path: Path) -> None:
     """The unit for systemd starts a daemon, and systemd knows all that it says."""
     (unit,) = blocks_of(OPERATING, "As a service")
@@ -153,6 +159,7 @@ def test_service(tmp_path: Path) -> None:
         assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.fast
 def test_backup(daemons: Daemons) -> None:
     """What was deleted comes back, and what is there stays."""
     with daemons("a").start().connect() as node:
@@ -178,6 +185,7 @@ def test_node_js_client(daemons: Daemons) -> None:
         play(SOCKET, "Node.js", shell, known)
 
 
+@pytest.mark.fast
 def test_a_line_that_differs_is_found() -> None:
     """The comparison can fail: on another word, a missing line, an extra line, a word that was another before."""
     known = {"id": "x"}

@@ -58,7 +58,9 @@ def player(tmp_path: Path) -> Iterator[Player]:
             os.kill(pid, signal.SIGKILL)
 
 
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(it, marks=[pytest.mark.fast] * (it == "balance")) for it in NAMES]
+)
 def test_recipe(name: str, player: Player) -> None:
     """What a recipe claims holds, it prints what its page shows, and nothing of it stays."""
     blocks = blocks_of(f"docs/recipes/{name}/README.md")
@@ -75,6 +77,7 @@ def test_recipe(name: str, player: Player) -> None:
     player.check_nothing_is_left()
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize("name", NAMES)
 def test_code_on_the_page_is_that_of_the_recipe(name: str) -> None:
     """What a page shows of a program stands in it like that, but for indentation."""

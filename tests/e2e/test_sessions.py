@@ -183,6 +183,7 @@ def test_each_change_of_a_message_has_a_token_that_names_it(daemons: Daemons) ->
     assert refused.value.code == "timeout"
 
 
+@pytest.mark.fast
 def test_calls_at_once_are_joined() -> None:
     """A token names all that was seen, though no answer did; what an answer to it names takes its place."""
     session = ClientSession()

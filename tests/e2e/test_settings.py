@@ -55,6 +55,7 @@ def test_a_file_means_what_its_options_mean(saved: str, tmp_path: Path) -> None:
     )
 
 
+@pytest.mark.fast
 def test_the_command_line_and_the_environment_go_first(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -65,6 +66,7 @@ def test_the_command_line_and_the_environment_go_first(
     assert (options["name"], options["seeds"], options["no_voter"]) == ("b", ("other:1",), True)
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize(
     ("lines", "told"),
     [

@@ -52,6 +52,7 @@ def test_tags_change_while_the_node_runs_and_outlast_a_kill(daemons: Daemons) ->
     assert [member["name"] for member in json.loads(found.stdout)] == ["a"]
 
 
+@pytest.mark.fast
 def test_tags_in_python(daemons: Daemons) -> None:
     """Set and removed in one call; what cannot be a tag is refused with the reason."""
     with daemons("a").start().connect() as node:

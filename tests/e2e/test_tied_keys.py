@@ -82,6 +82,7 @@ def test_a_key_ends_with_the_silence_of_its_node(daemons: Daemons) -> None:
             node.put("k", "v", silence=1)
 
 
+@pytest.mark.fast
 def test_a_key_ends_with_its_connection(daemons: Daemons) -> None:
     """When the program that wrote it hangs up, and not if somebody else has written it since."""
     a, b, _ = daemons.all

@@ -6,9 +6,13 @@ import re
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
+
 from ..test_documents import SOCKET, names_under, rows_under
 from .daemons import Daemons
 from .test_socket_group import OF_THE_OWNER
+
+pytestmark = pytest.mark.fast
 
 METHODS = set(names_under(SOCKET, "## Methods"))
 

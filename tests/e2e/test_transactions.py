@@ -24,6 +24,8 @@ from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemons, daemons_in, environment
 from .locking import RENEWS_OFTEN, TTL_S, await_renewals, locked, renew_often
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemons]:
@@ -339,6 +341,7 @@ def test_others_wait_for_a_lock(cluster: Daemons, tmp_path: Path) -> None:
         one.communicate()
 
 
+@pytest.mark.slow
 def test_a_daemon_that_is_late_ends_no_wait(cluster: Daemons) -> None:
     """It is asked again over a new connection, for as long as --wait says."""
     last = cluster.all[2]

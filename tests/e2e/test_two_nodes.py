@@ -7,6 +7,8 @@ import os
 import shutil
 import signal
 
+import pytest
+
 from peernode.client import Client
 
 from ..waiting import wait_until
@@ -26,6 +28,7 @@ sys.meta_path.insert(0, Finder)
 """
 
 
+@pytest.mark.fast
 def test_two_daemons_share_a_key(daemons: Daemons) -> None:
     """`run` and `run --seed ADDRESS`, no other option, make a cluster of two."""
     a = daemons("a").start()
@@ -74,6 +77,7 @@ def test_the_founder_can_be_lost_for_good(daemons: Daemons) -> None:
         assert on_c.get("k").value == b"v"
 
 
+@pytest.mark.fast
 def test_a_stopped_node_left_and_comes_back(daemons: Daemons) -> None:
     """SIGTERM is a goodbye: `left`, not `dead`; the next `run` needs no option."""
     a = daemons("a").start()

@@ -81,6 +81,7 @@ def test_a_voter_that_lost_its_disk_is_replaced_by_itself(cluster: Daemons) -> N
         assert values(client)[:2] == [b"before 0", b"after"]
 
 
+@pytest.mark.fast
 def test_one_voter_becomes_three(tmp_path: Path) -> None:
     """Who creates a keyspace alone need not stay for ever: two that come later vote, too, and go on without it."""
     with daemons_in(tmp_path) as daemons:

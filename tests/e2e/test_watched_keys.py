@@ -134,6 +134,7 @@ def test_a_lost_history_is_told(daemons: Daemons) -> None:
             assert told(changes, 1) == [("put", b"k", b"new")]
 
 
+@pytest.mark.fast
 def test_lines_for_people_and_programs(daemons: Daemons) -> None:
     """Each as soon as it is there; it goes on when the daemon is back, and every JSON line has a token."""
     a, _, _ = daemons.all

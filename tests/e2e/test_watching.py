@@ -89,6 +89,7 @@ def test_a_subscriber_hears_of_joining_dying_and_leaving(daemons: Daemons) -> No
         assert client.status()["members"]["left"] == 1
 
 
+@pytest.mark.fast
 def test_the_command_line_tells_of_changes_one_a_line(daemons: Daemons) -> None:
     """As JSON lines, each as soon as it is there; ^C ends it."""
     (a,) = daemons.all

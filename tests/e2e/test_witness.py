@@ -86,6 +86,7 @@ def test_a_witness_votes_by_itself_serves_nothing_and_makes_way(daemons):
         assert (refusal.returncode, words in refusal.stderr) == (2, True)
 
 
+@pytest.mark.fast
 def test_with_a_witness_a_machine_whose_cable_is_pulled_is_called_dead(daemons):
     """Of two alone it would be suspect for ever."""
     a, b, w = begin(daemons)

@@ -20,6 +20,7 @@ from peernode.store.writer import Writer
 
 from ..e2e.daemons import Daemons
 from ..e2e.patched import patched
+from ..e2e.system_calls import sqlite_sync_call
 
 FAILS_LAST = """
 from threading import Event
@@ -66,6 +67,7 @@ def test_nothing_is_acknowledged_behind_a_failed_sync(tmp_path: Path) -> None:
     assert writer.groups == 1
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace makes the sync fail")
 @pytest.mark.parametrize(
     ("file", "when", "value"), [("store.sqlite-wal", "12+", "x"), ("store.sqlite", "1", "x" * 100_000)]
@@ -76,8 +78,9 @@ def test_a_failed_sync_ends_the_daemon_with_a_word(
     """Of a commit or of a checkpoint: it says why it stops, exits 1, and its restart has all that it acknowledged."""
     a = daemons("a").start()
     a.terminate()
-    inject = ("strace", "-f", "-qq", "-o", "/dev/null", "-P", str(a.folder / file), "-e", "trace=fdatasync")
-    a.start(prefix=(*inject, "-e", f"inject=fdatasync:error=EIO:when={when}"))
+    call = sqlite_sync_call()
+    inject = ("strace", "-f", "-qq", "-o", "/dev/null", "-P", str(a.folder / file), "-e", f"trace={call}")
+    a.start(prefix=(*inject, "-e", f"inject={call}:error=EIO:when={when}"))
     acknowledged: dict[str, Any] = {}
     with a.connect() as node, pytest.raises(PeernodeError):
         for number in range(100):

@@ -1,15 +1,10 @@
 """One cluster for the tests of a file, and a keyspace for each."""
 
-import os
 from contextlib import closing
-from ctypes.util import find_library
 
 import pytest
 
 from .running import Bridges, three_nodes
-
-collect_ignore = [] if find_library("pq") or os.environ.get("CI") else ["test_sync.py"]
-"""Without libpq psycopg cannot be imported. CI has it."""
 
 
 @pytest.fixture(scope="module")

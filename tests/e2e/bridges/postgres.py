@@ -12,13 +12,18 @@ from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import quote
 
-import psycopg
-
 from ...waiting import wait_until
 
 INITDB = shutil.which("initdb") or max(
     map(str, Path("/usr/lib/postgresql").glob("*/bin/initdb")), default=None
 )
+
+
+def driver():
+    """Import psycopg. It needs libpq, a system library that the tests with SQLite must do without."""
+    import psycopg
+
+    return psycopg
 
 
 class Postgres:
@@ -31,14 +36,14 @@ class Postgres:
     def database(self) -> str:
         """The address of a new one."""
         name = f"d{os.urandom(4).hex()}"
-        with psycopg.connect(self.url(), autocommit=True) as server:
+        with driver().connect(self.url(), autocommit=True) as server:
             server.execute(f"CREATE DATABASE {name}")
         return self.url(name)
 
     def answers(self) -> bool:
         try:
-            psycopg.connect(self.url()).close()
-        except psycopg.OperationalError:
+            driver().connect(self.url()).close()
+        except driver().OperationalError:
             return False
         return True
 

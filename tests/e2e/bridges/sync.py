@@ -18,10 +18,8 @@ from pathlib import Path
 from random import Random
 from typing import Any
 
-import psycopg
-
 from .keep import stirring
-from .postgres import Postgres, postgres
+from .postgres import Postgres, driver, postgres
 from .running import NODES, Bridges, Running, main, working
 
 SCHEMA = "CREATE TABLE item (id text PRIMARY KEY, mark text NOT NULL, amount int)"
@@ -40,7 +38,7 @@ class Database:
         self._connection: Any = (
             sqlite3.connect(address, isolation_level=None, timeout=20, check_same_thread=False)
             if self.is_file
-            else psycopg.connect(self.address, autocommit=True)
+            else driver().connect(self.address, autocommit=True)
         )
 
     def __call__(self, sql: str, *arguments: object) -> list[tuple]:
@@ -105,7 +103,7 @@ class Application:
                     if self.is_migrated and rng.random() < 0.3:
                         run("UPDATE item SET colour = ? WHERE id = ?", f"c{rng.random()}", key)
                     written.append(mark)
-        except (psycopg.errors.SerializationFailure, psycopg.errors.UniqueViolation):
+        except (driver().errors.SerializationFailure, driver().errors.UniqueViolation):
             return
         self.written += written
         self.replaced.update(replaced)

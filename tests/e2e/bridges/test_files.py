@@ -121,6 +121,7 @@ def test_a_folder_that_is_suddenly_empty_deletes_nothing(bridges, how):
         has(it, {"a": "a", "b": "b", "b.conflict-n2": "stale"})
 
 
+@pytest.mark.fast
 def test_it_goes_on_where_it_was(bridges):
     """Changes and deletes of both sides while one was off, also that of the last file."""
     one, two = pair(bridges, {"a": "a", "b": "b", "c": "c"})
@@ -135,6 +136,7 @@ def test_it_goes_on_where_it_was(bridges):
     has(two, {})
 
 
+@pytest.mark.fast
 def test_what_does_not_go_along_is_named_and_stays(bridges):
     """The ignore file may be saved by Notepad. Keys that lead out of the folder are not written."""
     one, two = pair(bridges)
@@ -155,6 +157,7 @@ def test_what_does_not_go_along_is_named_and_stays(bridges):
     assert ({".peernodeignore", "a", "b", odd}, ["etc"]) == (set(os.listdir(two)), os.listdir(two.parent))  # noqa: PTH208
 
 
+@pytest.mark.fast
 def test_a_second_folder_is_not_mixed_into_the_first(bridges):
     """Also while that one is not kept. A mistyped command makes no folder."""
     first = Running(bridges.folder / "log", "n1", ["files", str(bridges.folder / "n1")])
@@ -180,6 +183,7 @@ def test_three_large_versions_of_a_file_all_stay(bridges):
     has(roots[0], {"a.conflict-n1": "0" * 230_000, "a.conflict-n2": "1" * 230_000, "a": "2" * 230_000})
 
 
+@pytest.mark.fast
 def test_a_loser_whose_name_is_being_taken_here_is_kept_too(bridges):
     """Both would be written under one key, in one batch."""
     root, (node,) = bridges.folder / "n1/etc", bridges.cluster.clients("n1")

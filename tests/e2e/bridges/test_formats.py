@@ -1,9 +1,13 @@
 """What bridges have stored in a cluster is read by all later ones: these bytes never change."""
 
+import pytest
+
 from peernode.bridges.files import entries
 from peernode.bridges.keep import pages, published
 from peernode.bridges.sync import rows
 from peernode.bridges.versions import Version, unpacked
+
+pytestmark = pytest.mark.fast
 
 HEAD = bytes.fromhex(
     "de0010a566656e636507a6777269746572a161aa706167655f6279746573cd1000a46d6f6465cd0180a5706167657302a574"

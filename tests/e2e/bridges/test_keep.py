@@ -56,6 +56,7 @@ def test_a_file_that_nobody_has_makes_no_keyspace(bridges):
     assert bridges.keyspace in bridges.command("keyspace", "ls").stdout
 
 
+@pytest.mark.fast
 def test_a_copy_is_read_only_until_its_node_takes_over(bridges):
     """The command moves along; a file is an ordinary database again when its bridge has ended."""
     one, two, writer, copy = pair(bridges, run=SLEEPER)
@@ -148,6 +149,7 @@ def test_a_file_with_other_data_is_refused_or_saved(bridges):
     shows(three, "first", "second")
 
 
+@pytest.mark.fast
 def test_machines_that_were_set_up_with_the_same_file_need_no_discard(bridges):
     """Also when the first one has written since."""
     one, _, _, _ = pair(bridges)
@@ -160,6 +162,7 @@ def test_machines_that_were_set_up_with_the_same_file_need_no_discard(bridges):
     assert saved(bridges.folder) == []
 
 
+@pytest.mark.fast
 def test_a_backup_counts_only_on_the_last_writer_and_the_newer_file_is_saved(bridges):
     """Where another node has written since, the backup is what is saved."""
     one, two, writer, copy = pair(bridges)

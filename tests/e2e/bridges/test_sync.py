@@ -23,13 +23,13 @@ def server():
 
 
 @pytest.fixture
-def sides(bridges, server):
+def sides(bridges, request):
     """Makes a file on n1 and another database on n2, with their bridges."""
 
     def make(schema=SCHEMA, *options, other=None, changes=()):
         made = (
             Database(bridges.folder / "n1/a.db"),
-            Database(server.database() if other else bridges.folder / "n2/b.db"),
+            Database(request.getfixturevalue("server").database() if other else bridges.folder / "n2/b.db"),
         )
         for node, it, script in zip(("n1", "n2"), made, (schema, other or schema), strict=True):
             opened.callback(it.close)
@@ -63,6 +63,7 @@ def meet(bridges, one, two):
         shows(it, "SELECT count(*) FROM _pn_conflicts", [(1,)])
 
 
+@pytest.mark.fast
 def test_a_second_database_is_not_mixed_into_the_first(bridges):
     """Many programs have a table `users`. One that has moved is no second one."""
     one, two = (bridges.folder / "n1" / name for name in ("a.db", "b.db"))
@@ -139,6 +140,7 @@ def test_values_cross_between_both_kinds_and_what_does_not_fit_is_held(bridges, 
     assert lite("SELECT name FROM sqlite_master WHERE name LIKE '%pn%'") == []
 
 
+@pytest.mark.fast
 def test_one_node_is_migrated_after_the_other(bridges, sides):
     """A new column waits aside, and a row that lacks it is held, until the second one has it."""
     one, two = sides()
@@ -158,6 +160,7 @@ def test_one_node_is_migrated_after_the_other(bridges, sides):
         assert it("SELECT * FROM _pn_conflicts") == []
 
 
+@pytest.mark.fast
 def test_a_table_that_is_made_anew_deletes_nothing(sides):
     """A single row that goes with a migration is deleted everywhere."""
     one, two = sides(other=SCHEMA)
@@ -180,6 +183,7 @@ def test_each_mutant_is_caught(bridges, sides, mutant):
         close_calls(bridges, sides, (mutant,))
 
 
+@pytest.mark.fast
 def test_close_calls_lose_nothing(bridges, sides):
     """A row changes while it goes out, and while another version comes in; then its table is rebuilt."""
     close_calls(bridges, sides, ())

@@ -21,6 +21,8 @@ from ..daemons import Daemons
 from ..redis.servers import free_port
 from .web import Web
 
+pytestmark = pytest.mark.fast
+
 ODD = (
     "",
     "0",

@@ -17,6 +17,8 @@ from ..daemons import Daemons
 from ..patched import patched
 from .web import Web
 
+pytestmark = pytest.mark.fast
+
 
 @pytest.mark.parametrize("key", [b"a/b", "größe ?#%+".encode(), b"\xff\x00", b"..", b"end/"])
 def test_a_key_is_the_same_as_for_other_clients(webs: tuple[Web, Web], key: bytes) -> None:

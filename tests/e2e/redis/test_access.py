@@ -13,6 +13,7 @@ from .servers import free_port
 OK = b"+OK\r\n"
 
 
+@pytest.mark.fast
 def test_a_password_is_wanted_where_one_is_set(daemons: Daemons, tmp_path: Path) -> None:
     """Before it a client can do nothing but say it, and send little."""
     port, secret = free_port(), tmp_path / "password"
@@ -43,6 +44,7 @@ def test_a_port_in_use_is_told(daemons: Daemons, port: int) -> None:
     assert (done.returncode, f"cannot listen on 127.0.0.1:{port}" in done.stderr) == (1, True)
 
 
+@pytest.mark.fast
 def test_the_default_keyspace_is_never_emptied(daemons: Daemons) -> None:
     """With --redis-db 0=default clients see it, and `cache.clear()` of a web framework does no harm."""
     port = free_port()

@@ -13,6 +13,8 @@ from ..daemons import Daemons
 from .resp import Raw, encode, parts
 from .servers import free_port
 
+pytestmark = pytest.mark.fast
+
 OK = b"+OK\r\n"
 
 

@@ -72,6 +72,7 @@ def test_fields_written_on_two_nodes_at_once_all_stay(daemons: Daemons) -> None:
             )
 
 
+@pytest.mark.fast
 def test_members_added_on_two_nodes_at_once_all_stay(daemons: Daemons) -> None:
     """Of sets and sorted sets alike; and what one has removed stays away, also behind many others."""
     ports, nodes = (free_port(), free_port()), (daemons("n1"), daemons("n2"))

@@ -122,6 +122,7 @@ def test_changes_are_told_as_by_redis(
         assert play(port, protocol, steps) == play(theirs, protocol, steps)
 
 
+@pytest.mark.fast
 def test_another_connection_is_told_of_changes(daemons: Daemons) -> None:
     """Clients of the older protocol hear of changes on a connection that has subscribed."""
     port = free_port()

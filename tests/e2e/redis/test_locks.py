@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ...waiting import wait_until
 from ..daemons import Daemons
 from .resp import Raw
@@ -57,6 +59,7 @@ def test_what_is_no_use_of_a_lock_is_refused(daemons: Daemons) -> None:
         assert client("SET", "other", "x") == b"+OK\r\n"
 
 
+@pytest.mark.fast
 def test_any_script_of_a_holder_is_decided_by_the_voters(daemons: Daemons) -> None:
     """It may take, prolong and release a lock, in whatever words, and do nothing else."""
     port = free_port()

@@ -77,6 +77,7 @@ def test_subscribers_are_answered_as_by_redis(daemons: Daemons, tmp_path: Path, 
         assert play(port, protocol, SUBSCRIBED) == play(theirs, protocol, SUBSCRIBED)
 
 
+@pytest.mark.fast
 def test_subscribers_of_all_nodes_hear_and_are_counted(daemons: Daemons) -> None:
     """A message reaches the clients of other nodes in order, and those of a dead node are not counted any more."""
     ports = free_port(), free_port()

@@ -12,6 +12,8 @@ from ..patched import patched
 from .resp import Raw
 from .servers import free_port
 
+pytestmark = pytest.mark.fast
+
 KILLED = b"-ERR Script killed by user with SCRIPT KILL..."
 GREEDY = {
     "loops": ("while true do end", KILLED),

@@ -40,6 +40,7 @@ def test_the_protocol_holds_under_faults(totals: Totals) -> None:
     assert broken == [], "\n".join(broken)
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize("seed", FOUND)
 def test_what_was_found_once_stays_mended(seed: int) -> None:
     """The seeds that found a bug run each time."""
@@ -84,6 +85,7 @@ def trace_with_hash_seed(seed: str) -> str:
     return done.stdout
 
 
+@pytest.mark.fast
 def test_a_trace_can_be_of_one_transaction() -> None:
     """Lines that name others are left out; what happened to nodes stays."""
     lines: list[str] = []

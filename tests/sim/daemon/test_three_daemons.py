@@ -120,6 +120,7 @@ def test_a_cluster_lives_in_virtual_time(seed: int, tmp_path: Path) -> None:
     assert simulate(seed, tmp_path, life_of_a_cluster)
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize("seed", range(2))
 def test_a_split_heals_in_virtual_time(seed: int, tmp_path: Path) -> None:
     """The smaller side never kills, the larger one does in time, and nothing that either wrote is lost."""

@@ -8,6 +8,8 @@ from peernode.bridges.versions import Stored, past_of
 
 from .simulation import NAME, play, simulation_in
 
+pytestmark = pytest.mark.fast
+
 THREE_EDITS_AND_A_DELETE = "n2:edit n3:edit n1:edit n1>n3 n3:run n3:run n1:delete"
 TWO_EDITS_LIST_EACH_OTHER = f"{THREE_EDITS_AND_A_DELETE} n2>n1 n3>n2 n2:run n2:run n3>n1 n1:run n1:run"
 AN_EDIT_AND_ITS_DELETE_LIST_EACH_OTHER = (

@@ -24,7 +24,7 @@ from pathlib import Path
 
 import msgspec
 
-from ...e2e.system_calls import Call, read_calls
+from ...e2e.system_calls import Call, read_calls, sqlite_sync_call
 from .disk import (
     Change,
     Create,
@@ -103,7 +103,7 @@ def record(case: Case, folder: Path) -> Recording:
 
 def run_traced(trace: Path, fault: Fault | None, arguments: list[str]) -> str:
     """One life; how it ended. A filter in the kernel makes tracing cheap, but strace then puts no faults in."""
-    faults = [f"--inject={fault.call}:{fault.what}:when={fault.when}"] if fault else ["--seccomp-bpf"]
+    faults = [f"--inject={actual(fault.call)}:{fault.what}:when={fault.when}"] if fault else ["--seccomp-bpf"]
     calls = ",".join(f"?{call}" for call in CALLS.split(","))
     strace = ["strace", "-f", "-y", "-xx", "-s", str(WRITE_BYTES_MAX), f"--trace={calls}", *faults]
     process = [sys.executable, "-m", f"{__package__}.workload", *arguments]
@@ -114,6 +114,11 @@ def run_traced(trace: Path, fault: Fault | None, arguments: list[str]) -> str:
     if end is None or (end != "done" and fault is None):
         raise RuntimeError(f"the recorded process ended with {done.returncode}: {done.stderr}")
     return end
+
+
+def actual(call: str) -> str:
+    """Faults name SQLite's syncs `fdatasync`. A build without HAVE_FDATASYNC calls `fsync` instead."""
+    return sqlite_sync_call() if call == "fdatasync" else call
 
 
 # From calls to steps

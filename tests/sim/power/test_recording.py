@@ -84,6 +84,18 @@ def test_what_the_disk_does_not_know_is_refused(tmp_path: Path, call: str) -> No
         steps_of(tmp_path / "trace", OPENED, call)
 
 
+def test_a_call_that_strace_prints_in_two_parts_is_one_step(tmp_path: Path) -> None:
+    """strace splits a call when another thread makes one meanwhile, even on an unrelated file."""
+    steps = steps_of(
+        tmp_path / "trace",
+        OPENED,
+        'pwrite64(3<{a}>, "\\x61", 1, 0 <unfinished ...>',
+        "8 lseek(9<{index}>, 0, SEEK_CUR) = 0\n",
+        "<... pwrite64 resumed>)           = 1",
+    )
+    assert steps[1:] == [Write("store/a", 0, b"a")]
+
+
 def test_calls_that_overlap_are_refused(tmp_path: Path) -> None:
     """Their order is not known."""
     with pytest.raises(NotModelled):

@@ -18,6 +18,7 @@ def write(swarm: Swarm, host: Host, what: str, keys: int = 5) -> None:
     swarm.advance(1.0)
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize(("place", "late"), [(b"restored", 5), (b"here", 3), (b"here", 5)])
 def test_what_an_old_copy_writes_and_what_it_had_forgotten_reach_all(place: bytes, late: int) -> None:
     """That peer finds nothing wrong with it. Where the folder tells, the node gives out no number that a third holds.

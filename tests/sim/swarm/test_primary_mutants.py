@@ -63,6 +63,7 @@ MUTANTS: list[tuple[Callable[[pytest.MonkeyPatch], None], Drill, int, str]] = [
 ]
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize(
     ("mutant", "drill", "nodes", "check"), MUTANTS, ids=[mutant.__name__ for mutant, *_ in MUTANTS]
 )

@@ -63,6 +63,7 @@ def test_a_renewal_never_wins_against_a_later_write() -> None:
         play(seed)
 
 
+@pytest.mark.fast
 def test_an_order_by_stamps_alone_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would bring back a session that was ended on another node."""
     by_stamp: Callable[[Entry, Entry], bool] = lambda entry, other: entry.version > other.version  # noqa: E731

@@ -294,6 +294,7 @@ def forgets_what_others_had_seen(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Versions, "next", next_row)
 
 
+@pytest.mark.fast
 @pytest.mark.parametrize(
     ("mutant", "check", "restores"),
     [

@@ -16,6 +16,9 @@ from .catching import assert_one_trips
 from .hosts import folding_plan, wrong_clock_plan
 from .swarm import Swarm
 
+FAST_SEEDS = 3
+"""How many seeds the fast tier runs."""
+
 REGRESSIONS = (125, 216, 405, 2633)
 """Seeds that found something: entries staged under one lineage were told under the next; a restored folder gave out a
 number that a peer held beyond a gap; a crash between the enrolment and the first link left a member that knew nobody;
@@ -40,7 +43,11 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     ):
         if fixture in metafunc.fixturenames:
             seeds = {*range(first // share, (first + count) // share), *(() if first else regressions)}
-            metafunc.parametrize(fixture, sorted(seeds) if given is None else [given])
+            params = [
+                pytest.param(it, marks=[pytest.mark.fast] * (it < FAST_SEEDS // share))
+                for it in sorted(seeds)
+            ]
+            metafunc.parametrize(fixture, params if given is None else [given])
 
 
 def test_invariants_hold_under_faults(swarm_seed: int) -> None:

@@ -1,0 +1,53 @@
+"""A pytest plugin that divides the tests into a fast tier and a slow tier.
+
+Tests that start processes or run simulations are slow unless they are marked `fast`. All other tests are fast unless
+they are marked `slow`. A new end-to-end test therefore cannot lengthen `bin/test` by accident.
+"""
+
+from pathlib import Path
+
+import pytest
+
+SLOW_DIRECTORIES = [Path(__file__).with_name(name) for name in ("bench", "e2e", "sim")]
+
+
+def pytest_addoption(parser):
+    parser.addoption("--tier", choices=("fast", "slow", "full"), default="full", help="which tests to run")
+    parser.addoption("--no-skips", action="store_true", help="fail a test that would be skipped, as CI does")
+
+
+def is_slow_by_default(path):
+    return any(path.is_relative_to(directory) for directory in SLOW_DIRECTORIES)
+
+
+def tier_of(item):
+    """Return the tier of a test. `slow` takes precedence, so that it can exempt some parameters of a fast test."""
+    if item.get_closest_marker("slow"):
+        return "slow"
+    return "fast" if item.get_closest_marker("fast") or not is_slow_by_default(item.path) else "slow"
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Do not import modules without fast tests: pytest rewrites each one, in every worker."""
+    is_slow_module = collection_path.match("test_*.py") and is_slow_by_default(collection_path)
+    if (
+        config.getoption("--tier") == "fast"
+        and is_slow_module
+        and "mark.fast" not in collection_path.read_text()
+    ):
+        return True
+    return None
+
+
+def pytest_collection_modifyitems(config, items):
+    if (tier := config.getoption("--tier")) != "full":
+        config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
+        items[:] = [item for item in items if tier_of(item) == tier]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    report = yield
+    if report.skipped and not hasattr(report, "wasxfail") and item.config.getoption("--no-skips"):
+        report.outcome, report.longrepr = "failed", f"{report.longrepr[-1]} (--no-skips makes this a failure)"
+    return report
