@@ -81,7 +81,7 @@ class Ties(Part):
         self.tie(turn, slot, None)
         entry = self._replica.newest(slot)
         if entry is not None and entry.node == self._replica.origin[0] and entry.is_by_run:
-            self._replica.put(turn, slot, None, 0, 0 if self._older(RENEWING_SINCE) else entry.hlc)
+            self._replica.put(turn, slot, None, 0, 0 if self._older(RENEWING_SINCE) else entry.set_at)
 
     def _hand_to(self, slot: Slot, holder: object) -> None:
         if holder is None:
