@@ -112,10 +112,13 @@ def violations(
 
 def check(recording: Recording, database: Path, acknowledged: int) -> None:
     """Raises Violation."""
+    writer = None
     try:
         writer = STORES[recording.case.store](database)
         reader = Reader(database)
     except sqlite3.Error as error:
+        if writer is not None:
+            writer.close()
         raise Violation("opens", str(error)) from error
     plan = recording.plan
     try:

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from ...e2e.system_calls import sqlite_sync_call
 from .cuts import told, violations
 from .disk import SyncFailed, SyncFolderFailed
 from .recording import Recording, record
@@ -22,6 +23,8 @@ CUTS = range(10)
 FOLDER = STORE
 NEW_FILE = {f"{STORE}/{DATABASE}-journal", f"{STORE}/{DATABASE}", WAL, FOLDER}
 OLD_FILE = {f"{WAL}.new", FOLDER}
+SQLITE_FILES = (NEW_FILE, {f"{STORE}/{DATABASE}", WAL})
+"""The files that SQLite syncs in each life. Where it calls `fsync` as the store does, a fault hits these too."""
 
 
 @pytest.mark.parametrize(
@@ -32,14 +35,17 @@ OLD_FILE = {f"{WAL}.new", FOLDER}
 def test_nothing_is_lost_whichever_sync_fails(life: int, call: str, files: set[str], folder: Path) -> None:
     """The store stops, also for a checkpoint, and is started again: a power cut at any time takes nothing from it."""
     found: set[str] = set()
+    is_shared = call == "fsync" == sqlite_sync_call()
     for recording in recordings(life, call, folder):
+        if is_shared and found == files | SQLITE_FILES[life]:
+            break  # the store's own syncs come first, and the remaining ones are SQLite's
         assert recording.ends[life] == "broken", recording.case
         found |= failed(recording)
         broken = [
             told(recording.case, *violation) for violation in violations(recording, CUTS, folder / "image")
         ]
         assert not broken, "\n".join(broken)
-    assert found == files
+    assert found == (files | SQLITE_FILES[life] if is_shared else files)
 
 
 def recordings(life: int, call: str, folder: Path) -> Iterator[Recording]:

@@ -50,7 +50,7 @@ def test_synchronous_normal_loses_what_was_acknowledged(folder: Path) -> None:
 
 def test_synchronous_off_damages_the_database(folder: Path) -> None:
     """Beyond losing what was acknowledged."""
-    recording = record(Case(2, 120, store="NeverSyncs"), folder / "recording")
+    recording = record(Case(2, 120, store="NeverSyncs", is_read=False), folder / "recording")
     broken = promises_broken(recording, folder)
     assert "acknowledged" in broken
     assert DAMAGED & broken
@@ -73,4 +73,5 @@ def test_a_disk_that_ignores_syncs_is_caught(syncs: str, shipped: Recording, fol
 
 @pytest.fixture(scope="module")
 def shipped(tmp_path_factory: pytest.TempPathFactory) -> Recording:
-    return record(Case(2, 120), tmp_path_factory.mktemp("shipped") / "recording")
+    """Recorded without readers, so that a checkpoint completes midway with every version of SQLite."""
+    return record(Case(2, 120, is_read=False), tmp_path_factory.mktemp("shipped") / "recording")
