@@ -330,10 +330,11 @@ peer.LINK_FRAMES_BURST_MAX = 500
 def test_too_many_messages_are_cut(daemons: Daemons) -> None:
     """A member that floods its link is over its quota."""
     a = daemons("a").start(prefix=patched(LOW_QUOTA))
-    assert daemons.command("init", "--name", "mallory").returncode == 0
+    member = daemons("mallory").start("--seed", a.address)
+    member.terminate()
     with (
         faults(a, Fault.QUOTA, "messages a second"),
-        Hostile(a.folder.with_name("mallory"), a.address) as mallory,
+        Hostile(member.folder, a.address) as mallory,
     ):
         mallory.shake_hands()
         known = mallory.seal(mallory.record("h:1"), seq=0)  # so cheap that only its count can stop it
