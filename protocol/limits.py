@@ -182,7 +182,11 @@ SCAN_ITEMS_MAX = 1000
 """Items of one page of a scan, whatever the caller asks for."""
 
 SCAN_LOOKS_MAX = 20_000
-"""Entries that are read for one page, markers among them. Everything else waits for some 40 ms."""
+"""Entries that are read for one page, including those that are not listed. Everything else waits for some 40 ms."""
+
+SCAN_EXPIRED_SAMPLE = 251
+"""A listing skips expired values in the index, but reads one in this many, so that a page can end there. It is prime,
+so that it does not coincide with a regular pattern of writes."""
 
 SCAN_BYTES_MAX = 512 * 1024
 """Bytes of one page of a scan: it must fit into one frame of the local socket."""

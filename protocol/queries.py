@@ -387,7 +387,7 @@ class Queries:
     def count_keys(self, keyspace: int, now: Instant) -> int:
         """How many of the first entries of a keyspace are keys."""
         time_ms = self._parts.time.time_ms(now)
-        first = islice(self._parts.store.scan(keyspace, b"", None, []), KEYS_COUNTED)
+        first = islice(self._parts.store.scan_present(keyspace, b"", None, time_ms, []), KEYS_COUNTED)
         return sum(self._parts.replica.lives(entry, time_ms) for entry in first)
 
     def is_in_conflict(self, name: str) -> bool:

@@ -15,6 +15,7 @@ import msgspec
 
 from peernode.protocol.effects import Dropped, Entry, Stage
 from peernode.protocol.life import TIME_MS_MAX
+from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
 from peernode.protocol.replica.coverage import Coverage, decode_ranges
 from peernode.protocol.replica.store import DamagedRow, Origin
 from peernode.protocol.types import NodeId, Slot
@@ -27,6 +28,7 @@ from .schema import (
     ENTRY_COLUMNS,
     IS_COUNTER,
     IS_MARKER,
+    IS_PRESENT,
     OVER_MS,
     SEALED,
     entry_checksum,
@@ -38,6 +40,7 @@ from .schema import (
 NOBODY: Origin = (NodeId(b""), 0)
 """The origin of a row whose origin number is unknown. No checksum fits it, so the row counts as damaged."""
 MARKERS = f"INDEXED BY entry_marker WHERE {IS_MARKER} AND"
+PRESENT = f"INDEXED BY entry_present WHERE {IS_PRESENT} AND"
 BY_SLOT = f"SELECT {ENTRY_COLUMNS} FROM entry WHERE keyspace = ? AND key = ?"
 
 
@@ -79,11 +82,16 @@ class Reader:
     def scan(
         self, keyspace: int, prefix: bytes, after: bytes | None, damaged: list[bytes] | None = None
     ) -> Iterator[Entry]:
-        low, comparison = (after, ">") if after is not None and after >= prefix else (prefix, ">=")
-        end = _behind(prefix)
-        bound, arguments = ("", (keyspace, low)) if end is None else ("AND key < ?", (keyspace, low, end))
-        where = f"WHERE keyspace = ? AND key {comparison} ? {bound} ORDER BY key"
-        return self._select(where, arguments, damaged)
+        in_range, arguments = _key_range(keyspace, prefix, after)
+        return self._select(f"WHERE {in_range} ORDER BY key", arguments, damaged)
+
+    def scan_present(
+        self, keyspace: int, prefix: bytes, after: bytes | None, time_ms: int, damaged: list[bytes]
+    ) -> Iterator[Entry]:
+        in_range, arguments = _key_range(keyspace, prefix, after)
+        is_wanted = f"(expires NOT BETWEEN 1 AND ? OR rowid % {SCAN_EXPIRED_SAMPLE} = 0)"
+        where = f"{PRESENT} {in_range} AND {is_wanted} ORDER BY key"
+        return self._select(where, (*arguments, time_ms), damaged)
 
     def behind(self, slot: Slot) -> Iterator[Entry]:
         return self._select("WHERE (keyspace, key) > (?, ?) ORDER BY keyspace, key", slot, damaged=[])
@@ -275,6 +283,13 @@ class Reader:
         for number, node, lineage in self._connection.execute(query, (last,)):
             self._origins[number] = (NodeId(node), lineage)
             self._ids[NodeId(node), lineage] = number
+
+
+def _key_range(keyspace: int, prefix: bytes, after: bytes | None) -> tuple[str, tuple[object, ...]]:
+    """The SQL condition for the keys that have a prefix and are greater than `after`, and its arguments."""
+    low, comparison = (after, ">") if after is not None and after >= prefix else (prefix, ">=")
+    condition, end = f"keyspace = ? AND key {comparison} ?", _behind(prefix)
+    return (condition, (keyspace, low)) if end is None else (f"{condition} AND key < ?", (keyspace, low, end))
 
 
 def _behind(prefix: bytes) -> bytes | None:

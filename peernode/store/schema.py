@@ -21,7 +21,7 @@ from zlib import crc32
 
 import msgspec
 
-from peernode.protocol.life import COUNTER_RENEWS_MIN, TIME_MS_MAX
+from peernode.protocol.life import COUNTER_RENEWS_MIN, DELETED_MS, TIME_MS_MAX
 
 from ..limits import MIGRATION_SPARE_BYTES, WAL_BYTES_MAX
 from ..version import VERSION
@@ -32,6 +32,7 @@ NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 OVER_MS = "max(hlc >> 16, expires)"
 IS_COUNTER = f"renews >= {COUNTER_RENEWS_MIN}"
+IS_PRESENT = f"value IS NOT NULL AND expires != {DELETED_MS}"
 IS_MARKER = f"(value IS NULL OR ({IS_COUNTER} AND expires <= {TIME_MS_MAX}))"
 """An index over these is only used by who says them in the same words (https://sqlite.org/expridx.html, and
 partialindex.html)."""
@@ -73,6 +74,10 @@ ALTER TABLE origin ADD COLUMN gone INTEGER NOT NULL DEFAULT 0;
 UPDATE origin SET checksum = row_checksum(node, lineage, head, beyond, gone)
 WHERE checksum = row_checksum(node, lineage, head, beyond);
 CREATE INDEX entry_marker ON entry (keyspace, {OVER_MS}) WHERE {IS_MARKER};
+""",
+    # Listings use an index without tombstones. It has the expiry, so expired rows are skipped without being read.
+    f"""
+CREATE INDEX entry_present ON entry (keyspace, key, expires) WHERE {IS_PRESENT};
 """,
 )
 """The SQL that leads from each schema to the next. A new file takes all steps. `mark` has `name` and `value` in

@@ -50,6 +50,16 @@ class Store(Protocol):
         """
         ...
 
+    def scan_present(
+        self, keyspace: int, prefix: bytes, after: bytes | None, time_ms: int, damaged: list[bytes]
+    ) -> Iterable[Entry]:
+        """Like `scan`, but without tombstones, whose number does not affect the cost.
+
+        Of the values that have expired by `time_ms`, about one in `SCAN_EXPIRED_SAMPLE` is still returned. The caller
+        must discard these, and can stop at one of them instead of waiting for the end of a long run.
+        """
+        ...
+
     def behind(self, slot: Slot) -> Iterable[Entry]:
         """All entries behind this place, by keyspace and key; also deletes. Damaged rows are left out."""
         ...
@@ -119,5 +129,5 @@ KEYS_LOOKED_AT = 100
 
 def holds_keys(store: Store, keyspace: int) -> bool:
     """Whether there is a value among the first entries of a keyspace."""
-    first = islice(store.scan(keyspace, b"", None, []), KEYS_LOOKED_AT)
-    return any(entry.value is not None and not entry.is_lease for entry in first)
+    first = islice(store.scan_present(keyspace, b"", None, 0, []), KEYS_LOOKED_AT)
+    return any(not entry.is_lease for entry in first)

@@ -35,8 +35,8 @@ from ..wire.fields import Head
 from .counter import summed
 from .versions import Shown, shown
 
-LOOKS_OF_VERSIONS = 10
-"""Where the versions of a key are kept it takes so much longer to look at it."""
+LOOKS_OF_SLOW_ENTRY = 10
+"""The relative cost of a key whose versions are kept, and of an expired value with those skipped before it."""
 
 Givers = dict[NodeId, int]
 """Who gave a token, and in which run; the latest of each node."""
@@ -267,10 +267,10 @@ def read_page(
     items: list[Entry] = []
     damaged: list[bytes] = []
     last, size, passed, looks = b"", 0, 0, 0
-    for entry in store.scan(keyspace, prefix, after, damaged):
+    for entry in store.scan_present(keyspace, prefix, after, time_ms, damaged):
         if looks >= looks_max:
             return Page(items, last, damaged[:passed])
-        looks += LOOKS_OF_VERSIONS if entry.is_versioned else 1
+        looks += LOOKS_OF_SLOW_ENTRY if entry.is_versioned or 0 < entry.expires_ms <= time_ms else 1
         try:
             found = seen_as(entry, store, time_ms, hides)
         except DamagedRow:

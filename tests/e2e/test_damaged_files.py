@@ -50,17 +50,17 @@ def filled(daemons: Daemons) -> Daemon:
 
 
 def flip_in_head(daemon: Daemon, kind: int, byte: int, bit: int) -> None:
-    """Of the page with the middle one of the keys (https://sqlite.org/fileformat2.html#b_tree_pages)."""
+    """Of each page with the middle one of the keys (https://sqlite.org/fileformat2.html#b_tree_pages)."""
     database = daemon.folder / "store.sqlite"
     content = bytearray(database.read_bytes())
     pages = range(0, len(content), PAGE_BYTES)
-    at = next(at for at in pages if content[at] == kind and b"key/1500" in content[at : at + PAGE_BYTES])
-    content[at + byte] ^= bit or content[at + byte] & -content[at + byte]
+    for at in [at for at in pages if content[at] == kind and b"key/1500" in content[at : at + PAGE_BYTES]]:
+        content[at + byte] ^= bit or content[at + byte] & -content[at + byte]
     database.write_bytes(content)
 
 
 def hide_keys(daemon: Daemon) -> None:
-    """A page of the index says that it has fewer than it has."""
+    """A page of each index of the keys says that it has fewer than it has."""
     flip_in_head(daemon, LEAF_OF_INDEX, 4, 0)
     with closing(sqlite3.connect(daemon.folder / "store.sqlite")) as connection:
         assert len(connection.execute("SELECT key FROM entry ORDER BY keyspace, key").fetchall()) < len(HELD)

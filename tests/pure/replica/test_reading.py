@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
+
 from hypothesis import given
 from hypothesis import strategies as st
 
 from peernode.protocol.effects import Entry, Reply
 from peernode.protocol.errors import Refused
 from peernode.protocol.inputs import ACKS_WAIT_MS, Await
+from peernode.protocol.life import by_run
 from peernode.protocol.limits import READS_WAITING_MAX, SCAN_ITEMS_MAX, SCAN_LOOKS_MAX
 from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.entry import Row
@@ -79,13 +82,14 @@ def test_a_page_is_bounded() -> None:
 
 
 def test_a_page_ends_when_it_has_read_through_much() -> None:
-    """Deleted keys stay for ever: all else would wait while a page looks for one that is not. The next goes on."""
+    """Hidden keys must be read, and all else would wait while a page looks for a visible one. The next continues."""
     copy = Copy()
     keys = [b"%06d" % number for number in range(SCAN_LOOKS_MAX + 2)]
-    copy.disk.apply(tuple(Entry(KEYSPACE, key, 1, *ORIGINS[0], 1, None) for key in keys))
+    copy.disk.apply(tuple(Entry(KEYSPACE, key, 1, *ORIGINS[0], 1, b"", by_run(1, 0)) for key in keys))
     copy.put(keys[-1])
     copy.commit()
-    page = read_page(copy.disk, KEYSPACE, b"", None, 1, 0)
+    is_hidden = attrgetter("is_by_run")
+    page = read_page(copy.disk, KEYSPACE, b"", None, 1, 0, is_hidden)
     assert page == Page([], keys[SCAN_LOOKS_MAX - 1], [])
-    page = read_page(copy.disk, KEYSPACE, b"", page.next, 1, 0)
+    page = read_page(copy.disk, KEYSPACE, b"", page.next, 1, 0, is_hidden)
     assert ([entry.key for entry in page.items], page.next) == ([keys[-1]], None)

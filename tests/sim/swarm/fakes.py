@@ -14,6 +14,7 @@ from hashlib import blake2b
 from itertools import pairwise
 
 from peernode.protocol.effects import Dropped, Entry, HeadRow, MarkRow, RecordRow, StoreRow
+from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
 from peernode.protocol.replica.coverage import NOTHING, Coverage
 from peernode.protocol.replica.entry import over_ms
 from peernode.protocol.replica.store import Origin
@@ -138,6 +139,14 @@ class Disk:
                 return
             if after is None or slot[1] > after:
                 yield self.entries[slot]
+
+    def scan_present(
+        self, keyspace: int, prefix: bytes, after: bytes | None, time_ms: int, damaged: list[bytes]
+    ) -> Iterator[Entry]:
+        for entry in self.scan(keyspace, prefix, after, damaged):
+            is_skipped = 0 < entry.expires_ms <= time_ms and entry.seq % SCAN_EXPIRED_SAMPLE
+            if entry.value is not None and not entry.is_deleted_counter and not is_skipped:
+                yield entry
 
     def behind(self, slot: Slot) -> Iterator[Entry]:
         yield from [self.entries[other] for other in self._slots if other > slot]

@@ -1,0 +1,57 @@
+"""The cost of listing keys in the SQLite store, counted in instructions of SQLite's virtual machine."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from peernode.protocol.effects import Entry, Stage
+from peernode.protocol.life import DELETED_MS, counted, ending
+from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
+from peernode.protocol.replica.store import holds_keys
+from peernode.protocol.requests.reading import read_page
+from peernode.protocol.types import CommitNumber, NodeId
+from peernode.store.reader import Reader
+from peernode.store.writer import Writer
+
+DEAD_KEYS, NOW_MS = 3000, 1000
+LIVE = (b"live", 0, 0)
+
+
+def store_with(path, rows):
+    """Store rows of (value, expires_ms, renews) under ascending keys, and return a reader."""
+    entries = [Entry(1, b"%06d" % at, 1, NodeId(bytes(32)), 7, at + 1, *row) for at, row in enumerate(rows)]
+    with closing(Writer(path)) as writer:
+        writer.apply([Stage(CommitNumber(1), tuple(entries))])
+    return closing(Reader(path))
+
+
+@pytest.mark.parametrize(
+    "dead",
+    [(None, 0, 0), (None, NOW_MS, 0), (b"0 1 0", DELETED_MS, ending(0))],
+    ids=["deleted", "erased", "deleted counter"],
+)
+def test_tombstones_cost_a_listing_nothing(tmp_path, dead):
+    """One live key behind thousands of tombstones is found with fewer instructions than there are tombstones."""
+    with store_with(tmp_path / "store", [*[dead] * DEAD_KEYS, LIVE]) as reader:
+        steps = []
+        reader._connection.set_progress_handler(lambda: steps.append(1), 1)
+        page = read_page(reader, 1, b"", None, 10, NOW_MS)
+        assert ([entry.value for entry in page.items], page.next) == ([b"live"], None)
+        assert holds_keys(reader, 1)
+        assert len(steps) < DEAD_KEYS / 10
+
+
+@pytest.mark.parametrize(
+    "expired", [(b"v", NOW_MS, 0), (b"5 1", NOW_MS, ending(0))], ids=["value", "counter"]
+)
+def test_expired_values_are_skipped_in_bounded_pages(tmp_path, expired):
+    """Few of them are read, a page can end among them, and every key that has not expired is listed."""
+    living = [(b"later", NOW_MS + 1, 0), (b"3", counted(1), 0), LIVE]
+    with store_with(tmp_path / "store", [*[expired] * DEAD_KEYS, *living]) as reader:
+        pages = [read_page(reader, 1, b"", None, 10, NOW_MS, looks_max=5)]
+        while pages[-1].next is not None:
+            pages.append(read_page(reader, 1, b"", pages[-1].next, 10, NOW_MS, looks_max=5))
+    assert [entry.value for page in pages for entry in page.items] == [b"later", b"3", b"live"]
+    assert 1 < len(pages) <= DEAD_KEYS // SCAN_EXPIRED_SAMPLE + 2
