@@ -27,9 +27,11 @@ import peernode
 from peernode.client import NoDaemon
 from peernode.sandbox import LocalCluster
 
+from ..waiting import DEADLINE_S
+
 PUBLISHERS = 4
-LOOK_S, LOOKS_MAX = 0.1, 200
-"""So often it is looked whether the last event has arrived."""
+LOOK_S = 0.1
+"""The interval between two checks of the progress."""
 
 Number = tuple[str, int]
 """(origin, seq) of an event."""
@@ -81,10 +83,12 @@ async def try_out(cluster: LocalCluster, events: int, rate: float, *, kill: bool
             for name in trial.publishers:
                 publishers.start_soon(publish, name, each, rate / len(trial.publishers), trial)
             if trial.victim:
-                await trio.sleep(events / rate / 2)
+                with trio.fail_after(events / rate + DEADLINE_S):
+                    while sum(origin == trial.victim for origin, _ in trial.sent_s) < each // 2:
+                        await trio.sleep(LOOK_S)
                 await trio.to_thread.run_sync(cluster.kill, [trial.victim])
-        for _ in range(LOOKS_MAX):
-            if not trial.is_complete():
+        with trio.move_on_after(DEADLINE_S):
+            while not trial.is_complete():
                 await trio.sleep(LOOK_S)
         listeners.cancel_scope.cancel()
     return trial
