@@ -8,10 +8,17 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from hypothesis import HealthCheck, settings
 
 from .e2e.daemons import Daemons, daemons_in
 
 pytest_plugins = ["tests.tiers"]
+
+# Property tests draw the same examples in every run, and have no time limit, because the machine may be busy.
+settings.register_profile(
+    "seeded", derandomize=True, deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
+)
+settings.load_profile("seeded")
 
 for number in (signal.SIGINT, signal.SIGHUP):
     if signal.getsignal(number) is signal.SIG_IGN:

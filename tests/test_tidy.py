@@ -261,10 +261,11 @@ def test_every_bound_has_a_reason() -> None:
 def test_every_bound_is_enforced() -> None:
     """A bound that no code reads bounds nothing."""
     code = "\n".join(text_of(path) for path in python_files("protocol", "peernode") if path not in LIMITS)
+    words = set(re.findall(r"\w+", code))
     nothing(
         at(path, bound.lineno, f"{name} is not used")
         for path, bound, name, _ in bounds()
-        if not re.search(rf"\b{name}\b", code)
+        if not words.issuperset(re.findall(r"\w+", name))
     )
 
 

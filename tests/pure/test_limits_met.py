@@ -130,6 +130,7 @@ def largest(chance: Random, number: int) -> Event:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_what_one_turn_has_gathered_is_understood(seed: int) -> None:
     """Replay a failure with `-k` and its number."""

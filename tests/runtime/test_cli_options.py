@@ -99,6 +99,7 @@ def test_an_option_means_the_same_in_every_place(at: click.Context) -> None:
         assert (behind.code, behind != bare) == (0 if is_taken else 2, True), option
 
 
+@pytest.mark.slow
 @by_path
 def test_of_two_values_the_last_one_counts(at: click.Context) -> None:
     """So a shell alias can be overridden, whatever it puts where."""
@@ -113,6 +114,7 @@ def test_of_two_values_the_last_one_counts(at: click.Context) -> None:
         assert line.call((line.places[-1], [*first, *last])) == wanted
 
 
+@pytest.mark.slow
 @by_path
 def test_json_and_output_are_one_option(at: click.Context) -> None:
     """`--json` is `-o json`: of the two the last one counts, too."""

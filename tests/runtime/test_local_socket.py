@@ -366,6 +366,7 @@ Writer.apply = slowly
 """
 
 
+@pytest.mark.slow
 def test_writes_on_a_slow_disk_cost_bounded_memory(daemons: Daemons) -> None:
     """Writes of 64 MiB, sent without waiting, are taken as the disk takes them: all of them, in the end."""
     slow = daemons("slow").start(prefix=patched(SLOW_DISK))

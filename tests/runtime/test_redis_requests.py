@@ -13,6 +13,7 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 from .redis_requests import encoded, feed, read
 
 
+@pytest.mark.slow
 def test_the_parser_takes_whatever_comes() -> None:
     """Of 100,000 valid, mutated and random inputs it returns the requests, or says what is wrong."""
     assert 0 < feed(seed=1, inputs=100_000) < 100_000

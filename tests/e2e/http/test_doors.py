@@ -187,6 +187,7 @@ def test_a_node_that_waits_for_its_seed_is_alive_and_not_ready(daemons: Daemons)
     wait_until(lambda: status_of("/readyz") == 200)
 
 
+@pytest.mark.slow
 def test_a_local_cluster_serves_and_only_who_is_asked_loads_the_libraries(daemons: Daemons) -> None:
     """`cluster up --http` tells the ports."""
     try:

@@ -148,6 +148,7 @@ def resident_mb(web: Web) -> float:
     return int(Path(f"/proc/{web.daemon.pid}/statm").read_text().split()[1]) * 4096 / 1e6
 
 
+@pytest.mark.slow
 def test_readers_that_do_not_read_cost_no_memory(web: Web) -> None:
     """100 have nothing to hear, and 10 leave 10 MB unread each. Then these get the last value."""
 

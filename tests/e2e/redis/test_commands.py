@@ -112,6 +112,7 @@ def test_lists_are_refused_with_a_way_out(redis: Raw) -> None:
     assert b"keep the queue in Redis or PostgreSQL" in redis("LPUSH", "jobs", "1")
 
 
+@pytest.mark.slow
 def test_a_large_database_is_emptied_while_others_are_served(redis: Raw, port: int) -> None:
     """FLUSHDB of many keys is answered when all are gone."""
     items = [word for number in range(20_000) for word in (f"k{number}", "1")]
@@ -134,6 +135,7 @@ def test_a_client_is_ended_while_it_asks(redis: Raw, port: int) -> None:
         assert [redis.answer(), busy.answer()] == [b":1\r\n", OK]
 
 
+@pytest.mark.slow
 def test_a_database_is_emptied_whole(redis: Raw, port: int) -> None:
     """Also when the client that wanted that goes at once."""
     redis("MSET", *[word for number in range(20_000) for word in (f"k{number}", "1")])
@@ -163,6 +165,7 @@ def test_another_node_has_what_this_one_took(two: tuple[int, int]) -> None:
         wait_until(lambda: {one("GET", "n"), other("GET", "n")} == {b"$1\r\n7\r\n"}, what="both counts")
 
 
+@pytest.mark.slow
 def test_no_number_is_given_out_twice(port: int, redis: Raw) -> None:
     """Many clients count at once, while earlier counts are on their way to the disk: all get another one."""
     clients = [Raw(port) for _ in range(20)]
@@ -195,6 +198,7 @@ def test_info_counts_hits_misses_and_expired_keys(redis: Raw) -> None:
     assert b"keyspace_hits:3\r\nkeyspace_misses:3\r\n" in redis("INFO", "stats")
 
 
+@pytest.mark.slow
 def test_a_large_database_knows_its_size(daemons: Daemons) -> None:
     """Whatever is written, deleted, given an end, or expires; and after a restart."""
     port = free_port()
@@ -211,6 +215,7 @@ def test_a_large_database_knows_its_size(daemons: Daemons) -> None:
         wait_until(lambda: b"db0:keys=3999,expires=2," in client("INFO", "keyspace"))
 
 
+@pytest.mark.slow
 def test_a_key_is_found_among_many_that_were_deleted(redis: Raw) -> None:
     """By RANDOMKEY."""
     dead = [f"{side}:{at}" for side in "az" for at in range(1500)]

@@ -57,6 +57,7 @@ def test_a_script_reaches_nothing_else(script: str, redis: Raw) -> None:
     assert redis("EVAL", script, 0).startswith(b"-ERR ")
 
 
+@pytest.mark.slow
 def test_loops_hold_up_neither_others_nor_heartbeats(daemons: Daemons) -> None:
     """In a pipeline they take turns with all else, in a transaction they share the time of one."""
     port, loop = free_port(), ("EVAL", "while true do end", 0)

@@ -60,6 +60,7 @@ def verdict(
     return judge(row, request, nonce, leaf, NOW_MS)
 
 
+@pytest.mark.slow
 @given(tickets)
 def test_a_ticket_survives_being_pasted(ticket: Ticket) -> None:
     """In capitals, broken over lines, with white space around it."""

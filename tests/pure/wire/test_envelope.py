@@ -154,6 +154,7 @@ def test_unknown_fields_at_the_end_are_ignored(sample: Payload) -> None:
     assert opened(signed(type=number, payload=longer, more=["new"]))[1] == sample
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sample", SAMPLES.values(), ids=lambda sample: type(sample).__name__)
 def test_a_cut_or_changed_envelope_is_never_accepted(sample: Payload) -> None:
     """Cut at every byte and with every byte changed, a signed frame raises RemoteFault and nothing else."""
