@@ -62,6 +62,9 @@ class Trial:
             if missing := self.sent_s.keys() - set(heard):
                 yield f"{node} did not hear {len(missing)} of {len(self.sent_s)}, such as {min(missing)}"
 
+    def sent_by(self, name):
+        return sum(origin == name for origin, _ in self.sent_s)
+
     def is_complete(self) -> bool:
         return all(self.sent_s.keys() <= set(h) for node, h in self.heard.items() if node != self.victim)
 
@@ -83,15 +86,19 @@ async def try_out(cluster: LocalCluster, events: int, rate: float, *, kill: bool
             for name in trial.publishers:
                 publishers.start_soon(publish, name, each, rate / len(trial.publishers), trial)
             if trial.victim:
-                with trio.fail_after(events / rate + DEADLINE_S):
-                    while sum(origin == trial.victim for origin, _ in trial.sent_s) < each // 2:
-                        await trio.sleep(LOOK_S)
+                await poll(lambda: trial.sent_by(trial.victim) >= each // 2, events / rate + DEADLINE_S)
                 await trio.to_thread.run_sync(cluster.kill, [trial.victim])
-        with trio.move_on_after(DEADLINE_S):
-            while not trial.is_complete():
-                await trio.sleep(LOOK_S)
+        await poll(trial.is_complete, DEADLINE_S)
         listeners.cancel_scope.cancel()
     return trial
+
+
+async def poll(condition, timeout_s):
+    """Return when the condition is true or the timeout has expired."""
+    for _ in range(round(timeout_s / LOOK_S)):
+        if condition():
+            return
+        await trio.sleep(LOOK_S)
 
 
 async def listen(
