@@ -35,8 +35,15 @@ class Wal:
         self._connection = connection
         self._other = open_reader(path, in_one_thread=False)
         """Closed last. The last connection makes a checkpoint, unless it cannot write."""
-        self._other.execute("SELECT 1 FROM sqlite_master").fetchall()  # from now on it has the database open
-        self._file = os.open(path.with_name(f"{path.name}-wal"), os.O_RDONLY | os.O_CLOEXEC)
+        try:
+            self._other.execute(
+                "SELECT 1 FROM sqlite_master"
+            ).fetchall()  # from now on it has the database open
+            self._file = os.open(path.with_name(f"{path.name}-wal"), os.O_RDONLY | os.O_CLOEXEC)
+        except BaseException:
+            connection.close()
+            self._other.close()
+            raise
         self._next_at = CHECKPOINT_PAGES
         self._old_salt = b""
         """Of an earlier round: what was last found where the next checkpoint is due."""

@@ -71,6 +71,14 @@ class Writer:
     def __init__(self, path: Path, say: Say = lambda text: None) -> None:
         self._connection = open_writer(path, say)
         self.wal = Wal(self._connection, path)
+        try:
+            self._load(path, say)
+        except BaseException:
+            self.wal.close()
+            raise
+
+    def _load(self, path: Path, say: Say) -> None:
+        """Shrink the database if that is due, and read the state that the next commit needs."""
         if shrink(self._connection, path, say):
             self.wal.empty()
         # For the journals of statements with many rows: https://sqlite.org/tempfiles.html#statement_journal_files
