@@ -19,6 +19,25 @@ IS_MEASURING_COVERAGE = any(name.startswith("COVERAGE_PROCESS_") for name in os.
 """A process writes its coverage data when it exits, so daemons are then stopped with SIGTERM instead of SIGKILL."""
 
 
+class Hurried(Client):
+    """A client whose requests carry a short timeout while its connection waits until DEADLINE_S.
+
+    An ordinary client leaves the daemon a fifth of its timeout to report a failure, which a busy machine can exceed.
+    """
+
+    def __init__(self, path: Path, timeout_s: float) -> None:
+        super().__init__(path, timeout_s=DEADLINE_S)
+        self._asked_s = timeout_s
+
+    @property
+    def timeout_s(self) -> float:
+        return self._asked_s
+
+    @timeout_s.setter
+    def timeout_s(self, timeout_s: float) -> None:
+        self._asked_s = timeout_s
+
+
 class Daemon:
     """One `peernode run`, with a log and the line that it printed when it was ready."""
 
@@ -61,8 +80,12 @@ class Daemon:
         assert self.process is not None
         return self.process.pid
 
-    def connect(self, timeout_s: float = 5.0) -> Client:
+    def connect(self, timeout_s: float = DEADLINE_S) -> Client:
         return Client(self.folder / "sock", timeout_s=timeout_s)
+
+    def connect_hurried(self, timeout_s: float) -> Client:
+        """Connect a client that asks the daemon to give up within `timeout_s`, but accepts a late answer."""
+        return Hurried(self.folder / "sock", timeout_s)
 
     def kill(self) -> None:
         assert self.process is not None

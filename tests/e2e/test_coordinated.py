@@ -56,13 +56,13 @@ def test_only_the_majority_of_a_split_commits(cluster: Daemons) -> None:
     cluster.meet()
     for one, others in ((a, (c,)), (b, (c,)), (c, (a, b))):
         cut(one, *others)
-    with a.connect(10) as larger, c.connect(10) as smaller:
+    with a.connect() as larger, c.connect() as smaller:
         larger.put("split", "larger", keyspace=KEYSPACE)
         wait_until(lambda: code_of(smaller, "smaller") == "unavailable", what="the smaller side to say so")
         with pytest.raises(PeernodeError) as refused:
             smaller.get("split", keyspace=KEYSPACE, level="quorum")
         assert refused.value.code == "unavailable"
-        with c.connect(3) as hurried, pytest.raises(PeernodeError) as refused:
+        with c.connect_hurried(3) as hurried, pytest.raises(PeernodeError) as refused:
             hurried.put("split", "smaller", keyspace=KEYSPACE)
         assert refused.value.code == "unavailable"
         larger.put("split", "larger still", keyspace=KEYSPACE)

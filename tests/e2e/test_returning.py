@@ -5,6 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from threading import Thread
@@ -13,7 +14,7 @@ import anyio
 import pytest
 
 import peernode
-from peernode.client import Closed, NoDaemon
+from peernode.client import Closed, NoDaemon, TimedOut
 
 from ..waiting import DEADLINE_S, wait_until
 from .daemons import Daemon, Daemons, daemons_in, environment
@@ -130,7 +131,7 @@ def test_reply_goes_on_after_a_restart(pair: Pair, tmp_path: Path) -> None:
         replying = subprocess.Popen(command, stderr=stderr, env=environment(tmp_path))
     try:
         wait_until(lambda: "answering" in said.read_text())
-        with b.connect(timeout_s=1) as node:
+        with b.connect_hurried(1) as node:
             asking = Thread(target=publish_request, args=(b,), daemon=True)
             asking.start()
             wait_until(begun.exists)
@@ -144,7 +145,7 @@ def test_reply_goes_on_after_a_restart(pair: Pair, tmp_path: Path) -> None:
 
 
 def publish_request(daemon: Daemon) -> None:
-    with daemon.connect() as node:
+    with daemon.connect_hurried(5) as node:
         node.request("up")
 
 
@@ -172,6 +173,8 @@ async def test_tasks_go_on_after_a_restart(pair: Pair) -> None:
             assert (await anext(members)).params["name"] == "b"
             assert (await anext(stale)).params["pattern"] == b"*"
             node.timeout_s = 1
-            while not (replies := await node.request("up")):
-                pass  # its handler is on its way back
+            replies = []
+            while not replies:  # the handler may not be registered again yet
+                with suppress(TimedOut):
+                    replies = await node.request("up")
             assert replies == [("a", b"yes", None)]
