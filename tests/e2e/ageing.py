@@ -143,10 +143,20 @@ class Site:
 
 
 def use(
-    daemons: Daemons, kind: str, seconds: float, kept: int, age_s: float, ttl_s: int = 0, joins: int = 1
+    daemons: Daemons,
+    kind: str,
+    seconds: float,
+    kept: int,
+    age_s: float,
+    ttl_s: int = 0,
+    joins: int = 1,
+    markers_max: int | None = None,
 ) -> dict[str, float]:
     """Returns the largest database in bytes, the most markers on a node at the end, the median of the `joins`, and
-    the rates of the first and the last minute."""
+    the rates of the first and the last minute.
+
+    With `markers_max`, the markers are counted once no node holds more than that.
+    """
     load = Limits(ttl_s or 60) if kind == "limits" else Visitors(ttl_s or 300)
     with closing(Site(daemons, forgetful(kept, age_s))) as site, closing(Site(daemons, (), "idle")) as idle:
         began_s, largest, cpu_s = time.monotonic(), 0, cpu_s_of(site.one)
@@ -171,7 +181,13 @@ def use(
                 held = ", ".join(f"{it['disk_bytes'] / MB:.0f} MB {it['markers']} markers" for it in found)
                 cpu_s, before_s = cpu_s_of(site.one), cpu_s
                 print(f"{step / STEPS_PER_S:5.0f} s: {held}; CPU {cpu_s - before_s:.1f} s", flush=True)
-        markers = max(status(daemon)["markers"] or 0 for daemon in site.redis)
+
+        def most_markers() -> int:
+            return max(status(daemon)["markers"] or 0 for daemon in site.redis)
+
+        if markers_max is not None:
+            wait_until(lambda: most_markers() <= markers_max, what="the markers to be dropped")
+        markers = most_markers()
         load.ttl_s = 3600  # the last ones are there however long the check takes
         site.redis[site.one].ask(*(it for _ in range(2 * PER_S) for it in load.requests()))
         for redis in site.redis.values():

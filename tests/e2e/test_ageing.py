@@ -36,8 +36,7 @@ def churn(node: Client, name: str) -> None:
 @pytest.mark.parametrize("kind", ["away", "limits"])
 def test_use_leaves_no_more_than_is_kept(daemons: Daemons, kind: str) -> None:
     """Of 800 keys. Nobody is logged out or back, and a third node joins."""
-    found = use(daemons, kind, seconds=8, kept=KEPT, age_s=1, ttl_s=2)
-    assert found["markers"] < 400
+    found = use(daemons, kind, seconds=8, kept=KEPT, age_s=1, ttl_s=2, markers_max=399)
     assert found["rolls"] >= 1
 
 

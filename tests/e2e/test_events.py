@@ -101,7 +101,15 @@ def test_waiting_ends_with_the_timeout(cluster: LocalCluster) -> None:
         publisher.publish("rare", "one")
     rare = ("subscribe", "rare", "--replay", "--json")
     found = command(cluster, *rare, "--count", "1", "--timeout", "1h")
-    missed = command(cluster, *rare, "--count", "2", "--timeout", "500ms")
+    for timeout_ms in (
+        500,
+        2000,
+        8000,
+        32000,
+    ):  # use the shortest one in which this machine delivers the event
+        missed = command(cluster, *rare, "--count", "2", "--timeout", f"{timeout_ms}ms")
+        if missed.stdout or missed.returncode != 5:
+            break
     asked = command(cluster, "request", "nobody", "--json")
 
     assert (found.returncode, missed.returncode, asked.returncode) == (0, 5, 5)

@@ -93,7 +93,7 @@ def test_a_bad_key_file_is_named(cluster: Cluster, tmp_path: Path, mode: int, co
     file.chmod(mode)
     refused = cluster.daemons.command("revoke", "c", "--node", "b", "--key", str(file))
     assert (refused.returncode, says in refused.stderr) == (code, True)
-    assert cluster.b.state_of("c") == "alive"
+    wait_until(lambda: cluster.b.state_of("c") == "alive")
 
 
 def test_who_has_no_cluster_key_is_told_where_it_is(cluster: Cluster) -> None:

@@ -347,7 +347,7 @@ def test_a_daemon_that_is_late_ends_no_wait(cluster: Daemons) -> None:
     last = cluster.all[2]
     os.kill(last.pid, signal.SIGSTOP)
     try:
-        waiting = locked(cluster, "late", "--timeout", "500ms", "--ttl", "1s", "--", "true", node=last.name)
+        waiting = locked(cluster, "late", "--timeout", "500ms", "--", "true", node=last.name)
         assert waiting.stderr is not None
         assert waiting.stderr.readline().startswith("waiting: no answer from ")
     finally:

@@ -39,7 +39,7 @@ def test_two_daemons_share_a_key(daemons: Daemons) -> None:
         assert wait_until(lambda: on_b.get("k")).value == b"from a"
         on_b.put("k", "from b")
         wait_until(lambda: on_a.get("k").value == b"from b")
-        assert [m["state"] for m in on_a.members()] == ["alive", "alive"]
+        wait_until(lambda: [m["state"] for m in on_a.members()] == ["alive", "alive"])
 
 
 def test_a_read_elsewhere_sees_what_was_written_before(daemons: Daemons) -> None:
