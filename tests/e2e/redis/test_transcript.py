@@ -1,0 +1,14 @@
+"""A node answers a recorded sequence of requests as a real Redis did."""
+
+import pytest
+
+from .same import alike
+from .transcript import ask, recorded
+
+
+@pytest.mark.fast
+def test_answers_are_those_that_redis_gave(redis):
+    """The requests cover strings, expiry, hashes, sets, sorted sets and scripts, with valid and invalid options."""
+    for line, (request, expected) in enumerate(recorded(), 1):
+        answer = ask(redis, request)
+        assert alike(request, answer, expected), f"line {line}: {request} gave {answer}, not {expected}"

@@ -1,0 +1,40 @@
+"""python -m tests.e2e.redis.transcript: record how a real Redis answers a fixed sequence of random requests.
+
+The fast tier replays the recording against a node, so that it checks the commands without needing a Redis server.
+"""
+
+import json
+import tempfile
+from itertools import islice
+from pathlib import Path
+
+from .draws import Draw
+from .resp import Raw
+from .same import ANY, TIMES
+from .servers import real_redis
+
+RECORDING = Path(__file__).with_name("transcript.jsonl")
+REQUESTS = 2000
+LEFT_OUT = {*ANY, *TIMES, "multi", "exec", "discard", "expireat", "pexpireat", "exat", "pxat"}
+"""Words of requests whose answers depend on the clock or on chance, and of transactions, which nest their answers."""
+
+
+def ask(server, request):
+    return server(*(word.encode("latin-1") for word in request))
+
+
+def recorded():
+    """Return the recorded pairs of a request and its answer."""
+    pairs = map(json.loads, RECORDING.read_text().splitlines())
+    return [(request, answer.encode("latin-1")) for request, answer in pairs]
+
+
+def main():
+    drawn = (request for request in iter(Draw(1), None) if LEFT_OUT.isdisjoint(map(str.lower, request)))
+    with tempfile.TemporaryDirectory() as home, real_redis(Path(home)) as port, Raw(port) as server:
+        pairs = [(request, ask(server, request).decode("latin-1")) for request in islice(drawn, REQUESTS)]
+    RECORDING.write_text("".join(json.dumps(pair, separators=(",", ":")) + "\n" for pair in pairs))
+
+
+if __name__ == "__main__":
+    main()
