@@ -25,7 +25,7 @@ NAME = "a.conf"
 """Users change only this file and its conflict copies, so that many of its versions are concurrent."""
 PHASES = 4
 """Each phase ends with a check: a later edit would hide a wrong outcome."""
-CHANGES = 2, 7
+CHANGES = 1, 5
 DELIVERIES = 5, 25
 CRASH_PROBABILITY = 0.1
 QUIET_ROUNDS_MAX = 50
@@ -108,22 +108,22 @@ class Simulation:
             raise Crash
 
     def change(self):
-        """Let a user edit or delete a file, and perhaps deliver some writes."""
+        """Perhaps deliver some writes, then let a user edit or delete a file."""
+        while self.rng.random() < 0.5:
+            self.deliver()
         machine = self.rng.choice(self.machines)
         name = self.rng.choice([NAME, *sorted(machine.files)]) if self.rng.random() < 0.1 else NAME
-        if name in machine.files and self.rng.random() < 0.35:
+        if name in machine.files and self.rng.random() < 0.6:
             machine.delete(name)
         else:
             machine.edit(name)
         machine.run_bridge()
-        if self.rng.random() < 0.3:
-            self.deliver()
 
     def deliver(self):
         """Deliver the writes of one machine to another, whose bridge may or may not run before the next delivery."""
         machine, other = self.rng.sample(self.machines, 2)
         machine.replica.pull(other.replica)
-        if self.rng.random() < 0.6:
+        for _ in range(self.rng.choice((0, 1, 1, 2))):
             machine.run_bridge()
 
     def settle(self):
@@ -166,6 +166,9 @@ def play(home, seed):
         try:
             for _ in range(PHASES):
                 simulation.crash_probability = simulation.rng.choice((0, CRASH_PROBABILITY))
+                for machine in simulation.rng.sample(simulation.machines, simulation.rng.choice((0, 3, 3))):
+                    machine.edit(NAME)
+                    machine.run_bridge()
                 for _ in range(simulation.rng.randrange(*CHANGES)):
                     simulation.change()
                 for _ in range(simulation.rng.randrange(*DELIVERIES)):

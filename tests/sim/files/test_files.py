@@ -10,6 +10,9 @@ from .simulation import NAME, play, simulation_in
 
 pytestmark = pytest.mark.fast
 
+REGRESSIONS = (229,)
+"""Seeds that found a bug: two bridges resent their versions without end."""
+
 THREE_EDITS_AND_A_DELETE = "n2:edit n3:edit n1:edit n1>n3 n3:run n3:run n1:delete"
 TWO_EDITS_LIST_EACH_OTHER = f"{THREE_EDITS_AND_A_DELETE} n2>n1 n3>n2 n2:run n2:run n3>n1 n1:run n1:run"
 AN_EDIT_AND_ITS_DELETE_LIST_EACH_OTHER = (
@@ -54,7 +57,7 @@ def test_a_deleted_edit_does_not_return_by_winning_a_conflict_elsewhere(tmp_path
 
 
 @pytest.mark.parametrize(
-    "seed", [*range(10), *(pytest.param(it, marks=pytest.mark.slow) for it in range(10, 100))]
+    "seed", [*REGRESSIONS, *range(10), *(pytest.param(it, marks=pytest.mark.slow) for it in range(10, 60))]
 )
 def test_directories_converge_and_no_edit_is_lost(tmp_path, seed):
     """Concurrent edits, deletes and crashes, with writes delivered in any order."""
