@@ -39,7 +39,10 @@ def main():
         print(
             f"{package:24} {100 * covered[package] / statements[package]:5.1f} % of {statements[package]} lines"
         )
-    sys.exit(code or 100 * covered["total"] < PERCENT_MIN * statements["total"])
+    is_low = any(
+        100 * covered[it] < PERCENT_MIN * statements[it] for it in ("peernode/ (all)", "protocol/ (all)")
+    )
+    sys.exit(code or is_low)
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ from peernode.client import Client
 from ..waiting import DEADLINE_S, wait_until
 
 IS_MEASURING_COVERAGE = any(name.startswith("COVERAGE_PROCESS_") for name in os.environ)
-"""A process writes its coverage data when it exits, so daemons are then stopped with SIGTERM instead of SIGKILL."""
+"""A process writes its coverage data when it exits, so it is then stopped with SIGTERM instead of SIGKILL."""
 
 
 class Hurried(Client):

@@ -18,6 +18,7 @@ from random import Random
 
 from ...waiting import wait_until
 from ..clusters import Cluster
+from ..daemons import IS_MEASURING_COVERAGE
 
 NODES = ("n1", "n2", "n3")
 ROOT = Path(__file__).parents[3]
@@ -96,6 +97,9 @@ class Bridges:
 
     def close(self) -> None:
         for it in self.all:
+            if IS_MEASURING_COVERAGE:
+                it.process.send_signal(signal.SIGCONT)
+                it.stop()
             it.kill()
 
     def revive(self) -> None:
