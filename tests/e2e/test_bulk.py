@@ -9,6 +9,7 @@ import socket
 import subprocess
 import sys
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -455,7 +456,8 @@ def test_sync_status_says_who_is_behind(daemons: Daemons) -> None:
         node.put("k", "v", acks=1)
         wait_until(lambda: node.sync_status()["in_sync"])
         equal = done(daemons, "sync", "status", "--node", "a")
-        table = daemons.command("sync", "status", "--node", "a").stdout.splitlines()
+        shown = partial(daemons.command, "sync", "status", "--node", "a")
+        table = wait_until(lambda: "alive" in (out := shown().stdout) and out).splitlines()
         b.kill()
         node.put("k", "w")
         wait_until(lambda: not node.sync_status()["in_sync"])

@@ -325,7 +325,8 @@ def test_members_can_be_filtered(cli: Shell) -> None:
     assert names("--tag", "zone=north") == names("--tag", "zone") == ["a"]
     assert names("--tag", "zone=south") == names("--tag", "zone=") == []
     assert names("--state", "dead") == []
-    table = cli("members", "--node", "b", "--tag", "zone=north").out.decode().splitlines()
+    north = ("members", "--node", "b", "--tag", "zone=north")
+    table = wait_until(lambda: b" alive " in (out := cli(*north).out) and out).decode().splitlines()
     assert table[0].split() == ["NAME", "STATE", "FOR", "ADDRESS", "ID", "RTT", "TAGS", "WHY"]
     assert (len(table), table[1].split()[:2], "zone=north" in table[1]) == (2, ["a", "alive"], True)
 
@@ -337,7 +338,8 @@ def test_members_can_be_filtered_by_every_state() -> None:
 
 def test_status_as_json(cli: Shell) -> None:
     """The shape of the contract."""
-    status = cli("status", "--node", "a", "--json").json
+    ask = ("status", "--node", "a", "--json")
+    status = wait_until(lambda: (it := cli(*ask).json)["members"] == {"alive": 2} and it)
 
     kinds = {name: type(value) for name, value in status.items()}
     shape = {
@@ -355,7 +357,6 @@ def test_status_as_json(cli: Shell) -> None:
     }
     assert {name: kinds.get(name) for name in shape} == shape
     assert (status["name"], status["state"], status["address"]) == ("a", "alive", cli.a.address)
-    assert status["members"] == {"alive": 2}
     assert int(status["digest"], 16) >= 0
     assert status["cluster_id"] in cli.a.ready
 

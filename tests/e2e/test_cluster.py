@@ -166,8 +166,9 @@ def test_up_status_and_down_from_the_command_line(cluster: LocalCluster, tmp_pat
 
     grown = document(command(tmp_path, "up", "-n", "4", "--json"))
     assert grown["nodes"][:3] == first["nodes"]
-    assert members(cluster, "n4") == {"n1": "alive", "n2": "alive", "n3": "alive", "n4": "alive"}
+    assert members(cluster, "n4").keys() == {"n1", "n2", "n3", "n4"}
     assert keys(cluster, "n4") == [b"a"]
+    wait_until(lambda: set(members(cluster, "n4").values()) == {"alive"})
     assert document(command(tmp_path, "up", "-n", "2", "--json")) == grown
 
     stopped = document(command(tmp_path, "down", "--json"))

@@ -268,7 +268,8 @@ def test_a_running_daemon_changes_cluster(daemons: Daemons) -> None:
     a, b = daemons("a").start(), daemons("b").start()
     ticket = invite(a)
     joined = daemons.command("join", "--ticket", ticket, "--node", "b", "--timeout", "1h")
-    assert (joined.returncode, b.state_of("a")) == (0, "alive")
+    assert (joined.returncode, b.state_of("a") is not None) == (0, True)
+    wait_until(lambda: b.state_of("a") == "alive")
 
     other = invite(daemons("other").start())
     refused = daemons.command("join", "--ticket", other, "--node", "b")

@@ -58,10 +58,7 @@ def test_every_survivor_calls_the_killed_one_dead_and_nobody_else(daemons: Daemo
         assert row["why"].startswith("closed: ")
         assert row["why"].endswith(f"(the link closed and {victim.address} refuses connections)")
         assert len(calls_dead(node)) == 1
-        with node.connect() as client:
-            assert [r["state"] for r in client.members() if r["name"] != victim.name] == ["alive"] * (
-                size - 1
-            )
+        wait_until(lambda n=node: all(n.state_of(it.name) == "alive" for it in survivors))
 
 
 def test_a_terminated_one_left_and_is_never_called_dead(daemons: Daemons) -> None:

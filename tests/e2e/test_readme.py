@@ -34,7 +34,7 @@ from .redis.servers import need
 
 ROOT = Path(__file__).parents[2]
 NPM_S = 100.0
-READS = re.compile(r"bin/peernode (get|members|health|status|ls)\b")
+READS = re.compile(r"bin/peernode (get|members|health|status|ls|watch \S+ --timeout)\b")
 PLACEHOLDER = re.compile(r"(<[a-z-]+>|\.\.\.)")
 FILE_NAME = re.compile(r"(?:#|//) (\S+\.(?:py|mjs))$")
 JOB_NOTICE = re.compile(r"^(\[\d+\]|.*\bKilled\b).*\n", re.MULTILINE)

@@ -26,13 +26,13 @@ def shows(path, *values):
     wait_until(lambda: rows(path, "SELECT a FROM t") == expected, PATIENCE_S, f"{values} in {path}")
 
 
-def pair(bridges, **how):
-    """n1 writes, and n2 has a copy."""
+def pair(bridges, ttl="1m", **how):
+    """n1 writes, and n2 has a copy. Only a test that waits for the lease to expire needs a short `ttl`."""
     one, two = (bridges.folder / node / "app.db" for node in ("n1", "n2"))
     write(one, TABLE)
     one.chmod(0o600)
     writer, copy = (
-        bridges.start(it.parent.name, "sql", "keep", it, "--ttl", "1s", **how) for it in (one, two)
+        bridges.start(it.parent.name, "sql", "keep", it, "--ttl", ttl, **how) for it in (one, two)
     )
     writer.hears("n1 writes app.db")
     shows(two, "first")
@@ -56,10 +56,9 @@ def test_a_file_that_nobody_has_makes_no_keyspace(bridges):
     assert bridges.keyspace in bridges.command("keyspace", "ls").stdout
 
 
-@pytest.mark.fast
 def test_a_copy_is_read_only_until_its_node_takes_over(bridges):
     """The command moves along; a file is an ordinary database again when its bridge has ended."""
-    one, two, writer, copy = pair(bridges, run=SLEEPER)
+    one, two, writer, copy = pair(bridges, ttl="1s", run=SLEEPER)
     with pytest.raises(sqlite3.OperationalError, match="readonly"):
         write(two, "INSERT INTO t VALUES ('refused')")
     write(one, "INSERT INTO t VALUES ('second')")
@@ -81,7 +80,7 @@ def test_a_copy_is_read_only_until_its_node_takes_over(bridges):
 @pytest.mark.parametrize("mutant", ["", "no_check_of_the_head", "no_saved_file"])
 def test_a_writer_that_stood_still_publishes_nothing_and_saves_what_it_had(bridges, mutant):
     """Its guard ends the command meanwhile. Each mutant breaks that."""
-    one, two, writer, copy = pair(bridges, run=SLEEPER, changes=("stalls", *filter(None, [mutant])))
+    one, two, writer, copy = pair(bridges, ttl="1s", run=SLEEPER, changes=("stalls", *filter(None, [mutant])))
     writer.hears("pid")
     command = int(writer.said.split("pid ")[1].split()[0])
     Path(os.environ["PEERNODE_HOME"], "stall").touch()
