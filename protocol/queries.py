@@ -25,7 +25,7 @@ from .keyspaces.voters import Voter
 from .limits import KEY_BYTES_MAX, KEYSPACES_MAX, SCAN_LOOKS_MAX
 from .membership.evidence import Acks
 from .membership.record import MemberRecord
-from .membership.table import Member
+from .membership.table import Member, State
 from .parts import Parts
 from .primary.leases import Held
 from .replica.pulling import Lag
@@ -327,6 +327,16 @@ class Queries:
     def has_told_to_hold(self, node: NodeId, entry: Entry) -> bool:
         """Whether a member has said that it holds this entry, or what came after it."""
         return self._parts.sync.head_at(node, entry.origin) >= entry.seq
+
+    def is_stable(self, entry: Entry) -> bool:
+        """Whether every member has reported holding this entry, and all that they held then is stored here.
+
+        No write that is concurrent with the entry can arrive after that.
+        """
+        others = (
+            it.node for it in self.members.values() if it.state is not State.LEFT and not it.record.witness
+        )
+        return all(self.has_told_to_hold(node, entry) and not self.lag(node).behind for node in others)
 
     @property
     def holders(self) -> int:

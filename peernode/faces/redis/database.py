@@ -200,6 +200,8 @@ class Database:
 
     def _write(self, key: bytes, value: bytes | None, ends_ms: int = 0, *, renews: bool = False) -> None:
         self._may_write(RENEWING_SINCE if renews else 1)
+        if not renews:
+            self._face.collections.forget(self.id, key)
         write = Overwrite(self._face.commit.hear, self.name, key, value, ends_ms, renews)
         self._face.api.runtime.dispatch(write)
 

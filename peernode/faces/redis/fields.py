@@ -1,8 +1,8 @@
-"""Hashes, sets and sorted sets: one entry of the store, in which each field has the time of its last write.
+"""Hashes, sets and sorted sets stored as one value, in which each field has the time of its last write.
 
-Of two nodes that write one at once, one write wins as with any key. The node whose write has lost then adds its
-fields that the other one did not know, so that of each field the last write stays. It remembers its latest ones for
-that. A field that was deleted is kept as such for a while, or it would come back.
+When two nodes write a collection concurrently, one value wins, as for any key. The node that lost then adds the
+fields that the winner did not have. For that it remembers what it wrote, until no concurrent write can arrive or
+the key is deleted, replaced or expires. A deleted field is kept as a tombstone for a while.
 """
 
 from __future__ import annotations
@@ -12,10 +12,12 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
+import trio
 
 from peernode.protocol.effects import Entry
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.limits import VALUE_BYTES_MAX
+from peernode.protocol.types import NodeId
 
 from .database import Database, Kind, kind_of
 from .reply import WRONG_TYPE, Failure
@@ -30,6 +32,9 @@ DELETED_MS = 10 * 60 * 1000
 """So long a deleted field is known as such: two nodes that were cut off from each other for longer may disagree."""
 DELETED_MAX = 500
 """Of more the oldest are forgotten sooner: a rate limit deletes as many as it adds."""
+FORGET_CHECK_S = 0.1
+"""The interval at which remembered writes are compared with what heartbeats have reported."""
+
 ENDS_SINCE = 5
 """The version of members that can read a field with an end."""
 
@@ -72,12 +77,35 @@ class Held(NamedTuple):
 NOTHING = Held({}, {}, {})
 
 
+class Remembered(NamedTuple):
+    """The fields that this node has written to a key, and the key's last known expiry time.
+
+    `value` is what it wrote last. `entry` is that write, or the entry before it while the write is still queued.
+    """
+
+    kind: Kind
+    fields: Fields
+    value: bytes
+    entry: Entry
+    expires_ms: int
+
+    def is_ended_by(self, current: Entry | None, now_ms: int, own_id: NodeId) -> bool:
+        """Whether the key has been deleted, has expired, has another type, or was replaced on this node."""
+        if current is None or not current.live_at(now_ms) or kind_of(current) != self.kind.name:
+            return True
+        if current.value == self.value:
+            return False
+        is_replaced = current.node == own_id and not current.renews and current.hlc > self.entry.hlc
+        return is_replaced or 0 < self.expires_ms <= now_ms
+
+
 class Collections:
     """What this node has written into them."""
 
-    def __init__(self, face: Face) -> None:
-        self._face = face
-        self._written: OrderedDict[tuple[int, bytes], tuple[Kind, Fields]] = OrderedDict()
+    def __init__(self, face: Face, nursery: trio.Nursery) -> None:
+        self._face, self._nursery = face, nursery
+        self._own_id, self._is_forgetting = face.api.node.node_id, False
+        self._written: OrderedDict[tuple[int, bytes], Remembered] = OrderedDict()
         self._last: tuple[bytes, Held] = b"", NOTHING
         """The last value that was read or written: most commands do both, and several come for one key."""
 
@@ -138,30 +166,52 @@ class Collections:
             database.put(key, encoded(whole, kind), since=kind.since)
         else:
             database.delete(key)
-        self._written.pop((database.id, key), None)
         return len(fields)
+
+    def forget(self, keyspace: int, key: bytes) -> None:
+        """A client of this node deletes or overwrites a key, so its former fields must not be restored."""
+        self._written.pop((keyspace, key), None)
 
     def _store(self, database: Database, key: bytes, kind: Kind, before: Held, after: Held) -> None:
         slot, fields, lives = (database.id, key), after.fields, after.lives
         if not lives:
             database.delete(key)
-            self._written.pop(slot, None)
             return
-        if len(fields) > len(lives):
-            deleted = sorted((fields[name].written_ms, name) for name in fields.keys() - lives.keys())
-            since_ms, too_many = self._face.time_ms - DELETED_MS, len(deleted) - DELETED_MAX
-            for _, name in (it for place, it in enumerate(deleted) if place < too_many or it[0] <= since_ms):
-                del fields[name]
-        value, found = encoded(fields, kind), database.find(key)
+        found, now_ms = database.find(key), self._face.time_ms
+        known = self._written.get(slot)
+        # The value that was read may be a concurrent one whose arrival `changed` has not seen yet.
+        mine = (
+            dict(fields)
+            if known is None or known.is_ended_by(found, now_ms, self._own_id)
+            else merged(known.fields, fields)
+        )
+        for kept in (fields, mine):
+            drop_tombstones(kept, kind, now_ms)
+        value = encoded(fields, kind)
         ends_ms = found.expires_ms if found is not None and found.is_timed else 0
         if ends_ms in (0, before.last_end_ms):  # it has no end of its own: it goes with its last field
             ends_ms = after.last_end_ms
         database.put(key, value, ends_ms, since=ENDS_SINCE if after.ends_ms else kind.since)
         self._last = value, after
-        self._written.pop(slot, None)
-        self._written[slot] = kind, fields
+        if (entry := self._face.api.node.newest(*slot)) is not None:
+            self._written[slot] = Remembered(kind, mine, value, entry, ends_ms)
         if len(self._written) > WRITTEN_MAX:
             self._written.popitem(last=False)
+        self._face.changed.look()
+        if not self._is_forgetting:
+            self._is_forgetting = True
+            self._nursery.start_soon(self._forget_settled)
+
+    async def _forget_settled(self) -> None:
+        """Forget each write once all writes concurrent with it have arrived. Later writes have seen it."""
+        while self._written:
+            await trio.sleep(FORGET_CHECK_S)
+            for slot, known in list(self._written.items()):
+                if known.entry.value == known.value and self._face.api.node.is_stable(known.entry):
+                    del self._written[slot]
+                elif known.entry.value == known.value:
+                    break  # the later writes are not stable either
+        self._is_forgetting = False
         self._face.changed.look()
 
     @property
@@ -172,28 +222,58 @@ class Collections:
     def changed(self, place: int, entry: Entry) -> None:
         """A key of this database has changed. Add what its writer did not know."""
         slot = entry.keyspace, entry.key
-        if slot not in self._written or entry.node == self._face.api.node.node_id:
+        known, now_ms = self._written.get(slot), self._face.time_ms
+        if known is None:
             return
-        kind, mine = self._written[slot]
-        if entry.value is None or kind_of(entry) != kind.name:
-            del self._written[slot]
-            return
+        if entry.rank >= known.entry.rank:
+            if known.is_ended_by(entry, now_ms, self._own_id):
+                del self._written[slot]
+                return
+            self._written[slot] = known = known._replace(
+                entry=entry if entry.value == known.value else known.entry,
+                expires_ms=entry.expires_ms if entry.is_timed else 0,
+            )
         try:
-            now_ms = self._face.time_ms
-            theirs, mine = left_at(now_ms, decoded(entry.value, kind)), left_at(now_ms, mine)
-            both = merged(theirs, mine)
-            if both != theirs:
-                self._store(self._face.database(place), entry.key, kind, Held.of(theirs), Held.of(both))
+            database, kind = self._face.database(place), known.kind
+            if known.is_ended_by(database.find(entry.key), now_ms, self._own_id):  # by a staged write
+                del self._written[slot]
+                return
+            if (theirs := self.held(database, entry.key, kind)).fields == known.fields:
+                return
+            mine = left_at(now_ms, known.fields)
+            both = Held.of(merged(theirs.fields, mine))
+            # Tombstones alone are no reason to write: the other node may have dropped them to make room.
+            if (both.lives, both.ends_ms) != (theirs.lives, theirs.ends_ms):
+                self._store(database, entry.key, kind, theirs, both)
             else:  # what they have replaced must not come back when they have forgotten that
-                self._written[slot] = kind, {name: it for name, it in mine.items() if theirs[name] == it}
+                self._written[slot] = known._replace(
+                    fields={name: it for name, it in mine.items() if both.fields[name] == it}
+                )
         except Failure as failure:  # too large together, or nobody may write now
             self._face.log.repeated("redis.hash_not_merged", why=str(failure))
 
 
+def drop_tombstones(fields: Fields, kind: Kind, now_ms: int) -> None:
+    """Remove tombstones that are too old or too many, and then, oldest first, those that do not fit in the value."""
+    deleted = sorted((it.written_ms, name) for name, it in fields.items() if it.value is None)
+    excess_bytes = len(_packed(fields, kind)) - VALUE_BYTES_MAX if deleted else 0
+    for place, (written_ms, name) in enumerate(deleted):
+        if excess_bytes <= 0 and written_ms > now_ms - DELETED_MS and len(deleted) - place <= DELETED_MAX:
+            break
+        excess_bytes -= len(_encode(name)) + len(_encode((written_ms, None)))
+        del fields[name]
+
+
+def _packed(fields: Fields, kind: Kind) -> bytes:
+    """Older members read only fields of two elements."""
+    return kind.mark + _encode(
+        {name: it if it.ends_ms else (it.written_ms, it.value) for name, it in fields.items()}
+    )
+
+
 def encoded(fields: Fields, kind: Kind) -> bytes:
-    """Older members read only fields of two elements. Raises Failure."""
-    written = {name: it if it.ends_ms else (it.written_ms, it.value) for name, it in fields.items()}
-    if len(value := kind.mark + _encode(written)) > VALUE_BYTES_MAX:
+    """The value that stores these fields. Raises Failure if it is too large."""
+    if len(value := _packed(fields, kind)) > VALUE_BYTES_MAX:
         raise Failure(
             f"ERR a {kind.name} has at most {VALUE_BYTES_MAX} bytes here; spread it over several keys"
         )

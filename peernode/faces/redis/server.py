@@ -73,7 +73,7 @@ class Face(Rounds[Connection]):
         self.sessions: dict[int, Session] = {}
         self._databases: dict[int, Database] = {}
         self.messages = Messages(self, nursery)
-        self.collections = Collections(self)
+        self.collections = Collections(self, nursery)
         self.locks = Locks(self, setup.locks) if setup.locks else None
         self.changed = Changed(self)
         self.scripts = Scripts()

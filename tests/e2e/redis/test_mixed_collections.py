@@ -1,0 +1,86 @@
+"""Collections in a cluster with a released member, where each collection is still stored as one value."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from time import monotonic
+
+import pytest
+
+from ...release import SCHEMA_5
+from ...release.released import released, released_code
+from ...waiting import wait_until
+from ..daemons import daemons_in
+from .resp import Raw, parts
+from .servers import free_port
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory) -> Iterator[list[Raw]]:
+    """Connections to two nodes of today and to the released node that founded their cluster."""
+    with daemons_in(tmp_path_factory.mktemp("mixed")) as daemons:
+        ports, old = [free_port() for _ in range(3)], daemons("old")
+        with released(released_code(SCHEMA_5, tmp_path_factory)):
+            old.start("--redis", str(ports[2]))
+        for name, port in zip("ab", ports, strict=False):
+            daemons(name).start("--redis", str(port), "--seed", old.address)
+        with Raw(ports[0]) as a, Raw(ports[1]) as b, Raw(ports[2]) as c:
+            yield [a, b, c]
+
+
+def replicate(node: Raw, *commands: str) -> None:
+    replies = node.ask(*(command.split() for command in commands), ("WAIT", 2, 20_000))
+    assert replies[-1] == b":2\r\n"
+    assert not any(reply.startswith(b"-") for reply in replies), replies
+
+
+def names(node: Raw, *command: str) -> set[str]:
+    return {part.split(b"\r\n")[1].decode() for part in parts(node(*command))}
+
+
+def test_interleaved_adds_all_survive(nodes):
+    """Two nodes add 400 members each to one set, a few milliseconds apart."""
+    a, b, _ = nodes
+    for number in range(400):
+        for node, name in ((a, "a"), (b, "b")):
+            node.sock.sendall(f"SADD both {name}{number}\r\n".encode())
+        assert (a.answer(), b.answer()) == (b":1\r\n", b":1\r\n")
+    wait_until(lambda: [node("SCARD", "both") for node in nodes] == [b":800\r\n"] * 3, what="800 members")
+
+
+@pytest.mark.parametrize(
+    "ending",
+    ["DEL {0}", "PEXPIRE {0} 1", "RENAME {0} elsewhere", "SET {0} text, DEL {0}"],
+)
+def test_fields_of_an_ended_hash_do_not_return(nodes, ending):
+    """The node that wrote the old fields does not add them to a hash that another node creates afterwards."""
+    a, b, _ = nodes
+    key = ending.replace(" ", "").replace(",", "")
+    replicate(a, f"HSET {key} user anna admin yes")
+    replicate(a, *ending.format(key).split(","))
+    wait_until(lambda: b("HEXISTS", key, "user") == b":0\r\n")
+    replicate(b, f"HSET {key} cart 1")
+    replicate(a, "SET barrier 1")
+    assert [names(node, "HKEYS", key) for node in nodes] == [{"cart"}] * 3
+
+
+def test_a_replacement_on_another_node_holds(nodes):
+    """Once heartbeats have shown that no write was concurrent, a node no longer restores its members."""
+    a, b, _ = nodes
+    replicate(a, "SADD replaced old", "SADD source new")
+    written_s = monotonic()
+    wait_until(lambda: monotonic() > written_s + 3, what="a few heartbeats")
+    replicate(b, "SUNIONSTORE replaced source")
+    replicate(a, "SET barrier 1")
+    assert [names(node, "SMEMBERS", "replaced") for node in nodes] == [{"new"}] * 3
+
+
+def test_removed_members_do_not_use_up_the_size_limit(nodes):
+    """A sorted set with one member accepts any number of successive large members."""
+    for number in range(300):
+        job = f"{number:01000}"
+        assert (
+            nodes[0].ask(("ZADD", "jobs", number, job), ("ZREM", "jobs", f"{number - 1:01000}"))[0]
+            == b":1\r\n"
+        )
+    assert nodes[0]("ZCARD", "jobs") == b":1\r\n"
