@@ -37,12 +37,14 @@ from .outcomes import Done, Passed
 from .part import Part, Take, those_with
 from .parts import Parts
 from .queries import Queries
+from .replica.messages import Holding
 from .replica.settling import Identity
 from .replica.store import Origin, Store
 from .requests.admission import ADMITTED
 from .requests.writing import storage_full
+from .savepoint import Savepoint
 from .staging import Staging
-from .turn import AfterCommit, Turn
+from .turn import AfterCommit, Say, Turn
 from .types import CommitNumber, Instant, Keys
 
 if TYPE_CHECKING:
@@ -68,6 +70,7 @@ class Node:
         self._on_tick = those_with(order, Part.tick)
         self._on_stored = those_with(order, Part.stored)
         self._on_failed = those_with(order, Part.failed)
+        self._on_rolled_back = those_with(order, Part.rolled_back)
         self._on_seal = those_with(reversed(order), Part.seal)
         self._handlers: dict[type, Take] = {
             Start: self._start,
@@ -111,6 +114,23 @@ class Node:
 
     def take(self, turn: Turn, event: Event) -> None:
         self._handlers[type(event)](turn, event)
+
+    def savepoint(self, turn: Turn) -> Savepoint:
+        """Mark the point of a turn to which `roll_back` returns."""
+        return Savepoint(turn, self.parts.replica)
+
+    def roll_back(self, savepoint: Savepoint) -> None:
+        """Undo the writes that were taken since a savepoint of the current turn. They are not answered."""
+        discarded = savepoint.roll_back()
+        for part in self._on_rolled_back:
+            part.rolled_back(savepoint.turn, discarded)
+
+    def keepalive(self) -> Effect:
+        """Return a message that tells all peers that this node is running. It may be sent in the middle of a turn.
+
+        Peers take any message as a sign of life. Unlike a heartbeat, an empty `Holding` depends on no state.
+        """
+        return self._signer.signed(Say(tuple(self.parts.membership.contacts.links()), Holding([])))
 
     def finish(self, turn: Turn) -> list[Effect]:
         """End a turn, and return its effects. Nothing else may be decided between `begin` and this."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Mapping
 from math import inf
 from typing import TYPE_CHECKING, Any
 
+from .effects import Entry
 from .errors import Refused
 from .turn import Turn
 from .types import CommitNumber, LinkId, NodeId, Payload
@@ -63,6 +64,9 @@ class Part:
 
     def failed(self, turn: Turn, refusal: Refused) -> None:
         """Nothing of what was staged, and not told to be durable, was stored, nor will it be. The disk is full."""
+
+    def rolled_back(self, turn: Turn, discarded: list[Entry]) -> None:
+        """These entries of the current turn were discarded (see savepoint.py). Forget what was derived from them."""
 
     def seal(self, turn: Turn) -> None:
         """The turn ends: stage and say what has gathered. Nothing is decided after this."""

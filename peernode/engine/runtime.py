@@ -14,6 +14,7 @@ from __future__ import annotations
 import socket
 from collections import deque
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import trio
@@ -206,6 +207,27 @@ class Runtime:
         self._is_busy = False
         if not self.burst.is_open:
             self._end_turn()
+
+    def savepoint(self) -> Callable[[], None]:
+        """Return a function that undoes the writes dispatched from now on. It must be called within this burst."""
+        assert self.burst.is_open and not self._is_busy
+        self._turn = self._turn or self.core.begin(self.burst.now())
+        return partial(self.core.roll_back, self.core.savepoint(self._turn))
+
+    @property
+    def staged_rows(self) -> int:
+        """How many rows the current turn has staged."""
+        return len(self._turn.rows) if self._turn is not None else 0
+
+    def send_keepalive(self) -> None:
+        """Tell the peers at once that this node is running, while a long request delays its heartbeats."""
+        if self._is_busy:
+            return  # it would overtake messages that are numbered but not sent yet
+        send = self.core.keepalive()
+        assert isinstance(send, Send)
+        for link in filter(None, map(self.links.get, send.links)):
+            link.send(send.frame, bulk=False)  # the next heartbeat cuts a link whose queue is full
+            link.flush(is_urgent=True)
 
     def _end_turn(self) -> None:
         """Perform the effects of the turn, then hand over what they gathered: to the store, to peers, to clients."""

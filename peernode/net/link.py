@@ -73,9 +73,12 @@ class Link:
         """Queue a frame; `flush` writes it. Returns False when so much waits that the peer must be cut off."""
         return self._closing or self.outbox.put(frame, bulk=bulk)
 
-    def flush(self) -> None:
-        """Write what is queued, as much as the kernel takes now. The writer's task does the rest."""
-        if self._closing or self._is_behind or not self.outbox:
+    def flush(self, *, is_urgent: bool = False) -> None:
+        """Write what is queued, as much as the kernel takes now. The writer's task does the rest.
+
+        `is_urgent`: write even if that task has a backlog, because it will not run for a while.
+        """
+        if self._closing or (self._is_behind and not is_urgent) or not self.outbox:
             return
         try:
             is_done = self._stream.send_now(self._take()) and not self.outbox

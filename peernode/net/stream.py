@@ -89,23 +89,39 @@ class Stream:
         self._encrypt(data)
         try:
             while self._unsent:
-                sent = await self.socket.send(self._unsent)
-                self._unsent = self._unsent[sent:]
+                await self._send_some()
         except OSError as error:
             raise trio.BrokenResourceError from error
 
     def send_now(self, data: bytes) -> bool:
-        """Write as much as the kernel takes now, while no task is in `send_all`.
+        """Write as much as the kernel takes now. Another task may be in `send_all` meanwhile.
 
         False: `send_all` has to write the rest.
         """
         self._encrypt(data)
         if self._has_kernel:
             try:
-                self._unsent = self._unsent[os.write(self.socket.fileno(), self._unsent) :]
+                self._write()
             except OSError:
                 return False  # there is no room; or it is broken, and whoever waits for it will hear why
         return not self._unsent
+
+    async def _send_some(self) -> None:
+        if not self._has_kernel:
+            sent = await self.socket.send(self._unsent)
+            self._unsent = self._unsent[sent:]
+            return
+        # `socket.send` yields between writing and returning, and `send_now` would then repeat those bytes.
+        await trio.lowlevel.checkpoint_if_cancelled()
+        try:
+            self._write()
+        except BlockingIOError:
+            await self.socket.wait_writable()
+        else:
+            await trio.lowlevel.cancel_shielded_checkpoint()
+
+    def _write(self) -> None:
+        self._unsent = self._unsent[os.write(self.socket.fileno(), self._unsent) :]
 
     def _encrypt(self, data: bytes) -> None:
         if data:

@@ -173,6 +173,11 @@ class Origins:
             self._commit_of(turn).covered[origin] = self.reached[origin] = after
             self.ahead[origin] = None
 
+    @property
+    def open_commit(self) -> Pending | None:
+        """The commit of the current turn, or None if the turn has staged nothing for the replica."""
+        return self._current
+
     def _commit_of(self, turn: Turn) -> Pending:
         if self._current is None:
             self._current = Pending(turn.number, [], {}, [])

@@ -95,6 +95,9 @@ class Counting(Part):
     def failed(self, turn: Turn, refusal: Refused) -> None:
         self._resting.clear()
 
+    def rolled_back(self, turn: Turn, discarded: list[Entry]) -> None:
+        self._resting.clear()
+
     def count(self, turn: Turn, count: Count) -> None:
         """Answered by `Counted` or `Refused`."""
         try:

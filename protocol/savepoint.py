@@ -1,0 +1,75 @@
+"""Savepoints: undo the writes that a turn has staged since a given point, as SQL's ROLLBACK TO does.
+
+A frontend uses one to discard the writes of a request that it has to stop half-way. Nothing leaves a turn before the
+turn ends, so neither the disk nor a peer has seen these writes. The rollback works on the staged entries themselves,
+so it includes the hidden rows that a write adds. As after a failed commit, their sequence numbers and timestamps are
+not used again.
+
+Between a savepoint and its rollback, the turn may only take requests that are answered within the turn or with its
+commit, and that change nothing but the replica's own entries. A part that caches staged entries discards its cache in
+`Part.rolled_back`.
+"""
+
+from __future__ import annotations
+
+from .effects import Entry, MarkRow
+from .replica.pending import Pending
+from .replica.replica import TALLY_MARK, Replica
+from .turn import Turn
+
+
+class Savepoint:
+    """How much a turn had staged at one point. It is valid until that turn ends. Savepoints may be nested."""
+
+    def __init__(self, turn: Turn, replica: Replica) -> None:
+        self.turn, self._replica = turn, replica
+        self._turn_lengths = len(turn.rows), len(turn.effects), len(turn.after_commit)
+        self._reached = replica.reached.get(replica.origin)
+        commit = replica.open_commit
+        self._covered = commit.covered.get(replica.origin) if commit else None
+        self._commit_lengths = (
+            (len(commit.entries), len(commit.own), len(commit.vanished)) if commit else (0, 0, 0)
+        )
+
+    def roll_back(self) -> list[Entry]:
+        """Discard the rows, effects and replies since the savepoint. Returns the discarded entries."""
+        turn, commit = self.turn, self._replica.open_commit
+        rows, effects, after_commit = self._turn_lengths
+        del turn.rows[rows:], turn.effects[effects:], turn.after_commit[after_commit:]
+        if commit is None:
+            return []
+        entries, own, vanished = self._commit_lengths
+        discarded = commit.entries[entries:]
+        del commit.entries[entries:], commit.own[own:], commit.vanished[vanished:]
+        self._restore_coverage(commit)
+        self._restore_entries(discarded)
+        # The commit may be empty now. It must still happen, because it releases the bytes that it has reserved.
+        turn.stage(MarkRow(TALLY_MARK, self._replica.tally.encode()))
+        return discarded
+
+    def _restore_coverage(self, commit: Pending) -> None:
+        origin = self._replica.origin
+        for coverages, before in ((self._replica.reached, self._reached), (commit.covered, self._covered)):
+            if before is None:
+                coverages.pop(origin, None)
+            else:
+                coverages[origin] = before
+
+    def _restore_entries(self, discarded: list[Entry]) -> None:
+        """Make the entries that the discarded ones had replaced current again, in the overlay and in the tally."""
+        replica = self._replica
+        newest = {(entry.keyspace, entry.key): entry for entry in discarded}
+        commits = replica.under_way
+        earlier = {
+            slot: entry
+            for commit in commits
+            for entry in commit.entries
+            if (slot := (entry.keyspace, entry.key)) in newest
+        }
+        dropped = {entry for commit in commits for entry in commit.dropped}
+        replica.overlay.release(list(newest.values()))
+        for entry in earlier.values():
+            if entry not in dropped:
+                replica.overlay.add(entry)
+        replica.tally.went += newest.values()
+        replica.tally.came += filter(None, map(replica.newest, newest))
