@@ -127,6 +127,40 @@ CLIENTS_BURST_S = 0.05
 requests at once that take some milliseconds each, and peers expect to hear from this node. It is long enough for
 quick requests to stay together: the puts of one read take 25 ms, and are one commit."""
 
+REPLY_BYTES_MAX = 32 << 20
+"""One reply to a Redis client. It is copied several times on its way to the socket."""
+
+REPLY_BYTES_ALWAYS = 320 * 1024
+"""A reply up to this size, which fits any one value, is served however much other clients leave unread."""
+
+REQUEST_CPU_S = 0.5
+"""CPU time of a Redis script, transaction or command with many arguments. All other clients wait meanwhile."""
+
+REQUEST_CPU_S_PER_KEY = 0.00025
+"""Additional time for each distinct key and each written row, so that bulk work finishes and an endless loop does
+not get longer. Deleting a key from a script costs less than half of this."""
+
+REQUEST_CPU_S_MAX = 3.0
+"""The most that such a request can get. It is enough to delete 10,000 keys one by one on a slow machine."""
+
+REQUEST_ELAPSED_S_MAX = 30.0
+"""Real time for such a request. It only matters on a machine that is too busy to give the request its CPU time."""
+
+KEEPALIVE_INTERVAL_S = 0.2
+"""How often peers hear from a node during such a request. They begin to probe it after 0.7 s of silence."""
+
+TRANSACTION_BYTES_MAX = 64 << 20
+"""Memory for the queued commands and watched keys of one Redis transaction: twice what one commit can write."""
+
+PATTERN_BYTES_MAX = 2100
+"""A Redis glob pattern: enough to escape each byte of the longest key. Compiling it takes up to 20 ms."""
+
+PATTERN_STEPS_MAX = 1 << 24
+"""Byte comparisons for matching one pattern against one long field or member, in the worst case: about 50 ms."""
+
+SUBSCRIBED_PATTERNS_BYTES_MAX = 1 << 20
+"""All patterns to which the Redis clients of one node subscribe. Each message is matched against all of them."""
+
 CLIENTS_MAX = 1024
 """Clients of the local socket at a time."""
 
@@ -178,6 +212,9 @@ TTL_CACHE_SWEEP_S = 1.0
 
 TTL_CACHE_GLOB_KEYS_PER_S_MAX = 1_000_000
 """How many keys may be matched against globs: at 0.2 us each a flood of globs takes a fifth of a core."""
+
+TTL_CACHE_GLOB_STEPS_PER_KEY = 500
+"""A long key and a long glob count as one key for each so many byte comparisons that they may need."""
 
 CLIENT_NOTICE_BYTES_MAX = 1 << 20
 """When a client has left so many bytes unread, further notifications are counted and not kept."""
@@ -255,6 +292,9 @@ HTTP_CLIENTS_SURE = 12
 
 HTTP_STREAMS_MAX = 256
 """Those of them that are streams, which never end: the rest is left for probes and requests."""
+
+HTTP_LARGE_RESPONSES_MAX = 32
+"""Responses above REPLY_BYTES_ALWAYS that are being sent at a time. A page of keys can be 3 MiB as JSON."""
 
 HTTP_HEAD_BYTES_MAX = 32 * 1024
 """The line and the headers of a request that are waited for. The id of a stream names each node that has written."""

@@ -115,6 +115,8 @@ class Rounds(ABC, Generic[C]):
                 for client in able:
                     self._to_resume.pop(client, None)
                     client.resume()
+                    if self.is_round_over():
+                        break  # the others are first in the next round
                 self.end_round()
             self.flush()
             self._serve_round()  # who has asked meanwhile waits for one such round, whichever task trio takes next

@@ -12,6 +12,9 @@ main(sys.argv[5:])
 """
 """What follows the prefix is `python -P -m peernode run ...`: the arguments behind `peernode` are the command's."""
 
+ONE_GIB = "import resource\nresource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 << 30))"
+"""Code that limits the daemon's address space."""
+
 
 def patched(code: str) -> tuple[str, ...]:
     """A prefix for `Daemon.start` and `Daemon.launch`: the code runs first, in the daemon's own process."""

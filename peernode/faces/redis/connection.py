@@ -68,6 +68,7 @@ def hello(session: Session, arguments: list[bytes]) -> bytes:
     name: bytes | None = None
     options = arguments[2:]
     while options:
+        session.face.budget.step()
         word = options[0].upper()
         if word == b"AUTH" and len(options) >= 3:
             log_in(session, options[1], options[2])
@@ -163,12 +164,13 @@ def client_list(session: Session, arguments: list[bytes]) -> bytes:
     if options and options[0].upper() == b"TYPE" and len(options) == 2:
         listed = [it for it in wanted if bool(it.subscribed) is is_subscriber(options[1])]
     elif options and options[0].upper() == b"ID" and len(options) > 1:
-        numbers = [whole(text) for text in options[1:]]
+        numbers = {whole(text) for text in options[1:]}
         if None in numbers:
             raise Failure("ERR Invalid client ID")
         listed = [it for it in wanted if it.number in numbers]
     elif options:
         raise Failure(SYNTAX)
+    session.face.budget.check_reply(sum(len(it.name) + sum(map(len, it.library.values())) for it in listed))
     return session.text("".join(map(about, listed)))
 
 
@@ -224,6 +226,7 @@ def client_kill(session: Session, arguments: list[bytes]) -> bytes:
         raise Failure(SYNTAX)
     spares_me = True
     for word, value in zip(map(bytes.upper, filters[::2]), filters[1::2], strict=True):
+        session.face.budget.step()
         if word == b"ID":
             wanted = whole(value)
             if wanted is None or wanted < 1:

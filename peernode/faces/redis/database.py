@@ -14,10 +14,12 @@ from peernode.protocol.effects import Entry
 from peernode.protocol.errors import Refused
 from peernode.protocol.inputs import Count, Overwrite
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, LWW
-from peernode.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
+from peernode.protocol.limits import KEY_BYTES_MAX, STAGED_BYTES_MAX, VALUE_BYTES_MAX
 from peernode.protocol.replica.messages import RENEWING_SINCE
 from peernode.protocol.replica.store import damaged_row
+from peernode.protocol.requests.writing import DISK_IS_BEHIND
 
+from .budget import Stopped
 from .reply import WRONG_TYPE, Failure
 
 if TYPE_CHECKING:
@@ -74,6 +76,7 @@ class Database:
     def find(self, key: bytes) -> Entry | None:
         """What stands under a key, of whatever kind. Raises Failure."""
         face = self._face
+        face.budget.step(key)
         slot = (self._id if self._round == face.round else self.id), key
         found = self._node.latest(slot, face.time_ms)
         if isinstance(found, Refused):
@@ -154,7 +157,7 @@ class Database:
     def count(self, key: bytes, by: int) -> None:
         """Add to a whole number, so that what other nodes count meanwhile is not lost."""
         if (refusal := self._node.why_no_counts) is not None:
-            raise failure(refusal)
+            raise self._write_failure(refusal)
         self._may_write(1)
         self._face.api.dispatch(Count(self._face.commit.hear, self.name, key, by))
 
@@ -208,8 +211,17 @@ class Database:
     def _may_write(self, since: int) -> None:
         refusal = (self.id and self._doubt) or self._node.why_no_writes(since)
         if refusal is not None:
-            raise failure(refusal)
+            raise self._write_failure(refusal)
+        self._face.budget.step()
         self._face.has_to_wait = True
+
+    def _write_failure(self, refusal: Refused) -> Failure | Stopped:
+        """A request that fills the write queue is stopped, so that it does not leave some of its writes behind."""
+        if refusal is DISK_IS_BEHIND and self._face.budget.is_active:
+            return Stopped(
+                f"{refusal.message} ({STAGED_BYTES_MAX >> 20} MiB); try again, or write less at a time"
+            )
+        return failure(refusal)
 
 
 def kind_of(entry: Entry) -> str:

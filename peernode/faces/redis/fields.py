@@ -161,6 +161,7 @@ class Collections:
     def replace(self, session: Session, key: bytes, kind: Kind, fields: Mapping[bytes, bytes]) -> int:
         """Write these and no others, in place of whatever is there. Returns how many they are. Raises Failure."""
         database, now_ms = session.database, self._face.time_ms
+        self._face.budget.restore_on_stop(self._written, (database.id, key))
         whole = {name: Field(now_ms, value) for name, value in fields.items()}
         if fields:
             database.put(key, encoded(whole, kind), since=kind.since)
@@ -174,6 +175,7 @@ class Collections:
 
     def _store(self, database: Database, key: bytes, kind: Kind, before: Held, after: Held) -> None:
         slot, fields, lives = (database.id, key), after.fields, after.lives
+        self._face.budget.restore_on_stop(self._written, slot)
         if not lives:
             database.delete(key)
             return

@@ -1,20 +1,35 @@
 """Patterns of keys as Redis has them: `*`, `?`, `[a-c]`, `[^a]`, and a backslash before what stands for itself.
 
 They become regular expressions that never go back behind a star, as the first place that fits is always good enough.
-So the time grows with the length of pattern and key, and no pattern can hold up the node (util.c: stringmatchlen).
+So matching takes at most the product of the lengths of pattern and key, which is limited (util.c: stringmatchlen).
 """
 
 from __future__ import annotations
 
 import re
-from functools import lru_cache
+from collections.abc import Callable
+from functools import lru_cache, partial
+from typing import NamedTuple
+
+from peernode.protocol.limits import VALUE_BYTES_MAX
+
+from ...limits import PATTERN_BYTES_MAX, PATTERN_STEPS_MAX
+from .reply import Failure
 
 PATTERNS_KEPT = 256
 
 
+class Glob(NamedTuple):
+    """A compiled pattern. `fullmatch` raises Failure for a text longer than any key if matching could take long."""
+
+    fullmatch: Callable[[bytes], object]
+
+
 @lru_cache(PATTERNS_KEPT)
-def compiled(pattern: bytes) -> re.Pattern[bytes]:
-    """Matches a key with `fullmatch`."""
+def compiled(pattern: bytes) -> Glob:
+    """Compile a pattern. Raises Failure if it is too long."""
+    if len(pattern) > PATTERN_BYTES_MAX:
+        raise Failure(f"ERR a pattern has at most {PATTERN_BYTES_MAX} bytes here")
     parts: list[list[bytes]] = [[]]
     at = 0
     while at < len(pattern):
@@ -34,12 +49,23 @@ def compiled(pattern: bytes) -> re.Pattern[bytes]:
             at += 1
     first, *others = map(b"".join, parts)
     if not others:
-        return re.compile(first, re.DOTALL)
+        return Glob(re.compile(first, re.DOTALL).fullmatch)
     middle = b"".join(b"(?>.*?%b)" % part for part in others[:-1] if part)
-    return re.compile(first + middle + b".*" + others[-1], re.DOTALL)
+    matches = re.compile(first + middle + b".*" + others[-1], re.DOTALL).fullmatch
+    text_bytes_max = PATTERN_STEPS_MAX // max(1, *map(len, parts[1:]))
+    return Glob(
+        matches if text_bytes_max >= VALUE_BYTES_MAX else partial(_match_short, matches, text_bytes_max)
+    )
 
 
-@lru_cache(PATTERNS_KEPT)
+def _match_short(matches: Callable[[bytes], object], text_bytes_max: int, text: bytes) -> object:
+    if len(text) > text_bytes_max:
+        raise Failure(
+            f"ERR the pattern is too slow to match against {len(text)} bytes; use a shorter pattern"
+        )
+    return matches(text)
+
+
 def beginning(pattern: bytes) -> bytes:
     """What all keys begin with that match."""
     return re.split(rb"[*?\[\\]", pattern, maxsplit=1)[0]
@@ -49,19 +75,19 @@ def _one_of(pattern: bytes, at: int) -> tuple[bytes, int]:
     """A class of characters, and where it ends. One that is not closed goes on to the end."""
     is_not = pattern[at : at + 1] == b"^"
     at += is_not
-    allowed: set[int] = set()
+    ranges: list[tuple[int, int]] = []
     while at < len(pattern) and pattern[at] != 0x5D:
         if pattern[at] == 0x5C and at + 1 < len(pattern):
             at += 1
-            allowed.add(pattern[at])
+            ranges.append((pattern[at], pattern[at]))
         elif pattern[at + 1 : at + 2] == b"-" and at + 2 < len(pattern):
             low, high = sorted((pattern[at], pattern[at + 2]))
-            allowed.update(range(low, high + 1))
+            ranges.append((low, high))
             at += 2
         else:
-            allowed.add(pattern[at])
+            ranges.append((pattern[at], pattern[at]))
         at += 1
-    if is_not:
-        allowed = set(range(256)) - allowed
-    chars = b"".join(b"\\x%02x" % char for char in sorted(allowed))
-    return (b"[%b]" % chars if chars else b"(?!)"), at + 1
+    if not ranges:
+        return (b"." if is_not else b"(?!)"), at + 1
+    chars = b"".join(b"\\x%02x-\\x%02x" % it for it in ranges)
+    return b"[%b%b]" % (b"^" * is_not, chars), at + 1

@@ -123,7 +123,8 @@ def hrandfield(session: Session, arguments: list[bytes]) -> bytes:
         raise Failure(SYNTAX)
     if with_values and count > MOST // 2:
         raise Failure("ERR value is out of range")
-    found = drawn(session, list(all_of(session, arguments[1]).items()), count)
+    fields = all_of(session, arguments[1])
+    found = drawn(session, list(fields.items() if with_values else dict.fromkeys(fields, b"").items()), count)
     if len(arguments) == 2:
         return session.found(found[0][0] if found else None)
     if with_values:

@@ -183,15 +183,12 @@ SECTIONS = {
 
 
 def config_get(session: Session, arguments: list[bytes]) -> bytes:
-    patterns = [compiled(pattern.lower()) for pattern in arguments[2:]]
-    settings = {**SETTINGS, **session.face.settings}
-    return session.mapping(
-        {
-            bulk(name.encode()): bulk(value.encode())
-            for name, value in settings.items()
-            if any(pattern.fullmatch(name.encode()) for pattern in patterns)
-        }
-    )
+    settings = {name.encode(): value for name, value in {**SETTINGS, **session.face.settings}.items()}
+    wanted: set[bytes] = set()
+    for pattern in arguments[2:]:
+        session.face.budget.step()
+        wanted.update(filter(compiled(pattern.lower()).fullmatch, settings))
+    return session.mapping({bulk(name): bulk(it.encode()) for name, it in settings.items() if name in wanted})
 
 
 def config_set(session: Session, arguments: list[bytes]) -> bytes:

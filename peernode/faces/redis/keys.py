@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Iterator
 from itertools import chain
 from typing import TYPE_CHECKING
@@ -80,14 +80,14 @@ def _write(database: Database, key: bytes, found: Entry) -> None:
 
 
 def copy(session: Session, arguments: list[bytes]) -> bytes:
-    _, source, target, *options = arguments
+    source, target, options = arguments[1], arguments[2], deque(arguments[3:])
     into, replaces = session.database, False
     while options:
-        word = options.pop(0).upper()
+        word = options.popleft().upper()
         if word == b"REPLACE":
             replaces = True
         elif word == b"DB" and options:
-            into = database_at(session, options.pop(0))
+            into = database_at(session, options.popleft())
         else:
             raise Failure(SYNTAX)
     if into is session.database and source == target:
@@ -143,6 +143,7 @@ def keys(session: Session, arguments: list[bytes]) -> bytes | Later:
             some = [bulk(entry.key) for entry in page if matches(entry.key)]
             found += b"".join(some)
             count += len(some)
+            session.face.budget.check_reply(len(found))
             yield
         return b"*%d\r\n" % count + found
 

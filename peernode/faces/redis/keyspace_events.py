@@ -24,6 +24,8 @@ CLASSES = "g$lshzxetd"
 OTHERS = "KEmn"
 NOTED_MAX = 10_000
 """Writes that are on their way to the disk, of which it is remembered what they are called."""
+EVENTS_MAX = 1000
+"""Events of one key in one commit. Of more, the latest are published."""
 
 Event = str
 """The letter of its class, a blank, and its name."""
@@ -68,11 +70,12 @@ class KeyspaceEvents:
         if not self.is_wanted:
             return
         slot = entry.keyspace, entry.key
+        self._face.budget.restore_on_stop(self._noted, slot)
         version, events = self._noted.pop(slot, (None, []))
         if version != entry.version:
             events = events or ([NEW] if is_new and entry.value is not None else [])
             is_emptied = entry.value is None and any(event[0] in "hsz" for event in named)
-            events = [*events, *(named or events_of(entry)), *([DELETED] if is_emptied else [])]
+            events = [*events, *(named or events_of(entry)), *([DELETED] if is_emptied else [])][-EVENTS_MAX:]
         self._noted[slot] = (entry.version, events)
         if len(self._noted) > NOTED_MAX:
             self._noted.popitem(last=False)

@@ -117,7 +117,7 @@ class LockCommand:
         self.session.face.look_around()
         copy = Copy(self.session, asked, token, left_ms)
         try:
-            return copy, run(self.session, asked, copy.call)
+            return copy, run(self.session, asked, copy.call, writes=False)
         except Failure as failed:
             return Copy(self.session, asked, token, left_ms), error(str(failed))
 

@@ -18,9 +18,10 @@ from peernode.protocol.events.window import Happening, Reader
 from peernode.protocol.inputs import Confirm
 from peernode.protocol.limits import EVENT_OVERHEAD_BYTES, KEY_BYTES_MAX
 
-from ...limits import CLIENTS_BYTES_MAX
-from .command import Command, Later, container
-from .globs import compiled
+from ...limits import CLIENTS_BYTES_MAX, SUBSCRIBED_PATTERNS_BYTES_MAX
+from .budget import Stopped
+from .command import Command, Later, Work, container
+from .globs import Glob, compiled
 from .reply import Failure, array, bulk, number, shown
 from .subscribers import Elsewhere
 from .topics import CHANNEL, PATTERN, PREFIXES, SHARD, SUBSCRIBERS, Channel, check_message, slot_of, topic_of
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 SUBSCRIPTIONS_MAX = 100_000
 """Of all clients of this node together."""
 HEARD = (*PREFIXES, SUBSCRIBERS)
+HELD_BYTES_MAX = 16 << 20
+"""Messages that wait for a commit. A script or transaction that publishes more is stopped."""
 CONFIRM_EVERY_BYTES = 64 * 1024
 """After so much another node is asked whether it has all of it."""
 UNCONFIRMED_BYTES_MAX = 1 << 20
@@ -45,11 +48,13 @@ class Messages:
         self._face, self._api = face, face.api
         self.here: dict[Channel, dict[Session, int]] = {}
         """The subscribers of each slot, and from which place in the window of events on they hear."""
-        self.patterns: dict[bytes, None] = {}
+        self.patterns: dict[bytes, Glob] = {}
+        self._pattern_bytes = 0
         self.elsewhere = Elsewhere(face.api, self._counts, nursery)
         self._subscriptions = 0
         self._held: list[tuple[str, bytes]] = []
         """What follows as soon as the writes before it are on the disk."""
+        self._held_bytes = 0
         self._sent_bytes = self._asked_bytes = self._confirmed_bytes = 0
         """How much was published: in all, up to the last one whose arrival is confirmed, and up to where it was."""
         self._waiting: deque[tuple[Later, bytes]] = deque()
@@ -80,6 +85,7 @@ class Messages:
 
     def subscribe(self, session: Session, slot: Channel) -> None:
         """Raises Failure."""
+        self._face.budget.step(slot[1])
         if slot in session.subscribed:
             return
         if self._subscriptions >= SUBSCRIPTIONS_MAX:
@@ -90,30 +96,46 @@ class Messages:
             topic_of(slot)
         elif len(slot[1]) > KEY_BYTES_MAX:
             raise Failure(f"ERR a pattern has at most {KEY_BYTES_MAX} bytes here")
-        else:
-            self.patterns[slot[1]] = None
+        elif slot not in self.here and self._pattern_bytes + len(slot[1]) > SUBSCRIBED_PATTERNS_BYTES_MAX:
+            raise Failure(
+                f"ERR the subscribed patterns of this node have at most {SUBSCRIBED_PATTERNS_BYTES_MAX} bytes"
+            )
+        self._add(session, slot, compiled(slot[1]) if slot[0] == PATTERN else None)
+        self._face.budget.on_stop(partial(self._remove, session, slot))
+
+    def unsubscribe(self, session: Session, slot: Channel) -> None:
+        if slot in session.subscribed:
+            glob = self.patterns[slot[1]] if slot[0] == PATTERN else None
+            self._remove(session, slot)
+            self._face.budget.on_stop(partial(self._add, session, slot, glob))
+
+    def _add(self, session: Session, slot: Channel, glob: Glob | None) -> None:
+        if glob is not None and slot not in self.here:
+            self.patterns[slot[1]] = glob
+            self._pattern_bytes += len(slot[1])
         if not session.subscribed:
             session.at_end.append(partial(self.leave, session))
         session.subscribed.add(slot)
+        session.shard_subscriptions += slot[0] == SHARD
         self._subscriptions += 1
         self.here.setdefault(slot, {})[session] = self._api.node.window.end
         self.elsewhere.changed(slot)
 
-    def unsubscribe(self, session: Session, slot: Channel) -> None:
-        if slot not in session.subscribed:
-            return
+    def _remove(self, session: Session, slot: Channel) -> None:
         session.subscribed.discard(slot)
+        session.shard_subscriptions -= slot[0] == SHARD
         self._subscriptions -= 1
         del self.here[slot][session]
         if not self.here[slot]:
             del self.here[slot]
             if slot[0] == PATTERN:
                 del self.patterns[slot[1]]
+                self._pattern_bytes -= len(slot[1])
         self.elsewhere.changed(slot)
 
     def leave(self, session: Session) -> None:
         for slot in list(session.subscribed):
-            self.unsubscribe(session, slot)
+            self._remove(session, slot)
 
     # Messages
 
@@ -121,21 +143,34 @@ class Messages:
         """Returns how many subscribers there are. Raises Failure."""
         topic = topic_of(slot)
         check_message(message)
-        if self._held or self._api.node.is_storing:
-            if not self._held:
-                self._api.dispatch(Confirm(self._publish_held))
-            self._held.append((topic, message))
+        count = self.count(slot)
+        if slot[0] == CHANNEL and (self.patterns or self.elsewhere.patterns):
+            count += self._count_by_patterns(slot[1])
+        if self._held or self._api.node.is_storing or self._face.budget.is_active:
+            self._hold(topic, message)
         else:
             self._send_out(topic, message)
-        count = self.count(slot)
-        if slot[0] == CHANNEL:
-            for pattern in {*self.patterns, *self.elsewhere.patterns}:
-                if compiled(pattern).fullmatch(slot[1]):
-                    count += self.count((PATTERN, pattern))
         return count
 
+    def _count_by_patterns(self, channel: bytes) -> int:
+        globs = self.patterns | self.elsewhere.patterns
+        return sum(self.count((PATTERN, it)) for it, glob in globs.items() if glob.fullmatch(channel))
+
+    def _hold(self, topic: str, message: bytes) -> None:
+        """Publish a message after the commit, unless its script or transaction is stopped. Raises Stopped."""
+        if self._face.budget.is_active and self._held_bytes > HELD_BYTES_MAX:
+            raise Stopped(f"more than {HELD_BYTES_MAX >> 20} MiB of messages wait; publish less at a time")
+        if not self._held:
+            self._api.dispatch(Confirm(self._publish_held))
+        self._held.append((topic, message))
+        self._held_bytes += EVENT_OVERHEAD_BYTES + len(message)
+        self._face.budget.on_stop(self._discard_last)
+
+    def _discard_last(self) -> None:
+        self._held_bytes -= EVENT_OVERHEAD_BYTES + len(self._held.pop()[1])
+
     def _publish_held(self, _: Outcome) -> None:
-        held, self._held = self._held, []
+        held, self._held, self._held_bytes = self._held, [], 0
         for topic, message in held:
             self._send_out(topic, message)
 
@@ -209,12 +244,14 @@ class Messages:
             word = b"smessage" if slot[0] == SHARD else b"message"
             self._send(self.here[slot], place, [bulk(word), name, data])
         if slot[0] == CHANNEL:
-            for pattern in self.patterns:
-                if compiled(pattern).fullmatch(slot[1]):
+            for pattern, glob in self.patterns.items():
+                if glob.fullmatch(slot[1]):
                     items = [bulk(b"pmessage"), bulk(pattern), name, data]
                     self._send(self.here[PATTERN, pattern], place, items)
 
     def _send(self, sessions: dict[Session, int], place: int | None, items: list[bytes]) -> None:
+        if all(session.connection.is_overrun for session in sessions):
+            return
         message = array(items)
         pushed = b">" + message[1:]
         for session, since in sessions.items():
@@ -246,9 +283,8 @@ def unsubscribing(kind: str) -> Command:
     name = f"{WORDS[kind]}unsubscribe"
 
     def run(session: Session, arguments: list[bytes]) -> bytes:
-        mine = [its_name for its_kind, its_name in session.subscribed if its_kind == kind]
         told = []
-        for unwanted in arguments[1:] or mine:
+        for unwanted in arguments[1:] or [it for its_kind, it in session.subscribed if its_kind == kind]:
             session.face.messages.unsubscribe(session, (kind, unwanted))
             told.append(confirmed(session, name, kind, unwanted))
         return b"".join(told) or confirmed(session, name, kind, None)
@@ -258,8 +294,9 @@ def unsubscribing(kind: str) -> Command:
 
 def confirmed(session: Session, word: str, kind: str, name: bytes | None) -> bytes:
     """The number is that of the client's subscriptions; those of shards are counted by themselves."""
-    count = sum((its_kind == SHARD) is (kind == SHARD) for its_kind, _ in session.subscribed)
-    return session.pushed([bulk(word.encode()), session.found(name), number(count)])
+    shards = session.shard_subscriptions
+    count = shards if kind == SHARD else len(session.subscribed) - shards
+    return session.pushed([bulk(word.encode()), session.null if name is None else bulk(name), number(count)])
 
 
 def publishing(name: str, kind: str) -> Command:
@@ -273,14 +310,24 @@ def publishing(name: str, kind: str) -> Command:
 def listing(name: str, kind: str) -> Command:
     """PUBSUB CHANNELS: those with subscribers on any node."""
 
-    def run(session: Session, arguments: list[bytes]) -> bytes:
+    def run(session: Session, arguments: list[bytes]) -> bytes | Later:
         if len(arguments) > 3:
             part = shown(arguments[1])
             raise Failure(
                 f"ERR unknown subcommand or wrong number of arguments for '{part}'. Try PUBSUB HELP."
             )
         matches = compiled(arguments[2] if len(arguments) == 3 else b"*").fullmatch
-        return array([bulk(found) for found in session.face.messages.names(kind) if matches(found)])
+
+        def work(names: list[bytes]) -> Work:
+            found, size = [], 0
+            for channel in names:
+                if matches(channel):
+                    found.append(bulk(channel))
+                    session.face.budget.check_reply(size := size + len(found[-1]))
+                yield
+            return array(found)
+
+        return session.gradually(work(session.face.messages.names(kind)))
 
     return Command(name, -2, run)
 

@@ -3,18 +3,21 @@
 from __future__ import annotations
 
 import re
+from decimal import Decimal
 from fractions import Fraction
-from math import isfinite
+from math import copysign, isfinite, isnan
 
 from .reply import NOT_FLOAT, NOT_WHOLE, Failure
 from .requests import whole
 
 LEAST, MOST = -(1 << 63), (1 << 63) - 1
 INT_MIN, INT_MAX = -(1 << 31), (1 << 31) - 1
-FLOAT = re.compile(rb"[+-]?(\d+\.?\d*|\.\d+)([eE][+-]?\d{1,4})?")
+FLOAT = re.compile(rb"[+-]?(\d++\.?+\d*+|\.\d++)([eE][+-]?\d{1,4})?")
 INFINITE = re.compile(rb"[+-]?inf(inity)?", re.IGNORECASE)
 MANTISSA_BITS = 64
 """Redis adds in `long double`, which has so many on most machines."""
+LONG_DOUBLE_END = 1 << 16384
+"""The first power of two that a `long double` cannot hold."""
 DECIMALS = 17
 FLOAT_CHARS_MAX = 5 * 1024
 
@@ -38,9 +41,9 @@ def small(text: bytes) -> int:
 def added(value: bytes, by: bytes) -> bytes:
     """The sum of two numbers with decimals. Raises Failure."""
     numbers = [fraction(value), fraction(by)]
-    if None in numbers:
+    if None in numbers or abs(total := sum(filter(None, numbers), Fraction())) >= LONG_DOUBLE_END:
         raise Failure("ERR increment would produce NaN or Infinity")
-    return in_decimals(rounded(sum(filter(None, numbers), Fraction())))
+    return in_decimals(rounded(total))
 
 
 def fraction(text: bytes) -> Fraction | None:
@@ -49,7 +52,10 @@ def fraction(text: bytes) -> Fraction | None:
         return None
     if len(text) >= FLOAT_CHARS_MAX or not FLOAT.fullmatch(text):
         raise Failure(NOT_FLOAT)
-    return rounded(Fraction(text.decode()))
+    exact = Fraction(Decimal(text.decode()))  # unlike int, Decimal converts any number of digits
+    if abs(exact) >= LONG_DOUBLE_END:
+        raise Failure(NOT_FLOAT)
+    return rounded(exact)
 
 
 def rounded(exact: Fraction) -> Fraction:
@@ -68,7 +74,7 @@ def in_decimals(value: Fraction) -> bytes:
     scaled = round(value * 10**DECIMALS)
     whole_part, decimals = divmod(abs(scaled), 10**DECIMALS)
     sign = "-" if value < 0 else ""
-    text = f"{sign}{whole_part}.{decimals:0{DECIMALS}}".rstrip("0").removesuffix(".")
+    text = f"{sign}{Decimal(whole_part):f}.{decimals:0{DECIMALS}}".rstrip("0").removesuffix(".")
     return b"0" if text == "-0" else text.encode()
 
 
@@ -82,5 +88,20 @@ def double(text: bytes, wrong: str) -> float:
 
 def double_text(value: float) -> bytes:
     """With the fewest digits that are read as the same number, as since Redis 7.2."""
-    is_whole = isfinite(value) and value == int(value) and abs(value) <= MOST // 2
-    return b"%d" % value if is_whole else repr(float(value)).encode()
+    if abs(value) <= 1 << 62 and value == int(value):
+        return b"%d" % value
+    if isnan(value):
+        return b"-nan" if copysign(1, value) < 0 else b"nan"
+    text = repr(float(value))
+    is_plain = "e" not in text and (0.01 <= abs(value) < 10_000 or len(text.partition(".")[2]) < 7)
+    return (text if is_plain else _in_notation_of_redis(text)).encode()
+
+
+def _in_notation_of_redis(text: str) -> str:
+    """Write a finite number with or without an exponent. Redis (fpconv_dtoa) has other rules than Python for that."""
+    shortest = Decimal(text).normalize()
+    _, digits, last_place = shortest.as_tuple()
+    assert isinstance(last_place, int)
+    magnitude = abs(shortest.adjusted())
+    is_plain = magnitude < len(digits) + 7 if last_place >= 0 else last_place > -7 or magnitude < 4
+    return f"{shortest:f}" if is_plain else f"{shortest:e}"

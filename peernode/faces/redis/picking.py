@@ -20,15 +20,22 @@ RANDOM_MAX = 100_000
 
 
 def drawn(session: Session, items: list[T], count: int) -> list[T]:
-    """A negative count allows one to come several times. Raises Failure."""
+    """Pick items at random. A negative count allows repeats. Raises Failure if they are too large for a reply."""
     if count < -RANDOM_MAX:
         raise Failure("ERR value is out of range")
     chance = session.face.chance
-    return (
+    found = (
         chance.choices(items, k=-count)
         if count < 0 and items
         else chance.sample(items, max(0, min(count, len(items))))
     )
+    session.face.budget.check_reply(sum(map(size_of, found)))
+    return found
+
+
+def size_of(item: object) -> int:
+    """The bytes of a member, or of a member with its value or score."""
+    return sum(map(size_of, item)) if isinstance(item, tuple) else len(item) if isinstance(item, bytes) else 0
 
 
 def paired(session: Session, pairs: list[tuple[bytes, bytes]]) -> bytes:

@@ -13,6 +13,9 @@ Ranked = list[tuple[float, bytes]]
 By = Literal["rank", "score", "name"]
 Pick = Callable[[Ranked], Ranked]
 
+OPTIONS_MAX = 100
+"""Words after the bounds. Only repeated options make more than seven, and parsing them takes quadratic time."""
+
 
 class Range(NamedTuple):
     pick: Pick
@@ -58,6 +61,8 @@ def range_of(
 ) -> Range:
     """Of two bounds and the options of ZRANGE; what is None may be said there. Raises Failure."""
     with_scores, offset, count, options = False, 0, -1, arguments[2:]
+    if len(options) > OPTIONS_MAX:
+        raise Failure(SYNTAX)
     while options:
         word, *options = options[0].upper(), *options[1:]
         if word == b"WITHSCORES" and may_tell_scores:

@@ -9,10 +9,14 @@ from functools import partial
 from hashlib import sha1
 from typing import TYPE_CHECKING, NamedTuple
 
+from peernode.protocol.limits import VALUE_BYTES_MAX
+
+from .budget import Budget, Stopped
+from .builtin_scripts import BUILTIN_SCRIPTS, Commands
 from .command import Command, Later, Work, container
 from .globs import beginning, compiled
 from .keys import all_keys
-from .lua.process import Call, Lua
+from .lua.process import Call, Lua, why_no_lua
 from .numbers import integer
 from .reply import NOTHING, OK, ONE, ZERO, Failure, array, bulk, error, number, shown
 
@@ -56,17 +60,22 @@ class Calling(NamedTuple):
 class Scripts:
     """The latest that clients have sent."""
 
-    def __init__(self) -> None:
-        self.lua = Lua()
+    def __init__(self, budget: Budget) -> None:
+        self.lua = Lua(budget)
+        self.why_no_lua = why_no_lua()
         self._loaded: OrderedDict[bytes, Script] = OrderedDict()
         self._bytes = 0
 
     def load(self, text: bytes) -> Script:
-        """Raises Failure where it is no Lua."""
+        """Remember a script. Raises Failure if it does not compile. Without Lua, any text is accepted."""
         name = sha1(text).hexdigest().encode()
         if name not in self._loaded:
             flags = flags_in(text)
-            self.lua.compile(name, text)
+            try:
+                if self.why_no_lua is None:
+                    self.lua.compile(name, text)
+            except Stopped as stopped:
+                raise killed(name, stopped) from None
             words = WORDS.findall(COMMENT.sub(b"", text).replace(b"'", b'"'))
             self._loaded[name] = Script(
                 name, text, sha1(b" ".join(words)).hexdigest(), b"no-writes" not in flags
@@ -112,16 +121,34 @@ def calling(session: Session, arguments: list[bytes]) -> Calling:
     return Calling(script, arguments[3 : 3 + count], arguments[3 + count :], may_write)
 
 
-def run(session: Session, asked: Calling, call: Call) -> bytes:
-    """Raises Failure."""
-    script, face = asked.script, session.face
-    face.is_slow_request, now_s = True, face.now_s
-    if session.is_atomic and session.scripts_since_s is None:
-        session.scripts_since_s = now_s
-    used_s = now_s - (session.scripts_since_s or now_s)
-    return face.scripts.lua.run(
-        script.name, script.text, asked.keys, asked.given, session.protocol, call, used_s
-    )
+def run(session: Session, asked: Calling, call: Call, *, writes: bool) -> bytes:
+    """Run a script within the limits of a request. Raises Failure.
+
+    A script that fails keeps its earlier writes, as in Redis. A script that is stopped keeps none.
+    """
+    try:
+        return session.face.budget.limit(partial(reply_of, session, asked, call), writes=writes)
+    except Stopped as stopped:
+        raise killed(asked.script.name, stopped) from None
+
+
+def reply_of(session: Session, asked: Calling, call: Call) -> bytes:
+    script, scripts = asked.script, session.face.scripts
+    if scripts.why_no_lua is None:
+        reply = scripts.lua.run(script.name, script.text, asked.keys, asked.given, session.protocol, call)
+    elif script.essence in BUILTIN_SCRIPTS:
+        reply = BUILTIN_SCRIPTS[script.essence].run(Commands(call, session.null), asked.keys, asked.given)
+    else:
+        raise Failure(f"ERR {scripts.why_no_lua}")
+    if why := session.face.budget.why_no_reply(len(reply)):
+        raise Stopped(why)
+    return reply
+
+
+def killed(name: bytes, stopped: Stopped) -> Failure:
+    """The error for a stopped script. It begins like that of Redis, which clients recognize."""
+    why = f"it was stopped and has changed nothing: {stopped}"
+    return Failure(f"ERR Script killed by user with SCRIPT KILL... ({why}) script: {name.decode()}")
 
 
 def evaluate(session: Session, arguments: list[bytes]) -> bytes | Later:
@@ -131,7 +158,7 @@ def evaluate(session: Session, arguments: list[bytes]) -> bytes | Later:
         return session.gradually(delete_matching(session, patterns[0], counts=counts))
     before = session.protocol, session.database_number, session.is_atomic
     try:
-        return run(session, asked, partial(call_command, session, asked))
+        return run(session, asked, partial(call_command, session, asked), writes=asked.may_write)
     finally:
         session.protocol, database, session.is_atomic = before
         session.select(database)
@@ -163,6 +190,8 @@ def allowed(session: Session, asked: Calling, arguments: list[bytes]) -> Command
     )
     if is_about_client or command.waits or command.run is evaluate or whole.name in NOT_IN_SCRIPTS:
         raise Failure("ERR This Redis command is not allowed from script")
+    if max(map(len, arguments)) > VALUE_BYTES_MAX:
+        raise Failure(session.face.too_large)
     if command.writes and not asked.may_write:
         raise Failure("ERR Write commands are not allowed from read-only scripts.")
     return command

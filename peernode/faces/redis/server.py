@@ -19,13 +19,13 @@ from ...log import Log
 from ...net.address import join_address
 from ...net.kernel import keep_asking
 from ..rounds import Rounds
+from .budget import Budget
 from .changed import Changed
 from .database import Database
 from .fields import Collections
 from .info import IDLE_SETTINGS
 from .keys import Cursors
 from .locks import Locks
-from .lua.process import why_no_lua
 from .messages import Messages
 from .reply import error
 from .scripts import Scripts
@@ -63,10 +63,9 @@ class Face(Rounds[Connection]):
         )
         self.round, self.time_ms = 0, api.node.time_ms(api.now())
         self.has_to_wait = False
-        self.is_slow_request = False
-        """The last one may have taken long: its client's next one has to wait if the round is over."""
+        self.budget = Budget(self)
         self.unsent_bytes = self.unread_bytes = 0
-        """Of all clients: answers that were not sent yet, and requests that have not come whole."""
+        """Of all clients: replies that are not sent yet, and requests that are incomplete or queued by MULTI."""
         self.cursors = Cursors(CURSORS_MAX)
         self.chance = api.runtime.world.random()
         self.commit = Commit()
@@ -76,7 +75,7 @@ class Face(Rounds[Connection]):
         self.collections = Collections(self, nursery)
         self.locks = Locks(self, setup.locks) if setup.locks else None
         self.changed = Changed(self)
-        self.scripts = Scripts()
+        self.scripts = Scripts(self.budget)
 
     def has_database(self, number: int) -> bool:
         return 0 <= number < DATABASES
@@ -93,7 +92,7 @@ class Face(Rounds[Connection]):
         return self._databases[number]
 
     async def serve(self) -> None:
-        if (why := why_no_lua()) is not None:
+        if (why := self.scripts.why_no_lua) is not None:
             self.log.warning("redis.no_scripts", why=why)
         settled = trio.Event()
         self.api.dispatch(Settle(lambda _: settled.set()))

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import TYPE_CHECKING
 
+from ...limits import TRANSACTION_BYTES_MAX
+from .budget import Stopped
 from .command import Command, Later, Work
 from .database import MARK, Database
 from .reply import QUEUED, SHOWN_BYTES, Failure, array, bulk, error, shown
-from .requests import Oversized
+from .requests import ARGUMENT_BYTES, Oversized
 from .table import COMMANDS
 
 if TYPE_CHECKING:
@@ -17,6 +20,8 @@ if TYPE_CHECKING:
 
 QUEUED_MAX = 100_000
 """Commands of one transaction."""
+FEW_ARGUMENTS_MAX = 8
+"""A command with more arguments, or with a list of keys, runs within the limits of budget.py."""
 NO_AUTH = "NOAUTH Authentication required."
 
 
@@ -30,6 +35,7 @@ class Session:
         self.is_trusted = face.password is None
         self.subscribed: set[tuple[str, bytes]] = set()
         """(kind, name) of its subscriptions; the kinds are `channel` and `pattern`."""
+        self.shard_subscriptions = 0
         self.at_end: list[Callable[[], None]] = []
         """Called when the client is gone, or has sent RESET."""
         self.library = {b"lib-name": b"", b"lib-ver": b""}
@@ -46,8 +52,8 @@ class Session:
         """The commands of an open transaction."""
         self.is_atomic = False
         """The commands of a transaction or a script run: none may wait."""
-        self.scripts_since_s: float | None = None
-        """When the first script of this transaction began: all together have the time of one."""
+        self.transaction_bytes = 0
+        """The memory that the queued commands and the watched keys take."""
         self.is_spoilt = False
         """One of them was refused, so none will run."""
         self.watched: dict[tuple[Database, bytes], object] = {}
@@ -61,12 +67,19 @@ class Session:
             end()
 
     def leave_transaction(self) -> None:
-        self.queue, self.is_spoilt = None, False
+        self.queue, self.is_spoilt, self.transaction_bytes = None, False, 0
         self.watched.clear()
+
+    def reserve(self, arguments: list[bytes]) -> None:
+        """Count arguments that are kept until the transaction ends. Raises Failure if they are too large."""
+        size = self.transaction_bytes + sum(map(len, arguments)) + ARGUMENT_BYTES * len(arguments)
+        if size > TRANSACTION_BYTES_MAX:
+            raise Failure(f"ERR a transaction has at most {TRANSACTION_BYTES_MAX >> 20} MiB here; split it")
+        self.transaction_bytes = size
 
     def push(self, message: bytes) -> None:
         """Send what the client did not ask for, behind all answers that it has still to get."""
-        self.connection.say(message)
+        self.connection.push(message)
 
     def push_behind(self, message: bytes) -> None:
         """The same behind the answer to the request under way, if it is this client's."""
@@ -81,6 +94,7 @@ class Session:
         if not self.is_atomic:
             return self.connection.do(work)
         while True:
+            self.face.budget.step()
             try:
                 next(work)
             except StopIteration as done:
@@ -115,7 +129,16 @@ class Session:
             return self._refuse(f"ERR Can't execute '{command.name}': {allowed}")
         if self.queue is not None and not command.is_direct:
             return self._put_off(command, arguments)
+        if len(arguments) > FEW_ARGUMENTS_MAX or (len(arguments) > 3 and command.keys[1] < 0):
+            return self._run_limited(command, arguments)
         return self.run(command, arguments)
+
+    def _run_limited(self, command: Command, arguments: list[bytes]) -> bytes | Later:
+        try:
+            return self.face.budget.limit(partial(self.run, command, arguments), writes=command.writes)
+        except Stopped as stopped:
+            self.face.counts.failed_calls[command.name] += 1
+            return error(f"ERR the command was stopped and has changed nothing: {stopped}")
 
     def answer_gets(self, keys: list[bytes], bytes_max: int) -> list[bytes]:
         """Answer the first of these GETs, as long as `execute` would have nothing to consider for them."""
@@ -139,13 +162,17 @@ class Session:
         return answers
 
     def run(self, command: Command, arguments: list[bytes]) -> bytes | Later:
+        """Return the reply to a command, which may be an error. Raises Stopped inside `Budget.limit`."""
         assert command.run is not None
         face = self.face
+        face.budget.reply_bytes = 0
         face.counts.calls[command.name] += 1
         face.counted_key = b"" if command.keys[0] and not command.writes else None
         try:
             locks = face.locks
             answer = (locks and locks.run(self, command, arguments)) or command.run(self, arguments)
+            if command.keys[0] and not command.writes and isinstance(answer, bytes):
+                face.budget.check_reply(len(answer))
         except Failure as failure:
             face.counts.failed_calls[command.name] += 1
             return error(str(failure))
@@ -161,6 +188,10 @@ class Session:
             return self._refuse(command.refusal or "ERR Command not allowed inside a transaction")
         if len(self.queue) == QUEUED_MAX:
             return self._refuse(f"ERR a transaction has at most {QUEUED_MAX} commands here")
+        try:
+            self.reserve(arguments)
+        except Failure as failure:
+            return self._refuse(str(failure))
         self.queue.append((command, arguments))
         return QUEUED
 
@@ -181,7 +212,11 @@ class Session:
         return b"*-1\r\n" if self.protocol == 2 else b"_\r\n"
 
     def found(self, value: bytes | None) -> bytes:
-        return self.null if value is None else bulk(value)
+        """Return a value or null. Raises Failure if the values of one command add up to too large a reply."""
+        if value is None:
+            return self.null
+        self.face.budget.add_reply(len(value))
+        return bulk(value)
 
     def text(self, text: str) -> bytes:
         """A text for people."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from itertools import filterfalse
 from typing import TYPE_CHECKING
 
 from .command import Command
@@ -88,17 +89,22 @@ def intersection(sets: list[Collection[bytes]]) -> Iterable[bytes]:
 
 
 def difference(sets: list[Collection[bytes]]) -> Iterable[bytes]:
-    return [name for name in sets[0] if not any(name in one for one in sets[1:])]
+    return [*filterfalse({*union(sets[1:])}.__contains__, sets[0])]
+
+
+def operands(session: Session, keys: list[bytes]) -> list[Collection[bytes]]:
+    """The sets to combine. Repeats after the first key do not change the result, and would only cost time."""
+    return [members(session, key) for key in (keys[0], *dict.fromkeys(keys[1:]))]
 
 
 def combining(name: str, combine: Combine) -> tuple[Command, Command]:
     """SUNION or one of its relatives, and the same with STORE."""
 
     def tell(session: Session, arguments: list[bytes]) -> bytes:
-        return as_set(session, combine([members(session, key) for key in arguments[1:]]))
+        return as_set(session, combine(operands(session, arguments[1:])))
 
     def store(session: Session, arguments: list[bytes]) -> bytes:
-        names = combine([members(session, key) for key in arguments[2:]])
+        names = combine(operands(session, arguments[2:]))
         return number(session.face.collections.replace(session, arguments[1], SET, dict.fromkeys(names, b"")))
 
     stored = Command(f"{name}store", -3, store, (1, -1, 1), writes=True, events=(f"s {name}store",))
@@ -118,7 +124,7 @@ def sintercard(session: Session, arguments: list[bytes]) -> bytes:
         if (told := whole(text)) is None or told < 0:
             raise Failure("ERR LIMIT can't be negative")
         limit = told
-    found = len(list(intersection([members(session, key) for key in given[:count]])))
+    found = len(list(intersection(operands(session, given[:count]))))
     return number(min(found, limit or found))
 
 

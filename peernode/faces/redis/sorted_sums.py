@@ -45,9 +45,11 @@ def summed(
         raise Failure(f"ERR at least 1 input key is needed for '{name}' command")
     if count >= len(given):
         raise Failure(SYNTAX)
-    sets, options = [scores_of(session, key) for key in given[1 : count + 1]], given[count + 1 :]
+    by_key = {key: scores_of(session, key) for key in dict.fromkeys(given[1 : count + 1])}
+    sets, options = [by_key[key] for key in given[1 : count + 1]], given[count + 1 :]
     weights, aggregate, with_scores, limit = [1.0] * count, AGGREGATES[b"SUM"], False, 0
     while options:
+        session.face.budget.step()
         word, *options = options[0].upper(), *options[1:]
         match word if word in allowed else None, options:
             case b"WITHSCORES", _:
@@ -66,12 +68,17 @@ def summed(
                 raise Failure(SYNTAX)
 
     def score(member: bytes) -> float:
+        session.face.budget.step()
         parts = (
             or_zero(one[member] * weight) for one, weight in zip(sets, weights, strict=True) if member in one
         )
         return reduce(lambda so_far, part: or_zero(aggregate(so_far, part)), parts)
 
-    return Sum({member: score(member) for member in combine([*sets])}, with_scores, limit)
+    return Sum(
+        {member: score(member) for member in combine([sets[0], *{id(it): it for it in sets[1:]}.values()])},
+        with_scores,
+        limit,
+    )
 
 
 def or_zero(score: float) -> float:

@@ -18,6 +18,7 @@ from peernode.protocol.membership.table import GONE, State
 from peernode.protocol.types import NodeId
 
 from ...api.api import Api
+from .globs import Glob, compiled
 from .topics import PATTERN, SUBSCRIBERS, Channel
 
 TOLD_MAX = 50_000
@@ -54,7 +55,7 @@ class Elsewhere:
         self._slots: dict[NodeId, dict[Channel, None]] = {}
         self._runs: dict[NodeId, int] = {}
         """The run of each node that has told this."""
-        self.patterns: set[bytes] = set()
+        self.patterns: dict[bytes, Glob] = {}
         self._changed: dict[Channel, None] = {}
         self._tells_all = self._asks = True
         self._is_waiting = False
@@ -96,14 +97,14 @@ class Elsewhere:
         if count and (slot in slots or len(slots) < TOLD_MAX):
             slots[slot] = None
             self._counts.setdefault(slot, {})[node] = count
-            if slot[0] == PATTERN:
-                self.patterns.add(slot[1])
+            if slot[0] == PATTERN and slot[1] not in self.patterns:
+                self.patterns[slot[1]] = compiled(slot[1])
         elif slot in slots:
             del slots[slot], self._counts[slot][node]
             if not self._counts[slot]:
                 del self._counts[slot]
                 if slot[0] == PATTERN:
-                    self.patterns.discard(slot[1])
+                    del self.patterns[slot[1]]
 
     def _forget(self, node: NodeId) -> None:
         slots = self._slots.pop(node, {})

@@ -12,11 +12,13 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from peernode.protocol.effects import Entry
+from peernode.protocol.limits import KEY_BYTES_MAX
 from peernode.protocol.types import Slot
 
 from .command import Command
 from .numbers import integer
 from .reply import OK, SYNTAX, Failure, array, bulk, number, shown
+from .requests import whole
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -90,16 +92,16 @@ class Tracking:
             return
         if mode.remembers:
             for key in keys:
-                slot = session.database.id, key
-                self._readers.setdefault(slot, {})[session] = None
+                if len(key) <= KEY_BYTES_MAX:  # a longer key can never be written
+                    self._readers.setdefault((session.database.id, key), {})[session] = None
             self.limit()
         if session.queue is None and not session.is_atomic:
             mode.is_next = None
 
     def limit(self) -> None:
         """Forget the oldest keys if they are too many. Their readers are told that they may have changed."""
-        wanted = self._face.settings[SETTING]
-        most = min(int(wanted), KEYS_MAX) if wanted.isdecimal() and int(wanted) else KEYS_MAX
+        wanted = whole(self._face.settings[SETTING].encode()) or 0
+        most = wanted if 0 < wanted < KEYS_MAX else KEYS_MAX
         while len(self._readers) > most:
             (_, oldest), readers = self._readers.popitem(last=False)
             self._tell(readers, oldest)
@@ -229,6 +231,8 @@ def check_prefixes(old: list[bytes], new: list[bytes]) -> None:
     """No key may have two of them. Raises Failure."""
     if len(old) + len(new) > PREFIXES_MAX:
         raise Failure(f"ERR a client has at most {PREFIXES_MAX} prefixes here")
+    if any(len(prefix) > KEY_BYTES_MAX for prefix in new):
+        raise Failure(f"ERR a prefix has at most {KEY_BYTES_MAX} bytes here, like a key")
     for place, one in enumerate(new, 1):
         for what, others in (("an existing", old), ("another provided", new[place:])):
             for other in others:

@@ -6,8 +6,10 @@ what came from other nodes.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import TYPE_CHECKING
 
+from .budget import Stopped
 from .command import Command
 from .reply import OK, Failure, array
 
@@ -39,10 +41,29 @@ def execute(session: Session, _: list[bytes]) -> bytes:
         raise Failure("EXECABORT Transaction discarded because of previous errors.")
     if has_changed:
         return session.null_array
+    protocol, database = session.protocol, session.database_number
     session.is_atomic = True
-    answers = [session.run(command, arguments) for command, arguments in queue]
-    session.is_atomic, session.scripts_since_s = False, None
-    return array([answer for answer in answers if isinstance(answer, bytes)])
+    try:
+        return session.face.budget.limit(partial(run_queued, session, queue), writes=True)
+    except Stopped as stopped:
+        session.protocol = protocol
+        session.select(database)
+        raise Failure(f"EXECABORT Transaction discarded because of: {stopped}") from None
+    finally:
+        session.is_atomic = False
+
+
+def run_queued(session: Session, queue: list[tuple[Command, list[bytes]]]) -> bytes:
+    """Run the commands of a transaction and return its reply. Raises Stopped."""
+    budget, answers, size = session.face.budget, [], 0
+    for command, arguments in queue:
+        budget.step()
+        answer = session.run(command, arguments)
+        assert isinstance(answer, bytes), "nothing waits where it is atomic"
+        if why := budget.why_no_reply(size := size + len(answer)):
+            raise Stopped(why)
+        answers.append(answer)
+    return array(answers)
 
 
 def watch(session: Session, arguments: list[bytes]) -> bytes:
@@ -51,12 +72,13 @@ def watch(session: Session, arguments: list[bytes]) -> bytes:
     for key in arguments[1:]:
         slot = (session.database, key)
         if slot not in session.watched:
+            session.reserve([key])
             session.watched[slot] = session.database.version(key)
     return OK
 
 
 def unwatch(session: Session, _: list[bytes]) -> bytes:
-    session.watched.clear()
+    session.leave_transaction()
     return OK
 
 

@@ -58,7 +58,7 @@ class Connection:
         """Answers of this round, and `_unsure` the places of those that have to wait for its commit."""
         self._unsure: list[int] = []
         self._is_answering = False
-        self._behind: list[bytes] = []
+        self._behind: deque[bytes] = deque()
         """What has to be said behind the answer that is being made."""
         self._waiting: deque[tuple[Commit | None, list[bytes], list[int]]] = deque()
         """The same of earlier rounds, each with the commit that it waits for."""
@@ -76,6 +76,8 @@ class Connection:
         self._is_work_silent = False
         self._is_ending = False
         """No further request will be handled; what was said is still sent."""
+        self.is_overrun = False
+        """A message for the client was dropped, so the connection is closed at the end of the round."""
         self._is_closed = False
         self._watched = 0
         face.sessions[number] = self.session
@@ -98,12 +100,21 @@ class Connection:
         self._hold(len(message))
         self._face.flush_later(self)
 
+    def push(self, message: bytes) -> None:
+        """Send a message that the client has not asked for. A client that leaves too many unread is cut off."""
+        is_crowded = self._held_bytes > SMALL_BYTES and self._face.unsent_bytes > 2 * CLIENTS_BYTES_MAX
+        if self.is_overrun or is_crowded or self._held_bytes > NOTICES_BYTES_MAX:
+            self.is_overrun = True
+            self._face.flush_later(self)
+        else:
+            self.say(message)
+
     def say_behind(self, message: bytes) -> None:
         """Send something behind the answer that is being made for this client."""
         if self._is_answering:
             self._behind.append(message)
         else:
-            self.say(message)
+            self.push(message)
 
     def _hold(self, size: int) -> None:
         self._held_bytes += size
@@ -178,8 +189,6 @@ class Connection:
         if chunk:
             self.requests.feed(chunk)
             self.resume()
-            if not self._is_closed:
-                self._keep(self.requests.kept_bytes)
         else:
             self.end()
             self._face.flush_later(self)
@@ -188,7 +197,7 @@ class Connection:
         """Note what its unfinished request takes. When that of all clients is too much, the large ones have to go."""
         self._face.unread_bytes += size - self._kept_bytes
         self._kept_bytes = size
-        if self._face.unread_bytes > CLIENTS_BYTES_MAX and size > RECEIVE_BYTES_MAX:
+        if self._face.unread_bytes > CLIENTS_BYTES_MAX and size > RECEIVE_BYTES_MAX and not self._is_ending:
             self.say(error("ERR too many large requests are under way"))
             self.end()
 
@@ -224,12 +233,14 @@ class Connection:
                     said.append(answer)
                     self._hold(len(answer))
                 while self._behind:
-                    self.say(self._behind.pop(0))
-                if face.is_slow_request and self._gives_way():
+                    self.push(self._behind.popleft())
+                if face.is_round_over() and self._gives_way():
                     break
         except ProtocolError as wrong:
             self.say(error(f"ERR Protocol error: {wrong}"))
             self.end()
+        if not self._is_closed:
+            self._keep(requests.kept_bytes + session.transaction_bytes)
         face.flush_later(self)
 
     def _answer_gets(self, keys: list[bytes]) -> bool:
@@ -242,15 +253,17 @@ class Connection:
 
     def _gives_way(self) -> bool:
         """Whether its next requests wait for another round."""
-        self._face.is_slow_request = False
-        if self._later is None and self._face.is_round_over():
+        if self._later is None:
             self._needs_room = True
             self._face.resume_later(self)
         return self._needs_room
 
     def flush(self) -> None:
         """Send what was said in this round, or let it wait for its commit, and for what was said before."""
-        if self._said:
+        if self.is_overrun and not self._is_closed:
+            self._face.log.event("redis.client_cut", reason="it does not read what is sent to it")
+            self.close()
+        elif self._said:
             commit = self._face.commit
             said, self._said = self._said, []
             unsure, self._unsure = self._unsure, []
@@ -294,10 +307,6 @@ class Connection:
             self._hold(-sent)
             if self._needs_room and self._has_room:
                 self._face.resume_later(self)
-            if self._held_bytes > NOTICES_BYTES_MAX:
-                self._face.log.event("redis.client_cut", reason="it does not read what is sent to it")
-                self.close()
-                return
         if self._is_ending and not (self._out or self._waiting or self._later or self._said):
             self.close()
         else:
@@ -308,6 +317,9 @@ class Connection:
             return
         self._is_closed = True
         self._hold(-self._held_bytes)
+        self._said.clear()
+        self._waiting.clear()
+        self._out.clear()
         self._keep(0)
         self._watch()
         self._face.forget(self.session)

@@ -17,6 +17,9 @@ from peernode.sandbox import launch
 from ...waiting import DEADLINE_S, wait_until
 from .resp import Raw
 
+NO_LUPA = "import sys\nsys.modules['lupa'] = None\n"
+"""For `patched`: a daemon without Lua, as on Python 3.15."""
+
 _promised: deque[int] = deque(maxlen=100)
 
 

@@ -10,7 +10,8 @@ from ...waiting import wait_until
 from ..daemons import Daemons
 from ..patched import patched
 from .resp import Raw
-from .servers import free_port
+from .servers import NO_LUPA, free_port
+from .test_locks import RELEASE
 
 pytestmark = pytest.mark.fast
 
@@ -20,20 +21,23 @@ GREEDY = {
     "loops, and catches that": ("while true do pcall(function() while true do end end) end", KILLED),
     "calls for ever": ("while true do redis.call('get', 'k') end", KILLED),
     "backtracks": ("return string.find(string.rep('a', 5000), '.-.-.-.-.-b')", KILLED),
-    "allocates": ("local all = 'x' while true do all = all .. all end", b"-ERR "),
+    "allocates": ("local all = 'x' while true do all = all .. all end", KILLED),
     "calls itself": ("local function again() return 1 + again() end return again()", b"stack overflow"),
-    "nests a pattern": ("return string.find(string.rep('a', 3e5), string.rep('a?', 3e5))", b"-ERR "),
+    "nests a pattern": ("return string.find(string.rep('a', 3e5), string.rep('a?', 3e5))", KILLED),
+    "returns too much": ("local s, t = ('x'):rep(1e6), {} for i = 1, 5000 do t[i] = s end return t", KILLED),
+    "writes too much": ("for i = 1, 5000 do redis.pcall('set', i, ('x'):rep(25e4)) end", KILLED),
+    "publishes too much": ("for i = 1, 5000 do redis.pcall('publish', 'c', ('x'):rep(25e4)) end", KILLED),
     "returns itself": ("local it = {} it[1] = it return cjson.encode(it)", b"excessive nesting"),
 }
 
 
 @pytest.mark.parametrize("how", GREEDY)
 def test_a_greedy_script_ends_alone(how: str, redis: Raw) -> None:
-    """With an error; what it wrote stays, and the next one runs."""
+    """With an error; the next one runs. Its writes stay if it fails, as in Redis, and not if it is stopped."""
     script, told = GREEDY[how]
     name = redis("SCRIPT", "LOAD", "return redis.call('get', 'k')").split(b"\r\n")[1]
     assert told in redis("EVAL", f"redis.call('set', 'k', 'v') {script}", 0)
-    assert redis("EVALSHA", name, 0) == b"$1\r\nv\r\n"
+    assert redis("EVALSHA", name, 0) == (b"$-1\r\n" if told == KILLED else b"$1\r\nv\r\n")
 
 
 @pytest.mark.parametrize(
@@ -80,12 +84,23 @@ def test_a_skipped_answer_that_comes_late_is_skipped(redis: Raw) -> None:
     assert redis("PING") == b"+PONG\r\n"
 
 
+def test_without_lupa_the_scripts_of_lock_packages_run(daemons: Daemons) -> None:
+    """They did in 0.1.0, on plain keys and on locks, by EVAL and by EVALSHA."""
+    port = free_port()
+    daemons("a").start("--redis", str(port), "--redis-locks", "lock:*", prefix=patched(NO_LUPA))
+    with Raw(port) as redis:
+        name = redis("SCRIPT", "LOAD", RELEASE).split(b"\r\n")[1]
+        for key in ("plain", "lock:a"):
+            assert redis("SET", key, "mine", "NX", "PX", 60_000) == b"+OK\r\n"
+            assert redis("EVAL", RELEASE, 1, key, "other") == b":0\r\n"
+            assert redis("EVALSHA", name, 1, key, "mine") == b":1\r\n"
+            assert redis("EXISTS", key) == b":0\r\n"
+
+
 def test_without_lupa_a_node_says_how_to_get_it(daemons: Daemons) -> None:
     """At its start, and to whoever sends a script; all else works."""
     port = free_port()
-    node = daemons("a").start(
-        "--redis", str(port), prefix=patched("import sys\nsys.modules['lupa'] = None\n")
-    )
+    node = daemons("a").start("--redis", str(port), prefix=patched(NO_LUPA))
     with Raw(port) as redis:
         assert redis("EVAL", "return 1", 0).endswith(b" -m pip install lupa\r\n")
         assert redis("SET", "k", "v") == b"+OK\r\n"

@@ -32,8 +32,18 @@ local function copy(library, without)
 end
 
 local function results(has_succeeded, ...)
-  if not has_succeeded then error((...), 3) end
+  if not has_succeeded then error((...), (...) == "not enough memory" and 0 or 3) end
   return ...
+end
+
+local function wrapped(call)
+  return function(...) return results(call(...)) end
+end
+
+local function new_cjson()
+  local made = { null = null, new = new_cjson, _NAME = "cjson", _VERSION = "2.1.0" }
+  for name, call in pairs(outside.new_cjson()) do made[name] = wrapped(call) end
+  return made
 end
 
 local function with_code(text)
@@ -48,12 +58,12 @@ local redis = {
 }
 
 function redis.pcall(...)
-  local _, answer = outside.ask(protocol, select("#", ...), { ... })
+  local _, answer = outside.ask(protocol, ...)
   return answer
 end
 
 function redis.call(...)
-  local has_succeeded, answer = outside.ask(protocol, select("#", ...), { ... })
+  local has_succeeded, answer = outside.ask(protocol, ...)
   if not has_succeeded then error(answer) end
   return answer
 end
@@ -73,16 +83,43 @@ end
 
 -- What a script writes always spreads, and its words may hold values, which are never logged.
 function redis.replicate_commands() return true end
-function redis.set_repl() end
-function redis.log() end
+
+function redis.set_repl(...)
+  if select("#", ...) ~= 1 then error({ err = "ERR redis.set_repl() requires one argument." }) end
+  local flags = tonumber((...)) or 0
+  if flags < 0 or flags > redis.REPL_ALL then
+    error({ err = "ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL or REPL_NONE." })
+  end
+end
+
+function redis.log(...)
+  if select("#", ...) < 2 then error({ err = "ERR redis.log() requires two arguments or more." }) end
+  local level = tonumber((...))
+  if not level then error({ err = "ERR First argument must be a number (log level)." }) end
+  if level < 0 or level > redis.LOG_WARNING then error({ err = "ERR Invalid log level." }) end
+end
+
+-- There is no debugger, and the only user may run every command.
+function redis.breakpoint() return false end
+function redis.debug() end
+
+function redis.acl_check_cmd(...)
+  if select("#", ...) == 0 then error({ err = "ERR Please specify at least one argument for this redis lib call" }) end
+  if not redis.call("command", "info", (...))[1] then
+    error({ err = "ERR Invalid command passed to redis.acl_check_cmd()" })
+  end
+  return true
+end
 
 local libraries = {
-  redis = redis, cjson = { null = null }, cmsgpack = {}, bit = {}, os = { clock = os.clock },
+  redis = redis, struct = {}, bit = {}, os = { clock = os.clock },
+  cjson = { null = null, new = new_cjson, _NAME = "cjson", _VERSION = "2.1.0" },
+  cmsgpack = { _NAME = "cmsgpack", _VERSION = "lua-cmsgpack 0.4.0" },
   string = copy(string, "dump"), table = copy(table), math = copy(math), coroutine = copy(coroutine),
 }
 for name, call in pairs(outside) do
-  local library, short = name:match("^(%w+)%.(%w+)$")
-  if library then libraries[library][short] = function(...) return results(call(...)) end end
+  local library, short = name:match("^(%w+)%.([%w_]+)$")
+  if library then libraries[library][short] = wrapped(call) end
 end
 for _, name in ipairs({ "insert", "remove", "sort" }) do
   libraries.table[name] = unless_guarded(table[name])
@@ -120,6 +157,15 @@ end
 
 function globals.loadstring(text) return compile(text, text) end
 
+function globals.load(read, name)
+  local pieces = {}
+  for piece in read do
+    if piece == "" then break end
+    pieces[#pieces + 1] = piece
+  end
+  return compile(table.concat(pieces), name or "=(load)")
+end
+
 local function place()
   for level = 2, 50 do
     local frame = debug.getinfo(level, "Sl")
@@ -137,7 +183,6 @@ local function run(compiled, keys, arguments)
   globals.KEYS, globals.ARGV = nil, nil
   collectgarbage("restart")
   if has_succeeded then return true, result, nil, protocol == 3 end
-  if result == "not enough memory" then collectgarbage() end
   if type(result) == "table" then
     result = type(rawget(result, "err")) == "string" and rawget(result, "err") or "ERR unknown error"
   else

@@ -8,12 +8,17 @@ from typing import Any
 
 from lupa.lua51 import LuaRuntime, lua_type
 
+from ....limits import REPLY_BYTES_MAX
 from ..numbers import LEAST, MOST, double_text
 from ..reply import array, bulk, error, number
 
 DEPTH_MAX = 200
 """Tables in tables: one may be in itself."""
 TOO_DEEP = b"-ERR reached lua stack limit\r\n"
+
+
+class ReplyTooLarge(Exception):
+    """The value that a script returns does not fit into a reply. A table may hold one string many times."""
 
 
 class Values:
@@ -23,6 +28,25 @@ class Values:
         self.table = lua.table_from
         self.null, self.at = lua.eval("newproxy(), rawget")
         """`at(table, key)` asks no metatable."""
+        self._reply_bytes = 0
+
+    def of_decoded(self, decoded: object, null: object, levels: int) -> object:
+        """Convert decoded JSON or MessagePack. Raises ValueError if it has more than `levels` nested tables."""
+        if isinstance(decoded, list | tuple):
+            decoded = dict(enumerate(decoded, 1))
+        if isinstance(decoded, dict):
+            if not levels:
+                raise ValueError("Found too many nested data structures")
+            convert = self.of_decoded
+            pairs = [
+                (convert(key, None, levels - 1), convert(it, null, levels - 1)) for key, it in decoded.items()
+            ]
+            return self.table({key: it for key, it in pairs if key is not None})
+        if isinstance(decoded, str):
+            return decoded.encode(errors="surrogateescape")
+        if isinstance(decoded, bool | bytes):
+            return decoded
+        return float(decoded) if isinstance(decoded, int | float) else null
 
     def of_answer(self, answer: bytes) -> object:
         return self._read(answer, 0)[0]
@@ -59,8 +83,23 @@ class Values:
                 return self.table({b"ok" if kind == b"+" else b"err": line})
         return None
 
-    def as_answer(self, value: Any, protocol: int, *, is_resp3: bool, depth: int = 0) -> bytes:
-        """`protocol` is that of the client; `is_resp3`: the script has asked for that, and so has booleans."""
+    def as_reply(self, value: object, protocol: int, *, is_resp3: bool) -> bytes:
+        """Convert the result of a script to the client's `protocol`. Raises ReplyTooLarge.
+
+        `is_resp3`: the script has asked for RESP3, and so has booleans.
+        """
+        self._reply_bytes = 0
+        return self._counted(value, protocol, is_resp3=is_resp3, depth=0)
+
+    def _counted(self, value: object, protocol: int, *, is_resp3: bool, depth: int) -> bytes:
+        before = self._reply_bytes
+        reply = self._converted(value, protocol, is_resp3=is_resp3, depth=depth)
+        self._reply_bytes = before + len(reply)
+        if self._reply_bytes > REPLY_BYTES_MAX:
+            raise ReplyTooLarge
+        return reply
+
+    def _converted(self, value: Any, protocol: int, *, is_resp3: bool, depth: int) -> bytes:
         null = b"$-1\r\n" if protocol == 2 else b"_\r\n"
         if isinstance(value, bool):
             if is_resp3:
@@ -76,7 +115,7 @@ class Values:
             return TOO_DEEP
 
         def inner(item: object) -> bytes:
-            return self.as_answer(item, protocol, is_resp3=is_resp3, depth=depth + 1)
+            return self._counted(item, protocol, is_resp3=is_resp3, depth=depth + 1)
 
         return self._special(value, protocol, inner) or array([inner(it) for it in self.sequence(value)])
 
@@ -104,6 +143,26 @@ class Values:
     def sequence(self, table: object) -> list[Any]:
         """Up to the first nil."""
         return list(takewhile(lambda it: it is not None, (self.at(table, place) for place in count(1))))
+
+
+def word(value: object) -> bytes:
+    """Return a string argument. Like Lua, convert a number. Raises TypeError."""
+    if isinstance(value, bytes):
+        return value
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        return b"%.14g" % value
+    raise TypeError
+
+
+def number_of(value: object) -> float:
+    """Return a number argument. Like Lua, convert a string. Raises TypeError."""
+    if isinstance(value, int | float) and not isinstance(value, bool):
+        return value
+    text = word(value)
+    try:
+        return float.fromhex(text.decode()) if b"x" in text.lower() else float(text)
+    except ValueError:
+        raise TypeError from None
 
 
 def text_of(text: bytes) -> str:

@@ -6,19 +6,28 @@ import re
 import resource
 import signal
 import socket
+import sys
+import time
 from importlib.resources import files
 from typing import Any
 
 import msgpack
 from lupa.lua51 import LuaRuntime
 
+from ....limits import REPLY_BYTES_MAX
+from ..numbers import double_text
 from ..reply import VERSION, error
-from . import CALL, COMPILE, CPU_S_MAX, DONE, MEMORY_BYTES_MAX, MESSAGE_BYTES_MAX
+from . import CALL, COMPILE, DONE, MEMORY_BYTES_MAX, MESSAGE_BYTES_MAX, STOPPED
+from .cjson import Cjson
 from .libraries import libraries
-from .values import Values, text_of
+from .values import ReplyTooLarge, Values, text_of
 
-PROCESS_BYTES_MAX = 1 << 30
+PROCESS_BYTES_MAX = 384 << 20
 """For what Python makes of Lua's tables: one may be in another a million times."""
+RECURSION_MAX = 5000
+"""Python frames: enough for the 1,000 levels that cjson encodes and decodes by default."""
+TIMER_S_MIN = 0.001
+"""A timer of zero would never fire."""
 SHEBANG = re.compile(rb"\A#![^\n]*")
 NO_WORDS = b"-ERR Lua redis lib command arguments must be strings or integers\r\n"
 
@@ -28,6 +37,7 @@ class Scripts:
 
     def __init__(self, daemon: socket.socket) -> None:
         self._daemon, self._messages = daemon, msgpack.Unpacker(max_buffer_size=2 * MESSAGE_BYTES_MAX)
+        self._pack = msgpack.Packer().pack
         self._lua = LuaRuntime(
             encoding=None,
             register_eval=False,
@@ -37,22 +47,31 @@ class Scripts:
             max_memory=MEMORY_BYTES_MAX,
         )
         self._values = Values(self._lua)
+        self._cjson, self._since_s = Cjson(self._values), 0.0
         sandbox = files(__package__).joinpath("sandbox.lua").read_bytes()
-        outside = self._lua.table_from({b"ask": self._call, **versions(), **libraries(self._values)})
+        outside = self._lua.table_from(
+            {b"ask": self._call, **versions(), **libraries(self._values, self._cjson)}
+        )
         self._compile, self._run = self._lua.execute(sandbox, outside, self._values.null)
         self._compiled: dict[bytes, tuple[object, bytes]] = {}
         """Each with the line of an error behind a `return`, of which Lua keeps no trace."""
 
     def serve(self) -> None:
+        self._since_s = time.process_time()
         while True:
             kind, name, text, *given = self._next()
-            signal.setitimer(signal.ITIMER_PROF, CPU_S_MAX)
-            wrong = b"" if text is None else self._load(name, text)
-            if kind == COMPILE:
-                answer = wrong
-            else:
-                answer = error(text_of(wrong)) if wrong else self._answer(name, *given)
-            self._daemon.sendall(msgpack.packb((DONE, answer, not wrong)))
+            try:
+                wrong = b"" if text is None else self._load(name, text)
+                if kind == COMPILE:
+                    answer = wrong
+                else:
+                    answer = error(text_of(wrong)) if wrong else self._answer(name, *given)
+                signal.setitimer(signal.ITIMER_PROF, 0)  # or it could end the next script
+                self._send(DONE, answer, not wrong)
+            except MemoryError:
+                self._send(STOPPED, f"it needs more than {MEMORY_BYTES_MAX >> 20} MiB of memory")
+            except ReplyTooLarge:
+                self._send(STOPPED, f"its reply would be larger than {REPLY_BYTES_MAX >> 20} MiB")
 
     def _load(self, name: bytes, text: bytes) -> bytes:
         """Returns what is wrong with it."""
@@ -64,24 +83,32 @@ class Scripts:
 
     def _answer(self, name: bytes, keys: list[bytes], given: list[bytes], protocol: int) -> bytes:
         (function, unknown), table = self._compiled[name], self._lua.table_from
+        self._cjson.reset()
         is_done, result, line, is_resp3 = self._run(function, table(keys), table(given))
         if is_done:
-            return self._values.as_answer(result, protocol, is_resp3=is_resp3)
+            return self._values.as_reply(result, protocol, is_resp3=is_resp3)
+        if result == b"ERR not enough memory":
+            raise MemoryError
         return error(text_of(b"%b script: %b, on @user_script:%b." % (result, name, line or unknown)))
 
-    def _call(self, protocol: int, count: int, given: Any) -> tuple[bool, object]:
+    def _call(self, protocol: int, *words: Any) -> tuple[bool, object]:
         """Whether the command has succeeded, and its answer."""
-        words = (given[place + 1] for place in range(count))
-        arguments = [b"%.17g" % it if type(it) in (int, float) else it for it in words]
+        arguments = [double_text(it) if type(it) in (int, float) else it for it in words]
         answer = NO_WORDS
         if all(type(it) is bytes for it in arguments):
-            self._daemon.sendall(msgpack.packb((CALL, arguments, protocol)))
-            answer = self._next()
+            self._send(CALL, arguments, protocol)
+            (answer,) = self._next()
         return not answer.startswith(b"-"), self._values.of_answer(answer)
 
+    def _send(self, *message: object) -> None:
+        since_s, self._since_s = self._since_s, time.process_time()
+        self._daemon.sendall(self._pack((self._since_s - since_s, *message)))
+
     def _next(self) -> Any:
+        """Wait for the daemon's next message, and start the timer that it sets."""
         while True:
-            for message in self._messages:
+            for left_s, *message in self._messages:
+                signal.setitimer(signal.ITIMER_PROF, max(left_s, TIMER_S_MIN))
                 return message
             if not (chunk := self._daemon.recv(1 << 16)):
                 signal.raise_signal(signal.SIGKILL)  # a script would catch an exception
@@ -100,6 +127,7 @@ def main() -> None:
     for kind, most in ((resource.RLIMIT_AS, PROCESS_BYTES_MAX), (resource.RLIMIT_CORE, 0)):
         hard = resource.getrlimit(kind)[1]
         resource.setrlimit(kind, (most if hard == resource.RLIM_INFINITY else min(most, hard), hard))
+    sys.setrecursionlimit(RECURSION_MAX)
     signal.signal(signal.SIGPROF, signal.SIG_DFL)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGPROF})
     Scripts(socket.socket(fileno=0)).serve()

@@ -1,0 +1,133 @@
+"""The `cjson` library of Redis scripts: https://www.kyne.com.au/~mark/software/lua-cjson-manual.html."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from functools import partial
+from math import isfinite
+from typing import Any
+
+from lupa.lua51 import lua_type
+
+from .values import Values, number_of, text_of, word
+
+INT_MAX = (1 << 31) - 1
+DEFAULTS: dict[str, tuple[bool | int | bytes, ...]] = {
+    "encode_sparse_array": (False, 2, 10),
+    "encode_max_depth": (1000,),
+    "decode_max_depth": (1000,),
+    "encode_number_precision": (14,),
+    "encode_keep_buffer": (True,),
+    "encode_invalid_numbers": (False,),
+    "decode_invalid_numbers": (True,),
+}
+RANGES = {"encode_sparse_array": range(INT_MAX + 1), "encode_number_precision": range(1, 15)}
+SWITCHES: dict[object, bool] = {b"on": True, b"off": False}
+
+
+class Cjson:
+    """One instance of the library. `cjson.new()` makes another one, with its own settings."""
+
+    def __init__(self, values: Values) -> None:
+        self._values = values
+        self.reset()
+
+    def reset(self) -> None:
+        """Restore the default settings."""
+        self._settings: dict[str, Any] = dict(DEFAULTS)
+
+    def functions(self) -> dict[str, Callable[..., object]]:
+        settings = {name: partial(self._configure, name) for name in DEFAULTS}
+        return {"encode": self.encode, "decode": self.decode, **settings}
+
+    def encode(self, value: object) -> bytes:
+        return self._encoded(value, 1).encode(errors="surrogateescape")
+
+    def decode(self, text: object) -> object:
+        decoded = json.loads(
+            text_of(word(text)), strict=False, parse_int=float, parse_constant=self._constant
+        )
+        return self._values.of_decoded(decoded, self._values.null, self._settings["decode_max_depth"][0])
+
+    def _configure(self, name: str, *given: object) -> tuple[object, ...]:
+        """Change the parts of a setting that are not nil, and return all its parts."""
+        if len(given) > len(DEFAULTS[name]):
+            raise TypeError
+        parts = list(self._settings[name])
+        for place, value in enumerate(given):
+            if value is not None:
+                parts[place] = _checked(name, DEFAULTS[name][place], value)
+        self._settings[name] = tuple(parts)
+        return tuple(parts)
+
+    def _constant(self, name: str) -> float:
+        if not self._settings["decode_invalid_numbers"][0]:
+            raise ValueError(f"Expected value but found invalid number {name}")
+        return float(name)
+
+    def _encoded(self, value: Any, depth: int) -> str:
+        kind = lua_type(value)
+        if isinstance(value, bytes):
+            return (
+                json.dumps(text_of(value), ensure_ascii=False).replace("/", "\\/").replace("\x7f", "\\u007f")
+            )
+        if value is None or isinstance(value, bool) or kind == "userdata":
+            return json.dumps(value if kind is None else None)
+        if kind is None:
+            return self._number(value)
+        if kind != "table":
+            raise ValueError(f"Cannot serialise {kind}: type not supported")
+        if depth > self._settings["encode_max_depth"][0]:
+            raise ValueError(f"Cannot serialise, excessive nesting ({depth})")
+        pairs = list(value.items())
+        if length := self._array_length([key for key, _ in pairs]):
+            items = [self._encoded(self._values.at(value, at + 1), depth + 1) for at in range(length)]
+            return f"[{','.join(items)}]"
+        fields = [f"{self._key(key)}:{self._encoded(it, depth + 1)}" for key, it in pairs]
+        return f"{{{','.join(fields)}}}"
+
+    def _key(self, key: object) -> str:
+        if isinstance(key, bytes):
+            return self._encoded(key, 0)
+        if isinstance(key, int | float) and not isinstance(key, bool):
+            return f'"{self._number(key)}"'
+        raise ValueError(
+            f"Cannot serialise {lua_type(key) or 'boolean'}: table key must be a number or string"
+        )
+
+    def _number(self, value: float) -> str:
+        (invalid,), (precision,) = (
+            self._settings["encode_invalid_numbers"],
+            self._settings["encode_number_precision"],
+        )
+        if not isfinite(value) and not invalid:
+            raise ValueError("Cannot serialise number: must not be NaN or Inf")
+        return "null" if not isfinite(value) and invalid == b"null" else f"{value:.{precision}g}"
+
+    def _array_length(self, keys: list[Any]) -> int:
+        """The length of a table with these keys if it is encoded as an array, otherwise 0."""
+        if not keys or not all(type(key) is int and key > 0 for key in keys):
+            return 0
+        (converts, ratio, safe), length = self._settings["encode_sparse_array"], int(max(keys))
+        if not ratio or length <= max(safe, ratio * len(keys)):
+            return length
+        if not converts:
+            raise ValueError("Cannot serialise table: excessively sparse array")
+        return 0
+
+
+def _checked(name: str, default: object, value: object) -> object:
+    """Validate one part of a setting. It is a switch if its default is a boolean, otherwise an integer."""
+    if not isinstance(default, bool):
+        allowed = RANGES.get(name, range(1, INT_MAX + 1))
+        if (whole := int(number_of(value))) not in allowed:
+            raise ValueError(
+                f"bad argument to '{name}' (expected integer between {allowed[0]} and {allowed[-1]})"
+            )
+        return whole
+    if isinstance(value, bool) or (name, value) == ("encode_invalid_numbers", b"null"):
+        return value
+    if not isinstance(value, bytes) or value not in SWITCHES:
+        raise ValueError(f"bad argument #1 to '{name}' (invalid option)")
+    return SWITCHES[value]

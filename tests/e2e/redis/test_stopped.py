@@ -1,0 +1,119 @@
+"""Scripts, transactions and commands that exceed their time are stopped and leave nothing behind."""
+
+from __future__ import annotations
+
+import pytest
+
+from ...waiting import wait_until
+from ..daemons import Daemons
+from ..patched import patched
+from .resp import Raw, parts
+from .servers import free_port
+
+KILLED = b"-ERR Script killed by user with SCRIPT KILL..."
+ABORTED = b"-EXECABORT Transaction discarded because of: "
+LITTLE_TIME = """
+from peernode import limits
+limits.REQUEST_CPU_S = 0.05
+limits.REQUEST_CPU_S_MAX = 0.05
+"""
+BEFORE = [
+    ("MSET", "text", "old", "gone", "old", "moved", "old"),
+    ("INCRBY", "count", 5),
+    ("HSET", "hash", "a", 1, "b", 2),
+    ("SADD", "set", "a", "b"),
+    ("ZADD", "zset", 1, "a", 2, "b"),
+]
+WRITES = [
+    ("SET", "text", "new"),
+    ("SET", "new", "new"),
+    ("DEL", "gone"),
+    ("RENAME", "moved", "target"),
+    ("INCR", "count"),
+    ("SET", "count", 100),
+    ("INCR", "new count"),
+    ("HSET", "hash", "a", 7, "c", 3),
+    ("HDEL", "hash", "b"),
+    ("EXPIRE", "hash", 1000),
+    ("HSET", "new hash", "a", 1),
+    ("DEL", "set"),
+    ("SADD", "set", "c"),
+    ("ZADD", "zset", 3, "a", 0, "c"),
+    ("ZREM", "zset", "b"),
+    ("PUBLISH", "news", "stopped"),
+]
+READS = [
+    ("KEYS", "*"),
+    ("DBSIZE",),
+    ("MGET", "text", "new", "gone", "moved", "target", "count", "new count"),
+    ("HMGET", "hash", "a", "b", "c"),
+    ("HLEN", "hash"),
+    ("TTL", "hash"),
+    ("HGETALL", "new hash"),
+    ("SMISMEMBER", "set", "a", "b", "c"),
+    ("SCARD", "set"),
+    ("ZRANGE", "zset", 0, -1, "WITHSCORES"),
+]
+AS_LUA = " ".join(f"redis.call{tuple(map(str, request))}" for request in WRITES)
+STOPPED = {
+    "script": [("EVAL", f"{AS_LUA} while true do end", 0)],
+    "script in a transaction": [("MULTI",), ("EVAL", f"{AS_LUA} while true do end", 0), ("EXEC",)],
+    "transaction": [
+        ("MULTI",),
+        *WRITES,
+        ("SELECT", 1),
+        ("SUBSCRIBE", "x"),
+        *[("COMMAND",)] * 5000,
+        ("EXEC",),
+    ],
+}
+
+
+@pytest.mark.parametrize("how", STOPPED)
+def test_a_stopped_request_leaves_nothing(two: tuple[int, int], how: str) -> None:
+    """No writes of any kind on either node, no messages and no events. Its neighbours in the pipeline take effect."""
+    with Raw(two[0], 60) as client, Raw(two[0]) as listener, Raw(two[1]) as other:
+        client("CONFIG", "SET", "notify-keyspace-events", "EA")
+        client.ask(*BEFORE)
+        before = client.ask(*READS)
+        listener("PSUBSCRIBE", "*")
+        *_, stopped, count = client.ask(("SET", "text", "old"), *STOPPED[how], ("INCRBY", "count", 0))
+        assert (ABORTED if how == "transaction" else KILLED) in stopped
+        assert (count, client.ask(*READS)) == (b":5\r\n", before)
+        client("PUBLISH", "news", "end")
+        heard = [b" ".join(it.split()[1] for it in parts(listener.answer())[2:]) for _ in range(3)]
+        assert heard == [b"__keyevent@0__:set text", b"__keyevent@0__:incrby count", b"news end"]
+        wait_until(lambda: other.ask(*READS) == before, what="the other node to have the same")
+        other("HSET", "hash", "d", 4)
+        wait_until(lambda: client("HEXISTS", "hash", "d") == b":1\r\n", what="the other node's write")
+        assert client("HMGET", "hash", "a", "b", "c") == before[3]
+
+
+def test_the_time_limit_holds_within_one_command(daemons: Daemons) -> None:
+    """One long command is stopped, whether a script, a transaction or the client sends it."""
+    port, keys = free_port(), [f"key:{number}" for number in range(20_000)]
+    daemons("a").start("--redis", f"127.0.0.1:{port}", prefix=patched(LITTLE_TIME))
+    with Raw(port, 60) as client:
+        assert set(client.ask(*(("SET", key, "") for key in keys))) == {b"+OK\r\n"}
+        assert client("EVAL", "return redis.pcall('flushall')", 0).startswith(KILLED)
+        assert client.ask(("MULTI",), ("FLUSHDB",), ("EXEC",))[-1].startswith(ABORTED)
+        assert client("DEL", *keys).startswith(b"-ERR the command was stopped and has changed nothing")
+        assert len(parts(client("KEYS", "*"))) == len(keys)
+
+
+def test_a_script_deletes_10000_tagged_keys(daemons: Daemons) -> None:
+    """It finishes although it deletes them one by one, and the other member keeps hearing from the node."""
+    port, keys = free_port(), [f"page:{number}" for number in range(10_000)]
+    a = daemons("a").start("--redis", f"127.0.0.1:{port}")
+    b = daemons("b").start("--seed", a.address)
+    script = """
+        local keys = redis.call('smembers', KEYS[1])
+        for _, key in ipairs(keys) do redis.call('del', key) end
+        redis.call('del', KEYS[1])
+        return #keys"""
+    with Raw(port, 60) as client:
+        client.ask(*(("SET", key, "") for key in keys), ("SADD", "tag", *keys))
+        assert client("EVAL", script, 1, "tag") == b":10000\r\n"
+        assert client("EVAL", "for i = 1, 1e9 do redis.call('set', i, i) end", 0).startswith(KILLED)
+        assert client("KEYS", "*") == b"*0\r\n"
+    assert not [state for state in ("stalled", "suspect") if f"member.{state}" in b.log.read_text()]
