@@ -75,7 +75,7 @@ class Resolved(TypedDict):
 
 def conflicts(api: Api, params: KvConflicts, answer: Answer[Conflicts]) -> None:
     """Answer with the keys of which several versions are there, by keyspace and key."""
-    api.once_stored(lambda: answer(found_conflicts(api, params)))
+    api.once_stored(lambda: answer(lambda: found_conflicts(api, params)))
 
 
 def found_conflicts(api: Api, params: KvConflicts) -> Conflicts | Refused:

@@ -67,20 +67,18 @@ def peer_view(api: Api, member: Member) -> SyncPeer:
 def keys(api: Api, params: SyncKeys, answer: Answer[Records]) -> None:
     """Whether each key is on all members, as far as they have told."""
 
-    def read() -> None:
+    def read() -> Records | Refused:
         page = api.node.scan(params.keyspace, params.prefix, params.after, params.limit, api.now())
         if not isinstance(page, Page):
-            answer(page)
-            return
+            return page
         if page.damaged:
-            answer(damaged_row(page.damaged[0]))
-            return
+            return damaged_row(page.damaged[0])
         members = (it for _, it in sorted(api.node.members.items()) if not it.record.witness)
         others = [member for member in members if member.state is not State.LEFT]
         records = [record_view(api, entry, others) for entry in page.items]
-        answer({"items": records, "next": page.next})
+        return {"items": records, "next": page.next}
 
-    api.once_stored(read)
+    api.once_stored(lambda: answer(read))
 
 
 def record_view(api: Api, entry: Entry, others: list[Member]) -> Record:

@@ -24,6 +24,7 @@ from ..limits import (
     TTL_CACHE_BYTES_MAX,
     TTL_CACHE_ENTRIES_MAX,
     TTL_CACHE_GLOB_KEYS_PER_S_MAX,
+    TTL_CACHE_GLOB_STEPS_PER_KEY,
     TTL_CACHE_OVERHEAD_BYTES,
     TTL_CACHE_SWEEP_MAX,
 )
@@ -163,10 +164,13 @@ class Cache:
         length = len(glob.prefix)
         start = bisect_left(self._sorted, glob.prefix, key=lambda key: key[:length])
         end = bisect_right(self._sorted, glob.prefix, key=lambda key: key[:length])
-        if not self._may_look_at(end - start, now_s):
+        keys = self._sorted[start:end] if self._may_look_at(end - start, now_s) else None
+        steps = sum(map(len, keys or ())) * (len(glob.pattern) - length)
+        if keys is None or not self._may_look_at(
+            max(0, steps // TTL_CACHE_GLOB_STEPS_PER_KEY - len(keys)), now_s
+        ):
             self.counts.emptied += 1
             return self.clear()
-        keys = self._sorted[start:end]
         stale = [key for key in keys if glob.matches(key)]
         if len(stale) == len(self):
             return self.clear()

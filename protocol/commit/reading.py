@@ -9,6 +9,7 @@ that one voter has applied was decided, and any later majority finds it, or its 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -16,6 +17,7 @@ import msgspec
 from ..config import Config
 from ..effects import Reply
 from ..errors import Refused
+from ..limits import SCAN_BYTES_MAX
 from ..turn import Turn
 from ..types import NodeId, Slot
 from .messages import Read, Values
@@ -33,6 +35,8 @@ class Answer(msgspec.Struct, frozen=True):
 
     found: dict[Slot, Found]
     repeated: bool = False
+    is_too_large: bool = False
+    """The read was given up because its values exceed its `bytes_max`, so `found` is incomplete."""
 
 
 Done = Callable[[Turn, Answer | None], None]
@@ -42,6 +46,11 @@ NO_MAJORITY = Refused(
     "no majority of the voters of the keyspace answered in time",
     "peernode health names them, and what to do",
     retryable=True,
+)
+SNAPSHOT_TOO_LARGE = Refused(
+    "too_large",
+    f"the snapshot has more than {SCAN_BYTES_MAX} bytes, which is the limit",
+    "ask for fewer keys",
 )
 NO_STANDSTILL = Refused(
     "timeout",
@@ -62,8 +71,9 @@ class Question:
 class Reading:
     """A read that is not complete. `open` are the questions without an answer, `found` the values so far."""
 
-    def __init__(self, until_s: float, request: bytes | None, done: Done) -> None:
+    def __init__(self, until_s: float, request: bytes | None, done: Done, bytes_max: float) -> None:
         self.until_s, self.request, self.done = until_s, request, done
+        self.bytes_left = bytes_max
         self.repeated = False
         self.open: set[int] = set()
         self.found: dict[Slot, Found] = {}
@@ -93,13 +103,19 @@ class Reads:
         self._read_again(turn, task, turn.now.mono_s + task.timeout_s, None)
 
     def ask(
-        self, turn: Turn, slots: Iterable[Slot], until_s: float, done: Done, request: bytes | None = None
+        self,
+        turn: Turn,
+        slots: Iterable[Slot],
+        until_s: float,
+        done: Done,
+        request: bytes | None = None,
+        bytes_max: float = inf,
     ) -> None:
         """Read these keys. `done` is called once; with None if no majority answered until `until_s`."""
         wanted: dict[Shard, list[bytes]] = {}
         for keyspace, key in slots:
             wanted.setdefault((keyspace, self._electorate.epoch(keyspace)), []).append(key)
-        reading = Reading(until_s, request, done)
+        reading = Reading(until_s, request, done, bytes_max)
         for shard, keys in wanted.items():
             self._open(turn, shard, keys, reading)
 
@@ -117,12 +133,14 @@ class Reads:
         def done(turn: Turn, answer: Answer | None) -> None:
             if answer is None:
                 turn.do(Reply(task.ref, NO_MAJORITY if last is None else NO_STANDSTILL))
+            elif answer.is_too_large:
+                turn.do(Reply(task.ref, SNAPSHOT_TOO_LARGE))
             elif len(task.slots) == 1 or answer.found == last:
                 turn.do(Reply(task.ref, Snapshot(answer.found)))
             else:
                 self._read_again(turn, task, until_s, answer.found)
 
-        self.ask(turn, task.slots, until_s, done)
+        self.ask(turn, task.slots, until_s, done, bytes_max=SCAN_BYTES_MAX)
 
     def _open(self, turn: Turn, shard: Shard, keys: list[bytes], reading: Reading) -> None:
         self._number += 1
@@ -158,10 +176,10 @@ class Reads:
         reading.open.discard(read.number)
         self._open(turn, (read.shard[0], epoch), read.keys, reading)
 
-    def _give_up(self, turn: Turn, reading: Reading) -> None:
+    def _give_up(self, turn: Turn, reading: Reading, answer: Answer | None = None) -> None:
         for number in reading.open:
             self._questions.pop(number, None)
-        reading.done(turn, None)
+        reading.done(turn, answer)
 
     def _close(self, turn: Turn, question: Question) -> None:
         read, reading = question.read, question.reading
@@ -173,6 +191,10 @@ class Reads:
         for place, key in enumerate(read.keys[:answered]):
             stamp, value = max((answer.values[place] for answer in answers), key=lambda found: found[0])
             reading.found[read.shard[0], key] = Found(stamp, value)
+            reading.bytes_left -= len(key) + len(value or b"")
+        if reading.bytes_left < 0:
+            self._give_up(turn, reading, Answer(reading.found, is_too_large=True))
+            return
         if 0 < answered < len(read.keys):
             self._open(turn, read.shard, read.keys[answered:], reading)
         if not reading.open:

@@ -356,14 +356,13 @@ class Voter:
         values: list[tuple[int, bytes | None]] = []
         size = 0
         try:
-            entries = [self._ledger.newest(slot) for slot in slots]
+            for entry in map(self._ledger.newest, slots):
+                size += len(entry.value or b"") + 16 if entry is not None else 16
+                if values and size > COMMIT_STEPS_BYTES_MAX:
+                    break
+                values.append((entry.hlc, entry.value) if entry is not None else (0, None))
         except Unreadable:
             return  # a majority of the others can answer
-        for entry in entries:
-            size += len(entry.value or b"") + 16 if entry is not None else 16
-            if values and size > COMMIT_STEPS_BYTES_MAX:
-                break
-            values.append((entry.hlc, entry.value) if entry is not None else (0, None))
         earlier = self._earlier(turn, step.request)
         if earlier is not None:
             self._is_over(queued.sender, earlier)

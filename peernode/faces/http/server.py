@@ -12,7 +12,13 @@ from peernode.protocol.errors import Refused
 
 from ...api.api import Api
 from ...api.doors import files_for_clients
-from ...limits import HTTP_CLIENTS_MAX, HTTP_CLIENTS_SURE, HTTP_SEND_BUFFER_BYTES
+from ...limits import (
+    HTTP_CLIENTS_MAX,
+    HTTP_CLIENTS_SURE,
+    HTTP_LARGE_RESPONSES_MAX,
+    HTTP_SEND_BUFFER_BYTES,
+    REPLY_BYTES_ALWAYS,
+)
 from ...net.listener import accept
 from .connection import Connection, Gone
 from .messages import Problem, Request, Response, invalid
@@ -20,10 +26,18 @@ from .node import before_joining
 from .routes import KEY, ROUTES, Route
 from .setup import Setup
 
+NO_ROOM = Refused(
+    "overloaded",
+    f"the response is large, and {HTTP_LARGE_RESPONSES_MAX} clients are still reading large responses",
+    "try again later, or ask for a smaller page with `limit`",
+    retryable=True,
+)
+
 
 async def serve(setup: Setup, api: Api | None) -> None:
     """Serve until cancelled. `api` None: there is no node yet, and only the probes are answered."""
     scopes: dict[Connection, trio.CancelScope] = {}
+    sending_large: set[Connection] = set()
 
     async def welcome(stream: trio.SocketStream) -> None:
         is_crowded = len(scopes) >= HTTP_CLIENTS_SURE and stream.socket.fileno() >= files_for_clients()
@@ -34,7 +48,7 @@ async def serve(setup: Setup, api: Api | None) -> None:
         stream.setsockopt(trio.socket.SOL_SOCKET, trio.socket.SO_SNDBUF, HTTP_SEND_BUFFER_BYTES)
         connection = Connection(stream)
         with scopes.setdefault(connection, trio.CancelScope()):
-            await converse(setup, api, connection)
+            await converse(setup, api, connection, sending_large)
         scopes.pop(connection, None)
 
     async def serve_one(sock: trio.socket.SocketType) -> None:
@@ -51,7 +65,10 @@ async def serve(setup: Setup, api: Api | None) -> None:
                 nursery.start_soon(serve_one, (await accept(listener, not_accepted))[0])
 
 
-async def converse(setup: Setup, api: Api | None, connection: Connection) -> None:
+async def converse(
+    setup: Setup, api: Api | None, connection: Connection, sending_large: set[Connection]
+) -> None:
+    """Answer the requests of one connection. `sending_large` has all that are in the middle of a large response."""
     try:
         goes_on = True
         while goes_on:
@@ -59,9 +76,15 @@ async def converse(setup: Setup, api: Api | None, connection: Connection) -> Non
                 response = await answer(setup, api, connection)
             except Problem as problem:
                 response = problem.response()
+            if len(response.body) > REPLY_BYTES_ALWAYS:
+                if len(sending_large) < HTTP_LARGE_RESPONSES_MAX:
+                    sending_large.add(connection)
+                else:
+                    response = Problem(NO_ROOM).response()
             try:
                 goes_on = await connection.respond(response)
             finally:
+                sending_large.discard(connection)
                 response.on_end()
     except Gone:
         return
