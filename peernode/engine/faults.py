@@ -57,6 +57,11 @@ from ..limits import LATE_BYTES_MAX, LATE_MS_MAX
 
 FAULTS_VARIABLE = "PEERNODE_FAULTS"
 
+CANNOT_CUT = (
+    "this daemon cannot cut links, because it may not attach a filter to a TCP socket: that needs Linux, and on "
+    "some kernels root or the capability CAP_NET_ADMIN"
+)
+
 SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
 """Linux; the socket module does not name them."""
 
@@ -113,7 +118,7 @@ class FaultPoint:
         """
         wanted = read_file(self._file)
         if (wanted.deaf_to or wanted.loses) and not can_cut():
-            raise FaultsError("this system cannot cut links: it has no socket filters (Linux has them)")
+            raise FaultsError(CANNOT_CUT)
         self.wanted = wanted
         self.refresh()
         time.sleep(wanted.blocks_s)
