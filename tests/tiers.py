@@ -8,6 +8,10 @@ from pathlib import Path
 
 import pytest
 
+from peernode.client import PeernodeError
+from peernode.engine.faults import CANNOT_CUT
+from peernode.sandbox import ClusterError
+
 SLOW_DIRECTORIES = [Path(__file__).with_name(name) for name in ("bench", "e2e", "sim")]
 
 
@@ -43,6 +47,17 @@ def pytest_collection_modifyitems(config, items):
     if (tier := config.getoption("--tier")) != "full":
         config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
         items[:] = [item for item in items if tier_of(item) == tier]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_call():
+    """Skip a test that partitions real daemons if the kernel does not let this user do that."""
+    try:
+        return (yield)
+    except (ClusterError, PeernodeError) as error:
+        if CANNOT_CUT in str(error):
+            pytest.skip(CANNOT_CUT)
+        raise
 
 
 @pytest.hookimpl(wrapper=True)

@@ -14,6 +14,7 @@ import pytest
 
 from peernode.cli.output import FORMATS
 from peernode.cli.root import run
+from peernode.engine.faults import can_cut
 
 from .clusters import Cluster
 from .walk import ANSWERS, STREAMS, WAYS, Things
@@ -43,6 +44,8 @@ def test_every_command_ends_as_documented(
     wrong = []
     for command, ways in WAYS.items():
         for end, line in ways.lines(command).items():
+            if end == "ok" and command in ("cluster cut", "cluster partition") and not can_cut():
+                continue
             named = ChainMap(NOBODY, things) if end == "no daemon" else things
             for form in FORMATS:
                 words = f"-o {form} {line}".format_map(named).split()

@@ -270,7 +270,6 @@ def test_a_backup_has_them_all(daemons: Daemons, tmp_path: Path) -> None:
             node.resolve("motd", "x", **NOTES)
 
 
-@pytest.mark.fast
 def test_what_lost_in_an_ordinary_keyspace_can_be_had_back(daemons: Daemons) -> None:
     """On every node, with who wrote it and when; what was replaced knowingly has not lost."""
     a, b = daemons.all

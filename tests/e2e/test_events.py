@@ -54,6 +54,7 @@ def listening(cluster: LocalCluster, folder: Path, name: str, *arguments: str) -
             process.wait()
 
 
+@pytest.mark.slow
 def test_an_event_goes_around_a_cut(cluster: LocalCluster) -> None:
     """From n1 to n2 by way of n3, in order with those that went directly."""
     with (

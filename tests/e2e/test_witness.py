@@ -47,6 +47,18 @@ def test_what_only_one_machine_and_the_witness_had_outlives_that_machine(daemons
         ) == (True, False)
 
 
+@pytest.mark.fast
+def test_a_witness_is_a_voter_and_serves_no_keys(daemons):
+    """Two full members and a witness commit a coordinated write."""
+    a, _, w = begin(daemons)
+    with a.connect() as one, w.connect() as witness:
+        assert voters(one, BANK) == ["a", "b", "w"]
+        one.put("k", "v", keyspace=BANK)
+        assert one.get("k", keyspace=BANK).value == b"v"
+        with pytest.raises(PeernodeError, match="is a witness"):
+            witness.get("k", keyspace=BANK)
+
+
 def test_a_witness_votes_by_itself_serves_nothing_and_makes_way(daemons):
     """It counts for no `acks`, watchers hear each write once, and its folder stays that of a witness."""
     a, _, w = begin(daemons)
@@ -86,7 +98,6 @@ def test_a_witness_votes_by_itself_serves_nothing_and_makes_way(daemons):
         assert (refusal.returncode, words in refusal.stderr) == (2, True)
 
 
-@pytest.mark.fast
 def test_with_a_witness_a_machine_whose_cable_is_pulled_is_called_dead(daemons):
     """Of two alone it would be suspect for ever."""
     a, b, w = begin(daemons)

@@ -14,11 +14,11 @@ import pytest
 import trio
 import trio.testing
 
-from peernode.engine.faults import FaultPoint, FaultsError, Late, can_cut, hear, lose
+from peernode.engine.faults import CANNOT_CUT, FaultPoint, FaultsError, Late, can_cut, hear, lose
 
 from ..waiting import DEADLINE_S, wait_until
 
-pytestmark = pytest.mark.skipif(not can_cut(), reason="this system has no socket filters")
+pytestmark = pytest.mark.skipif(not can_cut(), reason=CANNOT_CUT)
 
 PEER, OTHER = "127.0.0.1:7001", "127.0.0.1:7002"
 UNACKED = 24

@@ -6,12 +6,11 @@ import array
 import io
 import socket
 import struct
-import sys
 
 import pytest
 import trio
 
-from peernode.engine.faults import DROP, JUMP_IF_AT_LEAST, KEEP, RETURN, SO_ATTACH_FILTER
+from peernode.engine.faults import CANNOT_CUT, DROP, JUMP_IF_AT_LEAST, KEEP, RETURN, SO_ATTACH_FILTER, can_cut
 from peernode.log import Log
 from peernode.net import listener as listeners
 from peernode.net.listener import TLS_HANDSHAKE, Listener, open_listener
@@ -33,7 +32,7 @@ def lose_large_packets(sock: trio.socket.SocketType) -> None:
     sock.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", len(program), at))
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux filters the packets of a socket")
+@pytest.mark.skipif(not can_cut(), reason=CANNOT_CUT)
 @pytest.mark.trio
 async def test_who_never_got_the_certificate_hears_that_the_handshake_is_over(monkeypatch) -> None:
     """Else it takes the other side for a paused process, and does not dial again when the path is mended."""

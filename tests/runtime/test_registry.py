@@ -123,6 +123,8 @@ def test_a_script_that_finds_no_daemon_says_what_to_do(
 ) -> None:
     """Who catches no errors sees the hint below the traceback."""
     monkeypatch.setenv("PEERNODE_HOME", str(tmp_path))
+    for name in ("FOLDER", "PROCESSES"):  # another user's daemon on this machine would change the hint
+        monkeypatch.setattr(f"peernode.sharing.{name}", tmp_path)
 
     with pytest.raises(NoDaemon) as caught:
         find_socket()

@@ -429,6 +429,7 @@ def test_a_check_says_what_an_answer_means() -> None:
     assert HealthCheck(f"tcp://{address}", healthy_s=ever)() == "down"
 
 
+@pytest.mark.slow
 def test_an_address_of_ipv6_needs_no_port() -> None:
     """On a host of its own, where the usual port is free."""
     program = """if True:

@@ -72,7 +72,6 @@ def test_fields_written_on_two_nodes_at_once_all_stay(daemons: Daemons) -> None:
             )
 
 
-@pytest.mark.fast
 def test_members_added_on_two_nodes_at_once_all_stay(daemons: Daemons) -> None:
     """Of sets and sorted sets alike; and what one has removed stays away, also behind many others."""
     ports, nodes = (free_port(), free_port()), (daemons("n1"), daemons("n2"))
@@ -131,6 +130,7 @@ def test_times_of_fields_are_answered_as_by_redis(redis: Raw) -> None:
         assert told == answer.split(), request
 
 
+@pytest.mark.fast
 def test_fields_end_on_every_node_and_the_key_with_the_last(two: tuple[int, int]) -> None:
     """A field without a time keeps it, though it came when all others had one."""
     with Raw(two[0]) as first, Raw(two[1]) as second:
