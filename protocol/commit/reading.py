@@ -191,7 +191,7 @@ class Reads:
         for place, key in enumerate(read.keys[:answered]):
             stamp, value = max((answer.values[place] for answer in answers), key=lambda found: found[0])
             reading.found[read.shard[0], key] = Found(stamp, value)
-            reading.bytes_left -= len(key) + len(value or b"")
+            reading.bytes_left -= len(value or b"")
         if reading.bytes_left < 0:
             self._give_up(turn, reading, Answer(reading.found, is_too_large=True))
             return
