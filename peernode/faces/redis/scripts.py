@@ -76,10 +76,7 @@ class Scripts:
                     self.lua.compile(name, text)
             except Stopped as stopped:
                 raise killed(name, stopped) from None
-            words = WORDS.findall(COMMENT.sub(b"", text).replace(b"'", b'"'))
-            self._loaded[name] = Script(
-                name, text, sha1(b" ".join(words)).hexdigest(), b"no-writes" not in flags
-            )
+            self._loaded[name] = Script(name, text, essence_of(text), b"no-writes" not in flags)
             self._bytes += len(text) + LOADED_OVERHEAD_BYTES
             while self._bytes > LOADED_BYTES_MAX:
                 self._bytes -= len(self._loaded.popitem(last=False)[1].text) + LOADED_OVERHEAD_BYTES
@@ -92,6 +89,11 @@ class Scripts:
     def clear(self) -> None:
         self._loaded.clear()
         self._bytes = 0
+
+
+def essence_of(text: bytes) -> str:
+    """The SHA-1 of a script's words, which does not depend on its layout, comments or kind of quotes."""
+    return sha1(b" ".join(WORDS.findall(COMMENT.sub(b"", text).replace(b"'", b'"')))).hexdigest()
 
 
 def flags_in(text: bytes) -> list[bytes]:

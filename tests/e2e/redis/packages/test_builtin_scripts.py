@@ -1,0 +1,63 @@
+"""The Python versions of packages' scripts, which a node without Lua runs, behave like the scripts themselves."""
+
+from __future__ import annotations
+
+import re
+from random import Random
+
+import pytest
+
+from peernode.faces.redis.builtin_scripts import BUILTIN_SCRIPTS
+from peernode.faces.redis.scripts import essence_of
+
+from ...daemons import Daemons
+from ...patched import patched
+from ..resp import Raw
+from ..servers import NO_LUPA, free_port
+from .installed import INSTALL_S_MAX, installed
+
+SOURCES = {
+    "python": ("lib/**/*.lua", "**/redis/lock.py", "lib/**/django_redis/client/default.py"),
+    "node": (
+        "node_modules/redlock/redlock.js",
+        "node_modules/rate-limit*/dist/index.cjs",
+        "node_modules/rate-limiter-flexible/lib/RateLimiterRedis.js",
+    ),
+}
+STRINGS = re.compile(rb'"""(.*?)"""|`(.*?)`', re.DOTALL)
+NUMBERS = (100, 200, 100_000)
+"""Tokens, amounts and times."""
+
+
+def builtin_texts() -> dict[str, bytes]:
+    """The scripts of the installed packages that have a Python version."""
+    files = [path for it, globs in SOURCES.items() for glob in globs for path in installed(it).glob(glob)]
+    sources = [path.read_bytes().replace(b"\\\n", b"") for path in files]
+    texts = [*sources, *(b"".join(found) for source in sources for found in STRINGS.findall(source))]
+    return {essence: text for text in texts if (essence := essence_of(text)) in BUILTIN_SCRIPTS}
+
+
+def outcome(redis: Raw, start: list[tuple[object, ...]], request: tuple[object, ...]) -> bytes:
+    """The reply and the keys afterwards. A transaction keeps the clock still, so TTLs are exact."""
+    reads = [(name, key) for name in ("GET", "PTTL") for key in "ab"]
+    return redis.ask(("MULTI",), ("DEL", "a", "b"), *start, request, *reads, ("EXEC",))[-1]
+
+
+@pytest.mark.timeout(2 * INSTALL_S_MAX + 120)
+def test_builtin_scripts_do_what_their_lua_does(daemons: Daemons, port: int) -> None:
+    """With random keys, TTLs and arguments, a node without Lua gives the same replies and leaves the same keys."""
+    texts, chance, bare_port = builtin_texts(), Random(1), free_port()
+    assert {"release", "extend", "renew", "acquire_all", "extend_all"} <= {
+        BUILTIN_SCRIPTS[it].function.__name__ for it in texts
+    }
+    daemons("bare").start("--redis", str(bare_port), prefix=patched(NO_LUPA))
+    with Raw(port) as lua, Raw(bare_port) as bare:
+        for essence, text in [*texts.items()] * 20:
+            _, keys, arguments = BUILTIN_SCRIPTS[essence]
+            start = [
+                ("SET", key, chance.choice(NUMBERS), *chance.choice(((), ("EX", 50), ("EX", 150))))
+                for key in "ab"
+                if chance.random() < 0.8
+            ]
+            request = ("EVAL", text, keys, *"ab"[:keys], *chance.choices(NUMBERS, k=arguments))
+            assert outcome(bare, start, request) == outcome(lua, start, request), (start, request)
