@@ -83,10 +83,6 @@ class Glob:
     def matches(self, key: bytes) -> bool:
         return self._match(key) is not None
 
-    def may_meet(self, other: Glob) -> bool:
-        """Whether some key may match both patterns. Judged by their prefixes, so it may say yes in vain."""
-        return self.prefix.startswith(other.prefix) or other.prefix.startswith(self.prefix)
-
 
 def _translated(pattern: bytes) -> tuple[bytes, bytes]:
     """The literal prefix of a pattern, and a regular expression for it.

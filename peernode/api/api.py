@@ -11,6 +11,8 @@ import msgspec
 from peernode.protocol.events.window import Reader
 from peernode.protocol.inputs import Barrier, Event
 from peernode.protocol.invalidation import Glob
+from peernode.protocol.prefix_index import PrefixIndex
+from peernode.protocol.requests.watcher import Watcher
 from peernode.protocol.types import Instant, NodeId
 from peernode.protocol.wire.fields import Head
 
@@ -47,6 +49,8 @@ class Api:
         """The last token that was made, and the heads that it names."""
         self.cache_subscriptions: dict[Subscription, Glob | None] = {}
         """Who is told of invalidations, and for which keys; None: for all."""
+        self.cache_prefixes: PrefixIndex[Subscription] = PrefixIndex()
+        """The same subscriptions, by the literal prefix of their patterns."""
         self.member_subscriptions: dict[Subscription, None] = {}
         """Who is told of changes of members."""
         self.returned: dict[Subscription, dict[str, tuple[object, object]]] = {}
@@ -56,9 +60,11 @@ class Api:
         """The last runs of each member, and when they were first heard of."""
         self.event_subscriptions: dict[Subscription, Reader] = {}
         """Who is told of events, and how far each has read."""
+        self.event_readers: dict[Reader, Subscription] = {}
+        """The inverse of `event_subscriptions`."""
         self.on_read: Callable[[str, Entry, Item], Item] = lambda keyspace, entry, view: view
         """What to answer where an entry was read: a face may keep it."""
-        self.watches: dict[Subscription, Watch] = {}
+        self.watches: dict[Watcher, Watch] = {}
         """Who is told of changes of keys."""
         self.tracking: Tracking | None = None
         """Who keeps what was read; None: nobody has yet."""

@@ -145,8 +145,15 @@ def subscribe(api: Api, params: CacheSubscribe, answer: Answer[Subscribed], outl
     if isinstance(subscription, Refused):
         answer(subscription)
         return
-    api.cache_subscriptions[subscription] = None if params.pattern is None else Glob(params.pattern)
-    subscription.on_close = lambda: api.cache_subscriptions.pop(subscription)
+    glob = api.cache_subscriptions[subscription] = None if params.pattern is None else Glob(params.pattern)
+    prefix = b"" if glob is None else glob.prefix
+    api.cache_prefixes.add(prefix, subscription)
+
+    def unsubscribe() -> None:
+        del api.cache_subscriptions[subscription]
+        api.cache_prefixes.discard(prefix, subscription)
+
+    subscription.on_close = unsubscribe
     answer({"subscription": subscription.number})
     if params.resume:
         subscription.tell("cache.invalidated", pattern=b"*", origin=api.node.config.name)
@@ -164,8 +171,10 @@ def drop(api: Api, origin: NodeId, subject: bytes, is_glob: bool) -> int:
     glob = Glob(subject) if is_glob else None
     removed = api.cache.invalidate(subject, now_s) if glob is None else api.cache.invalidate_glob(glob, now_s)
     told = {"key" if glob is None else "pattern": subject, "origin": name_of(api, origin)}
-    for subscription, wanted in api.cache_subscriptions.items():
-        if wanted is None or (wanted.matches(subject) if glob is None else wanted.may_meet(glob)):
+    index = api.cache_prefixes
+    for subscription in index.matching(subject) if glob is None else index.overlapping(glob.prefix):
+        wanted = api.cache_subscriptions.get(subscription)
+        if wanted is None or glob is not None or wanted.matches(subject):
             subscription.tell("cache.invalidated", **told)
     return removed
 

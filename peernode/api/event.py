@@ -136,6 +136,7 @@ def subscribe(api: Api, params: EventSubscribe, answer: Answer[Listening], outle
         answer(subscription)
         return
     reader = api.event_subscriptions[subscription] = reader_for(api, params)
+    api.event_readers[reader] = subscription
     subscription.on_drained = partial(tell, api, subscription, reader)
     subscription.on_close = partial(unsubscribe, api, subscription)
     heads = api.node.events_heard
@@ -157,7 +158,9 @@ def reader_for(api: Api, params: EventSubscribe) -> Reader:
 
     heard = None if params.resume is None else streams_of(api, params.resume)
     window = api.node.window
-    reader = Reader(window, wants, replay=bool(params.replay), heard=heard, answers=params.answers)
+    reader = Reader(
+        window, wants, replay=bool(params.replay), heard=heard, answers=params.answers, prefix=glob.prefix
+    )
     if not isinstance(params.replay, bool):
         reader.begin_with_last(params.replay)
     return reader
@@ -165,6 +168,7 @@ def reader_for(api: Api, params: EventSubscribe) -> Reader:
 
 def unsubscribe(api: Api, subscription: Subscription) -> None:
     reader = api.event_subscriptions.pop(subscription)
+    del api.event_readers[reader]
     reader.close()
     if reader.answers:
         api.dispatch(Unsubscribe(reader))
@@ -227,7 +231,8 @@ def follow(api: Api) -> None:
     """Tell subscribers of new events from now on."""
 
     def hear() -> None:
-        for subscription, reader in api.event_subscriptions.items():
-            tell(api, subscription, reader)
+        for reader in list(api.node.window.active):
+            if (subscription := api.event_readers.get(reader)) is not None:
+                tell(api, subscription, reader)
 
     api.runtime.on_new_events.append(hear)

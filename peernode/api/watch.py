@@ -71,10 +71,10 @@ class Watch:
         self._has_to_resync = self._is_reading = self._is_closed = False
         self._has_more = True
         subscription.on_drained, subscription.on_close = self.go_on, self.close
-        api.watches[subscription] = self
 
     def begin(self, place: WatchPlace | None, *, lists: bool = True) -> Watcher:
         self._watcher = self._api.node.watcher(self._keyspace, self._prefix, place, lists=lists)
+        self._api.watches[self._watcher] = self
         self._has_more = place is not None or lists
         return self._watcher
 
@@ -106,10 +106,10 @@ class Watch:
 
     def tell(self) -> None:
         """Send what is new, unless the client still reads."""
-        if self._is_reading or self._watcher is None:
+        if self._is_reading or self._watcher is None or self._watcher.is_idle:
             return
         if self._watcher.has_gap:
-            self._watcher.close()
+            self._close_watcher()
             self._watcher, self._has_to_resync = self.begin(None), True
         if self._has_to_resync:
             told = {"watch": self._subscription.number, "token": self._token(self._watcher.place)}
@@ -126,8 +126,11 @@ class Watch:
 
     def close(self) -> None:
         self._is_closed = True
-        del self._api.watches[self._subscription]
+        self._close_watcher()
+
+    def _close_watcher(self) -> None:
         if self._watcher is not None:
+            del self._api.watches[self._watcher]
             self._watcher.close()
 
     def _message(self, before: WatchPlace, news: News, has_more: bool) -> dict[str, Any]:
@@ -206,7 +209,8 @@ def follow(api: Api) -> None:
     """Tell those who watch of changes from now on."""
 
     def hear() -> None:
-        for watched in list(api.watches.values()):
-            watched.tell()
+        for watcher in list(api.node.became_current.active):
+            if (watched := api.watches.get(watcher)) is not None:
+                watched.tell()
 
     api.runtime.on_new_changes.append(hear)

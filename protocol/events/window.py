@@ -13,6 +13,7 @@ from collections.abc import Callable
 import msgspec
 
 from ..limits import EVENT_OVERHEAD_BYTES, EVENTS_KEPT_BYTES_MAX
+from ..prefix_index import PrefixIndex
 from ..types import NodeId
 from ..wire.fields import COUNTER_MAX
 from .messages import Sent
@@ -77,6 +78,9 @@ class Window:
         self.floors: dict[StreamId, int] = {}
         """For each stream that is followed: up to which number nothing is here any more."""
         self.readers: dict[Reader, None] = {}
+        self.active: dict[Reader, None] = {}
+        """The readers that may have something to read. The others are idle, and skip events of other topics."""
+        self._by_prefix: PrefixIndex[Reader] = PrefixIndex()
         self.happened = 0
 
     @property
@@ -87,7 +91,19 @@ class Window:
     def at(self, place: int) -> Happening | Missing:
         return self._entries[place - self.first]
 
+    def attach(self, reader: Reader) -> None:
+        self.readers[reader] = self.active[reader] = None
+        self._by_prefix.add(reader.prefix, reader)
+
+    def detach(self, reader: Reader) -> None:
+        self.readers.pop(reader, None)
+        self.active.pop(reader, None)
+        self._by_prefix.discard(reader.prefix, reader)
+
     def add(self, entry: Happening | Missing) -> None:
+        for reader in self.readers if isinstance(entry, Missing) else self._candidates(entry):
+            if reader not in self.active:
+                reader.place, self.active[reader] = self.end, None
         self._entries.append(entry)
         self._bytes += entry.size
         self.happened += isinstance(entry, Happening)
@@ -98,11 +114,16 @@ class Window:
 
     def answering(self, request: Happening) -> list[Reader]:
         """The readers that offered to answer this request."""
-        return [reader for reader in self.readers if reader.answers and reader.is_wanted(request)]
+        return [
+            reader for reader in self._candidates(request) if reader.answers and reader.is_wanted(request)
+        ]
+
+    def _candidates(self, event: Happening) -> list[Reader]:
+        return self._by_prefix.matching(event.sent.topic.encode())
 
     def _drop_oldest(self) -> None:
         oldest = self._entries[0]
-        for reader in self.readers:
+        for reader in self.active:
             if reader.place == self.first:
                 reader.left_behind(oldest)
         self._entries.popleft()
@@ -115,7 +136,7 @@ class Window:
 class Reader:
     """The place of one subscriber. `wants` returns whether it subscribed to an event.
 
-    Close it when the subscriber is gone.
+    Every topic that it wants must start with `prefix`. Close it when the subscriber is gone.
 
     It begins with the next event, or with `replay` at the oldest. `heard` is how far it had heard each stream
     earlier: it continues there, as far as the events are still here. With both a replay goes on that had heard these
@@ -130,8 +151,9 @@ class Reader:
         replay: bool = False,
         heard: dict[StreamId, int] | None = None,
         answers: bool = False,
+        prefix: bytes = b"",
     ) -> None:
-        self._window, self._wants, self.answers = window, wants, answers
+        self._window, self._wants, self.answers, self.prefix = window, wants, answers, prefix
         self._resumes, self._heard = heard is not None, heard or {}
         self._replays, self._takes_past = replay, replay or self._resumes
         self.place = window.first if self._takes_past else window.end
@@ -142,10 +164,10 @@ class Reader:
             for (node, run), floor in window.floors.items():
                 if not self._begins((node, run)):
                     self._miss(Missing(node, run, 1, floor))
-        window.readers[self] = None
+        window.attach(self)
 
     def close(self) -> None:
-        self._window.readers.pop(self, None)
+        self._window.detach(self)
 
     def begin_with_last(self, count: int) -> None:
         """Go back, to begin with the last `count` events that it wants."""
@@ -160,6 +182,8 @@ class Reader:
 
         Call `take` to go on behind it.
         """
+        if self not in self._window.active:
+            return None
         while self.place < self._window.end:
             entry = self._window.at(self.place)
             if isinstance(entry, Missing):
@@ -167,6 +191,7 @@ class Reader:
             elif self.is_wanted(entry):
                 return entry
             self.place += 1
+        del self._window.active[self]
         return None
 
     def take(self) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -21,7 +22,11 @@ from ..replica.tally import is_hidden
 from ..turn import Turn
 from ..types import CommitNumber, NodeId
 from .counter import counter_of, generation_of
+from .idle_watchers import IdleWatchers
 from .meant import meant_by
+
+if TYPE_CHECKING:
+    from .watcher import Watcher
 
 Living = dict[NodeId, int]
 """The run of each node that lives, and for how long it was silent: see membership/owners.py."""
@@ -58,6 +63,9 @@ class Changes(Part):
         self.replica, self.store, self.living, self.between = replica, store, living, between
         self._living: Living = {}
         self.watchers: set[object] = set()
+        self.idle = IdleWatchers(replica.folds)
+        self.active: dict[Watcher, None] = {}
+        """The watchers that may have something to read. Only these need to be visited after `NewChanges`."""
         self.first = 0
         """The number of the oldest change that is left."""
         self._changes: deque[tuple[StoreChange, int]] = deque()
@@ -136,6 +144,7 @@ class Changes(Part):
 
     def _add(self, turn: Turn, change: StoreChange) -> None:
         size = CHANGE_BYTES * (1 + len(change.heads)) + sum(map(row_bytes, change.entries))
+        self.idle.on_change(self.end, change)
         self._changes.append((change, size))
         self._bytes += size
         while self._bytes > CHANGES_KEPT_BYTES_MAX:

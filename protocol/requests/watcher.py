@@ -96,9 +96,10 @@ class Watcher:
     def __init__(
         self, changes: Changes, keyspace: int, prefix: bytes, place: WatchPlace | None, *, lists: bool = True
     ) -> None:
-        self._changes, self._keyspace, self._prefix = changes, keyspace, prefix
+        self._changes, self.keyspace, self.prefix = changes, keyspace, prefix
         self._replica, self._store, self._folds = changes.replica, changes.store, changes.replica.folds
         changes.enter(self)
+        changes.active[self] = None
         self._number = None if place is not None else changes.end
         self._catching: Catching | None = None
         self._overlap = 0
@@ -109,15 +110,34 @@ class Watcher:
         )
 
     def close(self) -> None:
+        self._changes.active.pop(self, None)
+        self._changes.idle.discard(self)
         self._changes.leave(self)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has read everything, and none of its keys has changed since."""
+        return self not in self._changes.active
+
+    def wake(self, number: int) -> None:
+        """Stop being idle and continue at the change `number`. No change before it concerns this watcher."""
+        assert self._number is not None
+        self._changes.active[self] = None
+        has_skipped, since, self._number = self._number < number, self._number, number
+        if has_skipped:
+            moved, swept_ms, living = self._changes.idle.skipped_since(since)
+            heads = self.place.heads | moved
+            if any(map(is_fold, moved)):
+                heads = self._folds.pruned(heads)
+            self.place = self._moved((), heads=heads, swept_ms=swept_ms, living=living or self.place.living)
 
     @property
     def has_gap(self) -> bool:
         """Whether it cannot go on, as it would have to read markers that are gone."""
-        horizon = self._replica.horizons.of.get(self._keyspace)
-        if horizon is None or not self._is_behind:
+        horizon = self._replica.horizons.of.get(self.keyspace)
+        if horizon is None or self.is_idle or not self._is_behind:
             return False
-        is_ending = self._keyspace in self._replica.horizons.ending
+        is_ending = self.keyspace in self._replica.horizons.ending
         return self.place.swept_ms < horizon.over_ms or (
             is_ending and self._replica.lacks_gone(self.place.heads)
         )
@@ -127,13 +147,17 @@ class Watcher:
 
         Call `take` to go on behind it. It must not have a gap.
         """
-        if not self._changes.has_begun:
+        if not self._changes.has_begun or self.is_idle:
             return None
         if self._number is None or self._is_behind:
             return self._catch_up()
         if self._number < self._changes.end:
             return self._follow(self._number)
-        return self._list(self._number) if self.place.listed is not None else None
+        if self.place.listed is not None:
+            return self._list(self._number)
+        del self._changes.active[self]
+        self._changes.idle.add(self)
+        return None
 
     def take(self, news: News) -> None:
         self.place, self._number = news.place, news.number
@@ -147,8 +171,8 @@ class Watcher:
     def _wants(self, entry: Entry) -> bool:
         listed = self.place.listed
         return (
-            entry.keyspace == self._keyspace
-            and entry.key.startswith(self._prefix)
+            entry.keyspace == self.keyspace
+            and entry.key.startswith(self.prefix)
             and (listed is None or entry.key <= listed)
         )
 
@@ -188,7 +212,7 @@ class Watcher:
         """
         swept_ms, after = self.place.swept_ms, self.place.listed
         page = read_page(
-            self._store, self._keyspace, self._prefix, after, self.items_max, swept_ms, self._replica.hides
+            self._store, self.keyspace, self.prefix, after, self.items_max, swept_ms, self._replica.hides
         )
         if page.damaged:
             return None

@@ -13,6 +13,7 @@ from peernode.protocol.errors import Fault
 from peernode.protocol.inputs import Put
 from peernode.protocol.invalidation import Glob, Invalidate, Invalidation
 from peernode.protocol.limits import KEY_BYTES_MAX
+from peernode.protocol.prefix_index import PrefixIndex
 
 from .rig import Peer, Rig, of, said
 
@@ -80,16 +81,22 @@ def test_any_bytes_are_a_pattern(pattern: bytes, key: bytes) -> None:
     assert Glob(pattern).matches(key) == reference(pattern, key)
 
 
+def may_meet(subscribed: Glob, invalidated: Glob) -> bool:
+    index = PrefixIndex()
+    index.add(subscribed.prefix, subscribed)
+    return bool(index.overlapping(invalidated.prefix))
+
+
 @given(keys.flatmap(lambda key: st.tuples(blotted(key), blotted(key))))
 def test_globs_that_share_a_key_may_meet(pair: tuple[bytes, bytes]) -> None:
     """A subscriber is never spared an invalidation of a key that it asked for."""
     one, other = Glob(pair[0]), Glob(pair[1])
-    assert (one.may_meet(other), other.may_meet(one)) == (True, True)
+    assert (may_meet(one, other), may_meet(other, one)) == (True, True)
 
 
 def test_globs_under_different_prefixes_never_meet() -> None:
     """What a subscriber of one part of the keys is spared."""
-    assert not Glob(b"user/*").may_meet(Glob(b"group/*"))
+    assert not may_meet(Glob(b"user/*"), Glob(b"group/*"))
 
 
 @pytest.mark.parametrize(

@@ -35,6 +35,7 @@ from peernode.protocol.effects import MemberChanged
 from peernode.protocol.errors import Refused
 from peernode.protocol.inputs import CreateKeyspace
 from peernode.protocol.membership.forgetting import Forgotten
+from peernode.protocol.prefix_index import PrefixIndex
 from peernode.readiness import HANG_UP, READ, WRITE, Selected
 
 from ..pure.rig import Peer, Rig, of
@@ -164,6 +165,7 @@ async def subscribed(
             requests=0,
             runtime=runtime,
             cache_subscriptions=subscriptions,
+            cache_prefixes=PrefixIndex(),
         ),
     )
     unused: Any = None

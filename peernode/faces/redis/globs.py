@@ -12,6 +12,7 @@ from functools import lru_cache, partial
 from typing import NamedTuple
 
 from peernode.protocol.limits import VALUE_BYTES_MAX
+from peernode.protocol.prefix_index import PrefixIndex
 
 from ...limits import PATTERN_BYTES_MAX, PATTERN_STEPS_MAX
 from .reply import Failure
@@ -23,6 +24,35 @@ class Glob(NamedTuple):
     """A compiled pattern. `fullmatch` raises Failure for a text longer than any key if matching could take long."""
 
     fullmatch: Callable[[bytes], object]
+
+
+class PatternTable:
+    """Maps patterns to their compiled form. `matching` tries only the patterns whose literal prefix fits."""
+
+    def __init__(self) -> None:
+        self._globs: dict[bytes, Glob] = {}
+        self._index: PrefixIndex[bytes] = PrefixIndex()
+
+    def __len__(self) -> int:
+        return len(self._globs)
+
+    def __contains__(self, pattern: bytes) -> bool:
+        return pattern in self._globs
+
+    def __getitem__(self, pattern: bytes) -> Glob:
+        return self._globs[pattern]
+
+    def __setitem__(self, pattern: bytes, glob: Glob) -> None:
+        self._globs[pattern] = glob
+        self._index.add(beginning(pattern), pattern)
+
+    def __delitem__(self, pattern: bytes) -> None:
+        del self._globs[pattern]
+        self._index.discard(beginning(pattern), pattern)
+
+    def matching(self, name: bytes) -> list[bytes]:
+        """Return the patterns that match `name`."""
+        return [it for it in self._index.matching(name) if self._globs[it].fullmatch(name)]
 
 
 @lru_cache(PATTERNS_KEPT)

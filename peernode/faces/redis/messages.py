@@ -21,7 +21,7 @@ from peernode.protocol.limits import EVENT_OVERHEAD_BYTES, KEY_BYTES_MAX
 from ...limits import CLIENTS_BYTES_MAX, SUBSCRIBED_PATTERNS_BYTES_MAX
 from .budget import Stopped
 from .command import Command, Later, Work, container
-from .globs import Glob, compiled
+from .globs import Glob, PatternTable, compiled
 from .reply import Failure, array, bulk, number, shown
 from .subscribers import Elsewhere
 from .topics import CHANNEL, PATTERN, PREFIXES, SHARD, SUBSCRIBERS, Channel, check_message, slot_of, topic_of
@@ -48,7 +48,7 @@ class Messages:
         self._face, self._api = face, face.api
         self.here: dict[Channel, dict[Session, int]] = {}
         """The subscribers of each slot, and from which place in the window of events on they hear."""
-        self.patterns: dict[bytes, Glob] = {}
+        self.patterns = PatternTable()
         self._pattern_bytes = 0
         self.elsewhere = Elsewhere(face.api, self._counts, nursery)
         self._subscriptions = 0
@@ -153,8 +153,8 @@ class Messages:
         return count
 
     def _count_by_patterns(self, channel: bytes) -> int:
-        globs = self.patterns | self.elsewhere.patterns
-        return sum(self.count((PATTERN, it)) for it, glob in globs.items() if glob.fullmatch(channel))
+        patterns = {*self.patterns.matching(channel), *self.elsewhere.patterns.matching(channel)}
+        return sum(self.count((PATTERN, it)) for it in patterns)
 
     def _hold(self, topic: str, message: bytes) -> None:
         """Publish a message after the commit, unless its script or transaction is stopped. Raises Stopped."""
@@ -218,7 +218,8 @@ class Messages:
             elif event.sent.topic.startswith(tuple(PREFIXES)):
                 self._tell(event, self._reader.place)
             self._reader.take()
-        self._cut_slowest()
+        if self._face.unsent_bytes > CLIENTS_BYTES_MAX:
+            self._cut_slowest()
 
     def _cut_slowest(self) -> None:
         """All that subscribers have not read yet is bounded, too: who is furthest behind goes first."""
@@ -244,10 +245,9 @@ class Messages:
             word = b"smessage" if slot[0] == SHARD else b"message"
             self._send(self.here[slot], place, [bulk(word), name, data])
         if slot[0] == CHANNEL:
-            for pattern, glob in self.patterns.items():
-                if glob.fullmatch(slot[1]):
-                    items = [bulk(b"pmessage"), bulk(pattern), name, data]
-                    self._send(self.here[PATTERN, pattern], place, items)
+            for pattern in self.patterns.matching(slot[1]):
+                items = [bulk(b"pmessage"), bulk(pattern), name, data]
+                self._send(self.here[PATTERN, pattern], place, items)
 
     def _send(self, sessions: dict[Session, int], place: int | None, items: list[bytes]) -> None:
         if all(session.connection.is_overrun for session in sessions):

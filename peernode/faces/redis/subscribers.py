@@ -18,7 +18,7 @@ from peernode.protocol.membership.table import GONE, State
 from peernode.protocol.types import NodeId
 
 from ...api.api import Api
-from .globs import Glob, compiled
+from .globs import PatternTable, compiled
 from .topics import PATTERN, SUBSCRIBERS, Channel
 
 TOLD_MAX = 50_000
@@ -55,7 +55,7 @@ class Elsewhere:
         self._slots: dict[NodeId, dict[Channel, None]] = {}
         self._runs: dict[NodeId, int] = {}
         """The run of each node that has told this."""
-        self.patterns: dict[bytes, Glob] = {}
+        self.patterns = PatternTable()
         self._changed: dict[Channel, None] = {}
         self._tells_all = self._asks = True
         self._is_waiting = False

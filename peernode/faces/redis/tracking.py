@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from peernode.protocol.effects import Entry
 from peernode.protocol.limits import KEY_BYTES_MAX
+from peernode.protocol.prefix_index import PrefixIndex
 from peernode.protocol.types import Slot
 
 from .command import Command
@@ -70,15 +71,21 @@ class Tracking:
         """Who has written what is on its way to the disk, if that client does not want to hear of it."""
         self._broadcasts: dict[Session, dict[bytes, dict[bytes, None]]] = {}
         """The keys to be told, by their prefix."""
+        self._prefixes: PrefixIndex[tuple[Session, bytes]] = PrefixIndex()
+        """Each prefix of each client in BCAST mode."""
 
     def begin(self, session: Session, mode: Mode) -> None:
         if session not in self.clients:
             session.at_end.append(partial(self.end, session))
         self.clients[session] = mode
+        for prefix in mode.prefixes:
+            self._prefixes.add(prefix, (session, prefix))
         self._look()
 
     def end(self, session: Session) -> None:
-        if self.clients.pop(session, None) is not None:
+        if (mode := self.clients.pop(session, None)) is not None:
+            for prefix in mode.prefixes:
+                self._prefixes.discard(prefix, (session, prefix))
             self._broadcasts.pop(session, None)
             if not self.clients:  # no change takes them out any more
                 self._readers.clear()
@@ -118,12 +125,9 @@ class Tracking:
         version, writer = self._own.pop(slot, (None, None))
         spared = writer if version == entry.version else None
         self._tell([it for it in self._readers.pop(slot, ()) if it is not spared], entry.key)
-        for session, mode in self.clients.items():
-            if not mode.is_broadcast or session is spared:
-                continue
-            for prefix in mode.prefixes:
-                if entry.key.startswith(prefix):
-                    self._broadcasts.setdefault(session, {}).setdefault(prefix, {})[entry.key] = None
+        for session, prefix in self._prefixes.matching(entry.key):
+            if session is not spared:
+                self._broadcasts.setdefault(session, {}).setdefault(prefix, {})[entry.key] = None
 
     def _tell(self, readers: Iterable[Session], key: bytes) -> None:
         for session in readers:
