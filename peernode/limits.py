@@ -303,6 +303,9 @@ HTTP_WAIT_S = 75.0
 """For the head of a request, for its body, and for a client to take a piece of an answer. Longer than the minute
 after which Prometheus scrapes again, and for which proxies keep a connection."""
 
+HTTP_WRITE_ATTEMPTS_MAX = 32
+"""How often a conditional write is tried while other writes change the key but leave its conditions true."""
+
 HTTP_LINGER_S = 1.0
 """How long what a refused client still sends is dropped, so that it can read the refusal."""
 

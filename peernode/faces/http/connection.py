@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
+from email.utils import formatdate
 from http import HTTPStatus
 from math import inf
 
@@ -67,8 +68,14 @@ class Connection:
 
     async def respond(self, response: Response) -> bool:
         """Returns whether another request may follow."""
-        headers = ALWAYS | {"content-type": response.media, **response.headers}
-        if response.stream is None and response.status != HTTPStatus.NOT_MODIFIED:
+        headers = ALWAYS | {
+            "date": formatdate(usegmt=True),
+            "content-type": response.media,
+            **response.headers,
+        }
+        if response.status == HTTPStatus.NOT_MODIFIED:
+            del headers["content-type"]
+        elif response.stream is None:
             headers["content-length"] = str(len(response.body))
         if response.stream is not None or self._h11.their_state is not h11.DONE:
             headers["connection"] = "close"

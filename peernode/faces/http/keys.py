@@ -6,13 +6,15 @@ from http import HTTPStatus
 from typing import Any
 
 from peernode.protocol.errors import Refused
+from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 
 from ...api.api import Api
 from ...api.kv import not_found
+from ...limits import HTTP_WRITE_ATTEMPTS_MAX
 from .asking import ask, params_of
+from .conditions import IF_NONE_MATCH, PRECONDITIONS, Validators, failed_precondition, precondition_error
 from .messages import BYTES, Problem, Request, Response, as_document, invalid
 
-ANY = "*"
 UNMET = ("conflict", "exists", "not_found")
 """With which a write is refused whose condition does not hold."""
 
@@ -23,29 +25,23 @@ async def list_keys(api: Api, request: Request) -> Response:
 
 
 async def get(api: Api, request: Request) -> Response:
-    """The value of a key, as it was written. Takes If-None-Match."""
+    """The value of a key, as it was written. Takes If-None-Match and If-Match."""
     item = await read(api, request.key, params_of(request, "kv.get"))
     headers = headers_of(item) | {"peernode-expires-in-ms": str(item["expires_in_ms"] or "")}
     headers = {name: value for name, value in headers.items() if value}
-    known = [tag.removeprefix("W/").strip('"') for tag in tags(request, "if-none-match")]
-    if ANY in known or item["version"] in known:
-        return Response(b"", BYTES, HTTPStatus.NOT_MODIFIED, headers)
-    return Response(item["value"], BYTES, headers=headers)
+    headers["accept-ranges"] = "none"
+    return Response(item["value"], BYTES, headers=headers, modified_ms=item["modified_ms"])
 
 
 async def put(api: Api, request: Request) -> Response:
     """Write the body as the value of a key. Takes If-Match, and If-None-Match: * for a key that has to be new."""
-    params = params_of(request, "kv.put") | {"value": request.body}
-    if unwanted := tags(request, "if-none-match"):
-        if unwanted != [ANY]:
-            raise invalid("a write takes If-None-Match with * alone", "for a version there is If-Match")
-        params["if_absent"] = True
+    params = params_of(request, "kv.put") | {"value": whole_value(request)}
     written = await write(api, request, "kv.put", params)
     return Response(as_document(written), headers=headers_of(written))
 
 
 async def delete(api: Api, request: Request) -> Response:
-    """Delete a key. Takes If-Match."""
+    """Delete a key. Takes If-Match and If-None-Match."""
     deleted = await write(api, request, "kv.delete", params_of(request, "kv.delete"))
     if not deleted["deleted"]:
         raise Problem(not_found(request.key))
@@ -60,8 +56,10 @@ async def conflicts(api: Api, request: Request) -> Response:
 async def resolve(api: Api, request: Request) -> Response:
     """Settle one: `take` one of its versions, or else the body."""
     params = params_of(request, "kv.resolve") | {"key": request.key}
-    if request.body:
-        params["value"] = request.body
+    if value := whole_value(request):
+        params["value"] = value
+    if (failed := failed_precondition(request.headers, None)) is not None:
+        raise precondition_error(failed, hint="a conflict has no ETag: pass its `context` instead")
     return Response(as_document(await ask(api, "kv.resolve", params)))
 
 
@@ -70,31 +68,57 @@ async def read(api: Api, key: bytes, params: dict[str, Any]) -> Any:
 
 
 async def write(api: Api, request: Request, method: str, params: dict[str, Any]) -> Any:
-    is_conditional = "if-match" in request.headers or "if_absent" in params
+    """Write a key if the preconditions of the request hold.
+
+    They are evaluated on a read, and the write requires the version that was read. If another write comes between the
+    two, they are evaluated again.
+    """
+    params = params | {"key": request.key}
+    if PRECONDITIONS.isdisjoint(request.headers):
+        return await ask(api, method, params)
+    for _ in range(HTTP_WRITE_ATTEMPTS_MAX):
+        current = await validators_of(api, params)
+        if current is None and method == "kv.delete":  # a 404 takes precedence (RFC 9110, 13.2.1)
+            raise Problem(not_found(request.key))
+        if (failed := failed_precondition(request.headers, current)) is not None:
+            raise precondition_error(failed, "exists" if failed == IF_NONE_MATCH else "conflict")
+        try:
+            expected = {"if_absent": True} if current is None else {"if_version": current.etag}
+            return await ask(api, method, params | expected)
+        except Problem as problem:
+            if problem.refused.code not in UNMET:
+                raise
+    text = "nothing was written, because the key kept changing while the conditions were checked"
+    raise Problem(Refused("conflict", text, "send the request again", retryable=True))
+
+
+async def validators_of(api: Api, params: dict[str, Any]) -> Validators | None:
+    """Read the key that a write is about to change; None if it does not exist."""
+    where = {name: it for name, it in params.items() if name in ("keyspace", "after")}
+    keyspace = api.node.resolve_here(params.get("keyspace", DEFAULT_KEYSPACE))
+    if not isinstance(keyspace, Refused) and api.node.has_voters(keyspace.id):
+        where["level"] = "quorum"  # the local copy may be stale
     try:
-        if "if-match" in request.headers:
-            params["if_version"] = await version_meant(api, request, params)
-        return await ask(api, method, params | {"key": request.key})
+        item = await read(api, params["key"], where)
     except Problem as problem:
-        if is_conditional and problem.refused.code in UNMET:
+        if problem.refused.code == "not_found":
+            return None
+        if problem.refused.code == "conflict":  # concurrent versions must be resolved first
             raise Problem(problem.refused, HTTPStatus.PRECONDITION_FAILED) from None
         raise
+    return Validators(item["version"], item["modified_ms"])
 
 
-async def version_meant(api: Api, request: Request, params: dict[str, Any]) -> str:
-    """The one among those of If-Match that the key has. The write checks it again."""
-    versions = [tag.strip('"') for tag in tags(request, "if-match") if not tag.startswith("W/")]
-    if len(versions) == 1 and versions != [ANY]:
-        return versions[0]
-    where = {name: it for name, it in params.items() if name in ("keyspace", "after")}
-    version: str = (await read(api, request.key, where))["version"]
-    if version not in versions and ANY not in versions:
-        raise Problem(Refused("conflict", "the key has another version", "read it again"))
-    return version
-
-
-def tags(request: Request, header: str) -> list[str]:
-    return [tag.strip() for tag in request.headers.get(header, "").split(",") if tag.strip()]
+def whole_value(request: Request) -> bytes:
+    """Return the body of a PUT. Raises Problem if it is only a part of the value, or encoded (RFC 9110, 14.5, 8.4)."""
+    if "content-range" in request.headers:
+        raise invalid("a part of a value cannot be written", "send the whole value without Content-Range")
+    codings = request.headers.get("content-encoding", "").lower().replace(",", " ").split()
+    if set(codings) - {"identity"}:
+        hint = "send the bytes that are to be stored, without Content-Encoding"
+        refused = Refused("invalid", "content codings are neither decoded nor stored", hint)
+        raise Problem(refused, HTTPStatus.UNSUPPORTED_MEDIA_TYPE, {"accept-encoding": "identity"})
+    return request.body
 
 
 def headers_of(answer: dict[str, Any]) -> dict[str, str]:

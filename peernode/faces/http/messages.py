@@ -46,7 +46,10 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """`stream` writes a body that goes on until one side is gone. `on_end` is called however that ends."""
+    """`stream` writes a body that goes on until one side is gone. `on_end` is called however that ends.
+
+    `modified_ms` is the modification time of the resource, if it has one.
+    """
 
     body: bytes = b""
     media: str = JSON
@@ -54,6 +57,7 @@ class Response:
     headers: Mapping[str, str] = field(default_factory=dict)
     stream: Callable[[Write], Awaitable[None]] | None = None
     on_end: Callable[[], None] = lambda: None
+    modified_ms: int | None = None
 
 
 class Problem(Exception):

@@ -20,6 +20,7 @@ from ...limits import (
     REPLY_BYTES_ALWAYS,
 )
 from ...net.listener import accept
+from .conditions import conditional_response
 from .connection import Connection, Gone
 from .messages import Problem, Request, Response, invalid
 from .node import before_joining
@@ -101,7 +102,8 @@ async def answer(setup: Setup, api: Api | None, connection: Connection) -> Respo
     body = await connection.body(int(headers.get("content-length", 0)))
     if api is None:
         return before_joining(route.path)
-    return await route.answer(api, Request(key, query_of(route, query), headers, body))
+    response = await route.answer(api, Request(key, query_of(route, query), headers, body))
+    return conditional_response(headers, response) if route.verb == "GET" else response
 
 
 def headers_of(head: h11.Request) -> dict[str, str]:

@@ -1,0 +1,85 @@
+"""Conditional requests (RFC 9110, section 13).
+
+Responses have no Last-Modified field, and If-Modified-Since is ignored: a date cannot tell apart two writes within one
+second, and a write from another node can arrive after a later date was served. Range and If-Range are ignored too, as
+section 14.2 allows, because values are small.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import UTC
+from email.utils import parsedate_to_datetime
+from http import HTTPStatus
+from typing import NamedTuple
+
+from peernode.protocol.errors import Refused
+
+from .messages import Problem, Response
+
+IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE = "if-match", "if-none-match", "if-unmodified-since"
+PRECONDITIONS = frozenset({IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE})
+
+ENTITY_TAG = re.compile(r'(W/)?(?:"([^"]*)"|([^\s,]+))')
+"""Matches (weak prefix, quoted tag, bare tag). Bare tags are accepted because shells often remove the quotes."""
+
+
+class Validators(NamedTuple):
+    """The entity tag (without quotes) and modification time of an existing resource, where it has them."""
+
+    etag: str | None = None
+    modified_ms: int | None = None
+
+
+def failed_precondition(headers: Mapping[str, str], current: Validators | None) -> str | None:
+    """Return the name of the first precondition that is false, in the order of section 13.2.2.
+
+    `current` is None if the resource does not exist.
+    """
+    if IF_MATCH in headers:
+        if not _matches(headers[IF_MATCH], current, allow_weak=False):
+            return IF_MATCH
+    elif IF_UNMODIFIED_SINCE in headers and _is_modified_since(headers[IF_UNMODIFIED_SINCE], current):
+        return IF_UNMODIFIED_SINCE
+    if IF_NONE_MATCH in headers and _matches(headers[IF_NONE_MATCH], current, allow_weak=True):
+        return IF_NONE_MATCH
+    return None
+
+
+def conditional_response(headers: Mapping[str, str], response: Response) -> Response:
+    """Apply the preconditions of a GET or HEAD request to its response, which may become a 304 or a 412."""
+    if response.status != HTTPStatus.OK:
+        return response
+    etag = response.headers.get("etag")
+    failed = failed_precondition(headers, Validators(etag and etag.strip('"'), response.modified_ms))
+    if failed is None:
+        return response
+    if failed == IF_NONE_MATCH:
+        return replace(response, status=HTTPStatus.NOT_MODIFIED, body=b"", stream=None)
+    return replace(precondition_error(failed).response(), on_end=response.on_end)
+
+
+def precondition_error(name: str, code: str = "conflict", hint: str = "read it again") -> Problem:
+    """The 412 error for the precondition with this header name."""
+    refused = Refused(code, f"the condition in {name.title()} does not hold for the current state", hint)
+    return Problem(refused, HTTPStatus.PRECONDITION_FAILED)
+
+
+def _matches(field: str, current: Validators | None, *, allow_weak: bool) -> bool:
+    return current is not None and any(
+        (bare == "*" and not weak) or ((quoted or bare) == current.etag and (allow_weak or not weak))
+        for weak, quoted, bare in ENTITY_TAG.findall(field)
+    )
+
+
+def _is_modified_since(field: str, current: Validators | None) -> bool:
+    """An invalid date and a list of dates are ignored, as section 13.1.4 requires."""
+    if current is None or current.modified_ms is None or field.count(":") != 2:
+        return False
+    try:
+        date = parsedate_to_datetime(field)
+    except (ValueError, OverflowError):
+        return False
+    return current.modified_ms // 1000 > date.replace(tzinfo=date.tzinfo or UTC).timestamp()
