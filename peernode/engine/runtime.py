@@ -139,6 +139,7 @@ class Runtime:
         """Set only where a test wants faults: see faults.py."""
         self.links: dict[LinkId, Link] = {}
         self._lines = Lines(trio.current_time)
+        self.row_id, self.key_of_row = reader.row_id, reader.key_of_row
         self.traffic = Traffic()
         self.ended = trio.Event()
         self.starts_again = False

@@ -175,6 +175,19 @@ class Reader:
                 keys, ends = keys - one, ends - end
         return keys, int(ends)
 
+    def row_id(self, keyspace: int, key: bytes) -> int:
+        """The row ID of a key, or 0 if it has no row. Overwriting or deleting the key does not change it."""
+        query = "SELECT rowid FROM entry WHERE keyspace = ? AND key = ?"
+        (found,) = self._connection.execute(query, (keyspace, key)).fetchone() or (0,)
+        return found if isinstance(found, int) else 0
+
+    def key_of_row(self, row_id: int) -> bytes | None:
+        """The key that has this row ID now, in any keyspace."""
+        (key,) = self._connection.execute("SELECT key FROM entry WHERE rowid = ?", (row_id,)).fetchone() or (
+            None,
+        )
+        return key if isinstance(key, bytes) else None
+
     def sizes(self) -> tuple[int, int]:
         return sizes(self._connection)
 

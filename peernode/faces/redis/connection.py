@@ -113,6 +113,7 @@ def reset(session: Session, _: list[bytes]) -> bytes:
     session.leave_transaction()
     session.end()
     session.begin_anew()
+    session.silent_for = max(0, session.silent_for)  # ends REPLY OFF, but a preceding SKIP still applies
     session.is_trusted = session.connection.requests.is_trusted = session.face.password is None
     return simple("RESET")
 
@@ -265,7 +266,8 @@ def client_reply(session: Session, arguments: list[bytes]) -> bytes:
     words = {b"ON": 0, b"OFF": -1, b"SKIP": 2}
     if arguments[2].upper() not in words:
         raise Failure(SYNTAX)
-    session.silent_for = words[arguments[2].upper()]
+    if session.silent_for >= 0 or arguments[2].upper() == b"ON":  # SKIP does not end OFF
+        session.silent_for = words[arguments[2].upper()]
     return OK
 
 

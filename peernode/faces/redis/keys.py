@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterator
 from itertools import chain
 from typing import TYPE_CHECKING
@@ -203,13 +203,13 @@ def scan(session: Session, arguments: list[bytes]) -> bytes:
             pattern = value
         else:
             wanted = value.lower()
-    place = session.face.cursors.place(cursor) if cursor else None
+    place = session.face.cursors.key_of(cursor) if cursor else None
     matches = compiled(pattern).fullmatch
     page, after = session.database.page(beginning(pattern), place, count)
     found = [
         bulk(entry.key) for entry in page if matches(entry.key) and wanted in (b"", kind_of(entry).encode())
     ]
-    following = 0 if after is None else session.face.cursors.at(after)
+    following = 0 if after is None else session.face.cursors.after(session.database.id, after)
     return array([bulk(b"%d" % following), array(found)])
 
 
@@ -282,29 +282,6 @@ def usage(session: Session, arguments: list[bytes]) -> bytes:
         if found is None
         else number(ENTRY_OVERHEAD_BYTES + len(found.key) + len(found.value or b""))
     )
-
-
-class Cursors:
-    """What the cursors of SCAN stand for: the last keys that were looked at, the latest `most` of them."""
-
-    def __init__(self, most: int) -> None:
-        self._most, self._last = most, 0
-        self._places: OrderedDict[int, bytes] = OrderedDict()
-        """Those that were used come first, and are forgotten first."""
-
-    def at(self, key: bytes) -> int:
-        """A cursor for the keys behind this one."""
-        self._last += 1
-        self._places[self._last] = key
-        if len(self._places) > self._most:
-            del self._places[next(iter(self._places))]
-        return self._last
-
-    def place(self, cursor: int) -> bytes | None:
-        """The key, None if that is not known any more: then the scan begins anew, and leaves nothing out."""
-        if cursor in self._places:
-            self._places.move_to_end(cursor, last=False)
-        return self._places.get(cursor)
 
 
 ONE_KEY = (2, 2, 1)

@@ -21,10 +21,10 @@ from ...net.kernel import keep_asking
 from ..rounds import Rounds
 from .budget import Budget
 from .changed import Changed
+from .cursors import Cursors
 from .database import Database
 from .fields import Collections
 from .info import IDLE_SETTINGS
-from .keys import Cursors
 from .locks import Locks
 from .messages import Messages
 from .reply import error
@@ -34,8 +34,6 @@ from .setup import Setup
 from .wire import Commit, Connection
 
 DATABASES = 16
-CURSORS_MAX = 10_000
-"""Cursors of SCAN that are remembered."""
 KEEPALIVE_S = 60
 """With Linux's nine questions, a client whose machine is gone is forgotten in ten minutes, as by Redis."""
 
@@ -66,7 +64,7 @@ class Face(Rounds[Connection]):
         self.budget = Budget(self)
         self.unsent_bytes = self.unread_bytes = 0
         """Of all clients: replies that are not sent yet, and requests that are incomplete or queued by MULTI."""
-        self.cursors = Cursors(CURSORS_MAX)
+        self.cursors = Cursors(api.runtime)
         self.chance = api.runtime.world.random()
         self.commit = Commit()
         self.sessions: dict[int, Session] = {}

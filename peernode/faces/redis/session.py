@@ -140,6 +140,15 @@ class Session:
             self.face.counts.failed_calls[command.name] += 1
             return error(f"ERR the command was stopped and has changed nothing: {stopped}")
 
+    def suppresses(self, answer: bytes | Later) -> bool:
+        """Count a request against CLIENT REPLY OFF or SKIP, and return whether its answer must be dropped.
+
+        Confirmations of subscriptions are push messages, so they are always sent.
+        """
+        self.silent_for -= self.silent_for > 0
+        is_push = self.last.endswith("subscribe") and isinstance(answer, bytes) and answer[:1] in (b"*", b">")
+        return not is_push
+
     def answer_gets(self, keys: list[bytes], bytes_max: int) -> list[bytes]:
         """Answer the first of these GETs, as long as `execute` would have nothing to consider for them."""
         face, null, answers = self.face, self.null, list[bytes]()

@@ -225,9 +225,7 @@ class Connection:
                 self._is_answering = True
                 answer = session.execute(request)
                 self._is_answering = False
-                if session.silent_for and not session.last.endswith("subscribe"):  # that is a message
-                    session.silent_for -= session.silent_for > 0
-                elif isinstance(answer, bytes):
+                if not (session.silent_for and session.suppresses(answer)) and isinstance(answer, bytes):
                     if face.has_to_wait:
                         self._unsure.append(len(said))
                     said.append(answer)

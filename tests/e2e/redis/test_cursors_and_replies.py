@@ -1,0 +1,54 @@
+"""SCAN cursors outlive other scans and restarts, and CLIENT REPLY drops the same answers as in Redis."""
+
+from __future__ import annotations
+
+from itertools import product
+
+from ..patched import patched
+from .resp import Raw, encode, parts
+from .servers import free_port
+
+KEYS = [b"k%02d" % number for number in range(30)]
+REMEMBER_TWO = "from peernode.faces.redis import cursors; cursors.REMEMBERED_MAX = 2"
+
+
+def scan(redis, cursor, count=10):
+    following, keys = parts(redis("SCAN", cursor, "COUNT", count))
+    return int(following.split()[1]), [key.split()[1] for key in parts(keys)]
+
+
+def test_a_scan_continues_after_its_cursor_is_forgotten(daemons):
+    """Other scans, a restart, and overwriting or deleting the cursor's key neither repeat nor skip a key."""
+    port = free_port()
+    options = ("--redis", f"127.0.0.1:{port}")
+    node = daemons("a").start(*options, prefix=patched(REMEMBER_TWO))
+    with Raw(port) as redis:
+        redis.ask(*(("SET", key, "v") for key in KEYS))
+        cursor, first = scan(redis, 0)
+        redis("DEL", first[-1])
+        for count in range(1, 6):
+            scan(redis, 0, count)
+        cursor, second = scan(redis, cursor)
+        redis("SET", second[-1], "other")
+    node.terminate()
+    node.start(*options)
+    with Raw(port) as redis:
+        for count in range(1, 9):
+            scan(redis, 0, count)
+        assert (first + second, scan(redis, cursor)) == (KEYS[:20], (0, KEYS[20:]))
+        assert scan(redis, cursor ^ 1)[1][0] == KEYS[0], "a cursor that does not fit its row starts again"
+
+
+def replies(port, commands):
+    ending = ("RESET", "CLIENT REPLY ON", "QUIT")
+    with Raw(port) as redis:
+        redis.sock.sendall(b"".join(encode(it.split()) for it in (*commands, "ECHO a", "ECHO b", *ending)))
+        return redis.sock.makefile("rb").read()
+
+
+def test_client_reply_drops_what_redis_drops(port, real):
+    """Every command is tried after each mode."""
+    modes = ["CLIENT REPLY OFF", "CLIENT REPLY SKIP"]
+    commands = [*modes, "CLIENT REPLY ON", "RESET", "UNSUBSCRIBE", "SUBSCRIBE", "GET"]
+    for sequence in product(modes, commands, ["PING", "RESET"]):
+        assert replies(port, sequence) == replies(real, sequence), sequence
