@@ -455,6 +455,13 @@ class Queries:
         """The voters of one epoch."""
         return self._parts.transactions.seats.named(shard)
 
+    @property
+    def is_unready_voter(self) -> bool:
+        """Whether this node is a voter that must abstain, because it has yet to confirm its store or to catch up."""
+        seats, me = self._parts.transactions.seats, Voter(self.node_id, self.record.store_id)
+        shards = ((it.id, self.epoch(it.id)) for it in self._parts.keyspaces.all())
+        return any(me in seats.named(shard) and not seats.is_voter(shard) for shard in shards)
+
     def heirs(self) -> dict[str, list[NodeId]]:
         """Keyspaces in which this node votes, as far as nobody has named it, and who should when it is gone."""
         return self._parts.transactions.upkeep.heirs()

@@ -20,6 +20,7 @@ from .members import live_names
 from .names import name_of
 from .store import troubles
 from .vacancies import vacancies
+from .voting import reported_obstacle
 
 if TYPE_CHECKING:
     from ..client.reports import Concern
@@ -74,6 +75,7 @@ def concerns(api: Api) -> Iterator[Concern]:
         yield problem("keyspaces", refusal.message, f"{refusal.message}; {refusal.hint}")
     for it in vacancies(api):
         yield problem("keyspaces", it.keyspace, f"{it.told}; {it.hint}")
+    yield from of_voters(api)
     for node, is_mended in api.node.differing.items():
         name = name_of(api, node)
         yield problem(
@@ -103,6 +105,18 @@ def of_members(api: Api) -> Iterator[Concern]:
         yield problem("members", name, f"{name} is {member.state}: {member.why}", mend)
     for name in sorted(name for name, count in live_names(api).items() if count > 1):
         yield problem("members", f"{name} twice", f"several members are named {name}: {RENAME}")
+
+
+def of_voters(api: Api) -> Iterator[Concern]:
+    """Voters and witnesses that are alive but cannot vote. `of_disk` reports this node's own failed writes."""
+    nodes = {voter.node for keyspace in api.node.keyspaces() for voter in api.node.voters(keyspace.id)}
+    nodes.update(member.node for member in api.node.members.values() if member.record.witness)
+    for node in sorted(nodes - {api.node.node_id} if api.runtime.why_full() else nodes):
+        if why := reported_obstacle(api, node):
+            name = name_of(api, node)
+            yield problem(
+                "keyspaces", f"{name} vote", f"{name} cannot vote: {why}", f"on {name}: peernode doctor"
+            )
 
 
 def of_disk(api: Api) -> Iterator[Concern]:

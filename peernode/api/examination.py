@@ -35,9 +35,10 @@ from ..net.address import is_own_machine, join_address, resolved
 from ..net.interfaces import hosts_that_lead_out, reaches
 from .api import Api
 from .concerns import concerns, full_disk, problem, slow_disk, warning
-from .keyspace import able_voters, voter_view
+from .keyspace import voter_view
 from .names import name_of
 from .omens import omens
+from .voting import able_voters
 
 if TYPE_CHECKING:
     from ..client.reports import Concern, Examination

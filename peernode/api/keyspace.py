@@ -278,12 +278,6 @@ def forced_view(api: Api, successor: Successor | None) -> ForcedView | None:
     }
 
 
-def able_voters(api: Api, keyspace: int) -> int:
-    """How many of its voters can vote now."""
-    voters = (voter_view(api, voter) for voter in api.node.voters(keyspace))
-    return sum(voter["state"] == State.ALIVE.value and voter["has_store"] for voter in voters)
-
-
 def voter_view(api: Api, voter: Voter) -> VoterView:
     """One voter. `has_store` is False when it has lost the store with which it was named: then it cannot vote."""
     member = api.node.members.get(voter.node)

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from peernode.protocol.commit.transaction import majority
 from peernode.protocol.keyspaces.picking import pick
-from peernode.protocol.membership.table import State
-from peernode.protocol.types import NodeId
+from peernode.protocol.keyspaces.voters import Voter
 
 from .api import Api
 from .names import name_of
+from .voting import can_vote
 
 KEYSPACES_NAMED_MAX = 5
 
@@ -19,12 +19,12 @@ def may_fail(api: Api) -> list[str]:
     witnesses = sorted(it.name for it in candidates if it.is_witness)
     if not witnesses:
         return []
-    served: dict[tuple[NodeId, ...], list[str]] = {}
+    served: dict[tuple[Voter, ...], list[str]] = {}
     for keyspace in api.node.keyspaces():
-        if voters := tuple(sorted(it.node for it in api.node.voters(keyspace.id))):
+        if voters := tuple(sorted(api.node.voters(keyspace.id), key=lambda it: it.node)):
             served.setdefault(voters, []).append(keyspace.name)
     if not served and isinstance(picked := pick(candidates), tuple):
-        served[tuple(it.node for it in picked)] = ["locks and transactions"]
+        served[picked] = ["locks and transactions"]
     return [
         *(margin(api, voters, sorted(names)) for voters, names in served.items()),
         *(
@@ -34,11 +34,8 @@ def may_fail(api: Api) -> list[str]:
     ]
 
 
-def margin(api: Api, voters: tuple[NodeId, ...], keyspaces: list[str]) -> str:
-    members = api.node.members
-    here = [
-        it for it in voters if it == api.node.node_id or (it in members and members[it].state is State.ALIVE)
-    ]
+def margin(api: Api, voters: tuple[Voter, ...], keyspaces: list[str]) -> str:
+    here = [it.node for it in voters if can_vote(api, it)]
     spare, names = len(here) - majority(len(voters)), ", ".join(sorted(name_of(api, it) for it in here))
     more = len(keyspaces) - KEYSPACES_NAMED_MAX
     what = ", ".join(keyspaces[:KEYSPACES_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")

@@ -21,7 +21,7 @@ from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
 from peernode.protocol.replica.witness import WITNESS_SINCE
 from peernode.protocol.types import NodeId
 
-from ..api import cache, event, members, omens, report, watch
+from ..api import cache, event, members, omens, report, voting, watch
 from ..api.api import Api
 from ..api.doors import files_spared
 from ..api.examination import Examiner
@@ -165,6 +165,7 @@ def start_tasks(
         report.follow(api, examiner)
         nursery.start_soon(examiner.run)
         nursery.start_soon(cache.clean_up, api)
+        nursery.start_soon(voting.publish_status, api)
         nursery.start_soon(serve_clients, setup.local, api, runtime.log, setup.is_shared, setup.restore)
         if setup.redis is not None:
             from ..faces.redis.server import (

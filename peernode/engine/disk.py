@@ -12,7 +12,7 @@ from collections.abc import Callable
 from math import inf
 from pathlib import Path
 
-from ..limits import DISK_ROOM_BYTES_MIN, DISK_SLOW_S, DISK_TROUBLE_S
+from ..limits import DISK_ROOM_BYTES_MIN, DISK_SLOW_S, DISK_STUCK_S, DISK_TROUBLE_S
 from ..log import Log
 
 SYNCS = 3
@@ -27,6 +27,9 @@ class Disk:
         self._syncs_s: deque[float] = deque([0.0], maxlen=SYNCS)
         self._synced_s = self._refused_s = -inf
         self._why_full, self._had_room, self._refused_bytes = "", False, 0
+        self._last_submitted = 0
+        self._waiting_since_s = inf
+        """Since when a commit has been waiting without any commit finishing."""
 
     @property
     def sync_s(self) -> float:
@@ -48,6 +51,22 @@ class Disk:
             self._works()
         return self._why_full
 
+    def why_unwritable(self) -> str:
+        """Why a commit cannot be expected to succeed, even if none has failed yet; empty if it can."""
+        if self.why_full() or not self._has_room():
+            return "its disk is full"
+        return "its disk does not respond" if self._now_s() > self._waiting_since_s + DISK_STUCK_S else ""
+
+    def submitted(self, number: int) -> None:
+        """Record that the commits up to `number` were handed to the store."""
+        self._last_submitted = number
+        if self._waiting_since_s == inf:
+            self._waiting_since_s = self._now_s()
+
+    def finished(self, number: float) -> None:
+        """Record that the commits up to `number` were stored or have failed."""
+        self._waiting_since_s = self._now_s() if number < self._last_submitted else inf
+
     def stored(self, size: int, sync_s: float) -> None:
         was_slow = self.sync_s > DISK_SLOW_S
         self._syncs_s.append(sync_s)
@@ -58,6 +77,7 @@ class Disk:
             self._works()
 
     def refused(self, size: int, why: str) -> None:
+        self.finished(inf)
         if not self._why_full:  # not once for each write: the log may lie on the same disk
             self._log.warning("store.failed", why=why, hint=f"free space on the disk of {self._folder}")
         # Room may have been made since the commit failed: a disk that was seen without any has no quota for that.

@@ -240,6 +240,7 @@ class Runtime:
         self._is_busy = False
         assert self.committer is not None
         for stage in self._stages:
+            self.disk.submitted(stage.number)
             self.committer.submit(stage)
         self._stages.clear()
         deadline_s = self.core.deadline_s
@@ -281,6 +282,7 @@ class Runtime:
         match outcome:
             case Stored(stages, size, sync_s):
                 self.disk.stored(size, sync_s)
+                self.disk.finished(stages[-1].number)
                 (self._reader.filled if self.node.why_blank else self._reader.committed)(stages)
                 self.trail.stored(stages)
                 for hear in self.on_stored:

@@ -45,7 +45,7 @@ Certificate = Annotated[bytes, msgspec.Meta(max_length=CERTIFICATE_BYTES_MAX)]
 class MemberRecord(Payload, frozen=True):
     """What a member says of itself."""
 
-    later_fields = 1
+    later_fields = 2
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=r"^[a-z0-9-]+\Z")]
     address: Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX + 6)]
     software: Text
@@ -62,6 +62,8 @@ class MemberRecord(Payload, frozen=True):
     votes: bool
     """Whether the member may be named a voter."""
     witness: bool = False
+    cannot_vote: Text = ""
+    """Why the member cannot vote at present, or empty. It is shown to operators, and no decision depends on it."""
 
 
 def own_record(

@@ -10,6 +10,8 @@ from peernode.client import PeernodeError
 
 from ..waiting import DEADLINE_S, wait_until
 from .daemons import cut
+from .http.web import Web
+from .patched import patched
 from .primary import STOCK
 from .witness import BANK, PATIENCE_S, begin, play, until_all_works
 
@@ -103,3 +105,50 @@ def test_with_a_witness_a_machine_whose_cable_is_pulled_is_called_dead(daemons):
     a, b, w = begin(daemons)
     cut(b, a, w), cut(a, b), cut(w, b)
     wait_until(lambda: a.state_of("b") == "dead")
+
+
+FAILS_WHILE_FLAGGED = """
+import pathlib, time
+from peernode.store import writer
+from peernode.engine import disk
+disk.DISK_STUCK_S = 1.0
+disk.DISK_TROUBLE_S = 1.0
+flag, apply = pathlib.Path({flag!r}), writer.Writer.apply
+def apply_unless_flagged(self, stages):
+    while flag.exists():
+        {action}
+    apply(self, stages)
+writer.Writer.apply = apply_unless_flagged
+"""
+
+
+@pytest.mark.parametrize(
+    ("name", "action", "why"),
+    [("w", "raise writer.StorageFull('full')", "is full"), ("b", "time.sleep(0.05)", "does not respond")],
+)
+def test_a_voter_that_cannot_store_is_not_counted_on(daemons, name, action, why):
+    """Another member's health and metrics say so until it can vote again. A witness is never ready for requests."""
+    flag = daemons.home / "flag"
+    prefixes = {name: patched(FAILS_WHILE_FLAGGED.format(flag=str(flag), action=action))}
+    a = Web(daemons("a")).start()
+    daemons("b").start("--seed", a.daemon.address, prefix=prefixes.get("b", ()))
+    w = Web(daemons("w")).start("--seed", a.daemon.address, "--witness", prefix=prefixes.get("w", ()))
+    daemons.meet()
+    assert (w.get("/livez").status, w.get("/readyz").status) == (200, 503)
+    with a.daemon.connect() as one:
+
+        def has_spare_voter():
+            health = one.health()
+            return health["healthy"] and "bank: any 1 of a, b, w may fail" in health["may_fail"]
+
+        one.create_keyspace(BANK, "coordinated")
+        wait_until(has_spare_voter)
+        flag.touch()
+        try:
+            one.put("k", "v", keyspace=BANK)
+            wait_until(lambda: f"{name} cannot vote: its disk {why}" in one.health()["reasons"])
+            assert one.health()["may_fail"][0].startswith("bank: no voter may fail")
+            assert b'keyspace_failure_tolerance{keyspace="bank"} 0' in a.get("/metrics").body
+        finally:
+            flag.unlink()
+        wait_until(has_spare_voter)

@@ -19,8 +19,8 @@ from peernode.protocol.membership.table import State
 from peernode.protocol.types import node_text
 
 from ...api.api import Api
-from ...api.keyspace import able_voters
 from ...api.meter import BOUNDS_S, Durations
+from ...api.voting import able_voters
 from ...limits import METERED_MEMBERS_MAX
 from .asking import ask
 from .messages import Request, Response

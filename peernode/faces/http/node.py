@@ -9,6 +9,7 @@ from peernode.protocol.replica.first_sync import OUT_OF_TOUCH
 from ...api.api import Api
 from ...api.members import members_view
 from ...net.address import is_own_machine, join_address, split_address
+from ..methods import NO_KEYS
 from .asking import ask
 from .messages import TEXT, Problem, Request, Response, as_document
 from .setup import DEFAULT_PORT, TAG
@@ -35,8 +36,9 @@ async def livez(api: Api, request: Request) -> Response:
 async def readyz(api: Api, request: Request) -> Response:
     """This node has its cluster's keys and takes writes; else 503 with `reasons`. It is ready also when cut off."""
     node, why_full = api.node, api.runtime.why_full()
-    doubts = [OUT_OF_TOUCH if node.awaits_first_sync else None, node.why_no_origin]
-    reasons = [f"{doubt.message}; {doubt.hint}" for doubt in doubts if doubt is not None]
+    doubts = [NO_KEYS] if node.config.is_witness else []
+    doubts += filter(None, [OUT_OF_TOUCH if node.awaits_first_sync else None, node.why_no_origin])
+    reasons = [f"{doubt.message}; {doubt.hint}" for doubt in doubts]
     reasons += [f"the store takes no writes, or small ones only: {why_full}"] if why_full else []
     reasons += ["this node is leaving"] if node.is_leaving else []
     return not_ready(reasons) if reasons else LIVE

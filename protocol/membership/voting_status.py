@@ -1,0 +1,32 @@
+"""Publishes in this node's member record why it cannot vote, so that other members do not count on its vote."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from ..inputs import Event
+from ..limits import TAG_CHARS_MAX
+from ..part import Part, Take
+from ..turn import Turn
+from .membership import Membership
+
+
+class SetVotingStatus(Event, frozen=True):
+    """`cannot_vote` says why this node cannot vote, or is empty if it can."""
+
+    cannot_vote: str
+
+
+class VotingStatus(Part):
+    """Publishes the status without storing it, because a full disk is the most common reason."""
+
+    def __init__(self, membership: Membership) -> None:
+        self._membership = membership
+
+    def events(self) -> Mapping[type, Take]:
+        return {SetVotingStatus: self._publish}
+
+    def _publish(self, turn: Turn, status: SetVotingStatus) -> None:
+        record, reason = self._membership.record, status.cannot_vote[:TAG_CHARS_MAX]
+        if reason != record.cannot_vote and not record.left:
+            self._membership.declare(turn, cannot_vote=reason)
