@@ -282,10 +282,10 @@ DISK_STUCK_S = 5.0
 """When no commit has finished for this long, the node reports that it cannot vote: a vote would come too late."""
 
 VOTING_CHECK_S = 0.5
-"""How often a node checks whether it can vote. A multiple of the heartbeat interval, so an idle node wakes no more."""
+"""How often a node checks whether it can vote. A multiple of the heartbeat interval, to save wake-ups."""
 
 VOTER_UNREADY_S = 2.0
-"""How long a voter may take to confirm its store or to catch up before it reports that. Usually it takes a moment."""
+"""How long a voter may take to confirm its store or to catch up before it reports that. It is usually quick."""
 
 DISK_TROUBLE_S = 60.0
 """How long a disk counts as slow or full when nothing says any more whether it is."""

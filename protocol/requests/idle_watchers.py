@@ -1,6 +1,6 @@
 """Watchers that have read every change, indexed so that a commit visits only those that it concerns.
 
-An idle watcher does not read changes to other keys. When a change to one of its keys arrives, it receives a summary of
+An idle watcher does not read changes to other keys. When a change to one of its keys arrives, it gets a summary of
 everything that it skipped and continues at that change. It therefore cannot fall behind the retained changes while it
 is idle, however much else is written.
 """

@@ -1,6 +1,6 @@
 """Conditional requests (RFC 9110, section 13).
 
-Responses have no Last-Modified field, and If-Modified-Since is ignored: a date cannot tell apart two writes within one
+Responses have no Last-Modified field, and If-Modified-Since is ignored: a date cannot distinguish writes within one
 second, and a write from another node can arrive after a later date was served. Range and If-Range are ignored too, as
 section 14.2 allows, because values are small.
 """

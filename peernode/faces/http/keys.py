@@ -110,7 +110,7 @@ async def validators_of(api: Api, params: dict[str, Any]) -> Validators | None:
 
 
 def whole_value(request: Request) -> bytes:
-    """Return the body of a PUT. Raises Problem if it is only a part of the value, or encoded (RFC 9110, 14.5, 8.4)."""
+    """Return the body of a PUT. Raises Problem if it is a part of the value, or encoded (RFC 9110, 14.5, 8.4)."""
     if "content-range" in request.headers:
         raise invalid("a part of a value cannot be written", "send the whole value without Content-Range")
     codings = request.headers.get("content-encoding", "").lower().replace(",", " ").split()

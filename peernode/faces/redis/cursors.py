@@ -1,7 +1,7 @@
 """Cursors of SCAN. A cursor is a number that stands for the last key that a scan has looked at.
 
 It consists of the key's row ID in the database and a checksum of the key. So it stays valid for as long as that row
-exists, however many other scans there are, and also across a restart. Recent cursors are remembered in memory as well,
+exists, however many other scans there are, and also across a restart. Recent cursors are kept in memory as well,
 because a row is replaced when its value expires, and removed when its tombstone is purged.
 """
 
