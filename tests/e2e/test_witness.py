@@ -6,6 +6,7 @@ from contextlib import closing
 import pytest
 
 import peernode
+from peernode.api.voting import UNREADY
 from peernode.client import PeernodeError
 
 from ..waiting import DEADLINE_S, wait_until
@@ -107,32 +108,37 @@ def test_with_a_witness_a_machine_whose_cable_is_pulled_is_called_dead(daemons):
     wait_until(lambda: a.state_of("b") == "dead")
 
 
-FAILS_WHILE_FLAGGED = """
+WHILE_FLAGGED = """
 import pathlib, time
-from peernode.store import writer
 from peernode.engine import disk
+from peernode.protocol.commit.seats import Seats
+from peernode.store import writer
 disk.DISK_STUCK_S = 1.0
 disk.DISK_TROUBLE_S = 1.0
-flag, apply = pathlib.Path({flag!r}), writer.Writer.apply
+flag, apply, is_voter = pathlib.Path({flag!r}), writer.Writer.apply, Seats.is_voter
+def fault():
+    return flag.read_text() if flag.exists() else ""
 def apply_unless_flagged(self, stages):
-    while flag.exists():
-        {action}
+    while fault() == "its disk does not respond":
+        time.sleep(0.05)
+    if fault() == "its disk is full":
+        raise writer.StorageFull("full")
     apply(self, stages)
 writer.Writer.apply = apply_unless_flagged
+Seats.is_voter = lambda self, shard: is_voter(self, shard) and fault() != {unready!r}
 """
+"""Makes a daemon unable to vote, for the reason that the flag file contains."""
 
 
-@pytest.mark.parametrize(
-    ("name", "action", "why"),
-    [("w", "raise writer.StorageFull('full')", "is full"), ("b", "time.sleep(0.05)", "does not respond")],
-)
-def test_a_voter_that_cannot_store_is_not_counted_on(daemons, name, action, why):
+def test_a_voter_that_cannot_vote_is_not_counted_on(daemons):
     """Another member's health and metrics say so until it can vote again. A witness is never ready for requests."""
-    flag = daemons.home / "flag"
-    prefixes = {name: patched(FAILS_WHILE_FLAGGED.format(flag=str(flag), action=action))}
+    flags = {name: daemons.home / f"flag-{name}" for name in "bw"}
+    faulty = {
+        name: patched(WHILE_FLAGGED.format(flag=str(it), unready=UNREADY)) for name, it in flags.items()
+    }
     a = Web(daemons("a")).start()
-    daemons("b").start("--seed", a.daemon.address, prefix=prefixes.get("b", ()))
-    w = Web(daemons("w")).start("--seed", a.daemon.address, "--witness", prefix=prefixes.get("w", ()))
+    daemons("b").start("--seed", a.daemon.address, prefix=faulty["b"])
+    w = Web(daemons("w")).start("--seed", a.daemon.address, "--witness", prefix=faulty["w"])
     daemons.meet()
     assert (w.get("/livez").status, w.get("/readyz").status) == (200, 503)
     with a.daemon.connect() as one:
@@ -143,12 +149,13 @@ def test_a_voter_that_cannot_store_is_not_counted_on(daemons, name, action, why)
 
         one.create_keyspace(BANK, "coordinated")
         wait_until(has_spare_voter)
-        flag.touch()
-        try:
-            one.put("k", "v", keyspace=BANK)
-            wait_until(lambda: f"{name} cannot vote: its disk {why}" in one.health()["reasons"])
-            assert one.health()["may_fail"][0].startswith("bank: no voter may fail")
-            assert b'keyspace_failure_tolerance{keyspace="bank"} 0' in a.get("/metrics").body
-        finally:
-            flag.unlink()
-        wait_until(has_spare_voter)
+        for name, why in (("w", "its disk is full"), ("b", "its disk does not respond"), ("w", UNREADY)):
+            flags[name].write_text(why)
+            try:
+                one.put("k", "v", keyspace=BANK)
+                wait_until(lambda it=f"{name} cannot vote: {why}": it in one.health()["reasons"])
+                assert one.health()["may_fail"][0].startswith("bank: no voter may fail")
+                assert b'keyspace_failure_tolerance{keyspace="bank"} 0' in a.get("/metrics").body
+            finally:
+                flags[name].write_text("")
+            wait_until(has_spare_voter)

@@ -98,7 +98,7 @@ class Peer:
     def announces_more(self, field: object, incarnation: int = 0) -> bytes:
         """Its member record as a later version would write it: longer."""
         header = read_header(self.announces(incarnation)).header
-        payload = [*msgspec.msgpack.decode(header.payload), *[False] * MemberRecord.later_fields, field]
+        payload = [*msgspec.structs.astuple(self.record()), field]
         body = encode(msgspec.structs.replace(header, payload=msgspec.Raw(encode(payload))))
         return encode(Envelope(body, self.keys.sign(DOMAIN + body)))
 

@@ -57,6 +57,14 @@ class LosesWhatCameMeanwhile(Watching):
             super().take(news)
 
 
+class SkipsTheChangeThatWakesIt(Watching):
+    """An idle watcher continues after the change to its keys instead of at it."""
+
+    class kind(Watcher):
+        def wake(self, number: int) -> None:
+            super().wake(number + 1)
+
+
 class SeesNothingAcrossGaps(Watching):
     """Catches up with what is covered, as if nothing else could be there."""
 
@@ -118,6 +126,7 @@ MUTANTS = [
     (TakesAnyPlaceAsExact, "W1", plan_of),
     (ForgetsWhatExpired, "W1", plan_of),
     (LosesWhatCameMeanwhile, "W1", plan_of),
+    (SkipsTheChangeThatWakesIt, "W1", plan_of),
     (SeesNothingAcrossGaps, "W1", plan_of),
     (BelievesItsNumbers, "W1", set_back),
     (SaysNothingOfDeaths, "W1", tied),
