@@ -21,7 +21,7 @@ from zlib import crc32
 
 import msgspec
 
-from peernode.protocol.life import COUNTER_RENEWS_MIN, DELETED_MS, TIME_MS_MAX
+from peernode.protocol.life import COUNTER_RENEWS_MIN, DELETED_MS, TIME_MS_MAX, VERSIONED_MARKS
 
 from ..limits import MIGRATION_SPARE_BYTES, WAL_BYTES_MAX
 from ..version import VERSION
@@ -32,7 +32,8 @@ NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
 
 OVER_MS = "max(hlc >> 16, expires)"
 IS_COUNTER = f"renews >= {COUNTER_RENEWS_MIN}"
-IS_PRESENT = f"value IS NOT NULL AND expires != {DELETED_MS}"
+IS_VERSIONED = f"expires BETWEEN {VERSIONED_MARKS[0]} AND {VERSIONED_MARKS[-1]}"
+IS_PRESENT = f"(value IS NOT NULL OR {IS_VERSIONED}) AND expires != {DELETED_MS}"
 IS_MARKER = f"(value IS NULL OR ({IS_COUNTER} AND expires <= {TIME_MS_MAX}))"
 """An index over these is only used by who says them in the same words (https://sqlite.org/expridx.html, and
 partialindex.html)."""

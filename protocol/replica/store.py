@@ -55,6 +55,7 @@ class Store(Protocol):
     ) -> Iterable[Entry]:
         """Like `scan`, but without tombstones, whose number does not affect the cost.
 
+        The tombstone of a key that keeps its versions is returned, because a concurrent write may have survived it.
         Of the values that have expired by `time_ms`, about one in `SCAN_EXPIRED_SAMPLE` is still returned. The caller
         must discard these, and can stop at one of them instead of waiting for the end of a long run.
         """
@@ -130,4 +131,4 @@ KEYS_LOOKED_AT = 100
 def holds_keys(store: Store, keyspace: int) -> bool:
     """Whether there is a value among the first entries of a keyspace."""
     first = islice(store.scan_present(keyspace, b"", None, 0, []), KEYS_LOOKED_AT)
-    return any(not entry.is_lease for entry in first)
+    return any(entry.value is not None and not entry.is_lease for entry in first)

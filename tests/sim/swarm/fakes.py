@@ -145,7 +145,8 @@ class Disk:
     ) -> Iterator[Entry]:
         for entry in self.scan(keyspace, prefix, after, damaged):
             is_skipped = 0 < entry.expires_ms <= time_ms and entry.seq % SCAN_EXPIRED_SAMPLE
-            if entry.value is not None and not entry.is_deleted_counter and not is_skipped:
+            is_present = entry.value is not None or entry.is_versioned
+            if is_present and not entry.is_deleted_counter and not is_skipped:
                 yield entry
 
     def behind(self, slot: Slot) -> Iterator[Entry]:
