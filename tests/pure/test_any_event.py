@@ -64,6 +64,7 @@ from peernode.protocol.membership.invitations import CreateTicket, Redeem, Revok
 from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.membership.renewal import Certified
 from peernode.protocol.membership.tags import ChangeTags
+from peernode.protocol.membership.voting_status import SetVotingStatus
 from peernode.protocol.others import Join
 from peernode.protocol.outcomes import Written
 from peernode.protocol.replica.coverage import NOTHING
@@ -219,6 +220,7 @@ EVENTS: dict[type[Event], st.SearchStrategy[Event]] = {
     CreateTicket: st.builds(CreateTicket, ref, ticket_id, nonce, ttls_ms, st.integers(0, 2)),
     RevokeTicket: st.builds(RevokeTicket, ref, ticket_id),
     Certified: st.builds(Certified),
+    SetVotingStatus: st.builds(SetVotingStatus, texts),
     ForgetMember: st.builds(ForgetMember, ref, st.sampled_from(["b", "c", "me", "d"])),
     Revoke: st.sampled_from([revocation(peer) for peer in new_peers()]).map(
         lambda signed: Revoke(None, signed.statement, signed.signature)
