@@ -55,7 +55,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
 
 class Refused(Outcome, frozen=True, gc=False):
-    """The answer to a local request that is refused. `code` is one of the error codes in docs/socket.md."""
+    """The answer to a local request that is refused. `code` is one of the error codes in docs/reference/rpc.md."""
 
     code: str
     message: str

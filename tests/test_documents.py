@@ -37,7 +37,7 @@ from .map import text as map_text
 ROOT = Path(__file__).parents[1]
 SPECIFICATION = (ROOT / "protocol" / "README.md").read_text()
 MAP = (ROOT / "peernode" / "README.md").read_text()
-SOCKET = (ROOT / "docs" / "socket.md").read_text()
+SOCKET = (ROOT / "docs/reference/rpc.md").read_text()
 
 RUN = 1_700_000_000_000
 

@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: name this file under rule_files. See ../http.md.
+# Alert rules for Prometheus: name this file under rule_files. See ../operations/monitoring.md.
 groups:
   - name: peernode
     rules:

@@ -247,7 +247,7 @@ class DataCalls:
 
     @Call
     def call(self, method: str, /, **params: Any) -> Request[Any]:
-        """Call a method of the daemon's socket, and return its answer as it is; docs/socket.md lists them.
+        """Call a method of the daemon's socket, and return its answer as it is; docs/reference/rpc.md lists them.
 
         Parameters that are None are left out.
         """

@@ -14,9 +14,9 @@ UNSENT = "unsent"
 class PeernodeError(Exception):
     """A call failed; all errors of this package are of this class.
 
-    `code` is a short name for programs, such as "too_large" (docs/socket.md lists them), `message` says what is
-    wrong and `hint` what to do about it. `retryable`: the same call may succeed later. `details` has what else came
-    with the answer.
+    `code` is a short name for programs, such as "too_large" (docs/reference/rpc.md lists them), `message`
+    says what is wrong and `hint` what to do about it. `retryable`: the same call may succeed later. `details` has
+    what else came with the answer.
     """
 
     code = "internal"

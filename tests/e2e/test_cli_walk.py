@@ -21,7 +21,7 @@ from .walk import ANSWERS, STREAMS, WAYS, Things
 
 pytestmark = pytest.mark.fast
 
-PAGE = (Path(__file__).parents[2] / "docs" / "socket.md").read_text()
+PAGE = (Path(__file__).parents[2] / "docs/reference/rpc.md").read_text()
 EXITS = {code: int(number) for code, number in re.findall(r"^\| `(\w+)` \| (\d) \|", PAGE, re.MULTILINE)}
 NOBODY = {"asked": "x", "answered": "x", "staying": "n1"}
 """Where there is no daemon nobody has to be made to ask or to answer."""

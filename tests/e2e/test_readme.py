@@ -41,18 +41,20 @@ JOB_NOTICE = re.compile(r"^(\[\d+\]|.*\bKilled\b).*\n", re.MULTILINE)
 DONE = re.compile(r"\n?\x1e(\d+)\x1e\n")
 
 
-LOOKING = "docs/looking.md"
-README, GUIDE, OPERATING, SOCKET = "README.md", "docs/guide.md", "docs/operating.md", "docs/socket.md"
-REDIS, HTTP = "docs/redis.md", "docs/http.md"
+MONITORING, DEPLOYMENT = "docs/operations/monitoring.md", "docs/operations/deployment.md"
+BACKUP, SOCKET = "docs/operations/backup-and-upgrade.md", "docs/reference/rpc.md"
+REDIS, HTTP = "docs/reference/redis.md", "docs/reference/http.md"
+README, GUIDE = "README.md", "docs/guide.md"
 GUIDE_PAGES = [
     f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / GUIDE).read_text(), re.M)
 ]
 SECTIONS: dict[str, tuple[str | None, ...]] = {
-    LOOKING: (None,),
+    MONITORING: (None,),
     README: ("Quick start",),
     GUIDE: ("To begin", "Breaking it on purpose"),
     **dict.fromkeys(GUIDE_PAGES, (None,)),
-    OPERATING: ("Other machines", "A file of settings", "As a service", "Backup"),
+    DEPLOYMENT: ("Add a machine", "Configuration file", "Run as a systemd service"),
+    BACKUP: (None,),
     SOCKET: ("Python, with nothing but msgpack", "Node.js"),
     REDIS: ("Start",),
     HTTP: ("Start",),
@@ -65,10 +67,9 @@ AT_HOME = "export HOME=$PWD; unset PEERNODE_HOME XDG_STATE_HOME"
 @pytest.mark.fast
 def test_every_block_is_run() -> None:
     """No block stands outside the sections that these tests run, and no page is left out."""
-    pages = [
-        README,
-        *(str(page.relative_to(ROOT)) for it in ("docs", "docs/guide") for page in (ROOT / it).glob("*.md")),
-    ]
+    directories = ("docs", "docs/guide", "docs/operations", "docs/reference")
+    paths = [path for directory in directories for path in (ROOT / directory).glob("*.md")]
+    pages = [README, *(str(path.relative_to(ROOT)) for path in paths if "```" in path.read_text())]
     played = {
         page: [b for section in sections for b in blocks_of(page, section)]
         for page, sections in SECTIONS.items()
@@ -117,7 +118,7 @@ def test_looking_into_a_cluster(tmp_path: Path) -> None:
     """Its first block starts one."""
     with shell_in(tmp_path) as shell:
         try:
-            play(LOOKING, None, shell, {})
+            play(MONITORING, None, shell, {})
         finally:
             shell.run("bin/peernode cluster down --purge")
 
@@ -125,7 +126,7 @@ def test_looking_into_a_cluster(tmp_path: Path) -> None:
 @pytest.mark.fast
 def test_a_file_of_settings(tmp_path: Path) -> None:
     """Each setting of the example is one."""
-    (block,) = blocks_of(OPERATING, "A file of settings")
+    (block,) = blocks_of(DEPLOYMENT, "Configuration file")
     (file := tmp_path / "node.toml").write_text("\n".join(block.lines))
     options = run.make_context("run", ["--config", str(file)]).params
     assert (options["tags"], options["data_dir"], len(options["seeds"])) == (
@@ -139,13 +140,13 @@ def test_a_file_of_settings(tmp_path: Path) -> None:
 def test_other_machines(tmp_path: Path) -> None:
     """Who comes from another machine needs a ticket, and gets in with it."""
     with shell_in(tmp_path) as shell:
-        play(OPERATING, "Other machines", shell, {})
+        play(DEPLOYMENT, "Add a machine", shell, {})
 
 
 @pytest.mark.fast
 def test_service(tmp_path: Path) -> None:
     """The unit for systemd starts a daemon, and systemd knows all that it says."""
-    (unit,) = blocks_of(OPERATING, "As a service")
+    (unit,) = blocks_of(DEPLOYMENT, "Run as a systemd service")
     text = "\n".join(unit.lines).replace("/opt/peernode/bin/peernode", f"{ROOT}/bin/peernode")
     (command,) = re.findall("^ExecStart=(.*)$", text, re.MULTILINE)
     with shell_in(tmp_path) as shell:
@@ -165,7 +166,7 @@ def test_backup(daemons: Daemons) -> None:
     with daemons("a").start().connect() as node:
         node.put_many({"color": "green", "size": "5"})
     with shell_in(daemons.home) as shell:
-        play(OPERATING, "Backup", shell, {})
+        play(BACKUP, None, shell, {})
 
 
 def test_plain_python_client(daemons: Daemons) -> None:

@@ -1,4 +1,4 @@
-"""docs/socket.md against a daemon: what its methods answer, and who may call them."""
+"""docs/reference/rpc.md against a daemon: what its methods answer, and who may call them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""/metrics: the figures of a node under the names of docs/http.md. None is found by walking the store."""
+"""/metrics: the figures of a node as named in docs/reference/metrics.md. None is found by walking the store."""
 
 from __future__ import annotations
 

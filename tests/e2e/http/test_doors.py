@@ -132,7 +132,7 @@ def test_no_parameter_is_a_fault_of_the_daemon(web: Web) -> None:
 def test_the_description_and_the_guide_have_each_route(web: Web) -> None:
     """And what is described answers in the type that is told. There is no conflict: test_dashboard.py settles one."""
     described = web.get("/openapi.json").json["paths"]
-    guide = (Path(__file__).parents[3] / "docs/http.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/reference/http.md").read_text()
     for route in ROUTES:
         web.ask("PUT", "/v1/kv/k", b"")
         (media,) = described[route.path][route.verb.lower()]["responses"]["200"]["content"]

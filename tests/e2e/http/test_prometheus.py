@@ -141,6 +141,6 @@ def test_metrics_are_clean_true_and_told(web: Web) -> None:
         "keys 1.0",
     ):
         assert f"\npeernode_{line}\n" in text
-    told = (DOCS / "http.md").read_text().partition("## Metrics")[2].partition("\n## ")[0]
+    told = (DOCS / "reference/metrics.md").read_text()
     rows = "".join(re.findall(r"(?m)^\| (`.*?) \|", told))
     assert set(re.findall(r"`(\w+)`", rows)) == set(re.findall(r"# TYPE peernode_(\w+)", text))

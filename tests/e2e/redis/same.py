@@ -2,8 +2,8 @@
 
     python -m tests.e2e.redis.same --answers 100000
 
-Two connections take turns, so that one disturbs what the other watches. What cannot be the same is in docs/redis.md;
-of that only the kind is compared (`alike`).
+Two connections take turns, so that one disturbs what the other watches. The known differences are in
+docs/reference/redis.md; for those, only the kind is compared (`alike`).
 """
 
 from __future__ import annotations
