@@ -44,14 +44,15 @@ DONE = re.compile(r"\n?\x1e(\d+)\x1e\n")
 MONITORING, DEPLOYMENT = "docs/operations/monitoring.md", "docs/operations/deployment.md"
 BACKUP, SOCKET = "docs/operations/backup-and-upgrade.md", "docs/reference/rpc.md"
 REDIS, HTTP = "docs/reference/redis.md", "docs/reference/http.md"
-README, GUIDE = "README.md", "docs/guide.md"
+README, INDEX, GETTING_STARTED = "README.md", "docs/README.md", "docs/guide/getting-started.md"
 GUIDE_PAGES = [
-    f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / GUIDE).read_text(), re.M)
+    f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / INDEX).read_text(), re.M)
 ]
 SECTIONS: dict[str, tuple[str | None, ...]] = {
     MONITORING: (None,),
     README: ("Quick start",),
-    GUIDE: ("To begin", "Breaking it on purpose"),
+    GETTING_STARTED: (None,),
+    INDEX: ("Run the examples",),
     **dict.fromkeys(GUIDE_PAGES, (None,)),
     DEPLOYMENT: ("Add a machine", "Configuration file", "Run as a systemd service"),
     BACKUP: (None,),
@@ -79,10 +80,12 @@ def test_every_block_is_run() -> None:
 
 @pytest.mark.fast
 def test_quick_start(tmp_path: Path) -> None:
-    """Every block of the quick start prints what the README shows, from the demo to the removal of all data."""
+    """The quick start and the page that continues it print what they show, from the demo to the cleanup."""
     with shell_in(tmp_path) as shell:
         shell.run(AT_HOME)
-        play(README, "Quick start", shell, {})
+        known: dict[str, str] = {}
+        play(README, "Quick start", shell, known)
+        play(GETTING_STARTED, None, shell, known)
         assert shell.run("ls -A .local/state/peernode/dev") == ""
 
 
@@ -92,10 +95,9 @@ def test_guide(tmp_path: Path) -> None:
         shell.run(AT_HOME)
         try:
             known: dict[str, str] = {}
-            play(GUIDE, "To begin", shell, known)
+            play(INDEX, "Run the examples", shell, known)
             for page in GUIDE_PAGES:
                 play(page, None, shell, known)
-            play(GUIDE, "Breaking it on purpose", shell, known)
         finally:
             shell.run("bin/peernode cluster down --purge")
 
