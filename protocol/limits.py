@@ -1,428 +1,359 @@
-"""Every bound of the protocol, named once, with its reason (the runtime's are in peernode/limits.py)."""
+"""The limits of the protocol, each with its reason. The runtime's limits are in peernode/limits.py.
 
-FRAME_BYTES_MAX = 1 << 20
-"""One frame on a link: the largest value four times over, and still small enough to buffer per peer."""
+`python -m tests.reference` generates docs/reference/limits.md from the section comments and docstrings.
+"""
 
-NESTING_MAX = 128
-"""Levels of arrays and maps in a relayed message: far more than any message needs, and few enough for any Python."""
+# Keys and values
 
 KEY_BYTES_MAX = 1024
-"""A key is an index term, not a document."""
-
+"""The size of a key. Keys are stored in indexes, so they have to be short."""
 VALUE_BYTES_MAX = 256 * 1024
-"""A value travels in one frame with others, and every reader holds it in memory."""
-
-NAME_CHARS_MAX = 63
-"""The length of a DNS label, so that a node's name can be one."""
-
-TAGS_MAX = 32
-"""Tags of a member. They travel in every member record."""
-
-TAG_CHARS_MAX = 128
-"""One key or value of a tag."""
-
-ADDRESS_CHARS_MAX = 255
-"""The longest DNS name. The port is not counted."""
-
-MEMBERS_MAX = 4096
-"""Members in a table: a full one takes about 8 MiB."""
-
-GONE_KEPT_MS = 24 * 3600 * 1000
-"""How long dead members, and those that left, stay in the list."""
-
-GONE_MAX = 256
-"""How many of them stay there: where machines come and go all day, the list must not fill up with them."""
-
-REMEMBERED_MS = 7 * 24 * 3600 * 1000
-"""How long members that were dropped from the list are remembered: somebody may come back with their old records."""
-
-ORIGINS_MAX = 8 * 1024
-"""Heads of a vector: the origins that are not folded up, about one for each member; 416 KiB on the wire."""
-
-ORIGINS_KNOWN_MAX = 500_000
-"""Origins that have ever written. Each takes some 1 KiB of memory on every node; at 200 a day that lasts 7 years."""
-
-ORIGINS_SPARE = 64
-"""So far below either bound nobody begins to write: others may be doing so at the same moment."""
-
-FOLD_HEADS_MAX = 2048
-"""Heads of one fold, which is a value: some 110 KiB."""
-
-FOLDS_TOLD_MAX = 1024
-"""Its latest folds that a node names to a peer which does not know the last of them."""
-
-LINEAGES_TOLD_MAX = 1024
-"""Its latest lineages of which a peer is told what is here: it looks only for those of its last runs."""
-
-RANGES_MAX = 64
-"""Gaps remembered in what is covered of one origin; more are left to sync."""
-
-CREDENTIAL_CERTIFICATES_MAX = 18
-"""A path of 16 inviters, the leaf and the root."""
-
-CERTIFICATE_BYTES_MAX = 2048
-"""The size of one certificate. Ours have some 450 bytes, and more after a renewal."""
-
-PATH_LENGTH_MAX = 16
-"""How many inviters may stand between the cluster key and a member (a handshake costs 9 ms at 16)."""
-
-BATCH_BYTES_MAX = 512 * 1024
-"""Payload of one batch: half a frame leaves room for the largest value that overshoots it."""
-
+"""The size of a value. A value shares a frame with others, and every reader holds it in memory."""
+VERSION_BYTES_MAX = 240 * 1024
+"""The size of a value in a keyspace that keeps siblings (`fww` and `manual`). The value is stored together with its
+key and its context in a row that must itself fit into a value."""
+SIBLINGS_MAX = 16
+"""Unresolved siblings of one key. A local write that would add another is refused, but siblings from other nodes are
+always accepted."""
+TTL_MS_MAX = 100 * 365 * 24 * 3600 * 1000
+"""The longest TTL, a hundred years. A key that should live longer needs no TTL."""
+SILENCE_S_MAX = 3600
+"""The longest silence timeout of an ephemeral key: how long its node may be silent before the key is hidden."""
+CLIENT_TIED_MAX = 1024
+"""Ephemeral keys that belong to one client connection, and are deleted when it closes."""
 KEYSPACE_CHARS_MAX = 128
-"""The length of a keyspace's name. It is part of the key of its definition, with up to four bytes a character."""
-
+"""The length of a keyspace name. The name is part of the key of the keyspace's definition, where a character takes up
+to four bytes."""
 KEYSPACES_MAX = 1024
-"""Keyspaces that can be created. Every node holds all definitions in memory. Several nodes that create some at
-once may exceed it."""
-
+"""Keyspaces that can be created. Every node holds all definitions in memory. The limit can be exceeded if several
+nodes create keyspaces concurrently."""
 KEYSPACES_REMEMBERED_MAX = 64
-"""Keyspaces that nobody created whose ids are remembered, so that they are not computed for each request."""
+"""Cached ids of keyspaces that were used without being created. The cache saves computing the id for each request."""
 
-VOTERS_MAX = 7
-"""Voters of a keyspace: seven survive three, and each one more costs every write a message."""
+# Client requests
 
-SYNC_CHUNK_BYTES_MAX = 256 * 1024
-"""One chunk of a sync session: the sender reads it in one go, the receiver commits it in one go."""
-
-SYNC_ROWS_MAX = 2048
-"""Rows of one chunk, so that many tiny rows do not make one long pause."""
-
-SYNC_STAGED_MAX = 2
-"""Chunks that may wait for the disk before no more are asked for. The writes of clients wait behind them."""
-
-FIRST_SYNC_STAGED_MAX = 32
-"""The same for a node that has just joined. Those that wait share a transaction, and with it the pages of the index
-of keys, of which each chunk changes half."""
-
-SYNC_LOOKS_MAX = 20_000
-"""Rows that may be read and skipped for one chunk: that takes some 50 ms."""
-
-CENSUS_ROWS_MAX = 1000
-"""Entries that are counted in one go after a start: some 10 ms, each quarter of a second."""
-
-CENSUS_BYTES_MAX = 2 << 20
-"""The same in bytes: as many large values take as long."""
-
-ROW_BUCKETS = 1024
-"""Parts of all keys that are compared when two nodes differ: 4 KiB of hashes. If one of a million keys differs, some
-thousand rows are sent."""
-
-MOMENTS_MAX = 1024
-"""Vectors of which it is remembered what was held: a second of a busy node."""
-
-WEIGHED_LATER_BYTES_MAX = 4096
-"""A longer value that is replaced is taken out of the tally at once: a turn may replace thousands."""
-
-SWEPT_MAX = 10_000
-"""Entries whose time is over and that are taken out of the count in one turn: some 40 ms. The next turn goes on."""
-
-SYNC_TWINS_BYTES_MAX = 520 * 1024
-"""One chunk when a number stands for two entries: both go into it, also if they are the largest."""
-
-HEARTBEAT_HEADS_MAX = 32
-"""Heads announced in one heartbeat; the rest waits for the next."""
-
-HEARTBEAT_STREAMS_MAX = 32
-"""Gossip streams announced in one heartbeat; the rest waits for the next."""
-
-GOSSIP_STREAMS_MAX = 8 * 1024
-"""Streams that are followed: two runs of each member; 416 KiB on the wire."""
-
-GOSSIP_KEPT_BYTES_MAX = 16 << 20
-"""Messages kept for peers that lack them: some seconds of a busy cluster; older ones are left to sync."""
-
-GOSSIP_AHEAD_MAX = 1024
-"""Numbers remembered beyond a gap of one stream; what is missing before them is then given up."""
-
-GOSSIP_WANT_MAX = 64
-"""Messages that are asked for at a time, and how many of the last ones are wanted of a stream that is new here."""
-
-GOSSIP_ANSWER_BYTES_MAX = 512 * 1024
-"""The answer to one such question. For more, the peer has to ask again."""
-
-NEEDED_LINKS_MAX = 64
-"""Links of a large cluster to members that are no neighbours: as many as in a full mesh."""
-
-WORD_REPORTS_MAX = 256
-"""Members that one observer accuses at a time: of a cluster that lost nine in ten each survivor observes some 70."""
-
-RECORD_BYTES_MAX = 128 * 1024
-"""The envelope of a member record or a Word, which every node keeps. The fields of today take 73 KiB at most."""
-
-RECORD_BYTES_BURST_MAX = 256 * 1024
-"""Records and Words of one author that are taken in at once. They are handed on to everybody as control messages, so
-a bad member could fill the queues between the others, who would then cut each other off."""
-
-RECORD_BYTES_PER_S_MAX = 64 * 1024
-"""The same in the long run: more than a member needs to accuse half of a large cluster."""
-
-TABLE_WHOLE_MAX = 512
-"""Records that a new peer is sent without being asked: 1 MiB, half of what a link's queue for control messages
-holds."""
-
-TABLE_PAGE_BYTES_MAX = 128 * 1024
-"""Records that a peer is sent at a time: far less than a link's queue for control messages holds."""
-
-HEARTBEAT_ECHOES_MAX = 64
-"""Echoed clocks in one heartbeat: one a link of the mesh."""
-
-ADDRESSES_PROBED_MAX = 4
-"""Members that are probed at the same time for whether they answer at their address: in a small cluster all at
-once."""
-
-REVOCATION_BYTES_MAX = 160 * 1024
-"""The size of a revocation. It names everybody whom the expelled member had let in: in the worst case a whole
-table."""
-
-HEARTBEAT_REPORTS_MAX = 64
-"""Members that one heartbeat reports as closed or unreachable: one a link of the mesh."""
-
+BATCH_ITEMS_MAX = 1000
+"""Items in one atomic batch of a client. A batch is one commit and has one response."""
 SCAN_ITEMS_MAX = 1000
-"""Items of one page of a scan, whatever the caller asks for."""
-
+"""Items in one page of a listing, even if the client asks for more."""
+SCAN_BYTES_MAX = 512 * 1024
+"""The size of one page of a listing. A page must fit into one frame of the local socket."""
 SCAN_LOOKS_MAX = 20_000
-"""Entries that are read for one page, including those that are not listed. Everything else waits for some 40 ms."""
-
+"""Entries that are read for one page of a listing, including those that are skipped. Reading this many blocks other
+work for about 40 ms."""
 SCAN_EXPIRED_SAMPLE = 251
 """A listing skips expired values in the index, but reads one in this many, so that a page can end there. It is prime,
 so that it does not coincide with a regular pattern of writes."""
-
-SCAN_BYTES_MAX = 512 * 1024
-"""Bytes of one page of a scan: it must fit into one frame of the local socket."""
-
 WRITES_WAITING_MAX = 10_000
-"""Writes that wait for a node to settle after its start."""
-
+"""Writes that wait for a node to become writable after it starts."""
 READS_WAITING_MAX = 10_000
-"""Reads that wait for what another node had seen."""
-
-CLIENT_TIED_MAX = 1024
-"""Keys that are deleted when one client is gone."""
-
-VOIDED_MAX = 16
-"""Lineages whose wrong stamps a member's record declares void. The oldest go first."""
-
-RESERVED_SEQS = 4096
-"""Numbers reserved for writes that are answered before they are durable: a restart skips what is left of them."""
-
-RESERVED_MS = 4000
-"""How far ahead stamps are reserved for them. After a crash the clock goes on from there, which is within what
-peers merge."""
-
-BATCH_ITEMS_MAX = 1000
-"""Items of one atomic batch of a client: one commit, one answer."""
-
+"""Reads that wait for this node to receive the writes that their token names."""
 REQUEST_ID_BYTES_MIN = 16
-"""The shortest request id. Clients make them at random, and shorter ones could meet by chance."""
-
+"""The shortest request id. Clients choose ids at random, and shorter ones could collide."""
+REQUEST_ID_BYTES_MAX = 64
+"""The longest request id."""
 REQUESTS_KEPT_MS = 10 * 60 * 1000
-"""How long the result of a request is kept: longer than any client retries."""
-
+"""How long the result of a request is kept under its request id. This is longer than any client retries."""
 REQUEST_ITEMS_KEPT_MAX = 100_000
-"""Versions in the results that are kept, some 30 MiB. Beyond it the oldest are dropped early."""
+"""Versions in all kept request results, about 30 MiB. Beyond this, the oldest results are dropped early."""
+CHANGES_KEPT_BYTES_MAX = 8 << 20
+"""The buffer of recent changes for watches. A watch that falls further behind scans the database instead."""
 
-SIBLINGS_MAX = 16
-"""Undecided versions of a key. More are refused where they are written; those of others are taken in."""
+# Conflicts and counters
 
 SEEN_MAX = 512
-"""Rows that the writer of a version may have seen: one for each node that ever wrote the key, in some 20 bytes."""
-
+"""Rows in the context of one sibling. There is one row, of about 20 bytes, for each node that ever wrote the key."""
 SEEN_ENDED_MAX = 16
-"""How many of them may be deleted ones."""
-
-VERSION_BYTES_MAX = 240 * 1024
-"""A value whose versions are kept: its row is a value, too, and also has its key, and what its writer had seen."""
-
+"""Deleted rows in the context of one sibling."""
 LOSERS_MAX = 256
-"""Values that lost against concurrent writes and are kept, for each node. Then the oldest leave."""
-
+"""Values in each node's conflict log, which keeps values that lost against a concurrent write. The oldest are dropped
+first."""
 LOSERS_BYTES_MAX = 2 << 20
-"""The room that they take, for each node."""
-
+"""The size of each node's conflict log."""
 LOSERS_PER_S = 10
-"""How many are kept a second. Where many write one key at once each would cost another write."""
-
+"""Values added to the conflict log per second. Without this limit, every write to a heavily contended key would cause
+a second write."""
 WRITTEN_BY_TURNS_MAX = 10_000
-"""Keys of which a node remembers that others write them, too: some 3 MiB."""
+"""Keys for which a node remembers that other nodes also write them, about 3 MiB."""
+HIDING_MAX = 10_000
+"""Counters that wait to be checked for increments that a set or a delete had not seen."""
 
-TTL_MS_MAX = 100 * 365 * 24 * 3600 * 1000
-"""The longest TTL, a hundred years: whoever wants more wants no TTL."""
+# Transactions
 
-SILENCE_S_MAX = 3600
-"""The longest silence of a node after which a key may ask to be hidden."""
-
-CLOSE_TEXT_CHARS_MAX = 500
-"""Why a link is closed, in words for the other side's log."""
-
-SEEDS_MAX = 32
-"""Addresses that are dialled without knowing who is there."""
-
-OTHERS_KEPT_MAX = 8
-"""Addresses of other members that are kept outside the store. One that answers is enough."""
-
-TICKETS_MAX = 256
-"""Live tickets of one issuer."""
-
-TICKET_USES_MAX = 1000
-"""Uses of one ticket."""
-
-TICKET_TTL_MS_MAX = 7 * 24 * 3600 * 1000
-"""The longest life of a ticket: a forgotten one is an open door."""
-
-TICKET_ADDRESSES_MAX = 8
-"""Addresses in a ticket. People paste it, so it should be short."""
-
-LINK_FRAMES_PER_S_MAX = 10_000
-"""Frames a second on a link. A signature takes 0.1 ms to verify, so that many would keep a core busy."""
-
-LINK_FRAMES_BURST_MAX = 20_000
-"""What a link may send at once after a quiet spell."""
-
-STAGED_BYTES_MAX = 32 << 20
-"""Rows waiting for the disk: beyond that writers are told `overloaded`, and batches of peers are left to sync."""
-
-WALK_REPLACED_MAX = 100_000
-"""Keys overwritten while one sync session reads past them; beyond that the session begins anew."""
-
-COMMIT_STEPS_MAX = 1024
-"""Steps of transactions under one signature."""
-
-COMMIT_STEPS_BYTES_MAX = 400 * 1024
-"""The size of one message with steps: half a frame, which leaves room for a last step that is too large."""
-
+VOTERS_MAX = 7
+"""Voters of one keyspace. Seven tolerate three failures, and each additional voter adds a message to every write."""
 TXN_OPS_MAX = 1000
-"""Keys of one transaction in one keyspace: its votes name them all."""
-
+"""Keys of one transaction in one keyspace. Each vote lists all of them."""
 SHARD_OPS_MAX = TXN_OPS_MAX + 1
-"""Operations of one transaction on the wire: a primary also checks its lease."""
-
+"""Operations of one transaction in one keyspace, as sent to the voters. A primary adds one to check its lease."""
 TXN_BYTES_MAX = 512 * 1024
-"""Keys and values of one transaction: PREPARE is one frame."""
-
+"""The total size of the keys and values of one transaction. Its PREPARE message must fit into one frame."""
 TXN_SHARDS_MAX = 16
-"""Coordinated keyspaces of one transaction."""
-
-TXN_TASKS_MAX = 4096
-"""Transactions that one node coordinates at a time."""
-
-TXN_RECORDS_MAX = 200_000
-"""Transactions that a voter remembers until everybody knows their outcome. When there are more it does not vote."""
-
-TXNS_FORGOTTEN_MAX = 50_000
-"""Outcomes that are remembered for steps that come late: ten seconds of a very busy cluster."""
-
-OUTCOMES_OWED_MAX = 20_000
-"""Outcomes that a node still has to spread. For older ones a voter takes over."""
-
-STEPS_KEYS_MAX = TXN_SHARDS_MAX * TXN_OPS_MAX
-"""Keys in one message with steps: the largest transaction has so many."""
-
+"""Coordinated keyspaces that one transaction can use."""
 READ_KEYS_MAX = 1000
 """Keys of one linearizable read."""
-
-COMMIT_STATES_MAX = 100
-"""Transactions in one answer to the question which are undecided: more than a person reads."""
-
-STATE_KEYS_MAX = 8
-"""Keys of each of them that are named."""
-
-SURVEY_COMMITS_MAX = 500
-"""Commits in one answer to a voter that takes over: some 100 KB."""
-
-SURVEY_VALUES_MAX = 1000
-"""Entries in such an answer that no head covers yet. If there are more, a sync session is running that will soon
-be over."""
-
-SURVEY_VALUES_BYTES_MAX = 300 * 1024
-"""The size of these entries: with the most heads that are possible they still fit into a frame."""
-
-INQUIRIES_MAX = 64
-"""Questions about transactions that one node has asked and that are not answered yet."""
-
+TXN_TASKS_MAX = 4096
+"""Transactions that one node coordinates at a time."""
+TXN_RECORDS_MAX = 200_000
+"""Transactions that a voter keeps until all voters know their outcome. A voter that has more stops voting."""
+TXNS_FORGOTTEN_MAX = 50_000
+"""Outcomes of finished transactions that are kept to answer late messages. This covers ten seconds of a very busy
+cluster."""
+OUTCOMES_OWED_MAX = 20_000
+"""Outcomes that a node still has to deliver to voters. Older ones are dropped, and a voter delivers them instead."""
 OUTCOME_SEEN_S = 10.0
-"""When an outcome is not forgotten after so long, the node that should spread it is gone: a voter takes over."""
+"""How long a voter waits for an outcome to be acknowledged by all. After that, it assumes that the node which should
+deliver the outcome has failed, and takes over."""
+COMMIT_STEPS_MAX = 1024
+"""Transaction steps in one signed message."""
+COMMIT_STEPS_BYTES_MAX = 400 * 1024
+"""The size of one message with transaction steps. It is under half a frame, which leaves space for a last step that
+exceeds it."""
+STEPS_KEYS_MAX = TXN_SHARDS_MAX * TXN_OPS_MAX
+"""Keys in one message with transaction steps. The largest possible transaction has this many."""
+COMMIT_STATES_MAX = 100
+"""Transactions in one listing of those that are in doubt. This is more than a person would read."""
+STATE_KEYS_MAX = 8
+"""Keys that are shown for each transaction in that listing."""
+INQUIRIES_MAX = 64
+"""Unanswered requests of one node for the status of transactions. Beyond this, the oldest is ended."""
+SURVEY_COMMITS_MAX = 500
+"""Commits in one response of a state transfer to a new voter, about 100 KB."""
+SURVEY_VALUES_MAX = 1000
+"""Entries in one response of a state transfer that the version vector does not cover yet. There are more only during
+a sync session, which will soon finish."""
+SURVEY_VALUES_BYTES_MAX = 300 * 1024
+"""The size of the entries in one response of a state transfer. They must fit into one frame together with the largest
+version vector."""
+WITNESS_SORTED_MAX = 500
+"""Entries that a witness classifies in one turn, among those that arrived before the definition of their keyspace.
+This takes about 10 ms."""
 
-REQUEST_ID_BYTES_MAX = 64
-"""A client's name for a request."""
+# Events
 
 TOPIC_CHARS_MAX = 256
-"""A topic is a name that patterns are matched against, not a document."""
-
-EVENTS_BYTES_MAX = 512 * 1024
-"""Events under one signature: half a frame leaves room for the one that overshoots it."""
-
+"""The length of a topic. Patterns are matched against every topic, so topics have to be short."""
 EVENTS_KEPT_BYTES_MAX = 8 << 20
-"""The last events, kept for slow subscribers, for replay, and for members that missed them."""
+"""The replay buffer: recent events, kept for slow subscribers, for replay, and for members that missed them."""
+EVENT_OVERHEAD_BYTES = 250
+"""The memory that an event takes in addition to its topic and data."""
+EVENTS_BYTES_MAX = 512 * 1024
+"""The size of the events in one signed message. It is half a frame, which leaves space for a last event that exceeds
+it."""
+EVENTS_EARLY_BYTES_MAX = 4 << 20
+"""Events that arrived out of order and wait for earlier events of the same node. Beyond this, the missing events are
+given up immediately. It is half of the replay buffer, so that subscribers can still read the waiting events."""
+EVENTS_RECALLED_BYTES_MAX = 256 * 1024
+"""One response to a member that requests events that it missed. The member sends another request for the rest."""
+EVENTS_RECALLED_FROM_MAX = 8
+"""Members that are asked for a missing event, starting with its publisher, before the event is given up."""
+PUBLISHERS_WAITING_MAX = 10_000
+"""Events whose publishers wait for another member to acknowledge them."""
+REQUESTS_GATHERING_MAX = 1000
+"""Request events of one node that are still collecting replies."""
+REQUESTS_HEARD_MAX = 10_000
+"""Request events that the subscribers of one node have not replied to. Beyond this, the oldest is dropped, and its
+sender gets no reply from this node."""
+ANSWERS_BYTES_MAX = 4 << 20
+"""The total size of the replies to one request event. The request ends when it is exceeded."""
+
+# Members
+
+MEMBERS_MAX = 4096
+"""Members in the member list. A full list takes about 8 MiB."""
+NAME_CHARS_MAX = 63
+"""The length of a node name. It equals that of a DNS label, so that a name can be used as one."""
+TAGS_MAX = 32
+"""Tags of one member. They are sent in every member record."""
+TAG_CHARS_MAX = 128
+"""The length of a tag's name, and of its value."""
+ADDRESS_CHARS_MAX = 255
+"""The length of the host in an address, without the port. It equals that of the longest DNS name."""
+GONE_KEPT_MS = 24 * 3600 * 1000
+"""How long a member that is dead or has left stays in the member list."""
+GONE_MAX = 256
+"""Dead and departed members in the member list. The limit keeps short-lived machines from filling the list."""
+REMEMBERED_MS = 7 * 24 * 3600 * 1000
+"""How long a node remembers a member that was removed from the list. A returning node may still have that member's
+old record."""
+SEEDS_MAX = 32
+"""Seed addresses, which are dialed without knowing which node is there."""
+OTHERS_KEPT_MAX = 8
+"""Member addresses that are stored outside the database. A node needs only one of them to answer."""
+ADDRESSES_PROBED_MAX = 4
+"""Members that are probed at a time to check that they answer at their address. In a small cluster, that is all of
+them."""
+NEEDED_LINKS_MAX = 64
+"""Links to members other than its neighbors that a node opens in an overlay. It equals the size of the largest
+mesh."""
+WORD_REPORTS_MAX = 256
+"""Members that one observer reports as failed at a time. If nine in ten members of a large cluster fail, each
+survivor observes about 70."""
+RECORD_BYTES_MAX = 128 * 1024
+"""The size of a signed member record or failure report, which every node stores. The current fields take at most 73
+KiB."""
+RECORD_BYTES_BURST_MAX = 256 * 1024
+"""Member records and failure reports that are accepted from one author in a burst. They are relayed to all nodes as
+control messages, so a faulty member could otherwise fill the queues between the other nodes and make them
+disconnect."""
+RECORD_BYTES_PER_S_MAX = 64 * 1024
+"""The sustained rate of member records and failure reports from one author. It is enough to report half of a large
+cluster as failed."""
+TABLE_WHOLE_MAX = 512
+"""Member records that are sent to a new peer without a request. They take 1 MiB, half of a link's control queue."""
+TABLE_PAGE_BYTES_MAX = 128 * 1024
+"""Member records that are sent to a peer at a time. This is far less than a link's control queue holds."""
+
+# Tickets and certificates
+
+TICKETS_MAX = 256
+"""Valid tickets issued by one node."""
+TICKET_USES_MAX = 1000
+"""Uses of one ticket."""
+TICKET_TTL_MS_MAX = 7 * 24 * 3600 * 1000
+"""The longest lifetime of a ticket. A forgotten ticket would otherwise admit nodes indefinitely."""
+TICKET_ADDRESSES_MAX = 8
+"""Addresses in one ticket. Tickets are pasted by hand, so they should be short."""
+PATH_LENGTH_MAX = 16
+"""Inviters in the chain between the cluster key and a member. A handshake takes 9 ms with the longest chain."""
+CREDENTIAL_CERTIFICATES_MAX = 18
+"""Certificates in one chain: those of 16 inviters, the leaf and the root."""
+CERTIFICATE_BYTES_MAX = 2048
+"""The size of one certificate. A new certificate has about 450 bytes, and a renewed one has more."""
+REVOCATION_BYTES_MAX = 160 * 1024
+"""The size of a revocation. It lists every node that the revoked member had admitted, which can be the whole member
+list."""
+
+# Links, heartbeats and gossip
+
+FRAME_BYTES_MAX = 1 << 20
+"""The size of one frame on a link. It is four times the largest value, and small enough to buffer for each peer."""
+NESTING_MAX = 128
+"""Levels of arrays and maps in a relayed message. This is far more than any message needs, and every supported Python
+can decode it."""
+LINK_FRAMES_PER_S_MAX = 10_000
+"""Frames per second on one link. Verifying a signature takes 0.1 ms, so this rate keeps one core busy."""
+LINK_FRAMES_BURST_MAX = 20_000
+"""Frames that a peer may send in a burst after an idle period."""
+CLOSE_TEXT_CHARS_MAX = 500
+"""The length of the explanation that is sent to a peer, for its log, when a link is closed."""
+HEARTBEAT_HEADS_MAX = 32
+"""Version vector heads announced in one heartbeat. The rest follow in the next heartbeat."""
+HEARTBEAT_STREAMS_MAX = 32
+"""Gossip streams announced in one heartbeat. The rest follow in the next heartbeat."""
+HEARTBEAT_ECHOES_MAX = 64
+"""Clock readings of peers that one heartbeat echoes: one for each link of the largest mesh."""
+HEARTBEAT_REPORTS_MAX = 64
+"""Members that one heartbeat reports as closed or unreachable: one for each link of the largest mesh."""
+GOSSIP_STREAMS_MAX = 8 * 1024
+"""Gossip streams that a node tracks. This allows two runs of each member, and takes 416 KiB on the wire."""
+GOSSIP_KEPT_BYTES_MAX = 16 << 20
+"""Gossip messages that are kept for peers that missed them. This covers a few seconds of a busy cluster, and
+anti-entropy replaces older messages."""
+GOSSIP_AHEAD_MAX = 1024
+"""Sequence numbers that are remembered after a gap in one gossip stream. Beyond this, the missing messages are given
+up."""
+GOSSIP_WANT_MAX = 64
+"""Gossip messages that are requested at a time. A node also requests this many recent messages of a stream that is
+new to it."""
+GOSSIP_ANSWER_BYTES_MAX = 512 * 1024
+"""One response to a request for gossip messages. The peer sends another request for the rest."""
+
+# Replication
+
+ORIGINS_KNOWN_MAX = 500_000
+"""Origins that have ever written in the cluster. Each takes about 1 KiB of memory on every node. At 200 new origins a
+day, the limit is reached after 7 years."""
+ORIGINS_MAX = 8 * 1024
+"""Heads in a version vector, not counting origins in a vector checkpoint. There is about one for each member, and a
+full vector takes 416 KiB on the wire."""
+ORIGINS_SPARE = 64
+"""The margin below both limits on origins at which a new origin is refused. Other nodes may be adding origins at the
+same moment."""
+FOLD_HEADS_MAX = 2048
+"""Heads in one vector checkpoint. A checkpoint is stored as a value, of about 110 KiB."""
+FOLDS_TOLD_MAX = 1024
+"""Recent vector checkpoints that a node names to a peer which does not know the latest one."""
+LINEAGES_TOLD_MAX = 1024
+"""Recent lineages of a peer for which a node reports the highest sequence number that it holds. The peer needs only
+those of its last runs."""
+RANGES_MAX = 64
+"""Gaps that are tracked in the sequence numbers of one origin. Anti-entropy fills any others."""
+VOIDED_MAX = 16
+"""Lineages for which a member record retracts entries with wrong timestamps. The oldest are dropped first."""
+RESERVED_SEQS = 4096
+"""Sequence numbers that are reserved for writes that are acknowledged before they are durable. A restart skips the
+unused ones."""
+RESERVED_MS = 4000
+"""How far ahead timestamps are reserved for writes that are acknowledged before they are durable. After a crash the
+clock resumes from there, which is within the skew that peers accept."""
+BATCH_BYTES_MAX = 512 * 1024
+"""The payload of one batch of replicated writes. It is half a frame, which leaves space for a last value that exceeds
+it."""
+STAGED_BYTES_MAX = 32 << 20
+"""Rows that wait to be written to disk. Beyond this, clients get `overloaded`, and batches from peers are left to
+anti-entropy."""
+SYNC_CHUNK_BYTES_MAX = 256 * 1024
+"""The size of one chunk of a sync session. The sender reads a chunk in one step, and the receiver commits it in one
+step."""
+SYNC_TWINS_BYTES_MAX = 520 * 1024
+"""The size of a chunk in which two entries have the same sequence number. Both must be in one chunk, even if they
+have the largest values."""
+SYNC_ROWS_MAX = 2048
+"""Rows in one chunk, so that many small rows do not block a node for long."""
+SYNC_LOOKS_MAX = 20_000
+"""Rows that may be read and skipped for one chunk. This takes about 50 ms."""
+SYNC_STAGED_MAX = 2
+"""Chunks that may wait for the disk before a node stops requesting more. Client writes queue behind them."""
+FIRST_SYNC_STAGED_MAX = 32
+"""Chunks that may wait for the disk during a first sync. Each chunk changes half the pages of the key index, and
+waiting chunks share one transaction, so those pages are written less often."""
+WALK_REPLACED_MAX = 100_000
+"""Keys that may be overwritten while one sync session reads its snapshot. Beyond this, the session restarts."""
+CENSUS_ROWS_MAX = 1000
+"""Entries that one step of the scrub reads. The scrub recomputes the digests after a start. A step takes about 10 ms,
+and runs four times a second."""
+CENSUS_BYTES_MAX = 2 << 20
+"""Bytes that one step of the scrub reads, so that large values do not make a step longer."""
+ROW_BUCKETS = 1024
+"""Buckets of keys whose hashes two divergent nodes compare, 4 KiB in all. If one key in a million differs, about a
+thousand rows are sent."""
+MOMENTS_MAX = 1024
+"""Recent version vectors for which a node remembers its digest. This covers one second of a busy node."""
+WEIGHED_LATER_BYTES_MAX = 4096
+"""The largest replaced value whose removal from the digests is deferred. Larger ones are removed immediately to free
+their memory, because one turn can replace thousands."""
+
+# Expiry and garbage collection
 
 MARKERS_KEPT = 200_000
-"""Markers of deletes and of expired keys that stay in each keyspace, the newest: some 65 MB."""
-
+"""The newest tombstones that are kept in each keyspace, about 65 MB."""
 MARKER_AGE_S = 600.0
-"""Younger markers stay, however many they are. No row is under way for so long."""
-
-COLLECTED_ROWS_MIN = 300
-"""Markers that are dropped with one commit, four times a second: 5 ms of work. Two more for each write."""
-
-COLLECTED_ROWS_MAX = 700
-"""But no more than these, 12 ms for which clients wait. So many are struck out with one commit, too."""
-
-MARKERS_PASSED_MAX = 10_000
-"""Markers that stay are counted, so many in one step: 3 ms."""
-
-ROLL_PIECE_MAX = 20_000
-"""Numbers of a roll in one chunk: it takes some 10 ms to read them."""
-
-ROLL_NUMBERS_MAX = 100_000_000
-"""Numbers of a whole roll. Its reader keeps them all, in 8 bytes each."""
-
-ROLL_REPLACED_MAX = 2_000_000
-"""Entries that are replaced, or replace one, during a session with a roll; beyond that it is broken off,
-and goes on later."""
-
-HIDING_MAX = 10_000
-"""Keys that wait to be looked at for counts that a set or a delete had not seen."""
-
-PARTED_MAX = 1024
-"""Members of which it is stored since when they may lack something. Those that are away for longest go first."""
-
+"""Tombstones younger than this are kept, however many there are. No write is in flight for this long."""
+SWEPT_MAX = 10_000
+"""Expired entries that are removed from the key count in one turn, which takes about 40 ms. The next turn
+continues."""
 ERASED_ROWS_MAX = 500
-"""Expired values that are dropped with one commit: some 5 ms of work."""
-
+"""Expired values that are dropped in one commit, which takes about 5 ms."""
 ERASED_PER_S = 10_000
-"""How many are dropped at least where commits are slow: more with each of them then."""
-
+"""The minimum rate at which expired values are dropped. If commits are slow, each one drops more values."""
 ERASED_BYTES_MAX = 1 << 20
-"""How much they may hold: so much is read for it."""
-
-CHANGES_KEPT_BYTES_MAX = 8 << 20
-"""The last changes, kept for those who watch keys. Who falls behind that reads the store, at the cost of a scan."""
-
-EVENT_OVERHEAD_BYTES = 250
-"""The memory that an event takes beside its topic and data."""
-
-EVENTS_EARLY_BYTES_MAX = 4 << 20
-"""Events that wait for earlier ones of their author. Beyond it a gap is given up at once. It is half of what is
-kept, so that subscribers can still read them then."""
-
-EVENTS_RECALLED_BYTES_MAX = 256 * 1024
-"""One answer to a member that asks for what it missed: the next one follows when it asks again."""
-
-EVENTS_RECALLED_FROM_MAX = 8
-"""Members that are asked for what is missing, its author first, before it is given up."""
-
-PUBLISHERS_WAITING_MAX = 10_000
-"""Events whose publishers wait until another member has them."""
-
-REQUESTS_GATHERING_MAX = 1000
-"""Requests of one node that are not over."""
-
-REQUESTS_HEARD_MAX = 10_000
-"""Requests that subscribers of one node have not answered. Beyond it the oldest is forgotten, and its asker waits
-in vain."""
-
-ANSWERS_BYTES_MAX = 4 << 20
-"""All answers to one request together. When there are more, the request is over."""
-
-WITNESS_SORTED_MAX = 500
-"""Entries that a witness looks at in one turn, of those that have come before their keyspace: some 10 ms."""
+"""The total size of the expired values that are dropped in one commit. They have to be read first."""
+COLLECTED_ROWS_MIN = 300
+"""Tombstones that are purged in one commit, four times a second, which takes 5 ms. Two more are purged for each write
+since the last commit."""
+COLLECTED_ROWS_MAX = 700
+"""The most tombstones that are purged in one commit, which blocks clients for 12 ms. It also limits the entries that
+one commit removes because a manifest omits them."""
+MARKERS_PASSED_MAX = 10_000
+"""Retained tombstones that garbage collection counts in one step, which takes 3 ms."""
+ROLL_PIECE_MAX = 20_000
+"""Sequence numbers in one chunk of a manifest. Reading them takes about 10 ms."""
+ROLL_NUMBERS_MAX = 100_000_000
+"""Sequence numbers in a whole manifest. The receiver holds all of them in memory, at 8 bytes each."""
+ROLL_REPLACED_MAX = 2_000_000
+"""Entries that may be replaced, or replace another, during a sync session with a manifest. Beyond this, the session
+is interrupted and resumes later."""
+PARTED_MAX = 1024
+"""Members for which a node stores the time up to which they had all its writes. The members that have been away
+longest are dropped first."""
