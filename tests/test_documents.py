@@ -33,6 +33,8 @@ from peernode.protocol.wire.hello import Handshake, Hello, close_frame
 
 from .map import PAGE
 from .map import text as map_text
+from .reference.limits import with_unit
+from .reference.pages import PAGES
 
 ROOT = Path(__file__).parents[1]
 SPECIFICATION = (ROOT / "protocol" / "README.md").read_text()
@@ -128,6 +130,34 @@ def test_nothing_else_knows_of_the_examples() -> None:
         code = [path for folder in ("protocol", "peernode") for path in (ROOT / folder).rglob("*.py")]
         knowing = {path.resolve() for path in code if re.search(rf"\b({names})\b", path.read_text())}
         assert knowing <= told, feature
+
+
+# Generated pages
+
+
+@pytest.mark.parametrize("name", PAGES)
+def test_generated_reference_is_current(name: str) -> None:
+    """Each generated reference page matches the code."""
+    is_current = (ROOT / name).read_text() == PAGES[name]()
+    assert is_current, f"{name} is out of date; run: .venv/bin/python -m tests.reference"
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "shown"),
+    [
+        ("VALUE_BYTES_MAX", 256 * 1024, "256 KiB"),
+        ("PATTERN_BYTES_MAX", 2100, "2,100 bytes"),
+        ("RECORD_BYTES_PER_S_MAX", 65536, "64 KiB/s"),
+        ("LOSERS_PER_S", 10, "10/s"),
+        ("REQUESTS_KEPT_MS", 600_000, "10 min"),
+        ("REQUEST_CPU_S_PER_KEY", 0.00025, "0.25 ms"),
+        ("HTTP_WAIT_S", 75.0, "75 s"),
+        ("MARKERS_KEPT", 200_000, "200,000"),
+    ],
+)
+def test_a_limit_is_shown_in_its_unit(name: str, value: float, shown: str) -> None:
+    """The reference of limits takes the unit from the name, and never rounds a value."""
+    assert with_unit(name, value) == shown
 
 
 # The worked example

@@ -426,7 +426,7 @@ def missing_of(words: list[str], *, has_arguments: bool = False) -> str | None:
             if word not in known:
                 return word
             continue
-        if command.name == "files" and "/" in word:  # a folder
+        if command.name == "files" and ("/" in word or word == "DIR"):  # a directory
             word = "keep"
         command = (
             command.get_command(click.Context(command), word) if isinstance(command, click.Group) else None
