@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: name this file under rule_files. See ../operations/monitoring.md.
+# Prometheus alert rules. List this file under rule_files. See ../operations/monitoring.md.
 groups:
   - name: peernode
     rules:
@@ -7,24 +7,24 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} takes {{ $value }} of the members for dead"
-          description: "Which, and why: peernode members. One that is gone for good: peernode forget NAME"
+          summary: "{{ $labels.instance }} has declared {{ $value }} member(s) dead"
+          description: "Run 'peernode members' to see which members are dead, and why. If one is permanently gone, run 'peernode forget NAME'."
       - alert: PeernodeIsolated
         expr: peernode_isolated == 1
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "No other member answers {{ $labels.instance }}"
-          description: "Look at its network. If the others have new addresses: peernode join H:P"
+          summary: "{{ $labels.instance }} cannot reach any other member"
+          description: "Check the node's network. If the other members have new addresses, run 'peernode join HOST:PORT' on it."
       - alert: PeernodeBehind
         expr: min_over_time(peernode_sync_behind[5m]) > 0 and delta(peernode_sync_behind[5m]) >= 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} lacks writes of {{ $labels.member }}, and does not catch up"
-          description: "How many, and since when: peernode sync status"
+          summary: "{{ $labels.instance }} is missing writes that {{ $labels.member }} has, and is not catching up"
+          description: "Run 'peernode sync status' on the node to see how many writes are missing, and when it last synced."
       - alert: PeernodeDiskFull
-        # The trend of less than an hour says little.
+        # The prediction is unreliable with less than an hour of data.
         expr: >-
           peernode_store_writable == 0
           or (predict_linear(peernode_disk_free_bytes[6h], 86400) < 0 and peernode_disk_free_bytes offset 1h)
@@ -32,18 +32,18 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The disk of {{ $labels.instance }} is full, or will be within a day"
-          description: "Free space there; the node goes on by itself. Which folder: peernode status"
+          description: "Free space on the disk of the data directory, which 'peernode status' shows. The node recovers without a restart."
       - alert: PeernodeNoFailureTolerance
         expr: peernode_keyspace_failure_tolerance <= 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The keyspace {{ $labels.keyspace }} has no voter to spare"
-          description: "Start those that are down, or name others: peernode keyspace voters NAME A,B,C"
+          summary: "The keyspace {{ $labels.keyspace }} cannot tolerate the failure of another voter"
+          description: "Start the voters that are down, or replace them with 'peernode keyspace voters NAME A,B,C'."
       - alert: PeernodeClockSuspect
         expr: peernode_clock_suspect == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The clock of {{ $labels.instance }} seems wrong"
-          description: "By how much: peernode health. Look at its NTP"
+          summary: "The clock of {{ $labels.instance }} appears to be wrong"
+          description: "Run 'peernode health' on the node to see the offset, and check its NTP service."

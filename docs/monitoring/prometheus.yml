@@ -1,4 +1,4 @@
-# One node is named here, and it names the others. Name several if that one may be down for long.
+# Prometheus discovers all nodes through the one that is listed here. List several if that node may be down for long.
 global:
   scrape_interval: 15s
   evaluation_interval: 15s
