@@ -46,8 +46,8 @@ def test_every_field_of_an_answer_is_told(daemons: Daemons) -> None:
 
 def test_what_other_users_may_call_is_told() -> None:
     """The page names all that `run --socket-group` lets them call, by its name or its beginning."""
-    section = SOCKET.partition("\n## Who may connect\n")[2].partition("\n## ")[0]
-    told = " ".join(section.split()).partition("runs it:")[2]
+    section = SOCKET.partition("\n## Access control\n")[2].partition("\n## ")[0]
+    told = " ".join(section.split()).partition("only these methods:")[2]
     theirs = tuple(re.findall(r"`([a-z]+\.[a-z]*)`", told))
 
     assert {method for method in METHODS if not method.startswith(theirs)} == OF_THE_OWNER
