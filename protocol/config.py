@@ -15,7 +15,7 @@ class Config(msgspec.Struct, frozen=True):
     software: str = "0"
     tags: tuple[tuple[str, str], ...] = ()
     protocol_min: int = 1
-    protocol_max: int = 5
+    protocol_max: int = 6
     votes: bool = True  # whether it may be named a voter of a coordinated keyspace
     is_witness: bool = False  # whether it only votes: see replica/witness.py
 

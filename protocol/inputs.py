@@ -10,6 +10,7 @@ from typing import Literal
 
 import msgspec
 
+from .collections.layout import Kind
 from .effects import DialOutcome
 from .errors import Fault, Refused
 from .types import CommitNumber, LinkId, NodeId
@@ -168,6 +169,31 @@ class Overwrite(Event, frozen=True, gc=False):
     value: bytes | None
     ends_ms: int = 0
     renews: bool = False
+
+
+class WriteMembers(Event, frozen=True):
+    """Add, change or remove members of a collection in an lww keyspace. Answered by `Done` or `Refused`.
+
+    Each change is (name, value, expires_ms), and a value of None removes the member. `replace` deletes the key first.
+    A `deadline_ms` other than 0 also sets the key's TTL. Without changes, it only repairs the key's entry.
+    """
+
+    ref: object
+    keyspace: str
+    key: bytes
+    kind: Kind
+    changes: tuple[tuple[bytes, bytes | None, int], ...]
+    replace: bool = False
+    deadline_ms: int = 0
+
+
+class ExpireCollection(Event, frozen=True):
+    """Set the deadline of a collection in cluster time, or remove it with 0. Answered by `Done` or `Refused`."""
+
+    ref: object
+    keyspace: str
+    key: bytes
+    deadline_ms: int
 
 
 class Resolve(Event, frozen=True):

@@ -161,6 +161,33 @@ ANSWERS_BYTES_MAX = 4 << 20
 
 MEMBERS_MAX = 4096
 """Members in the member list. A full list takes about 8 MiB."""
+MEMBER_ROW_BYTES_MAX = VALUE_BYTES_MAX + 2048
+"""The row of a collection's member: its name and value, and also the collection's key and the timestamps."""
+
+COMMAND_ROWS_MAX = 20_000
+"""Members that one command may change. This exceeds the largest packed collection, and takes about a second."""
+
+COLLECTION_CACHE_BYTES_MAX = 64 << 20
+"""Memory for the indexes of all collections: enough for a sorted set of 100,000 short members."""
+
+INDEXED_MEMBER_BYTES = 380
+"""The memory that a member takes in an index, besides its name and value."""
+
+RANKED_MEMBER_BYTES = 100
+"""The additional memory for the score order of a sorted set's member."""
+
+VIEW_BYTES = 1600
+"""The memory that a cached collection takes without its members."""
+
+ABSENT_VIEWS_MAX = 256
+"""Keys that are cached as not being collections. A command looks its key up several times before it creates one."""
+
+WITNESSES_MAX = 4
+"""Newly written rows that a cached collection remembers as proof that it is not empty."""
+
+INDEX_RETRY_MS = 10_000
+"""How long an index that did not fit is refused without loading it again, which takes about a second."""
+
 NAME_CHARS_MAX = 63
 """The length of a node name. It equals that of a DNS label, so that a name can be used as one."""
 TAGS_MAX = 32

@@ -75,6 +75,8 @@ class Queries:
         self.latest = parts.counting.latest
         """What clients will see under a key of an lww keyspace when all that is staged is stored. Who tells it has to
         `Confirm` first. Nothing comes between this and an event that is dispatched at once."""
+        self.collections = parts.collections
+        """Queries about hashes, sets and sorted sets."""
         self.plain_values = parts.reading.plain_values
 
     # Itself

@@ -28,8 +28,11 @@ from .schema import (
     ENTRY_COLUMNS,
     IS_COUNTER,
     IS_MARKER,
+    IS_MEMBER_ROW,
     IS_PRESENT,
     OVER_MS,
+    ROW_GROUP,
+    ROW_POSITION,
     SEALED,
     entry_checksum,
     is_sealed,
@@ -92,6 +95,21 @@ class Reader:
         is_wanted = f"(expires NOT BETWEEN 1 AND ? OR rowid % {SCAN_EXPIRED_SAMPLE} = 0)"
         where = f"{PRESENT} {in_range} AND {is_wanted} ORDER BY key"
         return self._select(where, (*arguments, time_ms), damaged)
+
+    def member_rows(
+        self,
+        groups: Sequence[bytes],
+        after: bytes,
+        up_to: bytes,
+        time_ms: int,
+        damaged: list[bytes] | None = None,
+    ) -> Iterator[Entry]:
+        where = (
+            f"INDEXED BY entry_member WHERE {IS_MEMBER_ROW} AND {ROW_GROUP} IN ({', '.join('?' * len(groups))}) "
+            f"AND {ROW_POSITION} > ? AND {ROW_POSITION} <= ? AND expires NOT BETWEEN 1 AND ? "
+            f"ORDER BY {ROW_GROUP}, {ROW_POSITION}"
+        )
+        return self._select(where, (*groups, after, up_to, time_ms), damaged)
 
     def behind(self, slot: Slot) -> Iterator[Entry]:
         return self._select("WHERE (keyspace, key) > (?, ?) ORDER BY keyspace, key", slot, damaged=[])

@@ -21,6 +21,8 @@ from zlib import crc32
 
 import msgspec
 
+from peernode.protocol.collections.layout import GROUP_BYTES, POSITION_BYTES
+from peernode.protocol.keyspaces.names import MEMBERS
 from peernode.protocol.life import COUNTER_RENEWS_MIN, DELETED_MS, TIME_MS_MAX, VERSIONED_MARKS
 
 from ..limits import MIGRATION_SPARE_BYTES, WAL_BYTES_MAX
@@ -37,6 +39,11 @@ IS_PRESENT = f"(value IS NOT NULL OR {IS_VERSIONED}) AND expires != {DELETED_MS}
 IS_MARKER = f"(value IS NULL OR ({IS_COUNTER} AND expires <= {TIME_MS_MAX}))"
 """An index over these is only used by who says them in the same words (https://sqlite.org/expridx.html, and
 partialindex.html)."""
+
+ROW_GROUP, ROW_POSITION = f"substr(key, 1, {GROUP_BYTES})", f"substr(value, 1, {POSITION_BYTES})"
+IS_MEMBER_ROW = f"keyspace + 0 = {MEMBERS} AND value IS NOT NULL"
+"""Without `+ 0`, the plan of every query with `keyspace = ?` would depend on its parameter, and SQLite would compile
+it again for each execution (https://sqlite.org/c3ref/prepare.html)."""
 
 STEPS = (
     """
@@ -77,8 +84,10 @@ WHERE checksum = row_checksum(node, lineage, head, beyond);
 CREATE INDEX entry_marker ON entry (keyspace, {OVER_MS}) WHERE {IS_MARKER};
 """,
     # Listings use an index without tombstones. It has the expiry, so expired rows are skipped without being read.
+    # The rows of collections are sorted by their write time, which finds those on either side of a floor.
     f"""
 CREATE INDEX entry_present ON entry (keyspace, key, expires) WHERE {IS_PRESENT};
+CREATE INDEX entry_member ON entry ({ROW_GROUP}, {ROW_POSITION}, expires) WHERE {IS_MEMBER_ROW};
 """,
 )
 """The SQL that leads from each schema to the next. A new file takes all steps. `mark` has `name` and `value` in

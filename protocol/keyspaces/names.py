@@ -58,7 +58,10 @@ VERSIONS = COUNTERS - 1
 LOSERS = COUNTERS - 2
 """The id of the keyspace with values that lost against concurrent ones. No definition has it either."""
 
-HIDDEN = frozenset({SYSTEM_KEYSPACE, COUNTERS, VERSIONS, LOSERS})
+MEMBERS = COUNTERS - 3
+"""The id of the keyspace with the rows of hashes, sets and sorted sets (see collections/layout.py)."""
+
+HIDDEN = frozenset({SYSTEM_KEYSPACE, COUNTERS, VERSIONS, LOSERS, MEMBERS})
 """Their entries are no keys of users."""
 
 
@@ -293,7 +296,7 @@ class Keyspaces:
         known = self._by_id.get(keyspace)
         if known is not None:
             return known.policy not in POLICIES or POLICIES[known.policy].has_voters
-        return not (keyspace in (COUNTERS, VERSIONS, LOSERS, DEFAULT_ID) or keyspace in self._used)
+        return not (keyspace in (COUNTERS, VERSIONS, LOSERS, MEMBERS, DEFAULT_ID) or keyspace in self._used)
 
     def has_primary(self, keyspace: int) -> bool:
         """Whether one node takes the writes of this keyspace, as far as is known here."""

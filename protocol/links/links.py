@@ -56,6 +56,9 @@ class Links:
         if objection:
             self._parts.expelling.part(turn, link, objection)
             return
+        if objection := self._parts.collection_gate.objection(established.version):
+            self._refuse_older_version(turn, event, objection)
+            return
         later = self._parts.membership.table.later_record(established.peer, established.run)
         if later is not None:
             self._refuse_older_run(turn, event, later)
@@ -65,15 +68,24 @@ class Links:
             for part in self._on_up:
                 part.link_up(turn, link)
 
+    def _refuse_older_version(self, turn: Turn, event: LinkUp, why: str) -> None:
+        self._parts.refused[Fault.UNSUPPORTED_VERSION] += 1
+        self._redial_later(turn, event)
+        turn.cut(event.link, Fault.UNSUPPORTED_VERSION, why)
+
+    def _redial_later(self, turn: Turn, event: LinkUp) -> None:
+        """A refused peer is dialled again, because its own dials may not reach this node."""
+        if event.dialled is not None:
+            pause_max_s = self._parts.config.redial_max_s
+            self._parts.membership.contacts.dial_failed(event.established.peer, turn.now.mono_s, pause_max_s)
+
     def _refuse_older_run(self, turn: Turn, event: LinkUp, later: bytes) -> None:
         """Send a peer the record of its later run, and cut the link.
 
         If that later run is linked right now, two processes use one key.
         """
         peer, link = event.established.peer, event.link
-        if event.dialled is not None:  # it is dialled again: it may be out of reach of its own dials
-            pause_max_s = self._parts.config.redial_max_s
-            self._parts.membership.contacts.dial_failed(peer, turn.now.mono_s, pause_max_s)
+        self._redial_later(turn, event)
         if self._parts.membership.is_heard(peer, turn.now.mono_s):
             text = "another process with this node's key is linked under a later run"
             turn.cut(link, Fault.CLONED, text, proof=later[HEADER.size :])

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import msgspec
 
+from ..collections.layout import PREFIX_BYTES
 from ..effects import Entry
-from ..keyspaces.names import COUNTERS, SYSTEM_KEYSPACE, VERSIONS
+from ..keyspaces.names import COUNTERS, MEMBERS, SYSTEM_KEYSPACE, VERSIONS
 from ..types import CommitNumber, Slot
 from .coverage import Coverage
 from .entry import NEVER_MS
@@ -39,13 +40,28 @@ class Overlay:
         """The keys of the hidden rows among them, by how they begin; None: nobody has asked since it was empty."""
         self.definitions: set[bytes] = set()
         """The keys among them that say what names of keyspaces mean. They hold only when they are stored."""
+        self.members: dict[bytes, dict[bytes, Entry]] = {}
+        """The rows of collections among them, by the collection's prefix and the row's key."""
+        self.changed_members: list[bytes] = []
+        """The keys of such rows that were staged or dropped since collections/cache.py last took this list."""
 
     def add(self, entry: Entry) -> None:
         self.by_slot[entry.keyspace, entry.key] = entry
         if entry.keyspace == SYSTEM_KEYSPACE:
             self.definitions.add(entry.key)
+        elif entry.keyspace == MEMBERS:
+            self.members.setdefault(entry.key[:PREFIX_BYTES], {})[entry.key] = entry
+            self.changed_members.append(entry.key)
         elif self._groups is not None:
             _group(self._groups, entry)
+
+    def drop(self, slot: Slot, number: CommitNumber) -> None:
+        """Hide the entry of a key, which the commit with this number removes from the store."""
+        if staged := self.by_slot.get(slot):
+            self.release([staged])
+        self.dropped[slot] = number
+        if slot[0] == MEMBERS:
+            self.changed_members.append(slot[1])
 
     def release(self, entries: list[Entry]) -> list[bytes]:
         """These are durable; a later commit may have newer ones. Returns their keys of the hidden keyspace."""
@@ -55,6 +71,8 @@ class Overlay:
                 del by_slot[slot]
                 if groups and entry.keyspace in _GROUPED:
                     _ungroup(groups, entry)
+                elif entry.keyspace == MEMBERS:
+                    _remove_member(self.members, entry.key)
         if not by_slot:
             self._groups = None
         if not self.definitions:
@@ -83,6 +101,13 @@ def _ungroup(groups: dict[Slot, set[bytes]], entry: Entry) -> None:
     groups[group].remove(entry.key)
     if not groups[group]:
         del groups[group]
+
+
+def _remove_member(members: dict[bytes, dict[bytes, Entry]], key: bytes) -> None:
+    rows = members[key[:PREFIX_BYTES]]
+    del rows[key]
+    if not rows:
+        del members[key[:PREFIX_BYTES]]
 
 
 class Pending(msgspec.Struct):

@@ -61,6 +61,21 @@ class Store(Protocol):
         """
         ...
 
+    def member_rows(
+        self,
+        groups: Sequence[bytes],
+        after: bytes,
+        up_to: bytes,
+        time_ms: int,
+        damaged: list[bytes] | None = None,
+    ) -> Iterable[Entry]:
+        """The rows of collections that are live at `time_ms`, in these groups, with after < position <= up_to.
+
+        They are sorted by group and position (see collections/layout.py). Tombstones and rows outside the range do
+        not affect the cost. `damaged` is as for `scan`.
+        """
+        ...
+
     def behind(self, slot: Slot) -> Iterable[Entry]:
         """All entries behind this place, by keyspace and key; also deletes. Damaged rows are left out."""
         ...

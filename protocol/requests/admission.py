@@ -16,6 +16,7 @@ from ..inputs import (
     CreateKeyspace,
     Delete,
     DropKeyspace,
+    ExpireCollection,
     HangUp,
     Inquire,
     Keep,
@@ -31,6 +32,7 @@ from ..inputs import (
     SetVoters,
     Touch,
     Transact,
+    WriteMembers,
 )
 from ..keyspaces.names import FWW, Keyspaces
 from ..limits import WRITES_WAITING_MAX
@@ -55,6 +57,8 @@ ADMITTED = frozenset(
         PutMany,
         Touch,
         Overwrite,
+        WriteMembers,
+        ExpireCollection,
         Resolve,
         Count,
         Delete,
@@ -139,5 +143,7 @@ class Admission(Part):
             case Put(if_version=None, if_absent=False) | PutMany(if_absent=False):
                 meant = self._keyspaces.resolve(request.keyspace)
                 return isinstance(meant, Refused) or meant.policy == FWW
+            case WriteMembers() | ExpireCollection():
+                return True
             case _:
                 return isinstance(request, Put | PutMany | Delete | Touch | Count | Resolve | Settle)

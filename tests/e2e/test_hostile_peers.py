@@ -183,15 +183,15 @@ def test_a_faulty_handshake_is_refused_by_name(
 
 
 def test_a_handshake_without_a_common_version_names_both_ranges(cluster: Cluster) -> None:
-    """Version 1 to 5 here, 6 to 7 there: CLOSE and log say both."""
+    """Version 1 to 6 here, 6 to 7 there: CLOSE and log say both."""
     with Hostile(cluster.mallory, cluster.a.address) as mallory:
-        theirs = f"{node_text(mallory.keys.node_id)[:8]} speaks protocol versions 6 to 7"
+        theirs = f"{node_text(mallory.keys.node_id)[:8]} speaks protocol versions 7 to 8"
         with faults(cluster.a, Fault.UNSUPPORTED_VERSION, theirs):
             a_id = mallory.connect()
-            mallory.send_hello(mallory.hello(protocol_min=6, protocol_max=7))
+            mallory.send_hello(mallory.hello(protocol_min=7, protocol_max=8))
             close = mallory.told()
 
-    ours = f"{node_text(a_id)[:8]} speaks protocol versions 1 to 5"
+    ours = f"{node_text(a_id)[:8]} speaks protocol versions 1 to 6"
     assert close.fault == Fault.UNSUPPORTED_VERSION
     assert close.text == f"{ours}, {theirs}"
     assert close.text in cluster.a.log.read_text()
@@ -205,7 +205,7 @@ def test_two_daemons_without_a_common_version_both_say_so(daemons: Daemons) -> N
     b.start(prefix=patched(NEWER))
 
     a_id, b_id = (daemon.ready.split()[2][:8] for daemon in (a, b))
-    ours, theirs = f"{a_id} speaks protocol versions 1 to 5", f"{b_id} speaks protocol versions 6 to 7"
+    ours, theirs = f"{a_id} speaks protocol versions 1 to 6", f"{b_id} speaks protocol versions 7 to 8"
     for daemon in (a, b):
         wait_until(lambda log=daemon.log: said(log, "unsupported_version", ours, theirs))
         with daemon.connect() as client:
@@ -218,7 +218,7 @@ NEWER = """
 import msgspec
 from peernode.daemon import serve
 older = serve.config_of
-serve.config_of = lambda setup: msgspec.structs.replace(older(setup), protocol_min=6, protocol_max=7)
+serve.config_of = lambda setup: msgspec.structs.replace(older(setup), protocol_min=7, protocol_max=8)
 """
 
 
@@ -229,9 +229,9 @@ def test_daemons_that_cannot_agree_meet_ever_more_rarely(daemons: Daemons) -> No
     b.kill()
     b.launch(prefix=patched(OTHER_VERSION))
 
-    ranges = "we speak protocol versions 1 to 5, the peer said it speaks 1 to 5"
+    ranges = "we speak protocol versions 1 to 6, the peer said it speaks 1 to 6"
     for log in (a.log, b.log):
-        wait_until(lambda log=log: said(log, "message of version 6", ranges))
+        wait_until(lambda log=log: said(log, "message of version 7", ranges))
     wait_until(lambda: refused(a).get("unsupported_version", 0) >= 3)
     until_s = time.monotonic() + 2
     wait_until(lambda: time.monotonic() > until_s)
@@ -241,7 +241,7 @@ def test_daemons_that_cannot_agree_meet_ever_more_rarely(daemons: Daemons) -> No
 OTHER_VERSION = """
 from peernode.protocol.wire.envelope import Sealer
 seal = Sealer.seal
-Sealer.seal = lambda self, payload, seq, hlc, version=None: seal(self, payload, seq, hlc, version or 6)
+Sealer.seal = lambda self, payload, seq, hlc, version=None: seal(self, payload, seq, hlc, version or 7)
 """
 
 
@@ -287,7 +287,7 @@ def test_a_faulty_message_is_refused_by_name(
 
 def test_a_message_of_an_unknown_version_names_both_ranges(cluster: Cluster) -> None:
     """A message of version 3 on a link that agreed on 2: CLOSE and log say what each side speaks."""
-    told = "a message of version 3: we speak protocol versions 1 to 5, the peer said it speaks 1 to 2"
+    told = "a message of version 3: we speak protocol versions 1 to 6, the peer said it speaks 1 to 2"
     with (
         faults(cluster.a, Fault.UNSUPPORTED_VERSION, told),
         Hostile(cluster.mallory, cluster.a.address) as mallory,

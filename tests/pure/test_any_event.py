@@ -11,6 +11,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
+from peernode.protocol.collections.layout import Kind
 from peernode.protocol.effects import DialOutcome, Effect, Entry, Reply
 from peernode.protocol.errors import Fault
 from peernode.protocol.events.bus import Announce, Publish, Unsubscribe
@@ -31,6 +32,7 @@ from peernode.protocol.inputs import (
     Durable,
     Event,
     Expect,
+    ExpireCollection,
     HangUp,
     Inquire,
     Keep,
@@ -57,6 +59,7 @@ from peernode.protocol.inputs import (
     Touch,
     Transact,
     Vouch,
+    WriteMembers,
 )
 from peernode.protocol.invalidation import Invalidate
 from peernode.protocol.keyspaces.names import FWW, MANUAL, POLICIES, define
@@ -99,6 +102,7 @@ acks, waits_ms = st.integers(0, 2), st.sampled_from([0, 300])
 requests = st.none() | st.sampled_from([b"short", b"sixteen bytes a.", b"sixteen bytes b."])
 b32s, b64s = st.binary(min_size=32, max_size=32), st.binary(min_size=64, max_size=64)
 ttls_ms = st.integers(-1, 500)
+deadlines_ms = st.sampled_from((0, -1, 1, EPOCH_MS + 100_500))
 EVENTS: dict[type[Event], st.SearchStrategy[Event]] = {
     Start: st.builds(Start, seeds),
     Tick: st.builds(Tick),
@@ -139,6 +143,19 @@ EVENTS: dict[type[Event], st.SearchStrategy[Event]] = {
         st.sampled_from((0, 1, EPOCH_MS + 200_000)),
         st.booleans(),
     ),
+    WriteMembers: st.builds(
+        WriteMembers,
+        ref,
+        keyspace,
+        some_keys,
+        st.sampled_from(Kind),
+        st.lists(st.tuples(some_keys, ref | st.sampled_from([b"7", b"x"]), deadlines_ms), max_size=2).map(
+            tuple
+        ),
+        st.booleans(),
+        deadlines_ms,
+    ),
+    ExpireCollection: st.builds(ExpireCollection, ref, keyspace, some_keys, deadlines_ms),
     Resolve: st.builds(Resolve, ref, keyspace, some_keys, ref | st.just("x"), st.just(b"v"), ref | texts),
     Count: st.builds(Count, ref, keyspace, st.just(b"counter"), st.integers(-2, 2)),
     PutMany: st.builds(

@@ -13,7 +13,9 @@ from copy import deepcopy
 from hashlib import blake2b
 from itertools import pairwise
 
+from peernode.protocol.collections.layout import position_of
 from peernode.protocol.effects import Dropped, Entry, HeadRow, MarkRow, RecordRow, StoreRow
+from peernode.protocol.keyspaces.names import MEMBERS
 from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
 from peernode.protocol.replica.coverage import NOTHING, Coverage
 from peernode.protocol.replica.entry import over_ms
@@ -148,6 +150,18 @@ class Disk:
             is_present = entry.value is not None or entry.is_versioned
             if is_present and not entry.is_deleted_counter and not is_skipped:
                 yield entry
+
+    def member_rows(
+        self,
+        groups: Sequence[bytes],
+        after: bytes,
+        up_to: bytes,
+        time_ms: int,
+        damaged: list[bytes] | None = None,
+    ) -> Iterator[Entry]:
+        for group in sorted(groups):
+            rows = [it for it in self.scan(MEMBERS, group, None) if it.live_at(time_ms)]
+            yield from sorted((it for it in rows if after < position_of(it) <= up_to), key=position_of)
 
     def behind(self, slot: Slot) -> Iterator[Entry]:
         yield from [self.entries[other] for other in self._slots if other > slot]

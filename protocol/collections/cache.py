@@ -1,0 +1,302 @@
+"""Caches what has been derived from the rows of recently used collections, so that most commands read no rows.
+
+For each collection the cache keeps a `View`: the TTL row, the visible kind, a few *witnesses* (rows that prove that
+the collection is not empty), and the `MemberIndex` once a command has needed it. Nothing depends on the cache: any
+view can be discarded and read again.
+
+The overlay logs the key of every row that is staged or dropped, whether by a client, a merge or reconciliation. Each
+lookup first applies that log, and so does the end of each turn. A view is reset when its floor moves, and all views
+are discarded when a commit fails. Together they take at most `COLLECTION_CACHE_BYTES_MAX`, and the least recently
+used view leaves first.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from itertools import count
+
+from ..effects import Entry
+from ..errors import Refused
+from ..keyspaces.names import MEMBERS
+from ..limits import (
+    ABSENT_VIEWS_MAX,
+    COLLECTION_CACHE_BYTES_MAX,
+    INDEX_RETRY_MS,
+    SCAN_BYTES_MAX,
+    VIEW_BYTES,
+    WITNESSES_MAX,
+)
+from ..part import Part
+from ..replica.replica import Replica
+from ..replica.store import DamagedRow
+from ..turn import Turn
+from ..types import Slot
+from .index import MemberIndex
+from .layout import (
+    GROUP_BYTES,
+    PREFIX_BYTES,
+    Kind,
+    MalformedRow,
+    decode_member,
+    group_of,
+    last_position,
+    name_hash,
+    position_of,
+    prefix_of,
+    row_kind,
+    written_of,
+)
+from .packed import unpack
+from .reader import END, Reader, bounds_of
+
+UNREADABLE = (DamagedRow, MalformedRow)
+
+
+class TooLarge(Exception):
+    """The index of a collection does not fit into the cache."""
+
+
+class View:
+    """A collection as of the last lookup. `kind` is None if the key is not a collection."""
+
+    __slots__ = (
+        "charged_bytes",
+        "cursor",
+        "deadline_ms",
+        "effective_floor",
+        "entry",
+        "floor",
+        "index",
+        "is_packed",
+        "is_probed",
+        "kind",
+        "loading_ms",
+        "prefix",
+        "retry_ms",
+        "serial",
+        "ttl_row",
+        "witnesses",
+    )
+
+    def __init__(self, prefix: bytes, serial: int) -> None:
+        self.prefix = prefix
+        self.serial = serial
+        """Changes whenever a member or the TTL is written."""
+        self.entry: Entry | None = None
+        self.ttl_row: Entry | None = None
+        self.floor = self.effective_floor = self.deadline_ms = 0
+        self.kind: Kind | None = None
+        self.is_packed = False
+        self.is_probed = False
+        """Whether `kind` is known to be right, provided that a witness is still live."""
+        self.witnesses: dict[bytes, int] = {}
+        """The expiry times of some counting rows of `kind`, by row key."""
+        self.index: MemberIndex | None = None
+        self.cursor: bytes | None = None
+        """The position up to which the index has been loaded, or None if it is complete."""
+        self.loading_ms = 0
+        """When the last slice of the index was loaded."""
+        self.retry_ms = 0
+        """The index was too large, and is not loaded again before this time."""
+        self.charged_bytes = 0
+
+
+class Cache(Part):
+    """The views of recently used collections. Lookups see staged rows, and raise what `Reader` and decoding raise."""
+
+    def __init__(self, reader: Reader, replica: Replica) -> None:
+        self._reader, self._replica = reader, replica
+        self._views: OrderedDict[bytes, View] = OrderedDict()
+        self._absent: deque[View] = deque()
+        """Recent views of keys that were not collections. Only a few stay, so that they do not evict indexes."""
+        self._serials = count(1)
+        self.bytes_max = COLLECTION_CACHE_BYTES_MAX
+        self.used_bytes = 0
+
+    def view(self, slot: Slot, time_ms: int) -> View:
+        """Look up a key, and bring its view up to date."""
+        if self._replica.overlay.changed_members:
+            self._apply_changes()
+        entry, prefix = self._reader.entry(slot), prefix_of(slot)
+        view = known = self._views.get(prefix)
+        if view is None:
+            view = self._views[prefix] = View(prefix, next(self._serials))
+        else:
+            self._views.move_to_end(prefix)
+        is_updated = False
+        try:
+            self._update(view, entry, time_ms)
+            is_updated = True
+        finally:
+            if not is_updated:
+                self._discard(view)
+        if known is None and view.kind is None:
+            self._note_absent(view)
+        self._charge(view)
+        return view
+
+    def load(self, view: View, time_ms: int, rows_max: int) -> MemberIndex | None:
+        """Load about `rows_max` more rows, and return the index if it is then complete. Raises TooLarge."""
+        if view.index is not None and view.cursor is None:
+            return view.index
+        if time_ms < view.retry_ms:
+            raise TooLarge
+        try:
+            index = self._load_slice(view, time_ms, rows_max)
+        except UNREADABLE:
+            view.index = None
+            raise
+        finally:
+            self._charge(view)
+        if index.memory_bytes + VIEW_BYTES > self.bytes_max:
+            view.retry_ms = time_ms + INDEX_RETRY_MS
+            raise TooLarge
+        return index if view.cursor is None else None
+
+    def seal(self, turn: Turn) -> None:
+        if self._replica.overlay.changed_members:
+            self._apply_changes()
+
+    def rolled_back(self, turn: Turn, discarded: list[Entry]) -> None:
+        self._replica.overlay.changed_members += [it.key for it in discarded if it.keyspace == MEMBERS]
+
+    def failed(self, turn: Turn, refusal: Refused) -> None:
+        self._views.clear()
+        self._absent.clear()
+        self.used_bytes = 0
+
+    # Lookups
+
+    def _update(self, view: View, entry: Entry | None, time_ms: int) -> None:
+        if view.index is not None and time_ms < view.index.expired_ms:  # the clock was set back
+            view.index = None
+        if (kind := self._reader.packed_kind(entry, time_ms)) is not None:
+            assert entry is not None
+            self._update_packed(view, entry, kind, time_ms)
+            return
+        floor = self._reader.floor_of(entry)
+        if floor != view.floor:
+            view.ttl_row = self._reader.ttl_row(view.prefix, floor)
+        bounds = bounds_of(floor, view.ttl_row, time_ms)
+        if bounds.effective_floor != view.effective_floor:
+            view.index, view.is_probed, view.retry_ms = None, False, 0
+        view.entry, view.is_packed, view.floor = entry, False, floor
+        view.effective_floor, view.deadline_ms = bounds.effective_floor, bounds.deadline_ms
+        if not view.is_probed or (view.kind is not None and not _has_witness(view, time_ms)):
+            self._probe(view, time_ms)
+        if view.index is not None:
+            view.index.expire(time_ms)
+
+    def _update_packed(self, view: View, entry: Entry, kind: Kind, time_ms: int) -> None:
+        if view.index is None or not view.is_packed or view.entry != entry:
+            members, view.deadline_ms = unpack(entry)
+            view.index, view.cursor = MemberIndex(kind), None
+            for member in members:
+                view.index.put(name_hash(member.name), member)
+            view.entry, view.is_packed, view.floor, view.effective_floor = entry, True, 0, 0
+        view.index.expire(time_ms)
+        view.kind = kind if view.index.by_hash else None
+
+    def _probe(self, view: View, time_ms: int) -> None:
+        rows = self._reader.witnesses(view.prefix, view.effective_floor, time_ms)
+        view.witnesses = {it.key: it.expires_ms for it in rows}
+        kind = row_kind(rows[0].key) if rows else None
+        if kind is not view.kind:
+            view.index, view.retry_ms = None, 0
+        view.kind, view.is_probed = kind, True
+
+    def _load_slice(self, view: View, time_ms: int, rows_max: int) -> MemberIndex:
+        """Rows that change meanwhile reach the partial index through the overlay's log."""
+        assert view.kind is not None
+        group, index = group_of(view.prefix, view.kind), view.index
+        if index is None:
+            index = view.index = MemberIndex(view.kind)
+            view.cursor = last_position(view.effective_floor)
+            for row in self._reader.staged(view.prefix).values():
+                if row.key.startswith(group) and written_of(row) > view.effective_floor:
+                    _add(index, row)
+        cursor, view.cursor, view.loading_ms = view.cursor or b"", None, time_ms
+        bytes_max = min(index.size_bytes + SCAN_BYTES_MAX, self.bytes_max)
+        for loaded, row in enumerate(self._reader.stored([group], cursor, END, 0)):
+            position = position_of(row)
+            if (loaded >= rows_max or index.size_bytes > bytes_max) and position != cursor:
+                view.cursor = cursor
+                break
+            _add(index, row)
+            cursor = position
+        index.expire(time_ms)
+        return index
+
+    # Changes
+
+    def _apply_changes(self) -> None:
+        overlay = self._replica.overlay
+        keys, overlay.changed_members = overlay.changed_members, []
+        for key in keys:
+            if (view := self._views.get(key[:PREFIX_BYTES])) is not None and not view.is_packed:
+                try:
+                    self._apply(view, key, self._reader.entry((MEMBERS, key)))
+                except UNREADABLE:  # the next lookup reports it
+                    self._discard(view)
+                else:
+                    self._charge(view)
+
+    def _apply(self, view: View, key: bytes, row: Entry | None) -> None:
+        is_swept = row is not None and row.value is None and 0 < row.renewed <= view.floor + 1
+        if not is_swept:
+            view.serial = next(self._serials)
+        if (kind := row_kind(key)) is None:
+            view.ttl_row = self._reader.ttl_row(view.prefix, view.floor)
+        elif row is None or written_of(row) <= view.effective_floor:
+            view.witnesses.pop(key, None)
+            if view.index is not None and kind is view.kind:
+                view.index.remove(key[GROUP_BYTES:])
+        elif view.kind is None or kind < view.kind:
+            view.kind, view.witnesses, view.index, view.retry_ms = kind, {key: row.expires_ms}, None, 0
+        elif kind is view.kind:
+            if key in view.witnesses or len(view.witnesses) < WITNESSES_MAX:
+                view.witnesses[key] = row.expires_ms
+            if view.index is not None:
+                _add(view.index, row)
+
+    # Eviction
+
+    def _charge(self, view: View) -> None:
+        """Account for the memory of a view, and evict others if the cache is then too full."""
+        size = VIEW_BYTES + (view.index.memory_bytes if view.index is not None else 0)
+        if size == view.charged_bytes:
+            return
+        if size > self.bytes_max and not view.is_packed:
+            view.index, size = None, VIEW_BYTES
+        self.used_bytes += size - view.charged_bytes
+        view.charged_bytes = size
+        while self.used_bytes > self.bytes_max and len(self._views) > 1:
+            self._discard(next(it for it in self._views.values() if it is not view))
+
+    def _note_absent(self, view: View) -> None:
+        self._absent.append(view)
+        if len(self._absent) > ABSENT_VIEWS_MAX and (oldest := self._absent.popleft()).kind is None:
+            self._discard(oldest)
+
+    def _discard(self, view: View) -> None:
+        if self._views.get(view.prefix) is view:
+            del self._views[view.prefix]
+            self.used_bytes -= view.charged_bytes
+            view.index = None
+
+
+def _has_witness(view: View, time_ms: int) -> bool:
+    """Whether a witness is live. Expired ones are forgotten on the way."""
+    while view.witnesses:
+        key, expires_ms = view.witnesses.popitem()
+        if not 0 < expires_ms <= time_ms:
+            view.witnesses[key] = expires_ms
+            return True
+    return False
+
+
+def _add(index: MemberIndex, row: Entry) -> None:
+    member = decode_member(row)
+    if (hashed := row.key[GROUP_BYTES:]) != name_hash(member.name):
+        raise MalformedRow(row.key)
+    index.put(hashed, member)

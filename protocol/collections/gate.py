@@ -1,0 +1,90 @@
+"""Decides when a cluster switches from packed values to rows, and keeps older nodes out afterwards.
+
+A node before protocol version 6 would show a header as a string and overwrite it. So rows are written only once
+every member that has not left speaks version 6. The first write of a collection records the switch in the system
+keyspace, so a cluster that never stores a collection keeps admitting older nodes. That record, a row or a header
+switches a node for good, because they can arrive in any order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING
+
+from ..effects import Entry
+from ..errors import Fault
+from ..keyspaces.epochs import MARK
+from ..keyspaces.names import MEMBERS, SYSTEM_KEYSPACE
+from ..part import Part
+from ..replica.replica import Replica
+from ..replica.store import Store
+from ..turn import Turn
+from ..types import CommitNumber, LinkId, node_text
+from .layout import COLLECTIONS_SINCE, is_header
+
+if TYPE_CHECKING:
+    from ..links.peer import PeerLink
+
+SWITCH_SLOT = (SYSTEM_KEYSPACE, MARK + b"collections")
+
+
+class Gate(Part):
+    """`older` returns the names of the members that have not left and do not speak a protocol version."""
+
+    def __init__(
+        self,
+        replica: Replica,
+        store: Store,
+        links: Mapping[LinkId, PeerLink],
+        older: Callable[[int], list[str]],
+    ) -> None:
+        self._replica, self._links, self._older = replica, links, older
+        first_row = next(iter(store.slots_behind((MEMBERS, b""))), None)
+        self._is_stored = (first_row is not None and first_row[0] == MEMBERS) or bool(
+            replica.newest(SWITCH_SLOT)
+        )
+
+    @property
+    def has_rows(self) -> bool:
+        """Whether this node has switched. A switch that is only staged is undone if its commit fails."""
+        overlay = self._replica.overlay
+        return self._is_stored or bool(overlay.members) or SWITCH_SLOT in overlay.by_slot
+
+    def blockers(self) -> list[str]:
+        """The nodes that prevent the switch. A linked peer counts even before its member record has arrived."""
+        if self.has_rows:
+            return []
+        return self._older(COLLECTIONS_SINCE) or [node_text(it.peer)[:8] for it in self._older_links()]
+
+    def objection(self, version: int) -> str:
+        """Why a peer that speaks at most this protocol version is refused, or an empty string."""
+        if version >= COLLECTIONS_SINCE or not self.has_rows:
+            return ""
+        return (
+            f"this cluster stores hashes, sets or sorted sets in the format of protocol version {COLLECTIONS_SINCE}, "
+            f"which a node of version {version} cannot read; upgrade that node"
+        )
+
+    def switch(self, turn: Turn) -> None:
+        """Record the switch before a collection is written, unless it has been recorded."""
+        if self._replica.newest(SWITCH_SLOT) is None:
+            self._replica.put(turn, SWITCH_SLOT, b"", 0)
+
+    def stored(self, turn: Turn, number: CommitNumber) -> None:
+        if self._is_stored:
+            return
+        suspects = (it for it in self._replica.current if it.renews or it.keyspace in _EVIDENCE)
+        if any(map(_proves_switch, suspects)):
+            self._is_stored = True
+            for link in self._older_links():
+                turn.cut(link.id, Fault.UNSUPPORTED_VERSION, self.objection(link.established.version))
+
+    def _older_links(self) -> list[PeerLink]:
+        return [it for it in self._links.values() if it.established.version < COLLECTIONS_SINCE]
+
+
+_EVIDENCE = frozenset((MEMBERS, SYSTEM_KEYSPACE))
+
+
+def _proves_switch(entry: Entry) -> bool:
+    return entry.keyspace == MEMBERS or (entry.keyspace, entry.key) == SWITCH_SLOT or is_header(entry)

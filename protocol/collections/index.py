@@ -1,0 +1,167 @@
+"""The in-memory index of one collection, for commands that need a count, an order or a random member."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, insort
+from collections.abc import ItemsView, Iterator, KeysView, Mapping, Sequence, ValuesView
+from heapq import heapify, heappop, heappush
+from math import isnan
+from operator import attrgetter
+
+from ..limits import INDEXED_MEMBER_BYTES, RANKED_MEMBER_BYTES
+from .layout import Kind, MalformedRow, Member
+
+
+class Members(Mapping[bytes, Member]):
+    """Members by name, in insertion order.
+
+    Rows can arrive in any order. They are sorted only when they are iterated, so lookups and `len` stay O(1).
+    """
+
+    __slots__ = ("_by_name", "_is_sorted", "_last_order")
+
+    def __init__(self) -> None:
+        self._by_name: dict[bytes, Member] = {}
+        self._is_sorted, self._last_order = True, b""
+
+    def __getitem__(self, name: bytes) -> Member:
+        return self._by_name[name]
+
+    def __contains__(self, name: object) -> bool:
+        return name in self._by_name
+
+    def __len__(self) -> int:
+        return len(self._by_name)
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._sorted())
+
+    def keys(self) -> KeysView[bytes]:
+        return self._sorted().keys()
+
+    def values(self) -> ValuesView[Member]:
+        return self._sorted().values()
+
+    def items(self) -> ItemsView[bytes, Member]:
+        return self._sorted().items()
+
+    def put(self, member: Member, replaced: Member | None) -> None:
+        if replaced is None or replaced.order != member.order:
+            self._is_sorted &= replaced is None and member.order > self._last_order
+            self._last_order = max(self._last_order, member.order)
+        self._by_name[member.name] = member
+
+    def remove(self, name: bytes) -> None:
+        del self._by_name[name]
+
+    def _sorted(self) -> dict[bytes, Member]:
+        if not self._is_sorted:
+            ordered = sorted(self._by_name.values(), key=attrgetter("order", "name"))
+            self._by_name, self._is_sorted = {it.name: it for it in ordered}, True
+        return self._by_name
+
+
+class MemberIndex:
+    """The members of one collection. Callers may read `members`, `ranked` and `names` until the next event."""
+
+    __slots__ = (
+        "_expiries",
+        "_member_bytes",
+        "_names",
+        "_places",
+        "by_hash",
+        "expired_ms",
+        "kind",
+        "members",
+        "ranked",
+        "size_bytes",
+    )
+
+    def __init__(self, kind: Kind) -> None:
+        self.kind = kind
+        self.members = Members()
+        self.by_hash: dict[bytes, Member] = {}
+        """The members by the hash of their name, which is all that a tombstone has."""
+        self.ranked: list[tuple[float, bytes]] = []
+        """The (score, name) pairs of a sorted set in ascending order. It is empty for other kinds."""
+        self.size_bytes = 0
+        """The total length of all names and values."""
+        self.expired_ms = 0
+        """The latest expiry time of a removed field. The index is not valid for earlier times."""
+        self._member_bytes = INDEXED_MEMBER_BYTES + (RANKED_MEMBER_BYTES if kind is Kind.ZSET else 0)
+        self._expiries: list[tuple[int, bytes]] = []
+        self._names: list[bytes] = []
+        self._places: dict[bytes, int] | None = None
+
+    @property
+    def names(self) -> Sequence[bytes]:
+        """The names in no particular order, for random access. The first use takes O(n)."""
+        if self._places is None:
+            self._names = [it.name for it in self.by_hash.values()]
+            self._places = {name: place for place, name in enumerate(self._names)}
+        return self._names
+
+    @property
+    def memory_bytes(self) -> int:
+        """An estimate of the memory that the members take."""
+        return self.size_bytes + len(self.by_hash) * self._member_bytes
+
+    def put(self, name_hash: bytes, member: Member) -> None:
+        """Add or replace a member. Raises MalformedRow if the score of a sorted set's member is not a number."""
+        replaced = self.by_hash.get(name_hash)
+        if self.kind is Kind.ZSET:
+            if (score := score_of(member.value)) is None:
+                raise MalformedRow(member.name)
+            if replaced is not None:
+                self._unrank(replaced)
+            insort(self.ranked, (score, member.name))
+        if replaced is not None:
+            self.size_bytes -= len(replaced.name) + len(replaced.value)
+        elif self._places is not None:
+            self._places[member.name] = len(self._names)
+            self._names.append(member.name)
+        self.size_bytes += len(member.name) + len(member.value)
+        self.by_hash[name_hash] = member
+        self.members.put(member, replaced)
+        if member.expires_ms:
+            self._schedule(name_hash, member.expires_ms)
+
+    def remove(self, name_hash: bytes) -> None:
+        """Remove a member if it is present."""
+        if (member := self.by_hash.pop(name_hash, None)) is None:
+            return
+        self.members.remove(member.name)
+        self.size_bytes -= len(member.name) + len(member.value)
+        if self.kind is Kind.ZSET:
+            self._unrank(member)
+        if self._places is not None:
+            place, last = self._places.pop(member.name), self._names.pop()
+            if last != member.name:
+                self._names[place], self._places[last] = last, place
+
+    def expire(self, time_ms: int) -> None:
+        """Remove the fields that have expired by this time."""
+        while self._expiries and self._expiries[0][0] <= time_ms:
+            expires_ms, name_hash = heappop(self._expiries)
+            if (member := self.by_hash.get(name_hash)) is not None and member.expires_ms == expires_ms:
+                self.remove(name_hash)
+                self.expired_ms = max(self.expired_ms, expires_ms)
+
+    def _unrank(self, member: Member) -> None:
+        del self.ranked[bisect_left(self.ranked, (float(member.value), member.name))]
+
+    def _schedule(self, name_hash: bytes, expires_ms: int) -> None:
+        """Replaced expiry times stay in the heap, so it is rebuilt when they outnumber the members."""
+        heappush(self._expiries, (expires_ms, name_hash))
+        if len(self._expiries) > 2 * len(self.by_hash):
+            self._expiries = [(it.expires_ms, key) for key, it in self.by_hash.items() if it.expires_ms]
+            heapify(self._expiries)
+
+
+def score_of(text: bytes) -> float | None:
+    """The score that a member's value spells, or None if it is not a number."""
+    try:
+        score = float(text)
+    except ValueError:
+        return None
+    return None if isnan(score) else score

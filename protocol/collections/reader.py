@@ -1,0 +1,167 @@
+"""Decides what a collection contains, from its rows and the entry under its key (see layout.py).
+
+Every node applies the same rules to the same entries, so nodes that have converged agree:
+
+- The *floor* is the write timestamp of the entry under the key, whether that is a header, a string or a tombstone.
+  `DEL` and `SET` are ordinary writes of the key. They raise the floor above every row that their node has seen, so
+  they take constant time, and an addition on another node survives only if it is later.
+- A row *counts* if it is live and was written above the floor. A key is a collection exactly if a member counts. The
+  header is only a summary of that, and members that are later than a string replace the string.
+- Once the deadline of a counting TTL row has passed, the *effective floor* is that deadline, or the row's `written`
+  if that is greater. The latter matters because timestamps can run ahead of the time. A later TTL row from another
+  node can still undo the expiry, until the effective floor is sealed (see writer.py).
+- If nodes have concurrently added members of different kinds, the lowest kind is visible. The others are hidden until
+  it is emptied, and are removed along with it by a delete or an expiry.
+- A live value in the packed format is the whole collection, until it is converted.
+
+A damaged row raises DamagedRow. It is never taken for an absent member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+import msgspec
+
+from ..clock import COUNTER_BITS
+from ..effects import Entry
+from ..keyspaces.names import MEMBERS
+from ..life import BEFORE_ALL
+from ..replica.replica import Replica
+from ..replica.store import DamagedRow, Store
+from ..types import Slot
+from .layout import (
+    GROUP_BYTES,
+    Kind,
+    deadline_of,
+    group_of,
+    last_position,
+    prefix_of,
+    row_kind,
+    ttl_key,
+    written_of,
+)
+from .packed import packed_kind
+
+END = last_position((1 << 64) - 1)
+"""No row has a greater position."""
+
+
+class Bounds(msgspec.Struct, frozen=True, gc=False):
+    """The stored and effective floors of a key, and its deadline if that is still to come, otherwise 0."""
+
+    floor: int
+    effective_floor: int
+    deadline_ms: int
+
+
+class Reader:
+    """Reads rows without caching them. Unless `sees_staged` is true, it reads committed entries only."""
+
+    def __init__(self, store: Store, replica: Replica, *, sees_staged: bool = True) -> None:
+        self._store, self._replica, self._sees_staged = store, replica, sees_staged
+
+    def entry(self, slot: Slot) -> Entry | None:
+        """The current entry of a key or row, which may be a tombstone."""
+        if self._sees_staged and self._replica.is_staged(slot):
+            return self._replica.newest(slot)
+        return self._store.get(*slot)
+
+    def floor_of(self, entry: Entry | None) -> int:
+        """The stored floor of the key that has this entry. A void timestamp must not hide every later write."""
+        voids = self._replica.voids
+        return BEFORE_ALL if entry is None or (voids.is_any and voids.is_void(entry)) else entry.written_at
+
+    def packed_kind(self, entry: Entry | None, time_ms: int) -> Kind | None:
+        """The kind of the collection if the entry is a live packed value."""
+        kind = packed_kind(entry.value) if entry is not None else None
+        return kind if kind is not None and self._replica.lives(entry, time_ms) else None
+
+    def ttl_row(self, prefix: bytes, floor: int) -> Entry | None:
+        """The TTL row, if it counts. Damage below the floor is ignored, so that replacing the key cures it."""
+        try:
+            row = self.entry((MEMBERS, ttl_key(prefix)))
+        except DamagedRow:
+            return next(self.stored([ttl_key(prefix)], last_position(floor), END, 0), None)
+        return row if row is not None and written_of(row) > floor else None
+
+    def bounds(self, slot: Slot, time_ms: int) -> Bounds:
+        floor = self.floor_of(self.entry(slot))
+        return bounds_of(floor, self.ttl_row(prefix_of(slot), floor), time_ms)
+
+    def visible_kind(self, prefix: bytes, floor: int, time_ms: int) -> Kind | None:
+        """The lowest kind of which a member counts above this floor."""
+        witnesses = self.witnesses(prefix, floor, time_ms)
+        return row_kind(witnesses[0].key) if witnesses else None
+
+    def witnesses(self, prefix: bytes, floor: int, time_ms: int) -> list[Entry]:
+        """Some counting rows of the visible kind, or none if the collection is empty.
+
+        It returns about one row for each staged row of the collection. A caller that searches again only when all of
+        them are gone needs linear time, not quadratic time, for a long series of removals in one commit.
+        """
+        staged = self.staged(prefix)
+        found = [it for it in staged.values() if row_kind(it.key) and counts(it, floor, time_ms)]
+        groups = [group_of(prefix, kind) for kind in Kind]
+        for count, row in enumerate(self.stored(groups, last_position(floor), END, time_ms)):
+            found.append(row)
+            if count >= len(staged):
+                break
+        lowest = min((it.key[:GROUP_BYTES] for it in found), default=b"")
+        return [it for it in found if it.key.startswith(lowest)]
+
+    def rows_above(self, prefix: bytes, kind: Kind, floor: int, time_ms: int) -> Iterator[Entry]:
+        """The member rows of one kind that count, in no particular order."""
+        group = group_of(prefix, kind)
+        yield from [
+            it
+            for it in self.staged(prefix).values()
+            if it.key.startswith(group) and counts(it, floor, time_ms)
+        ]
+        yield from self.stored([group], last_position(floor), END, time_ms)
+
+    def rows_up_to(self, prefix: bytes, floor: int | None = None) -> Iterator[Entry]:
+        """The rows that have a value and were written at or below a floor; without a floor, all that have a value.
+
+        This includes all kinds, the TTL row and expired fields, but not damaged rows.
+        """
+        yield from [
+            it
+            for it in self.staged(prefix).values()
+            if it.value is not None and (floor is None or written_of(it) <= floor)
+        ]
+        groups = [ttl_key(prefix), *(group_of(prefix, kind) for kind in Kind)]
+        yield from self.stored(groups, b"", END if floor is None else last_position(floor), 0, [])
+
+    def staged(self, prefix: bytes) -> Mapping[bytes, Entry]:
+        """The staged rows of a collection by their keys, including tombstones."""
+        return self._replica.overlay.members.get(prefix, {}) if self._sees_staged else {}
+
+    def stored(
+        self,
+        groups: Sequence[bytes],
+        after: bytes,
+        up_to: bytes,
+        time_ms: int,
+        damaged: list[bytes] | None = None,
+    ) -> Iterator[Entry]:
+        """Like `Store.member_rows`, but without the rows that a staged change replaces or drops."""
+        rows = self._store.member_rows(groups, after, up_to, time_ms, damaged)
+        if not self._sees_staged:
+            return iter(rows)
+        is_staged = self._replica.is_staged
+        return (row for row in rows if not is_staged((MEMBERS, row.key)))
+
+
+def bounds_of(floor: int, ttl_row: Entry | None, time_ms: int) -> Bounds:
+    """Apply a counting TTL row to a stored floor."""
+    if ttl_row is None:
+        return Bounds(floor, floor, 0)
+    if (deadline_ms := deadline_of(ttl_row)) > time_ms:
+        return Bounds(floor, floor, deadline_ms)
+    return Bounds(floor, max(deadline_ms << COUNTER_BITS, written_of(ttl_row)), 0)
+
+
+def counts(row: Entry, floor: int, time_ms: int) -> bool:
+    """Whether a row is live and was written above the floor."""
+    return row.live_at(time_ms) and written_of(row) > floor

@@ -1,0 +1,332 @@
+"""Writes collections. reader.py defines the terms *floor*, *effective floor* and *count*.
+
+- Adding or removing a member writes that member's row, so the later of two concurrent writes wins, and other members
+  are not affected. Adding an existing member is a write too.
+- The header *mirrors* the existence, kind and deadline of the collection, for readers that look only at keys. It only
+  renews the floor, and so does the tombstone that replaces it when the last member goes. If either were a real write,
+  creating or emptying a collection would remove concurrent additions.
+- `EXPIRE` and `PERSIST` write or delete the TTL row. Adding to an empty collection deletes the version of the TTL row
+  that it sees, so that a new collection does not inherit a deadline. A write whose timestamp is past a pending
+  deadline rewrites the TTL row, so that its members still expire with the others.
+- *Sealing* stores the effective floor in the key's entry, which makes an expiry final. Each write seals first.
+  Otherwise a new TTL row would replace the expired one, and the expired members would count again.
+- Replacing a collection deletes the key, and then adds the members under a later timestamp.
+- The first write *converts* a packed value. The converted rows only renew that value, so they lose against every
+  later write of a member, no matter when each node converts.
+
+Every limit is checked before the first row is staged, so a refused command writes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+from ..clock import AHEAD_MAX_MS, COUNTER_BITS, HybridClock, stamp_ms
+from ..effects import Entry
+from ..errors import Refused
+from ..inputs import ExpireCollection, WriteMembers
+from ..keyspaces.names import LWW, MEMBERS, Keyspaces
+from ..life import TIME_MS_MAX
+from ..limits import COMMAND_ROWS_MAX, VALUE_BYTES_MAX
+from ..outcomes import Done
+from ..part import Part, Take
+from ..replica.replica import Replica
+from ..requests.writing import DISK_IS_BEHIND, check_item, keep_name, too_old
+from ..turn import Turn
+from ..types import Instant, Slot
+from .cache import UNREADABLE, Cache, View
+from .gate import Gate
+from .index import score_of
+from .layout import (
+    HEADERS,
+    Kind,
+    MalformedRow,
+    Member,
+    deadline_of,
+    decode_member,
+    encode_member,
+    encode_ttl,
+    is_header,
+    member_key,
+    order_of,
+    prefix_of,
+    ttl_key,
+    written_of,
+)
+from .packed import MalformedValue, unpack
+from .reader import Reader, counts
+
+Write = WriteMembers | ExpireCollection
+
+WRONG_KIND = Refused(
+    "conflict", "the key holds a value of another type", "delete the key first, or use another key"
+)
+FLOOR_IN_FUTURE = Refused(
+    "unavailable",
+    "the key was last written with a timestamp in the future, which would hide new members",
+    "check the clocks with: peernode health",
+    retryable=True,
+)
+
+
+def damaged_collection(key: bytes) -> Refused:
+    return Refused(
+        "internal",
+        f"the stored collection is damaged: a part of key {key!r} cannot be read",
+        "replace the key, or ask another member",
+    )
+
+
+class Writer(Part):
+    """Carries out `WriteMembers` and `ExpireCollection`.
+
+    `retire_counter` ends the counts of a counter that a collection replaces. `convert`, `mirror` and `seal_expiry`
+    raise DamagedRow, MalformedRow or MalformedValue if the collection cannot be read.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        keyspaces: Keyspaces,
+        clock: HybridClock,
+        reader: Reader,
+        cache: Cache,
+        gate: Gate,
+        retire_counter: Callable[[Turn, Entry], object],
+    ) -> None:
+        self._replica, self._keyspaces, self._clock = replica, keyspaces, clock
+        self._reader, self._cache, self._gate, self._retire_counter = reader, cache, gate, retire_counter
+
+    def events(self) -> Mapping[type, Take]:
+        return {WriteMembers: self._take, ExpireCollection: self._take}
+
+    def why_not(self, write: Write, time_ms: int) -> Refused | None:
+        """The refusal that a write would get now, or None."""
+        keyspace = self._keyspaces.resolve(write.keyspace)
+        if isinstance(keyspace, Refused):
+            return keyspace
+        if keyspace.policy != LWW:
+            text = f"the keyspace {write.keyspace!r} is {keyspace.policy}, and cannot hold collections"
+            return Refused("invalid", text, "use a keyspace of the policy lww")
+        if (refusal := _check_limits(write) or self._replica.blank) is not None:
+            return refusal
+        if names := self._gate.blockers():
+            return too_old(names, "could not read such a collection")
+        if self._replica.is_behind:
+            return DISK_IS_BEHIND
+        try:
+            return self._check_key(write, (keyspace.id, write.key), time_ms)
+        except (*UNREADABLE, MalformedValue):
+            return damaged_collection(write.key)
+
+    def convert(self, turn: Turn, slot: Slot) -> None:
+        """If the key has a live packed value, replace it with rows and a header."""
+        time_ms, entry = self._clock.time.time_ms(turn.now), self._reader.entry(slot)
+        if entry is None or (kind := self._reader.packed_kind(entry, time_ms)) is None:
+            return
+        members, deadline_ms = unpack(entry)
+        prefix, written = prefix_of(slot), self._reader.floor_of(entry) + 1
+        rows = [
+            (member_key(prefix, kind, it.name), encode_member(written, slot[1], it), it.expires_ms)
+            for it in members
+            if not 0 < it.expires_ms <= time_ms
+        ]
+        rows += [(ttl_key(prefix), encode_ttl(written, slot[1], deadline_ms), 0)] if deadline_ms else []
+        self._gate.switch(turn)
+        self._clock.follow(written, turn.now)
+        for key, value, expires_ms in rows:
+            current = self._replica.newest((MEMBERS, key))
+            if current is None or current.written_at < written:
+                self._stage_converted(turn, key, value, expires_ms, written, current)
+        self._renew(turn, slot, entry, HEADERS[kind], deadline_ms, self._reader.floor_of(entry))
+        self.mirror(turn, slot)
+
+    def mirror(self, turn: Turn, slot: Slot) -> None:
+        """Make the key's entry agree with the rows, without raising the floor. A packed value is left alone."""
+        view = self._view(turn, slot)
+        if view.is_packed:
+            return
+        entry = view.entry
+        is_live = self._replica.lives(entry, self._clock.time.time_ms(turn.now))
+        has = (entry.value, entry.expires_ms) if entry is not None and is_live else (None, 0)
+        is_listed = entry is not None and is_live and is_header(entry)
+        if (wanted := _header_for(view)) != has and (view.kind is not None or is_listed):
+            self._renew(turn, slot, entry, *wanted, view.floor)
+
+    def seal_expiry(self, turn: Turn, slot: Slot) -> None:
+        """If the collection's deadline has passed, store the effective floor in the key's entry."""
+        view = self._view(turn, slot)
+        if view.effective_floor > view.floor and self._clock.follow(view.effective_floor, turn.now):
+            self._renew(turn, slot, view.entry, *_header_for(view), view.effective_floor)
+
+    def _check_key(self, write: Write, slot: Slot, time_ms: int) -> Refused | None:
+        if isinstance(write, WriteMembers) and write.replace:
+            entry = self._replica.newest(slot)
+            return FLOOR_IN_FUTURE if self._is_unreachable(self._reader.floor_of(entry), time_ms) else None
+        view = self._cache.view(slot, time_ms)
+        if self._is_unreachable(view.effective_floor or self._reader.floor_of(view.entry), time_ms):
+            return FLOOR_IN_FUTURE
+        if isinstance(write, WriteMembers) and write.changes and view.kind is not write.kind:
+            entry = view.entry
+            is_string = self._replica.lives(entry, time_ms) and not (view.is_packed or is_header(entry))
+            return WRONG_KIND if view.kind is not None or is_string else None
+        return None
+
+    def _is_unreachable(self, floor: int, time_ms: int) -> bool:
+        """Whether the clock may not follow this floor, so that new rows would not count."""
+        return floor > self._clock.last and stamp_ms(floor) > time_ms + AHEAD_MAX_MS
+
+    def _take(self, turn: Turn, write: Write) -> None:
+        if (refusal := self.why_not(write, self._clock.time.time_ms(turn.now))) is not None:
+            turn.reply_after_commit(write.ref, refusal)
+            return
+        keyspace = self._keyspaces.resolve(write.keyspace)
+        assert not isinstance(keyspace, Refused)
+        slot = (keyspace.id, write.key)
+        keep_name(turn, self._replica, self._keyspaces, keyspace)
+        try:
+            self._write(turn, slot, write)
+        except UNREADABLE:  # a row that the check had no reason to read; repair mirrors the header later
+            turn.reply_after_commit(write.ref, damaged_collection(write.key))
+        else:
+            turn.reply_after_commit(write.ref, Done())
+
+    def _write(self, turn: Turn, slot: Slot, write: Write) -> None:
+        if isinstance(write, WriteMembers) and write.replace:
+            self._delete(turn, slot)
+        view = self._view(turn, slot)
+        if view.is_packed:
+            self.convert(turn, slot)
+            view = self._view(turn, slot)
+        is_expire = isinstance(write, ExpireCollection)
+        adds = isinstance(write, WriteMembers) and any(value is not None for _, value, _ in write.changes)
+        if view.effective_floor > view.floor and (adds or view.kind is not None):
+            self.seal_expiry(turn, slot)
+            view = self._view(turn, slot)
+        self._clock.follow(view.floor, turn.now)
+        deadline_ms, stamp = view.deadline_ms if view.kind is not None else 0, 0
+        if view.kind is None and adds:
+            self._gate.switch(turn)
+            self._forget_ttl(turn, view.prefix)
+        if isinstance(write, WriteMembers):
+            stamp = self._write_members(turn, view, write)
+        if (view.kind is not None or adds) and (write.deadline_ms or (is_expire and deadline_ms)):
+            self._set_ttl(turn, slot, view.prefix, write.deadline_ms)
+        elif adds and 0 < deadline_ms << COUNTER_BITS < stamp:
+            self._set_ttl(turn, slot, view.prefix, deadline_ms)
+        self.mirror(turn, slot)
+
+    def _write_members(self, turn: Turn, view: View, write: WriteMembers) -> int:
+        """Stage the rows of a command under one timestamp, and return that."""
+        time_ms = self._clock.time.time_ms(turn.now)
+        changes = {member_key(view.prefix, write.kind, it[0]): it for it in write.changes}
+        currents = [self._replica.newest((MEMBERS, key)) for key in changes]
+        stamp = self._stamp_above(currents, turn.now)
+        for position, (key, current) in enumerate(zip(changes, currents, strict=True)):
+            name, value, expires_ms = changes[key]
+            is_present = current is not None and counts(current, view.effective_floor, time_ms)
+            if value is not None:
+                order = (_order_in(current) if is_present else None) or order_of(stamp, position)
+                row = encode_member(stamp, write.key, Member(name, value, expires_ms, order))
+                self._stage(turn, (MEMBERS, key), stamp, row, expires_ms)
+            elif is_present:
+                self._stage(turn, (MEMBERS, key), stamp, None)
+        return stamp
+
+    def _set_ttl(self, turn: Turn, slot: Slot, prefix: bytes, deadline_ms: int) -> None:
+        row_slot = (MEMBERS, ttl_key(prefix))
+        stamp = self._stamp_above([self._replica.newest(row_slot)], turn.now)
+        self._stage(turn, row_slot, stamp, encode_ttl(stamp, slot[1], deadline_ms) if deadline_ms else None)
+
+    def _forget_ttl(self, turn: Turn, prefix: bytes) -> None:
+        """Delete only the version that is here. A concurrent `EXPIRE` on another node still takes effect."""
+        row = self._replica.newest(row_slot := (MEMBERS, ttl_key(prefix)))
+        if row is not None and written_of(row) and deadline_of(row) > self._clock.time.time_ms(turn.now):
+            self._replica.put_over(turn, row_slot, row, None, 0, row.set_at)
+
+    def _delete(self, turn: Turn, slot: Slot) -> None:
+        entry = self._replica.newest(slot)
+        if entry is not None and entry.is_counter:
+            self._retire_counter(turn, entry)
+        self._stage(turn, slot, self._stamp_above([entry], turn.now), None)
+
+    def _renew(
+        self, turn: Turn, slot: Slot, entry: Entry | None, value: bytes | None, deadline_ms: int, floor: int
+    ) -> None:
+        """Stage a header or tombstone that has this floor, and outranks the key's entry."""
+        if entry is not None and entry.is_counter:
+            self._retire_counter(turn, entry)
+        if entry is not None and entry.is_lifted and floor <= entry.set_at:
+            # The rank stays lifted, and a lifted entry has its floor in its own timestamp (see replica/late.py).
+            self._clock.follow(entry.set_at + 1, turn.now)
+            self._stage(turn, slot, floor, value, deadline_ms, entry.set_at + 1)
+        else:
+            self._clock.follow(floor, turn.now)
+            self._stage(turn, slot, self._stamp_above([entry], turn.now), value, deadline_ms, floor)
+
+    def _stage_converted(
+        self, turn: Turn, key: bytes, value: bytes, expires_ms: int, written: int, current: Entry | None
+    ) -> None:
+        if current is not None and current.set_at >= written:  # an earlier write that was lifted
+            self._stage(turn, (MEMBERS, key), written, value, expires_ms, current.set_at + 1)
+        else:
+            self._stage(
+                turn, (MEMBERS, key), self._stamp_above([current], turn.now), value, expires_ms, written
+            )
+
+    def _stamp_above(self, entries: Iterable[Entry | None], now: Instant) -> int:
+        """A new timestamp that outranks these entries."""
+        for entry in filter(None, entries):
+            if (entry.renews or entry.hlc > self._clock.last) and not self._replica.voids.is_void(entry):
+                self._clock.observe(entry.hlc)
+                self._clock.follow(entry.set_at, now)
+        return self._clock.tick(now)
+
+    def _stage(
+        self, turn: Turn, slot: Slot, stamp: int, value: bytes | None, expires_ms: int = 0, renews: int = 0
+    ) -> None:
+        entry = Entry(*slot, stamp, *self._replica.origin, 0, value, expires_ms, renews)
+        self._replica.write_again(turn, entry)
+
+    def _view(self, turn: Turn, slot: Slot) -> View:
+        return self._cache.view(slot, self._clock.time.time_ms(turn.now))
+
+
+def _header_for(view: View) -> tuple[bytes | None, int]:
+    return (None, 0) if view.kind is None else (HEADERS[view.kind], view.deadline_ms)
+
+
+def _order_in(row: Entry | None) -> bytes | None:
+    """The insertion order that an existing member keeps. A malformed row is simply replaced."""
+    try:
+        return decode_member(row).order if row is not None else None
+    except MalformedRow:
+        return None
+
+
+def _check_limits(write: Write) -> Refused | None:
+    if (refusal := check_item(write.key, b"", None) or _check_time(write.deadline_ms)) is not None:
+        return refusal
+    if isinstance(write, ExpireCollection):
+        return None
+    if len(write.changes) > COMMAND_ROWS_MAX:
+        text = f"the command changes {len(write.changes)} members; the limit is {COMMAND_ROWS_MAX}"
+        return Refused("too_large", text, "split it into several commands")
+    for name, value, expires_ms in write.changes:
+        if value is None:
+            continue
+        if (size := len(name) + len(value)) > VALUE_BYTES_MAX:
+            return Refused(
+                "too_large", f"a member and its value have {size} bytes; the limit is {VALUE_BYTES_MAX}"
+            )
+        if write.kind is Kind.ZSET and score_of(value) is None:
+            return Refused("invalid", f"the score of the member {name[:100]!r} is not a number")
+        if expires_ms and (refusal := _check_time(expires_ms)) is not None:
+            return refusal
+    return None
+
+
+def _check_time(time_ms: int) -> Refused | None:
+    if 0 <= time_ms <= TIME_MS_MAX:
+        return None
+    return Refused("invalid", f"the expiry time {time_ms} is not between 0 and {TIME_MS_MAX} ms")

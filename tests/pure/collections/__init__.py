@@ -1,0 +1,1 @@
+"""Hashes, sets and sorted sets as one row per member."""

@@ -1,0 +1,163 @@
+"""The rules that decide what a collection contains, on one node and after concurrent writes on two."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from peernode.protocol.collections import packed
+from peernode.protocol.collections.layout import HEADERS, Kind
+from peernode.protocol.collections.queries import CollectionState
+from peernode.protocol.inputs import Count
+from peernode.protocol.outcomes import Counted
+
+from .rig import KEY, SLOT, Site, add, converged, expire, in_turn, overwrite, remove
+
+
+@pytest.fixture
+def a() -> Site:
+    return Site("a")
+
+
+@pytest.fixture
+def b() -> Site:
+    return Site("b")
+
+
+def packed_hash(*names: bytes, ends_ms: int = 0) -> bytes:
+    return packed.encode(Kind.HASH, {name: packed.Field(1, b"old", ends_ms) for name in names})
+
+
+def test_the_header_mirrors_the_collection(a: Site) -> None:
+    """It has the kind and the deadline, is not rewritten for each member, and goes with the last member."""
+    a.run(add(b"x"), expire(a.time_ms + 500))
+    header = a.disk.entries[SLOT]
+    assert (header.value, header.expires_ms) == (HEADERS[Kind.HASH], a.time_ms + 500)
+    a.run(add(b"y"), remove(b"x"))
+    assert a.disk.entries[SLOT] == header
+    a.run(remove(b"y"))
+    assert a.disk.entries[SLOT].value is None and a.names() == []
+
+
+def test_members_keep_their_insertion_order(a: Site) -> None:
+    """An update keeps its place, and a member that is removed and added again comes last."""
+    a.run(add(b"z", b"y", b"x"), add(b"y", value=b"2"), remove(b"z"), add(b"z"))
+    assert a.names() == Site("a", a.disk, run=2).names() == [b"y", b"x", b"z"]
+
+
+def test_concurrent_creation_and_emptying_remove_no_member(a: Site, b: Site) -> None:
+    """Neither the header nor the tombstone of an emptied collection raises the floor."""
+    in_turn((a, add(b"x")), (b, add(b"y")), (b, remove(b"y")), (b, add(b"z")))
+    assert converged(a, b) == [b"x", b"z"]
+
+
+@pytest.mark.parametrize("value", [None, b"text"])
+def test_a_write_of_the_key_removes_only_earlier_members(a: Site, b: Site, value: bytes | None) -> None:
+    """A later addition on another node survives a DEL or SET, and brings nothing back."""
+    in_turn((a, add(b"user", b"admin")), (b, add(b"early")), (a, overwrite(value)), (b, add(b"cart")))
+    assert converged(a, b) == [b"cart"]
+
+
+def test_the_later_of_two_replacements_wins(a: Site, b: Site) -> None:
+    """Their members do not mix."""
+    in_turn((a, replace(add(b"x"), replace=True)), (b, replace(add(b"y"), replace=True)))
+    assert converged(a, b) == [b"y"]
+
+
+def test_expired_members_do_not_return_with_a_new_ttl(a: Site) -> None:
+    """The next write seals the expiry."""
+    a.run(add(b"x"), expire(a.time_ms + 500))
+    a.now_s += 1
+    assert a.names() == []
+    a.run(add(b"y"), expire(a.time_ms + 500))
+    assert a.names() == [b"y"]
+
+
+def test_a_concurrent_persist_undoes_an_unsealed_expiry(a: Site, b: Site) -> None:
+    """The whole collection is kept, as a string would be."""
+    a.run(add(b"x"), expire(a.time_ms + 500))
+    b.pull(a)
+    b.run(expire(0))
+    a.now_s += 1
+    assert a.names() == []
+    assert converged(a, b) == [b"x"]
+
+
+def test_a_refilled_collection_has_no_ttl(a: Site) -> None:
+    """The deadline belonged to the collection that was emptied."""
+    a.run(add(b"x"), expire(a.time_ms + 500), remove(b"x"), add(b"y"))
+    assert a.collections.state(SLOT, a.time_ms) == CollectionState(Kind.HASH, 0, is_packed=False)
+
+
+def test_members_expire_although_timestamps_run_ahead(a: Site) -> None:
+    """Members that were written before and after the TTL both have timestamps beyond the deadline."""
+    a.node.parts.clock.observe(a.time_ms + 4000 << 16)
+    a.run(add(b"x"), expire(a.time_ms + 500), add(b"y"))
+    a.now_s += 1
+    assert a.names() == []
+    a.run(add(b"z"))
+    assert a.names() == [b"z"]
+
+
+def test_a_field_expires_alone(a: Site, b: Site) -> None:
+    """The expiry of one node's only field does not take a field that another node added."""
+    in_turn((b, add(b"stays")), (a, add(b"goes", expires_ms=a.time_ms + 500)))
+    assert converged(a, b) == [b"stays", b"goes"]
+    a.now_s += 1
+    assert converged(a, b) == [b"stays"]
+
+
+def test_the_lowest_of_concurrent_kinds_is_visible(a: Site, b: Site) -> None:
+    """The hidden kind appears when the visible one is emptied."""
+    in_turn((a, add(b"field")), (b, add(b"member", kind=Kind.SET)))
+    assert converged(a, b) == [b"field"]
+    b.run(remove(b"field"))
+    assert converged(a, b) == [b"member"]
+    assert a.disk.entries[SLOT].value == HEADERS[Kind.SET]
+
+
+def test_a_counter_does_not_survive_below_a_collection(a: Site) -> None:
+    """A counter that is created after the collection has gone starts from zero."""
+    a.run(Count("", "default", KEY, 5, ttl_ms=500))
+    a.now_s += 1
+    a.run(add(b"x"), remove(b"x"))
+    assert a.run(Count("", "default", KEY, 1)) == [Counted(1)]
+    a.run(replace(add(b"x"), replace=True), remove(b"x"))
+    assert a.run(Count("", "default", KEY, 1)) == [Counted(1)]
+
+
+def test_conversion_keeps_order_and_ttl(a: Site) -> None:
+    """A packed value is readable as it is, and the first write turns it into rows."""
+    deadline_ms = a.time_ms + 500
+    a.run(overwrite(packed_hash(b"z", b"y"), deadline_ms))
+    assert a.names() == [b"z", b"y"] and not a.collections.has_rows
+    a.run(add(b"x"))
+    assert a.names() == [b"z", b"y", b"x"]
+    assert a.collections.state(SLOT, a.time_ms) == CollectionState(Kind.HASH, deadline_ms, is_packed=False)
+
+
+def test_conversion_does_not_turn_a_field_ttl_into_a_key_ttl(a: Site) -> None:
+    """A packed value whose fields all expire carries the last expiry time as its own."""
+    a.run(overwrite(packed_hash(b"x", ends_ms=a.time_ms + 500), a.time_ms + 500), add(b"y"))
+    a.now_s += 1
+    assert a.names() == [b"y"]
+
+
+def test_a_late_conversion_beats_no_write(a: Site, b: Site) -> None:
+    """A member that one node has removed does not return when another node converts the same value later."""
+    a.run(overwrite(packed_hash(b"x", b"y")))
+    b.pull(a)
+    in_turn((a, remove(b"x")), (b, add(b"z")))
+    assert converged(a, b) == [b"y", b"z"]
+
+
+@pytest.mark.parametrize("value", [None, packed_hash(b"old")])
+def test_a_lifted_entry_keeps_its_floor(a: Site, b: Site, value: bytes | None) -> None:
+    """Lifting raises the rank of a late entry. It must not clear members that were added after that write."""
+    in_turn((a, overwrite(value)), (b, add(b"x")))
+    late = a.disk.entries[SLOT]
+    b.now_s += 5
+    b.merge([replace(late, renews=b.time_ms << 16)])
+    b.run(add(b"y"))
+    assert b.names() == [*([b"old"] if value else []), b"x", b"y"]
+    assert b.disk.entries[SLOT].written_at == late.hlc
