@@ -301,7 +301,7 @@ def test_a_message_of_another_version_names_both_ranges() -> None:
     """The detail goes to the peer, so both logs have it."""
     (cut,) = of(linked(B).receive(B, B.says(BEAT, version=9)), Disconnect)
     assert cut.detail == (
-        "a message of version 9: we speak protocol versions 1 to 5, the peer said it speaks 1 to 4"
+        "a message of version 9: we speak protocol versions 1 to 6, the peer said it speaks 1 to 4"
     )
 
 
