@@ -25,6 +25,13 @@ EVENTS_AT_ONCE_MAX = 500
 TRACKED_MAX = 100_000
 """Reads that are tracked for client-side caching, one for each key and client. Beyond this, the oldest is
 invalidated."""
+UNREAD_BYTES_MAX = 160 << 20
+"""When the clients of the local socket, or those of the Redis port, hold this much, large answers to reads are
+refused and large notifications wait. Not reading requests is not enough: those under way can have large answers."""
+SMALL_MESSAGE_BYTES = 16 * 1024
+"""A request, answer or notification up to this size is never held back because of other clients."""
+LARGE_REQUESTS_MAX = 128
+"""Clients of the local socket that are in the middle of sending a large request. Others wait with theirs."""
 CLIENTS_TURN_S = 0.0001
 """How long the daemon serves clients before it turns to links and timers. This is enough for about five requests."""
 CLIENTS_BURST_S = 0.05
@@ -81,6 +88,8 @@ HTTP_STREAMS_MAX = 256
 requests."""
 HTTP_LARGE_RESPONSES_MAX = 32
 """Responses above REPLY_BYTES_ALWAYS that are being sent at a time. A page of keys can be 3 MiB as JSON."""
+HTTP_STREAMS_BYTES_MAX = 32 << 20
+"""When all streams together have this much to send, large events wait."""
 HTTP_HEAD_BYTES_MAX = 32 * 1024
 """The size of the request line and headers. `Last-Event-ID` can be long, because it names each node that has
 written."""

@@ -92,6 +92,16 @@ TXN_SHARDS_MAX = 16
 """Coordinated keyspaces that one transaction can use."""
 READ_KEYS_MAX = 1000
 """Keys of one linearizable read."""
+READ_WINDOW_BYTES_MAX = 512 * 1024
+"""Values that a node expects from the voters of one keyspace at a time, plus one response. Further reads wait."""
+READ_UNPACED_BYTES_MAX = 512
+"""A read that expects no more than this, such as that of a lease, does not wait for others."""
+READ_OWED_BYTES_MAX = 768 * 1024
+"""A voter that lags behind the majority gets no further large reads while it owes this much."""
+READ_OWED_S = 1.0
+"""After this long, a response that a voter owes is considered lost."""
+READ_TURN_BYTES_MAX = 1 << 20
+"""Values that a voter sends to one reader in one turn: half of what a link queues. The reader asks again for more."""
 TXN_TASKS_MAX = 4096
 """Transactions that one node coordinates at a time."""
 TXN_RECORDS_MAX = 200_000
@@ -154,6 +164,8 @@ REQUESTS_GATHERING_MAX = 1000
 REQUESTS_HEARD_MAX = 10_000
 """Request events that the subscribers of one node have not replied to. Beyond this, the oldest is dropped, and its
 sender gets no reply from this node."""
+GATHERED_BYTES_MAX = 64 << 20
+"""The answers to all open requests of a node. A request whose next answer exceeds this fails with `overloaded`."""
 ANSWERS_BYTES_MAX = 4 << 20
 """The total size of the replies to one request event. The request ends when it is exceeded."""
 

@@ -7,6 +7,7 @@ from base64 import urlsafe_b64encode
 from typing import TYPE_CHECKING
 
 import msgspec
+import trio
 
 from peernode.protocol.events.window import Reader
 from peernode.protocol.inputs import Barrier, Event
@@ -74,6 +75,12 @@ class Api:
         self.redis = RedisCounts()
         self.streams: set[Outlet] = set()
         """Those of the HTTP face."""
+        self.stream_bytes = 0
+        """What they have still to send."""
+        self.starved_streams: set[Callable[[], None]] = set()
+        """Wakes the streams whose large events wait until that is less."""
+        self.http_pacing = trio.Lock()
+        """Lets one HTTP request at a time build a page, so that peers and timers are served between them."""
 
     @property
     def uptime_ms(self) -> int:

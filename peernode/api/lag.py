@@ -59,7 +59,7 @@ def get_fresh(
         if isinstance(outcome, Fresh):
             (found,) = outcome.found.values()
             lag: Lag = {"lag_ms": outcome.lag_ms}
-            answer(lambda: view(found, lag))
+            answer(view(found, lag))
         else:
             answer(outcome)
 

@@ -7,13 +7,20 @@ the client reads again it is sent `lagged` with that number, in the place where 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import Any
 
 from peernode.protocol.errors import Refused
 
-from ..limits import CLIENT_SUBSCRIPTIONS_MAX
+from ..limits import CLIENT_SUBSCRIPTIONS_MAX, SMALL_MESSAGE_BYTES
 
 Send = Callable[[str, dict[str, object], bool], bool]
 """Sends a notification (method, params, always); False when there is no room for it, unless it is sent always."""
+
+
+def is_large(params: dict[str, Any]) -> bool:
+    """Whether a notification carries a large event, or many bytes of keys and values."""
+    changes = (len(it["key"]) + len(it.get("value") or b"") for it in params.get("events", ()))
+    return len(params.get("data", b"")) + sum(changes) > SMALL_MESSAGE_BYTES
 
 
 class Subscription:

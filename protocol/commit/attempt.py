@@ -5,7 +5,7 @@ from __future__ import annotations
 from ..keyspaces.leases import LEASE_KEY
 from ..types import NodeId, Slot
 from .messages import Vote
-from .task import Found, Inner, Task
+from .task import Inner, Task
 from .transaction import Header, Op, Shard, majority
 
 
@@ -109,7 +109,7 @@ class Attempt:
         )
 
 
-def ops_of(task: Task, shards: list[Shard], found: dict[Slot, Found]) -> list[list[Op]]:
+def ops_of(task: Task, shards: list[Shard], stamps: dict[Slot, int]) -> list[list[Op]]:
     """The operations of a transaction: one for each key, in the order of the shards."""
     if task.succession is not None:
         return [[Op(change.slot[1], 0, True, change.value) for change in task.changes]]
@@ -119,7 +119,7 @@ def ops_of(task: Task, shards: list[Shard], found: dict[Slot, Found]) -> list[li
     for keyspace, fence in task.fences:
         ops[keyspace].append(Op(LEASE_KEY, fence, False))
     for slot in slots:
-        base = found[slot].stamp if slot in found else None
+        base = stamps.get(slot)
         change = changes.get(slot)
         ops[slot[0]].append(Op(slot[1], base, change is not None, change.value if change else None))
     return list(ops.values())

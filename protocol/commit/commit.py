@@ -95,7 +95,7 @@ class Commit:
         self.voter.load(stored)
         self.spreading = Spreading(config, self.post, self._timers, has_ended)
         self._stragglers = Stragglers(electorate, self.post, self.voter.records.drop_unvoted)
-        self.reads = Reads(config, electorate, self.post, self._timers, random)
+        self.reads = Reads(config, ledger, electorate, self.post, self._timers, random)
         self.coordinator = Coordinator(
             config,
             run,

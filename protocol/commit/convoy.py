@@ -13,7 +13,7 @@ from collections.abc import Iterable, Iterator
 from ..limits import TXN_BYTES_MAX, TXN_OPS_MAX
 from ..types import Slot
 from .attempt import Running
-from .task import Found, Task
+from .task import Task
 
 
 def is_plain(running: Running) -> bool:
@@ -42,10 +42,10 @@ def places(members: list[Running]) -> list[tuple[Running, int]]:
     return found[::-1]
 
 
-def overwritten(members: list[Running], stamp: int) -> dict[Slot, Found]:
-    """For keys with several writes: what may be there at the latest. Nobody else may have one of their versions."""
+def overwritten(members: list[Running], stamp: int) -> dict[Slot, int]:
+    """For keys with several writes: the latest stamp that may exist. Nobody else may have one of their versions."""
     first = {slot: behind for member, behind in reversed(places(members)) for slot in member.slots}
-    return {slot: Found(stamp - behind - 1, None) for slot, behind in first.items() if behind}
+    return {slot: stamp - behind - 1 for slot, behind in first.items() if behind}
 
 
 def convoys(boarded: Iterable[Running]) -> Iterator[list[Running]]:

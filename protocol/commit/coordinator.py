@@ -149,12 +149,19 @@ class Coordinator:
             self._queue.take(running.slots)
         elif running.must_read and running.task.checks:
             self._read_then_try(turn, running)
+        elif (stamps := self._check_locally(running.task)) is not None:
+            self._prepare(turn, [running], shards, stamps)
         else:
-            local = {check.slot: self._found(check.slot) for check in running.task.checks}
-            if all(check.holds(local[check.slot]) for check in running.task.checks):
-                self._prepare(turn, [running], shards, local)
-            else:
-                self._read_then_try(turn, running)
+            self._read_then_try(turn, running)
+
+    def _check_locally(self, task: Task) -> dict[Slot, int] | None:
+        """Return the stamps of the checked keys in this node's copy, or None if a check fails there."""
+        stamps = {}
+        for check in task.checks:
+            if not check.holds(found := self._found(check.slot)):
+                return None
+            stamps[check.slot] = found.stamp
+        return stamps
 
     def _try_next(self, turn: Turn, slots: set[Slot]) -> None:
         """Go on with tasks that wait for one of these keys, until one of them has taken it."""
@@ -171,18 +178,17 @@ class Coordinator:
         def done(turn: Turn, answer: Answer | None) -> None:
             if running.is_answered or answer is None:
                 return  # it has timed out
-            found = answer.found
-            failed = [check.slot for check in running.task.checks if not check.holds(found[check.slot])]
+            found, failed = answer.found, answer.failed(running.task.checks)
             if failed and answer.repeated:
                 running.is_repeated = True  # its own earlier attempt may be what it finds
                 self._try_later(turn, running)
             elif failed:
                 self._answer(turn, running, Conflicted(tuple((slot, found[slot]) for slot in failed)))
             else:
-                self._prepare(turn, [running], self._shards_of(running.task), found)
+                stamps = {slot: it.stamp for slot, it in found.items()} | answer.passed
+                self._prepare(turn, [running], self._shards_of(running.task), stamps)
 
-        slots = sorted({check.slot for check in running.task.checks})
-        self._reads.ask(turn, slots, running.until_s, done, running.task.request)
+        self._reads.check(turn, running.task.checks, running.until_s, done, running.task.request)
 
     def _shards_of(self, task: Task) -> list[Shard]:
         if task.succession is not None:
@@ -221,14 +227,14 @@ class Coordinator:
     # An attempt
 
     def _prepare(
-        self, turn: Turn, members: list[Running], shards: list[Shard], found: dict[Slot, Found]
+        self, turn: Turn, members: list[Running], shards: list[Shard], stamps: dict[Slot, int]
     ) -> None:
         task = combined(members)
         if any(turn.now.mono_s >= running.until_s for running in members):
             return  # this process stood still, and the client may have its answer from another node by now
         self._hurry()
-        known = [*found.values(), *(self._found(change.slot) for change in task.changes)]
-        above = max([*(running.above for running in members), *(seen.stamp for seen in known)])
+        known = [*stamps.values(), *(self._found(change.slot).stamp for change in task.changes)]
+        above = max([*(running.above for running in members), *known])
         above += max(behind for _, behind in places(members))
         self._counter += 1
         txid = TxnId(self._post.me, self._run, self._counter)
@@ -242,7 +248,7 @@ class Coordinator:
         self._queue.take(task.slots)
         for running in members:
             running.tries += 1
-        prepare = Prepare(header, ops_of(task, shards, found | overwritten(members, stamp)))
+        prepare = Prepare(header, ops_of(task, shards, stamps | overwritten(members, stamp)))
         for node in sorted(asked):
             self._post.send(node, prepare)
         self._timers.after(

@@ -193,6 +193,13 @@ class Transactions(Part):
         self._start(turn)
         self.commit.reads.ask(turn, slots, turn.now.mono_s + timeout_s, done)
 
+    def check(
+        self, turn: Turn, task: Task, until_s: float, done: Callable[[Turn, Answer | None], None]
+    ) -> None:
+        """The same for the keys that a transaction checks: see `Reads.check`."""
+        self._start(turn)
+        self.commit.reads.check(turn, task.checks, until_s, done)
+
     # What the node lives through
 
     def on_steps(self, turn: Turn, sender: NodeId, steps: Steps) -> None:

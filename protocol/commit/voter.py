@@ -29,6 +29,7 @@ from ..clock import AHEAD_MAX_MS, COUNTER_BITS, HybridClock, stamp_ms
 from ..config import Config
 from ..limits import (
     COMMIT_STEPS_BYTES_MAX,
+    READ_TURN_BYTES_MAX,
     TXN_RECORDS_MAX,
 )
 from ..turn import Turn
@@ -105,6 +106,8 @@ class Voter:
         self._queue: dict[QueuePlace, Queued] = {}
         self._behind: dict[TxnId, list[QueuePlace]] = {}
         """For each transaction: what waits for it to end, in the order in which it came."""
+        self._read_bytes: tuple[Turn | None, dict[NodeId, int]] = (None, {})
+        """The latest turn that answered reads, and how much it sent to each reader."""
 
     def load(self, stored: Iterable[bytes]) -> None:
         """Read what is stored, and forget what was in memory."""
@@ -353,6 +356,11 @@ class Voter:
             if turn.now.mono_s < queued.until_s:
                 self._wait(turn, queued, (queued.sender, step.number), self.records[holder].header)
             return
+        if self._read_bytes[0] is not turn:
+            self._read_bytes = (turn, {})
+        sent = self._read_bytes[1]
+        if sent.setdefault(queued.sender, 0) >= READ_TURN_BYTES_MAX:
+            return
         values: list[tuple[int, bytes | None]] = []
         size = 0
         try:
@@ -361,6 +369,7 @@ class Voter:
                 if values and size > COMMIT_STEPS_BYTES_MAX:
                     break
                 values.append((entry.hlc, entry.value) if entry is not None else (0, None))
+                sent[queued.sender] += len(values[-1][1] or b"")
         except Unreadable:
             return  # a majority of the others can answer
         earlier = self._earlier(turn, step.request)

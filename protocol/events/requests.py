@@ -21,6 +21,8 @@ from ..inputs import ACKS_WAIT_MS, Event
 from ..limits import (
     ANSWERS_BYTES_MAX,
     CLOSE_TEXT_CHARS_MAX,
+    EVENT_OVERHEAD_BYTES,
+    GATHERED_BYTES_MAX,
     REQUESTS_GATHERING_MAX,
     REQUESTS_HEARD_MAX,
     VALUE_BYTES_MAX,
@@ -33,6 +35,12 @@ from .window import Happening, Reader, StreamId
 
 Dot = tuple[NodeId, int, int]
 """(author, run, number): the name of an event."""
+
+TOO_MANY_ANSWERS = Refused(
+    "overloaded",
+    f"the request was delivered, but the open requests of this node hold {GATHERED_BYTES_MAX >> 20} MiB of answers",
+    "send fewer requests at a time, or end them sooner with `want` or a shorter timeout",
+)
 
 
 class Request(Event, frozen=True):
@@ -102,6 +110,7 @@ class Requests:
     ) -> None:
         self._me, self._members, self._link_to, self._links = me, members, link_to, links
         self._gathering: dict[int, Gathering] = {}
+        self._gathered_bytes = 0
         self._heard: dict[Dot, Heard] = {}
 
     @property
@@ -134,16 +143,21 @@ class Requests:
             return
         if answer.of:
             gathering.given.append(Given(node, answer.data, answer.error))
-            gathering.bytes += len(answer.data or b"")
+            size = len(answer.data or answer.error) + EVENT_OVERHEAD_BYTES
+            gathering.bytes += size
+            self._gathered_bytes += size
             gathering.counts[node] = gathering.counts.get(node, 0) + 1
         if gathering.counts.get(node, 0) >= answer.of:
             gathering.waits_for.discard(node)
         if gathering.is_over:
             self._end(turn, answer.number)
+        elif self._gathered_bytes > GATHERED_BYTES_MAX:
+            self._end(turn, answer.number, TOO_MANY_ANSWERS)
 
-    def _end(self, turn: Turn, number: int) -> None:
+    def _end(self, turn: Turn, number: int, refusal: Refused | None = None) -> None:
         gathering = self._gathering.pop(number)
-        turn.do(Reply(gathering.ref, Gathered(tuple(gathering.given))))
+        self._gathered_bytes -= gathering.bytes
+        turn.do(Reply(gathering.ref, refusal or Gathered(tuple(gathering.given))))
 
     # Answering
 

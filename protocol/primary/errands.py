@@ -255,17 +255,16 @@ class Errands:
     def _explain(self, turn: Turn, errand: Errand) -> None:
         """Nothing was written: find out what is there instead."""
         self._close(errand)
-        slots = sorted({check.slot for check in errand.task.checks})
 
         def done(turn: Turn, answer: Answer | None) -> None:
             if answer is None:
                 reply(turn, errand.task.ref, FAILED_CHECK)
                 return
-            found, checks = answer.found, errand.task.checks
-            failed = [it.slot for it in checks if not it.holds(found[it.slot])] or slots
+            found = answer.found
+            failed = answer.failed(errand.task.checks) or sorted(found)
             reply(turn, errand.task.ref, Conflicted(tuple((slot, found[slot]) for slot in failed)))
 
-        self._transactions.ask(turn, slots, errand.until_s - turn.now.mono_s, done)
+        self._transactions.check(turn, errand.task, errand.until_s, done)
 
     # Answers
 

@@ -24,14 +24,18 @@ async def ask(api: Api, method: str, params: dict[str, Any], outlet: Outlet | No
     answered, outcomes = trio.Event(), []
 
     def answer(outcome: object) -> None:
-        outcomes.append(outcome() if callable(outcome) else outcome)
+        outcomes.append(outcome)
         answered.set()
 
     call(api, method, params, answer, outlet or Outlet(lambda *_: False), is_owner=False)
     await answered.wait()
-    if isinstance(outcomes[0], Refused):
-        raise Problem(outcomes[0])
-    return outcomes[0]
+    outcome = outcomes.pop()
+    if callable(outcome):
+        async with api.http_pacing:
+            outcome = outcome()
+    if isinstance(outcome, Refused):
+        raise Problem(outcome)
+    return outcome
 
 
 def params_of(request: Request, method: str) -> dict[str, Any]:

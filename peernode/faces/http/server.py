@@ -87,6 +87,7 @@ async def converse(
             finally:
                 sending_large.discard(connection)
                 response.on_end()
+            del response  # an idle connection must not keep its last body
     except Gone:
         return
 

@@ -18,8 +18,13 @@ from peernode.protocol.errors import Refused
 
 from ...api.api import Api
 from ...api.event import StreamPlace
-from ...api.notices import Outlet
-from ...limits import HTTP_BEAT_S, HTTP_SEND_BUFFER_BYTES, HTTP_STREAMS_MAX
+from ...api.notices import Outlet, is_large
+from ...limits import (
+    HTTP_BEAT_S,
+    HTTP_SEND_BUFFER_BYTES,
+    HTTP_STREAMS_BYTES_MAX,
+    HTTP_STREAMS_MAX,
+)
 from .asking import ask, params_of
 from .messages import EVENTS, Problem, Request, Response, Write, as_document, invalid
 
@@ -106,6 +111,8 @@ class Stream:
         self._piece, self._filled = bytearray(), trio.Event()
         self._has_begun = False
         """Until its first id is out nothing is taken: it is offered again."""
+        self._unsent_bytes = 0
+        """Its share of `Api.stream_bytes`."""
 
     async def begin(self, method: str, params: dict[str, Any]) -> Any:
         """Subscribe. Raises Problem."""
@@ -124,6 +131,7 @@ class Stream:
             self._has_begun = True
             while True:
                 await write(await self._next_piece())
+                self._set_unsent(len(self._piece))
 
         unbuffered = {"x-accel-buffering": "no"}  # for nginx
         return Response(media=EVENTS, headers=unbuffered, stream=write_all, on_end=self._close)
@@ -131,20 +139,38 @@ class Stream:
     async def _next_piece(self) -> bytes:
         """Or a comment, after a while: that keeps proxies from hanging up, and finds a reader that is gone."""
         if not self._piece:
-            self._filled = trio.Event()
-            self._outlet.drained()
             with trio.move_on_after(HTTP_BEAT_S):
-                await self._filled.wait()
+                while not self._piece:
+                    self._filled = trio.Event()
+                    self._outlet.drained()
+                    await self._filled.wait()
         piece, self._piece = self._piece, bytearray()
         return bytes(piece) or b":\n\n"
 
     def _take(self, method: str, told: dict[str, object], always: bool) -> bool:
         if not self._has_begun or (len(self._piece) >= HTTP_SEND_BUFFER_BYTES and not always):
             return False
-        self._piece += b"".join(self._shown(method, told))
-        self._filled.set()
+        is_crowded = self._api.stream_bytes >= HTTP_STREAMS_BYTES_MAX
+        if is_crowded and not always and is_large(told):
+            self._api.starved_streams.add(self._wake)
+            return False
+        shown = b"".join(self._shown(method, told))
+        self._piece += shown
+        self._set_unsent(self._unsent_bytes + len(shown))
+        self._wake()
         return True
 
+    def _wake(self) -> None:
+        self._filled.set()
+
+    def _set_unsent(self, size: int) -> None:
+        self._api.stream_bytes += size - self._unsent_bytes
+        self._unsent_bytes = size
+        while self._api.starved_streams and self._api.stream_bytes < HTTP_STREAMS_BYTES_MAX:
+            self._api.starved_streams.pop()()
+
     def _close(self) -> None:
+        self._api.starved_streams.discard(self._wake)
+        self._set_unsent(0)
         self._api.streams.discard(self._outlet)
         self._outlet.close()

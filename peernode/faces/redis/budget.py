@@ -21,6 +21,8 @@ from ...limits import (
     REQUEST_CPU_S_MAX,
     REQUEST_CPU_S_PER_KEY,
     REQUEST_ELAPSED_S_MAX,
+    SMALL_MESSAGE_BYTES,
+    UNREAD_BYTES_MAX,
 )
 from .reply import Failure
 
@@ -143,6 +145,8 @@ class Budget:
         """Raise Failure if a reply of this size must not be built."""
         if size > REPLY_BYTES_ALWAYS and (why := self.why_no_reply(size)):
             raise Failure(f"ERR {why}")
+        if size > SMALL_MESSAGE_BYTES and self._face.unsent_bytes >= UNREAD_BYTES_MAX and not self.is_active:
+            raise Failure(f"ERR {NO_ROOM}")
 
     def why_no_reply(self, size: int) -> str:
         """Return why a reply of this size must not be built, or an empty string if it may."""

@@ -2,8 +2,8 @@
 
 All requests that one read brings are handled together and answered with one write. A client that does not read its
 answers has to wait with further requests; the others do not notice. When all clients together hold too much, only
-those are served that hold nothing yet. A client that does not read its notifications loses the later ones, and is
-told how many. Garbage ends the connection that it came on.
+those are served that hold nothing yet, and beyond a second limit large answers are refused. A client that does not
+read its notifications loses the later ones, and is told how many. Garbage ends the connection that it came on.
 """
 
 from __future__ import annotations
@@ -16,15 +16,21 @@ from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from peernode.protocol.errors import Refused
 
-from ...api.notices import Outlet
+from ...api.notices import Outlet, is_large
+from ...catalogue import CATALOGUE
 from ...limits import (
     CLIENT_BYTES_MAX,
     CLIENT_NOTICE_BYTES_MAX,
     CLIENT_REQUESTS_MAX,
     CLIENTS_BYTES_MAX,
+    LARGE_REQUESTS_MAX,
     RECEIVE_BYTES_MAX,
+    SMALL_MESSAGE_BYTES,
+    UNREAD_BYTES_MAX,
 )
 from ...readiness import HANG_UP, READ, WRITE, has_hung_up
 from ..methods import call
@@ -36,6 +42,21 @@ if TYPE_CHECKING:
 _TEXTS = (str, bytes)
 UNCOUNTED_BYTES_MAX = 1024
 """So little of a client is left out of the sum of all, which would else change twice for each request."""
+
+NO_ROOM = Refused(
+    "overloaded",
+    f"the answer is large, and the clients of this node have left {UNREAD_BYTES_MAX >> 20} MiB of answers unread",
+    "read answers before sending more requests, or ask for less at a time",
+    retryable=True,
+)
+NO_ROOM_FOR_REPLIES = replace(
+    NO_ROOM, message=f"the request was delivered, but {NO_ROOM.message}", retryable=False
+)
+REFUSALS = {name: NO_ROOM for name, kind in CATALOGUE.items() if kind.reads} | {
+    "cache.get": NO_ROOM,
+    "event.request": NO_ROOM_FOR_REPLIES,
+}
+"""What replaces a large answer when there is no room, by method. The answer to a write is never replaced."""
 
 
 class Client:
@@ -49,9 +70,9 @@ class Client:
         self._sock, self._clients, self._is_owner = sock, clients, is_owner
         self._messages = Messages()
         self._out = bytearray()
-        self._due: deque[tuple[int, int, Callable[[], object]]] = deque()
-        """Answers to be made when there is room for them: number and size of the request, and a function that
-        makes it."""
+        self._due: deque[tuple[int, int, str, Callable[[], object]]] = deque()
+        """Answers to be made when there is room for them: number, size and method of the request, and a function
+        that makes it."""
         self._outlet = Outlet(self._notify)
         self._in_flight = 0
         self._held_bytes = 0
@@ -60,6 +81,10 @@ class Client:
         """So many of them are in `Clients.held_bytes`, the sum over all clients."""
         self._needs_room = False
         """Nothing is read until there is room for another request, or it is this client's turn again."""
+        self._has_large_request = False
+        """It has begun a large request, and sends the rest only while it is in `Clients.sending_large`."""
+        self._is_starved = False
+        """A large notification was held back because of other clients."""
         self._is_cut = False
         """The client was cut off. What it still sends is read and dropped: closing the socket over unread bytes
         would reset the connection, and the client might never read why."""
@@ -90,7 +115,10 @@ class Client:
         self._needs_room = False
         if has_hung_up(self._sock.fileno()):
             self.ready(HANG_UP)
-        else:
+        elif not self._is_cut:
+            if self._is_starved and not self._out:
+                self._is_starved = False
+                self._outlet.drained()
             self._take()
 
     def has_room(self) -> bool:
@@ -99,7 +127,12 @@ class Client:
         has_own = self._in_flight < CLIENT_REQUESTS_MAX and self._held_bytes < CLIENT_BYTES_MAX
         return has_own and self._clients.held_bytes < CLIENTS_BYTES_MAX
 
-    can_resume = has_room
+    def can_resume(self) -> bool:
+        return self.has_room() and (not self._has_large_request or self._may_send_large())
+
+    def _may_send_large(self) -> bool:
+        sending = self._clients.sending_large
+        return len(sending) < LARGE_REQUESTS_MAX or self in sending
 
     def flush(self) -> None:
         """Send the gathered answers, as much as the kernel takes."""
@@ -165,10 +198,16 @@ class Client:
             while self.has_room():
                 came = self._messages.next()
                 if came is None:
-                    return
+                    if self._messages.pending_bytes <= SMALL_MESSAGE_BYTES or self._begin_large_request():
+                        return
+                    break
                 message, size = came
+                if self._has_large_request:
+                    self._has_large_request = False
+                    self._clients.end_large_request(self)
                 if (ready := gets.answer(message)) is not None:
-                    self._say(ready)
+                    if not self._say(ready, is_optional=True):
+                        self._say(response(message[1], NO_ROOM))
                 else:
                     self._handle(message, size)
                 if (ready is None or gets.reads != reads) and self._clients.is_round_over():
@@ -183,16 +222,21 @@ class Client:
             if self._needs_room or not self._watched & READ:
                 self._watch()
 
+    def _begin_large_request(self) -> bool:
+        """Return whether the rest of a large request may be read now."""
+        self._has_large_request = True
+        if may_send := self._may_send_large():
+            self._clients.sending_large.add(self)
+        return may_send
+
     def _handle(self, message: Any, size: int) -> None:
         if type(message) is list and len(message) == 4:
             kind, number, method, params = message
             if kind == REQUEST and isinstance(number, int) and isinstance(method, _TEXTS):
                 self._in_flight += 1
                 self._held_bytes += size
-                name, answer = (
-                    method if type(method) is str else as_text(method),
-                    partial(self._answer, number, size),
-                )
+                name = method if type(method) is str else as_text(method)
+                answer = partial(self._answer, number, size, name)
                 call(self._clients.api, name, params, answer, self._outlet, self._is_owner)
                 return
         match message:
@@ -205,12 +249,12 @@ class Client:
 
     # Answers
 
-    def _answer(self, number: int, size: int, outcome: object) -> None:
+    def _answer(self, number: int, size: int, method: str, outcome: object) -> None:
         """Send an answer. A function as `outcome` makes the answer later, when there is room for it."""
         if self._is_closed:
             return
         if callable(outcome):
-            self._due.append((number, size, outcome))
+            self._due.append((number, size, method, outcome))
             self._make_due()
             return
         self._in_flight -= 1
@@ -218,13 +262,13 @@ class Client:
         if self._is_gone:
             self._count_held()
             self._go_if_done()
-        else:
-            self._say(response(number, outcome))
+        elif not self._say(response(number, outcome), is_optional=method in REFUSALS):
+            self._say(response(number, REFUSALS[method]))
 
     def _make_due(self) -> None:
         while self._due and (not self._out or self.has_room()):
-            number, size, make = self._due.popleft()
-            self._answer(number, size, None if self._is_gone else make())
+            number, size, method, make = self._due.popleft()
+            self._answer(number, size, method, None if self._is_gone else make())
 
     def _notify(self, method: str, params: dict[str, object], always: bool) -> bool:
         """Send a notification. Returns False, without sending, when too much is unread, here or in all."""
@@ -233,17 +277,26 @@ class Client:
         )
         if self._out and is_too_much and not always:
             return False
-        self._say((NOTIFICATION, method, (params,)))
-        return True
+        if self._clients.held_bytes >= UNREAD_BYTES_MAX and not always and is_large(params):
+            self._is_starved, self._clients.starved[self] = True, None
+            return False
+        return self._say((NOTIFICATION, method, (params,)))
 
-    def _say(self, message: Message) -> None:
+    def _say(self, message: Message, *, is_optional: bool = False) -> bool:
+        """Queue a message. Returns False instead if it is optional and large, and all clients hold too much."""
         if self._is_gone:
-            return
+            return True
+        packed = encode(message)
+        is_big = len(packed) > SMALL_MESSAGE_BYTES
+        if is_big and is_optional and self._clients.held_bytes >= UNREAD_BYTES_MAX:
+            return False
         if not self._out:
             self._clients.flush_later(self)
-        packed = encode(message)
         self._out += packed
         self._held_bytes += len(packed)
+        if is_big:
+            self._count_held()
+        return True
 
     def _count_held(self) -> None:
         """Tell the others, once for all that was taken or sent."""

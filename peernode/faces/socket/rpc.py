@@ -12,7 +12,7 @@ import msgspec
 
 from peernode.protocol.errors import Refused
 
-from ...limits import MESSAGE_BYTES_MAX
+from ...limits import MESSAGE_BYTES_MAX, RECEIVE_BYTES_MAX
 from .unpacker import ESCAPES, new_unpacker, unescaped
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
@@ -43,7 +43,14 @@ class Messages:
         """How many there were when a message was last looked through. Those of other clients count, too: then it is
         looked through in vain."""
         self._fed = self._unpacked = 0
-        """How much has come, and where the last whole message ended, in bytes since the start of the connection."""
+        """How much has come, and where the last whole message ended, in bytes since the unpacker was made."""
+        self._has_grown = False
+        """Whether a large message has made the unpacker's buffer grow. It never shrinks."""
+
+    @property
+    def pending_bytes(self) -> int:
+        """What has arrived behind the last whole message."""
+        return self._fed - self._unpacked
 
     def feed(self, chunk: bytes) -> None:
         self._fed += len(chunk)
@@ -55,6 +62,8 @@ class Messages:
     def next(self) -> tuple[Any, int] | None:
         """The next whole message and its size; None: more bytes are needed."""
         if self._unpacked == self._fed:
+            if self._has_grown:
+                self._unpacker, self._fed, self._unpacked, self._has_grown = new_unpacker(), 0, 0, False
             return None  # the unpacker would raise, which costs more than a small message
         try:
             message = self._unpacker.unpack()
@@ -69,8 +78,10 @@ class Messages:
             raise Cut("invalid", f"a message that cannot be read: {why}") from None
         end: int = self._unpacker.tell()
         size, self._unpacked = end - self._unpacked, end
-        if size > MESSAGE_BYTES_MAX:  # the unpacker bounds only what it has not parsed yet
-            raise Cut("too_large", TOO_LARGE)
+        if size > RECEIVE_BYTES_MAX:
+            self._has_grown = True
+            if size > MESSAGE_BYTES_MAX:  # the unpacker bounds only what it has not parsed yet
+                raise Cut("too_large", TOO_LARGE)
         return message, size
 
 

@@ -15,7 +15,7 @@ from peernode.protocol.errors import Refused
 
 from ...api.api import Api
 from ...api.concerns import fewer_clients
-from ...limits import CLIENTS_MAX, CLOSE_S
+from ...limits import CLIENTS_MAX, CLOSE_S, UNREAD_BYTES_MAX
 from ...log import Log
 from ...readiness import READ
 from ...registry import user_behind
@@ -68,6 +68,10 @@ class Clients(Rounds[Client]):
         self._is_shared = is_shared
         self.ready = ReadyGets(api)
         self.held_bytes = 0
+        self.sending_large: set[Client] = set()
+        """The clients that may send the rest of a large request."""
+        self.starved: dict[Client, None] = {}
+        """The clients for which a large notification waits until `held_bytes` has fallen."""
         self._open: set[Client] = set()
 
     async def serve(self) -> None:
@@ -95,8 +99,16 @@ class Clients(Rounds[Client]):
     def hold(self, size: int) -> None:
         """Count `size` more bytes as held, or fewer if it is negative: then clients that wait for room may go on."""
         self.held_bytes += size
+        if self.starved and self.held_bytes < UNREAD_BYTES_MAX:
+            self._to_resume |= self.starved
+            self.starved.clear()
         if size <= 0 and self._to_resume:
             self._room.unpark()
+
+    def end_large_request(self, client: Client) -> None:
+        """Let another client send a large request instead of this one."""
+        self.sending_large.discard(client)
+        self._room.unpark()
 
     def close_soon(self, client: Client) -> None:
         """Close a connection after a moment, in which the client can read why."""
@@ -104,6 +116,8 @@ class Clients(Rounds[Client]):
 
     def forget(self, client: Client) -> None:
         self._open.discard(client)
+        self.starved.pop(client, None)
+        self.end_large_request(client)
         self._to_resume.pop(client, None)
 
     async def _close_later(self, client: Client) -> None:
