@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Callable
 from functools import partial
 from math import isfinite
@@ -24,6 +25,10 @@ DEFAULTS: dict[str, tuple[bool | int | bytes, ...]] = {
 }
 RANGES = {"encode_sparse_array": range(INT_MAX + 1), "encode_number_precision": range(1, 15)}
 SWITCHES: dict[object, bool] = {b"on": True, b"off": False}
+STRING_OR_WORD = re.compile(r'"(?:[^"\\]|\\.)*+"?|[\w.+-]+', re.DOTALL)
+C_NUMBER = re.compile(
+    r"[+-]?(?:0x[\da-f]+|\d+\.?\d*(?:e[+-]?\d+)?|inf(?:inity)?|nan)", re.IGNORECASE | re.ASCII
+)
 
 
 class Cjson:
@@ -45,9 +50,13 @@ class Cjson:
         return self._encoded(value, 1).encode(errors="surrogateescape")
 
     def decode(self, text: object) -> object:
-        decoded = json.loads(
-            text_of(word(text)), strict=False, parse_int=float, parse_constant=self._constant
-        )
+        loads = partial(json.loads, strict=False, parse_int=float, parse_constant=self._constant)
+        try:
+            decoded = loads(source := text_of(word(text)))
+        except json.JSONDecodeError:
+            if not self._settings["decode_invalid_numbers"][0]:
+                raise
+            decoded = loads(STRING_OR_WORD.sub(_as_json_number, source))
         return self._values.of_decoded(decoded, self._values.null, self._settings["decode_max_depth"][0])
 
     def _configure(self, name: str, *given: object) -> tuple[object, ...]:
@@ -115,6 +124,11 @@ class Cjson:
         if not converts:
             raise ValueError("Cannot serialise table: excessively sparse array")
         return 0
+
+
+def _as_json_number(token: re.Match[str]) -> str:
+    """Rewrite a number that cjson accepts and JSON does not, such as `nan`, `+1`, `01` or `0x10`."""
+    return json.dumps(number_of(token[0].encode())) if C_NUMBER.fullmatch(token[0]) else token[0]
 
 
 def _checked(name: str, default: object, value: object) -> object:

@@ -11,7 +11,7 @@ import struct
 from collections.abc import Callable
 from functools import partial, reduce
 from hashlib import sha1
-from math import inf
+from math import inf, isfinite
 from typing import Any
 
 import msgpack
@@ -27,6 +27,7 @@ PACKED_DEPTH_MAX = 16
 UNPACKED_DEPTH_MAX = 1000
 WRONG = (ValueError, TypeError, OverflowError, RecursionError, msgpack.UnpackException)
 BITS = 32
+FLOAT32_MAX = 3.4028234663852886e38
 
 
 def libraries(values: Values, cjson: Cjson) -> dict[bytes, Callable[..., tuple[object, ...]]]:
@@ -78,13 +79,13 @@ def tried(name: str, function: Callable[..., object], *given: object) -> tuple[o
 def sha1hex(*given: object) -> bytes:
     if len(given) != 1:
         raise ValueError("wrong number of arguments")
-    return sha1(word(given[0]) if given[0] is not None else b"").hexdigest().encode()
+    return sha1(word(given[0]) if type(given[0]) in (bytes, int, float) else b"").hexdigest().encode()
 
 
 def packed(values: Values, value: Any, depth: int) -> bytes:
     packer = msgpack.Packer(use_bin_type=True, unicode_errors="surrogateescape")
     if isinstance(value, float) and not (value.is_integer() and LEAST <= value <= MOST):
-        is_short = abs(value) < 1e38 and struct.unpack("f", struct.pack("f", value)) == (value,)
+        is_short = abs(value) <= FLOAT32_MAX and struct.unpack("f", struct.pack("f", value)) == (value,)
         return bytes(msgpack.packb(value, use_single_float=is_short or abs(value) == float("inf")))
     if isinstance(value, bytes | bool | int | float):
         plain = (
@@ -129,7 +130,7 @@ def unpack_limit(values: Values, text: object, limit: object, offset: object = N
 
 def signed(value: object) -> int:
     """As a number of 32 bits."""
-    whole = round(number_of(value))
+    whole = round(number) if isfinite(number := number_of(value)) else 0
     return (whole + (1 << BITS - 1)) % (1 << BITS) - (1 << BITS - 1)
 
 

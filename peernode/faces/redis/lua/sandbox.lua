@@ -141,9 +141,14 @@ globals._G = environment
 
 function globals.pairs(of) return pairs(guarded[of] or of) end
 
-local function as_text(has_succeeded, first, ...)
+function globals.next(of, key) return next(guarded[of] or of, key) end
+function globals.rawget(of, key) return rawget(guarded[of] or of, key) end
+
+local function as_text(has_succeeded, ...)
+  local first = ...
   local text = not has_succeeded and type(first) == "table" and rawget(first, "err")
-  return has_succeeded, type(text) == "string" and text or first, ...
+  if type(text) == "string" then return false, text end
+  return has_succeeded, ...
 end
 
 function globals.pcall(...) return as_text(pcall(...)) end
@@ -155,7 +160,10 @@ local function compile(text, name)
   return compiled and setfenv(compiled, environment), why
 end
 
-function globals.loadstring(text) return compile(text, text) end
+function globals.loadstring(text, name)
+  if type(text) == "number" then text = tostring(text) end
+  return compile(text, name or text)
+end
 
 function globals.load(read, name)
   local pieces = {}
