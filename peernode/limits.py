@@ -60,10 +60,9 @@ REQUEST_CPU_S_PER_KEY = 0.00025
 """Additional CPU time for each distinct key and each written row, so that bulk work finishes while an endless loop
 gains nothing. Deleting a key from a script costs less than half of this."""
 REQUEST_CPU_S_MAX = 3.0
-"""The most CPU time that one Redis request can get. It is enough to delete 10,000 keys one by one on a slow
-machine."""
-REQUEST_ELAPSED_S_MAX = 30.0
-"""Real time for one Redis request. It only matters on a machine that is too busy to give the request its CPU time."""
+"""The most CPU time that one Redis request can get. It is enough to delete 10,000 keys one by one."""
+REQUEST_SLOWDOWN_MAX = 10
+"""On a slow machine, these three times are multiplied by its measured slowdown, up to this factor."""
 KEEPALIVE_INTERVAL_S = 0.2
 """How often a node sends heartbeats during a long Redis request. Peers begin to probe it after 0.7 s of silence."""
 TRANSACTION_BYTES_MAX = 64 << 20

@@ -117,6 +117,7 @@ class Node:
 
     def savepoint(self, turn: Turn) -> Savepoint:
         """Mark the point of a turn to which `roll_back` returns."""
+        self.parts.admission.admit_at_once(turn)
         return Savepoint(turn, self.parts.replica)
 
     def roll_back(self, savepoint: Savepoint) -> None:

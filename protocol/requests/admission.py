@@ -40,6 +40,7 @@ from ..part import Part, Take
 from ..replica.first_sync import FirstSync
 from ..replica.settling import Settling
 from ..turn import Turn
+from ..types import Instant
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
@@ -94,6 +95,7 @@ class Admission(Part):
         self._settling, self._first, self._keyspaces = settling, first, keyspaces
         self._waiting: deque[tuple[Take, Admitted]] = deque()
         self._is_settled = False
+        self._atomic_at: Instant | None = None
 
     @property
     def deadline_s(self) -> float:
@@ -105,6 +107,10 @@ class Admission(Part):
         """The same handler, but it carries out what comes early only when the node is settled."""
         return partial(self._admit, carry_out)
 
+    def admit_at_once(self, turn: Turn) -> None:
+        """Put off no further request in this turn, because a rollback could not undo it."""
+        self._atomic_at = turn.now
+
     def tick(self, turn: Turn) -> None:
         """Carry out the requests that waited, as far as their time has come."""
         while self._waiting and self._is_due(turn, self._waiting[0][1]):
@@ -115,7 +121,8 @@ class Admission(Part):
 
     def _admit(self, carry_out: Take, turn: Turn, request: Admitted) -> None:
         is_open = self._is_settled and turn.now.mono_s >= self._first.expected_s
-        if not self._waiting and (is_open or self._is_due(turn, request)):
+        is_atomic = self._is_settled and turn.now is self._atomic_at
+        if is_atomic or (not self._waiting and (is_open or self._is_due(turn, request))):
             self._carry_out(turn, carry_out, request)
         elif len(self._waiting) < WRITES_WAITING_MAX or isinstance(request, HangUp):
             self._waiting.append((carry_out, request))

@@ -20,7 +20,7 @@ from ...limits import (
     REQUEST_CPU_S,
     REQUEST_CPU_S_MAX,
     REQUEST_CPU_S_PER_KEY,
-    REQUEST_ELAPSED_S_MAX,
+    REQUEST_SLOWDOWN_MAX,
     SMALL_MESSAGE_BYTES,
     UNREAD_BYTES_MAX,
 )
@@ -48,6 +48,20 @@ NO_ROOM = (
     "try again later, or ask for less at a time"
 )
 
+BENCHMARK_S = 0.0005
+"""The CPU time of one round of `measure_slowdown` on the slowest machine for which the limits hold unchanged."""
+
+
+def measure_slowdown() -> float:
+    """Return by how much this machine is slower than the limits assume, between 1 and REQUEST_SLOWDOWN_MAX."""
+    rounds_s = []
+    for _ in range(3):
+        began_s = thread_time()
+        for number in range(4000):
+            {number: number}.get(number)
+        rounds_s.append(thread_time() - began_s)
+    return min(max(1.0, min(rounds_s) / BENCHMARK_S), REQUEST_SLOWDOWN_MAX)
+
 
 class Stopped(Exception):
     """A request has exceeded a limit, which the text names. Unlike `Failure`, a script cannot catch it."""
@@ -66,7 +80,9 @@ class Budget:
         """The CPU time that the request has used in the Lua process."""
         self._undo: list[Callable[[], object]] = []
         self._keys: set[int] = set()
-        self._began_s = self._check_at_s = self._keepalive_at_s = self._deadline_s = 0.0
+        self._began_s = self._check_at_s = self._keepalive_at_s = 0.0
+        self._slowdown: float | None = None
+        """Measured once a request has used half of its time."""
         self._rows_before = 0
 
     def limit(self, work: Callable[[], T], *, writes: bool) -> T:
@@ -117,17 +133,16 @@ class Budget:
             self.keep_alive()
             if self.left_s <= 0:
                 raise Stopped(OUT_OF_TIME)
-            if now_s >= self._deadline_s:
-                raise Stopped(
-                    f"it took more than {REQUEST_ELAPSED_S_MAX:.0f} s; the machine may be overloaded"
-                )
 
     @property
     def left_s(self) -> float:
         """The CPU time that the request may still use in this process."""
         keys_and_rows = len(self._keys) + self._runtime.staged_rows - self._rows_before
         allowed_s = min(REQUEST_CPU_S + keys_and_rows * REQUEST_CPU_S_PER_KEY, REQUEST_CPU_S_MAX)
-        return allowed_s - (thread_time() - self._began_s)
+        used_s = thread_time() - self._began_s
+        if self._slowdown is None and used_s + self.lua_s > allowed_s / 2:
+            self._slowdown = measure_slowdown()
+        return allowed_s * (self._slowdown or 1.0) - used_s
 
     def keep_alive(self) -> None:
         """Send a keepalive to the peers if one is due."""
@@ -158,4 +173,4 @@ class Budget:
         now_s = monotonic()
         self._check_at_s, self._keepalive_at_s = now_s + CHECK_INTERVAL_S, now_s + KEEPALIVE_INTERVAL_S
         self._began_s, self._rows_before = thread_time(), self._runtime.staged_rows
-        self.is_active, self.lua_s, self._deadline_s = True, 0.0, now_s + REQUEST_ELAPSED_S_MAX
+        self.is_active, self.lua_s, self._slowdown = True, 0.0, None

@@ -17,6 +17,13 @@ from peernode import limits
 limits.REQUEST_CPU_S = 0.05
 limits.REQUEST_CPU_S_MAX = 0.05
 """
+SLOW_MACHINE = """
+import time
+from peernode.faces.redis import budget
+budget.thread_time = lambda: 8 * time.thread_time()
+budget.monotonic = lambda: 100 * time.monotonic()
+"""
+"""To the limits, the CPU seems eight times slower, and mostly busy with other processes."""
 BEFORE = [
     ("MSET", "text", "old", "gone", "old", "moved", "old"),
     ("INCRBY", "count", 5),
@@ -101,10 +108,11 @@ def test_the_time_limit_holds_within_one_command(daemons: Daemons) -> None:
         assert len(parts(client("KEYS", "*"))) == len(keys)
 
 
-def test_a_script_deletes_10000_tagged_keys(daemons: Daemons) -> None:
+@pytest.mark.parametrize("prefix", [(), patched(SLOW_MACHINE)], ids=["this machine", "a slow machine"])
+def test_a_script_deletes_10000_tagged_keys(daemons: Daemons, prefix: tuple[str, ...]) -> None:
     """It finishes although it deletes them one by one, and the other member keeps hearing from the node."""
     port, keys = free_port(), [f"page:{number}" for number in range(10_000)]
-    a = daemons("a").start("--redis", f"127.0.0.1:{port}")
+    a = daemons("a").start("--redis", f"127.0.0.1:{port}", prefix=prefix)
     b = daemons("b").start("--seed", a.address)
     script = """
         local keys = redis.call('smembers', KEYS[1])

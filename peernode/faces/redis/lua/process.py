@@ -19,7 +19,7 @@ from ..budget import OUT_OF_TIME, Budget, Stopped
 from ..reply import Failure
 from . import CALL, COMPILE, COMPILED_MAX, MESSAGE_BYTES_MAX, RUN, STOPPED
 
-ANSWER_S = 5.0
+ANSWER_S = 30.0
 """For a worker that gets no CPU, or was stopped."""
 BROKEN = "it crashed Lua by nesting too deeply or using too much memory"
 
