@@ -197,6 +197,9 @@ ABSENT_VIEWS_MAX = 256
 WITNESSES_MAX = 4
 """Newly written rows that a cached collection remembers as proof that it is not empty."""
 
+WITNESS_ROW_BYTES = 150
+"""The memory that each such proof takes."""
+
 INDEX_RETRY_MS = 10_000
 """How long an index that did not fit is refused without loading it again, which takes about a second."""
 

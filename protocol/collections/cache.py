@@ -24,9 +24,11 @@ from ..limits import (
     INDEX_RETRY_MS,
     SCAN_BYTES_MAX,
     VIEW_BYTES,
+    WITNESS_ROW_BYTES,
     WITNESSES_MAX,
 )
 from ..part import Part
+from ..replica.entry import NEVER_MS
 from ..replica.replica import Replica
 from ..replica.store import DamagedRow
 from ..turn import Turn
@@ -68,10 +70,10 @@ class View:
         "floor",
         "index",
         "is_packed",
-        "is_probed",
         "kind",
         "loading_ms",
         "prefix",
+        "probed_ms",
         "retry_ms",
         "serial",
         "ttl_row",
@@ -87,8 +89,8 @@ class View:
         self.floor = self.effective_floor = self.deadline_ms = 0
         self.kind: Kind | None = None
         self.is_packed = False
-        self.is_probed = False
-        """Whether `kind` is known to be right, provided that a witness is still live."""
+        self.probed_ms = NEVER_MS
+        """From this time on `kind` is right, provided that a witness is still live."""
         self.witnesses: dict[bytes, int] = {}
         """The expiry times of some counting rows of `kind`, by row key."""
         self.index: MemberIndex | None = None
@@ -135,23 +137,24 @@ class Cache(Part):
         self._charge(view)
         return view
 
-    def load(self, view: View, time_ms: int, rows_max: int) -> MemberIndex | None:
-        """Load about `rows_max` more rows, and return the index if it is then complete. Raises TooLarge."""
+    def load(self, view: View, time_ms: int, rows_max: int | None) -> MemberIndex | None:
+        """Load about `rows_max` more rows, or all. Returns the index if it is then complete. Raises TooLarge."""
         if view.index is not None and view.cursor is None:
             return view.index
         if time_ms < view.retry_ms:
             raise TooLarge
         try:
-            index = self._load_slice(view, time_ms, rows_max)
+            self._load_slice(view, time_ms, rows_max)
         except UNREADABLE:
             view.index = None
             raise
         finally:
-            self._charge(view)
-        if index.memory_bytes + VIEW_BYTES > self.bytes_max:
+            is_too_large = _size_of(view) > self.bytes_max
+            self._charge(view, may_yield=rows_max is not None)
+        if is_too_large:
             view.retry_ms = time_ms + INDEX_RETRY_MS
             raise TooLarge
-        return index if view.cursor is None else None
+        return view.index if view.cursor is None else None
 
     def seal(self, turn: Turn) -> None:
         if self._replica.overlay.changed_members:
@@ -179,10 +182,10 @@ class Cache(Part):
             view.ttl_row = self._reader.ttl_row(view.prefix, floor)
         bounds = bounds_of(floor, view.ttl_row, time_ms)
         if bounds.effective_floor != view.effective_floor:
-            view.index, view.is_probed, view.retry_ms = None, False, 0
+            view.index, view.probed_ms, view.retry_ms = None, NEVER_MS, 0
         view.entry, view.is_packed, view.floor = entry, False, floor
         view.effective_floor, view.deadline_ms = bounds.effective_floor, bounds.deadline_ms
-        if not view.is_probed or (view.kind is not None and not _has_witness(view, time_ms)):
+        if time_ms < view.probed_ms or (view.kind is not None and not _has_witness(view, time_ms)):
             self._probe(view, time_ms)
         if view.index is not None:
             view.index.expire(time_ms)
@@ -203,9 +206,9 @@ class Cache(Part):
         kind = row_kind(rows[0].key) if rows else None
         if kind is not view.kind:
             view.index, view.retry_ms = None, 0
-        view.kind, view.is_probed = kind, True
+        view.kind, view.probed_ms = kind, time_ms
 
-    def _load_slice(self, view: View, time_ms: int, rows_max: int) -> MemberIndex:
+    def _load_slice(self, view: View, time_ms: int, rows_max: int | None) -> None:
         """Rows that change meanwhile reach the partial index through the overlay's log."""
         assert view.kind is not None
         group, index = group_of(view.prefix, view.kind), view.index
@@ -216,16 +219,17 @@ class Cache(Part):
                 if row.key.startswith(group) and written_of(row) > view.effective_floor:
                     _add(index, row)
         cursor, view.cursor, view.loading_ms = view.cursor or b"", None, time_ms
-        bytes_max = min(index.size_bytes + SCAN_BYTES_MAX, self.bytes_max)
+        slice_bytes = index.size_bytes + SCAN_BYTES_MAX
         for loaded, row in enumerate(self._reader.stored([group], cursor, END, 0)):
             position = position_of(row)
-            if (loaded >= rows_max or index.size_bytes > bytes_max) and position != cursor:
+            is_full = rows_max is not None and (loaded >= rows_max or index.size_bytes > slice_bytes)
+            if (is_full and position != cursor) or index.memory_bytes > self.bytes_max:
                 view.cursor = cursor
                 break
             _add(index, row)
             cursor = position
-        index.expire(time_ms)
-        return index
+        if index.memory_bytes <= self.bytes_max:
+            index.expire(time_ms)
 
     # Changes
 
@@ -242,7 +246,7 @@ class Cache(Part):
                     self._charge(view)
 
     def _apply(self, view: View, key: bytes, row: Entry | None) -> None:
-        is_swept = row is not None and row.value is None and 0 < row.renewed <= view.floor + 1
+        is_swept = row is not None and row.value is None and 0 < row.renewed <= view.floor
         if not is_swept:
             view.serial = next(self._serials)
         if (kind := row_kind(key)) is None:
@@ -261,17 +265,28 @@ class Cache(Part):
 
     # Eviction
 
-    def _charge(self, view: View) -> None:
-        """Account for the memory of a view, and evict others if the cache is then too full."""
-        size = VIEW_BYTES + (view.index.memory_bytes if view.index is not None else 0)
+    def _charge(self, view: View, *, may_yield: bool = False) -> None:
+        """Account for the memory of a view, and evict others if the cache is then too full.
+
+        Two loads that evict each other might never finish. With `may_yield`, the smaller one starts again instead.
+        """
+        size = _size_of(view)
         if size == view.charged_bytes:
             return
         if size > self.bytes_max and not view.is_packed:
-            view.index, size = None, VIEW_BYTES
+            view.index = None
+            size = _size_of(view)
         self.used_bytes += size - view.charged_bytes
         view.charged_bytes = size
-        while self.used_bytes > self.bytes_max and len(self._views) > 1:
-            self._discard(next(it for it in self._views.values() if it is not view))
+        while self.used_bytes > self.bytes_max:
+            others = (it for it in self._views.values() if it is not view)
+            victim = next((it for it in others if not (may_yield and _loads_first(it, view))), None)
+            if victim is None:
+                if may_yield:
+                    view.index = None
+                    self._charge(view)
+                return
+            self._discard(victim)
 
     def _note_absent(self, view: View) -> None:
         self._absent.append(view)
@@ -283,6 +298,20 @@ class Cache(Part):
             del self._views[view.prefix]
             self.used_bytes -= view.charged_bytes
             view.index = None
+
+
+def _size_of(view: View) -> int:
+    size = VIEW_BYTES + len(view.witnesses) * WITNESS_ROW_BYTES
+    if view.entry is not None and view.entry.value is not None:
+        size += len(view.entry.value)
+    return size if view.index is None else size + view.index.memory_bytes
+
+
+def _loads_first(other: View, view: View) -> bool:
+    """Whether another load is under way and has come further."""
+    is_loading = other.index is not None and other.cursor is not None
+    is_recent = other.loading_ms + INDEX_RETRY_MS > view.loading_ms
+    return is_loading and is_recent and other.charged_bytes >= view.charged_bytes
 
 
 def _has_witness(view: View, time_ms: int) -> bool:

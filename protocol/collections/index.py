@@ -54,6 +54,9 @@ class Members(Mapping[bytes, Member]):
     def remove(self, name: bytes) -> None:
         del self._by_name[name]
 
+    def compact(self) -> None:
+        self._by_name = dict(self._by_name.items())
+
     def _sorted(self) -> dict[bytes, Member]:
         if not self._is_sorted:
             ordered = sorted(self._by_name.values(), key=attrgetter("order", "name"))
@@ -69,6 +72,7 @@ class MemberIndex:
         "_member_bytes",
         "_names",
         "_places",
+        "_removals",
         "by_hash",
         "expired_ms",
         "kind",
@@ -90,6 +94,7 @@ class MemberIndex:
         """The latest expiry time of a removed field. The index is not valid for earlier times."""
         self._member_bytes = INDEXED_MEMBER_BYTES + (RANKED_MEMBER_BYTES if kind is Kind.ZSET else 0)
         self._expiries: list[tuple[int, bytes]] = []
+        self._removals = 0
         self._names: list[bytes] = []
         self._places: dict[bytes, int] | None = None
 
@@ -138,6 +143,9 @@ class MemberIndex:
             place, last = self._places.pop(member.name), self._names.pop()
             if last != member.name:
                 self._names[place], self._places[last] = last, place
+        self._removals += 1
+        if self._removals > len(self.by_hash):
+            self._compact()
 
     def expire(self, time_ms: int) -> None:
         """Remove the fields that have expired by this time."""
@@ -147,6 +155,13 @@ class MemberIndex:
                 self.remove(name_hash)
                 self.expired_ms = max(self.expired_ms, expires_ms)
 
+    def _compact(self) -> None:
+        """A dict does not shrink when keys leave it, so an index would keep memory that is not accounted for."""
+        self.members.compact()
+        self.by_hash, self._removals = dict(self.by_hash.items()), 0
+        self._names, self._places = [], None
+        self._reschedule()
+
     def _unrank(self, member: Member) -> None:
         del self.ranked[bisect_left(self.ranked, (float(member.value), member.name))]
 
@@ -154,8 +169,11 @@ class MemberIndex:
         """Replaced expiry times stay in the heap, so it is rebuilt when they outnumber the members."""
         heappush(self._expiries, (expires_ms, name_hash))
         if len(self._expiries) > 2 * len(self.by_hash):
-            self._expiries = [(it.expires_ms, key) for key, it in self.by_hash.items() if it.expires_ms]
-            heapify(self._expiries)
+            self._reschedule()
+
+    def _reschedule(self) -> None:
+        self._expiries = [(it.expires_ms, key) for key, it in self.by_hash.items() if it.expires_ms]
+        heapify(self._expiries)
 
 
 def score_of(text: bytes) -> float | None:

@@ -14,9 +14,9 @@ import msgspec
 from ..effects import Entry
 from ..errors import Refused
 from ..keyspaces.names import MEMBERS
-from ..limits import SCAN_BYTES_MAX, SCAN_LOOKS_MAX, SYNC_ROWS_MAX
+from ..limits import SCAN_BYTES_MAX, SCAN_LOOKS_MAX
 from ..replica.replica import Replica
-from ..replica.store import DamagedRow, Store
+from ..replica.store import Store
 from ..types import Slot
 from .cache import UNREADABLE, Cache, TooLarge, View
 from .gate import Gate
@@ -129,8 +129,8 @@ class Collections:
         view = self._view(slot, time_ms)
         if not isinstance(view, View):
             return view or MemberIndex(Kind.HASH)
-        while (index := self._load(slot, view, time_ms, SYNC_ROWS_MAX)) is None:
-            continue
+        index = self._load(slot, view, time_ms, None)
+        assert index is not None
         return index
 
     def version(self, slot: Slot, time_ms: int) -> object:
@@ -159,7 +159,9 @@ class Collections:
             return damaged_collection(slot[1])
         return view if view.kind is not None else None
 
-    def _load(self, slot: Slot, view: View, time_ms: int, rows_max: int) -> MemberIndex | Refused | None:
+    def _load(
+        self, slot: Slot, view: View, time_ms: int, rows_max: int | None
+    ) -> MemberIndex | Refused | None:
         try:
             return self._cache.load(view, time_ms, rows_max)
         except _DAMAGE:
@@ -194,10 +196,6 @@ class Collections:
 
     def _stored(self, group: bytes, after: bytes, time_ms: int) -> Iterator[Entry]:
         damaged: list[bytes] = []
-        for row in self._store.scan_present(MEMBERS, group, after, time_ms, damaged):
-            if damaged:
-                break
-            if not self._replica.is_staged((MEMBERS, row.key)):
-                yield row
-        if damaged:
-            raise DamagedRow(damaged[0])
+        return self._reader.unreplaced(
+            self._store.scan_present(MEMBERS, group, after, time_ms, damaged), damaged
+        )

@@ -19,7 +19,8 @@ A damaged row raises DamagedRow. It is never taken for an absent member.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 
 import msgspec
 
@@ -103,11 +104,15 @@ class Reader:
         staged = self.staged(prefix)
         found = [it for it in staged.values() if row_kind(it.key) and counts(it, floor, time_ms)]
         groups = [group_of(prefix, kind) for kind in Kind]
-        for count, row in enumerate(self.stored(groups, last_position(floor), END, time_ms)):
+        damaged: list[bytes] = []
+        for count, row in enumerate(self.stored(groups, last_position(floor), END, time_ms, damaged)):
             found.append(row)
             if count >= len(staged):
                 break
         lowest = min((it.key[:GROUP_BYTES] for it in found), default=b"")
+        for key in damaged:  # it matters only if it could change the answer
+            if not self._is_replaced(key) and (not found or key[:GROUP_BYTES] < lowest):
+                raise DamagedRow(key)
         return [it for it in found if it.key.startswith(lowest)]
 
     def rows_above(self, prefix: bytes, kind: Kind, floor: int, time_ms: int) -> Iterator[Entry]:
@@ -146,11 +151,22 @@ class Reader:
         damaged: list[bytes] | None = None,
     ) -> Iterator[Entry]:
         """Like `Store.member_rows`, but without the rows that a staged change replaces or drops."""
-        rows = self._store.member_rows(groups, after, up_to, time_ms, damaged)
-        if not self._sees_staged:
-            return iter(rows)
-        is_staged = self._replica.is_staged
-        return (row for row in rows if not is_staged((MEMBERS, row.key)))
+        if damaged is None:
+            damaged = []
+            return self.unreplaced(self._store.member_rows(groups, after, up_to, time_ms, damaged), damaged)
+        return self.unreplaced(self._store.member_rows(groups, after, up_to, time_ms, damaged), [])
+
+    def unreplaced(self, rows: Iterable[Entry], damaged: list[bytes]) -> Iterator[Entry]:
+        """The stored rows that no staged change replaces. Raises DamagedRow once `damaged` names such a row."""
+        for row in chain(rows, [None]):
+            while damaged:
+                if not self._is_replaced(key := damaged.pop()):
+                    raise DamagedRow(key)
+            if row is not None and not self._is_replaced(row.key):
+                yield row
+
+    def _is_replaced(self, row_key: bytes) -> bool:
+        return self._sees_staged and self._replica.is_staged((MEMBERS, row_key))
 
 
 def bounds_of(floor: int, ttl_row: Entry | None, time_ms: int) -> Bounds:

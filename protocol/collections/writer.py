@@ -20,6 +20,7 @@ Every limit is checked before the first row is staged, so a refused command writ
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from contextlib import suppress
 
 from ..clock import AHEAD_MAX_MS, COUNTER_BITS, HybridClock, stamp_ms
 from ..effects import Entry
@@ -186,7 +187,7 @@ class Writer(Part):
         keep_name(turn, self._replica, self._keyspaces, keyspace)
         try:
             self._write(turn, slot, write)
-        except UNREADABLE:  # a row that the check had no reason to read; repair mirrors the header later
+        except UNREADABLE:  # a row under a packed value, which the check did not read
             turn.reply_after_commit(write.ref, damaged_collection(write.key))
         else:
             turn.reply_after_commit(write.ref, Done())
@@ -214,7 +215,8 @@ class Writer(Part):
             self._set_ttl(turn, slot, view.prefix, write.deadline_ms)
         elif adds and 0 < deadline_ms << COUNTER_BITS < stamp:
             self._set_ttl(turn, slot, view.prefix, deadline_ms)
-        self.mirror(turn, slot)
+        with suppress(*UNREADABLE):  # the write has happened; if only damaged rows are left, the header stays
+            self.mirror(turn, slot)
 
     def _write_members(self, turn: Turn, view: View, write: WriteMembers) -> int:
         """Stage the rows of a command under one timestamp, and return that."""
@@ -229,9 +231,12 @@ class Writer(Part):
                 order = (_order_in(current) if is_present else None) or order_of(stamp, position)
                 row = encode_member(stamp, write.key, Member(name, value, expires_ms, order))
                 self._stage(turn, (MEMBERS, key), stamp, row, expires_ms)
-            elif is_present:
+            elif is_present or (current is None and self._is_damaged(key)):
                 self._stage(turn, (MEMBERS, key), stamp, None)
         return stamp
+
+    def _is_damaged(self, row_key: bytes) -> bool:
+        return isinstance(self._replica.known((MEMBERS, row_key)), Refused)
 
     def _set_ttl(self, turn: Turn, slot: Slot, prefix: bytes, deadline_ms: int) -> None:
         row_slot = (MEMBERS, ttl_key(prefix))

@@ -32,7 +32,7 @@ def test_nodes_are_upgraded_one_by_one_under_load(
         cluster.up(size)
     with Load(cluster, names) as load:
         for upgraded, name in enumerate(names):
-            assert [speaks(cluster, each) for each in names] == [5] * upgraded + [1] * (size - upgraded)
+            assert [speaks(cluster, each) for each in names] == [6] * upgraded + [1] * (size - upgraded)
             before = len(load.acknowledged)
             wait_until(lambda b=before: len(load.acknowledged) > b + 30 * size, what="writes")
             cluster.restart([name])

@@ -1,0 +1,120 @@
+"""The rows of collections in SQLite: their index, and what a damaged row does."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+from itertools import product
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from peernode.protocol.collections.layout import Kind, group_of, member_key, position_of, prefix_of, ttl_key
+from peernode.protocol.collections.reader import END
+from peernode.protocol.effects import Stage, StoreRow
+from peernode.protocol.keyspaces.names import MEMBERS
+from peernode.protocol.types import CommitNumber
+from peernode.store.reader import BY_SLOT, Reader
+from peernode.store.schema import open_reader
+from peernode.store.writer import Writer
+
+from ..pure.collections.rig import SLOT, Site, add, expire, overwrite, remove
+from ..sim.swarm.fakes import Disk
+
+PREFIX = prefix_of(SLOT)
+
+
+class Database(Reader):
+    """The real store, with the `apply` that the test rig expects of a disk."""
+
+    def __init__(self, path: Path) -> None:
+        self.writer = Writer(path)
+        super().__init__(path)
+
+    def apply(self, rows: tuple[StoreRow, ...]) -> None:
+        stages = [Stage(CommitNumber(1), rows)]
+        self.writer.apply(stages)
+        self.committed(stages)
+
+    def close(self) -> None:
+        super().close()
+        self.writer.close()
+
+
+@pytest.fixture
+def path(tmp_path: Path) -> Path:
+    """A database with a hash of the fields a, b, c and e. The field c and the key have a TTL."""
+    with closing(Database(tmp_path / "store.sqlite")) as database:
+        site = Site(disk=database)
+        site.run(add(b"a", b"b"), add(b"c", expires_ms=site.time_ms + 5000), add(b"d", b"e"), remove(b"d"))
+        site.run(expire(site.time_ms + 9000), replace(add(b"other"), key=b"other"))
+    return tmp_path / "store.sqlite"
+
+
+@pytest.fixture
+def damaged(path: Path, request: pytest.FixtureRequest) -> Iterator[Site]:
+    """A node on that database, in which the row with the given key fails its checksum."""
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute("UPDATE entry SET checksum = checksum + 1 WHERE key = ?", (request.param,))
+    with closing(Database(path)) as database:
+        yield Site(disk=database, run=2)
+
+
+def test_sqlite_and_the_simulated_disk_return_the_same_rows(path: Path) -> None:
+    """Every range of positions is compared, before and after a field expires."""
+    groups, disk = [ttl_key(PREFIX), *(group_of(PREFIX, kind) for kind in Kind)], Disk()
+    with closing(Database(path)) as database:
+        rows = tuple(database.scan(MEMBERS, b"", None))
+        disk.apply(rows)
+        assert len(list(database.member_rows(groups, b"", END, 0))) == 5
+        positions = [END, *map(position_of, rows)]
+        for arguments in product([groups, groups[1:2]], positions, positions, (0, 1 << 50)):
+            assert list(database.member_rows(*arguments)) == list(disk.member_rows(*arguments))
+
+
+def test_the_partial_index_does_not_make_sqlite_recompile_lookups(path: Path) -> None:
+    """SQLite calls the authorizer only while it compiles a statement."""
+    calls = []
+    with closing(open_reader(path)) as connection:
+        connection.set_authorizer(lambda *call: calls.append(call) or sqlite3.SQLITE_OK)
+        connection.execute(BY_SLOT, SLOT).fetchall()
+        assert calls
+        calls.clear()
+        connection.execute(BY_SLOT, (MEMBERS, b"x")).fetchall()
+    assert not calls
+
+
+@pytest.mark.parametrize("damaged", [member_key(PREFIX, Kind.HASH, b"a")], indirect=True, ids=["a"])
+@pytest.mark.parametrize(
+    ("cure", "names"),
+    [(add(b"a"), [b"b", b"c", b"e", b"a"]), (remove(b"a"), [b"b", b"c", b"e"]), (overwrite(None), [])],
+    ids=["add", "remove", "delete"],
+)
+def test_a_damaged_member_is_an_error_until_it_is_written(damaged: Site, cure, names: list[bytes]) -> None:
+    """Reads that need it are refused, and the other members can still be read."""
+    read, time_ms = damaged.collections, damaged.time_ms
+    answers = read.member(SLOT, b"a", time_ms), read.index(SLOT, time_ms), read.page(SLOT, None, 9, time_ms)
+    assert [it.code for it in answers] == ["internal"] * 3
+    assert read.member(SLOT, b"b", time_ms).value == b"1"
+    damaged.handle(cure)
+    assert damaged.names() == names
+
+
+@pytest.mark.parametrize("damaged", [member_key(PREFIX, Kind.HASH, b"a")], indirect=True, ids=["a"])
+def test_a_damaged_last_member_keeps_the_key_alive(damaged: Site) -> None:
+    """The collection is not taken for empty, and its header stays."""
+    damaged.run(remove(b"b", b"c", b"e"))
+    assert damaged.collections.state(SLOT, damaged.time_ms).code == "internal"
+    assert damaged.disk.get(*SLOT).value is not None
+
+
+@pytest.mark.parametrize(
+    "damaged", [ttl_key(PREFIX), member_key(PREFIX, Kind.HASH, b"a")], indirect=True, ids=["ttl", "a"]
+)
+def test_replacing_the_key_cures_damage(damaged: Site) -> None:
+    """Rows below the floor no longer matter."""
+    assert damaged.collections.index(SLOT, damaged.time_ms).code == "internal"
+    damaged.run(replace(add(b"x"), replace=True))
+    assert list(damaged.collections.index(SLOT, damaged.time_ms).members) == [b"x"]
