@@ -16,6 +16,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from http.client import HTTPException, HTTPResponse
 from pathlib import Path
 from typing import Any
 
@@ -177,9 +178,9 @@ def idle_http_connections(cluster: Cluster) -> None:
     cluster.fill("default", 2)
     for sock in cluster.connect(400, cluster.web.port):
         sock.sendall(get("/v1/kv"))
-        with sock.makefile("rb") as response:
-            head = b"".join(iter(response.readline, b"\r\n"))
-            assert len(response.read(int(re.findall(rb"content-length: (\d+)", head)[0]))) > len(LARGE)
+        with HTTPResponse(sock) as response:
+            response.begin()
+            assert len(response.read()) > len(LARGE)
 
 
 def http_watches(cluster: Cluster) -> None:
@@ -251,7 +252,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as home, daemons_in(Path(home)) as daemons:
             try:
                 print(f"{load}: {run(daemons, load)}", flush=True)
-            except (AssertionError, OSError, PeernodeError) as error:
+            except (AssertionError, OSError, HTTPException, PeernodeError) as error:
                 failures += 1
                 trouble = [line for it in daemons.all for line in TROUBLE.findall(it.log.read_text())]
                 print(f"{load}: FAILED: {error!r:.200}", *trouble[:4], sep="\n  ", flush=True)
