@@ -6,6 +6,9 @@
     {"backup": "end", "keys": 1, "sha256": "..."}
 
 Keys are as in lines.py, with the time at which they expire. The checksum is that of all bytes before the last line.
+Format 2 adds the lines of large collections. Only a cluster that stores collections as rows writes it, so that older
+versions can restore all other backups.
+
 Lines that were picked out of such a file, and those of `kv export`, are read without a check of their number.
 """
 
@@ -18,6 +21,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from hashlib import sha256
+from io import BufferedWriter
 from pathlib import Path
 from shlex import quote
 from typing import Any, BinaryIO
@@ -26,10 +30,10 @@ from ..client import PeernodeError
 from ..client.answers import Keyspace, Status
 from ..client.bulk import beyond
 from .input.text import Opened
-from .lines import EXPIRED, LINE_BYTES_MAX, Line, is_definition, read_lines, whole_file
+from .lines import EXPIRED, LINE_BYTES_MAX, Line, is_definition, key_of, read_lines, whole_file
 from .output import document
 
-FORMAT = 1
+FORMATS = PLAIN, WITH_COLLECTIONS = 1, 2
 GZIP = b"\x1f\x8b"
 PACKED_BADLY = (EOFError, zlib.error, gzip.BadGzipFile)
 UNREADABLE = (*PACKED_BADLY, UnicodeError)
@@ -55,8 +59,8 @@ def open_target(name: str) -> Iterator[BinaryIO]:
     else:
         with whole_file(path.resolve(), OWNER_ONLY) as file:
             if path.suffix.lower() == ".gz":
-                with gzip.GzipFile("", "wb", fileobj=file) as packed:
-                    yield packed  # type: ignore[misc]  # it has all that is used of a BinaryIO
+                with BufferedWriter(gzip.GzipFile("", "wb", fileobj=file)) as packed:
+                    yield packed
             else:
                 yield file
 
@@ -65,28 +69,24 @@ class Archive:
     """Writes a backup."""
 
     def __init__(self, file: BinaryIO, status: Status, made_ms: float) -> None:
-        self._file, self._digest, self._keys = file, sha256(), 0
+        self._file, self._digest = file, sha256()
         about = {"cluster_id": status["cluster_id"], "node": status["name"], "made_ms": int(made_ms)}
-        self._write(line({"backup": FORMAT, **about}))
+        self.add_line(line({"backup": WITH_COLLECTIONS if status.get("collection_rows") else PLAIN, **about}))
 
     def add_keyspace(self, made: Keyspace) -> None:
         """Voters are only told if somebody has named them."""
         named = {} if made.get("picked", True) else {"voters": [voter["name"] for voter in made["voters"]]}
-        self._write(
+        self.add_line(
             line({"keyspace": made["name"], "policy": made["policy"], **(named if made["voters"] else {})})
         )
 
-    def add_keys(self, lines: list[bytes]) -> None:
-        self._keys += len(lines)
-        self._write(b"".join(lines))
-
-    def end(self) -> None:
-        self._file.write(line({"backup": "end", "keys": self._keys, "sha256": self._digest.hexdigest()}))
-        self._file.flush()
-
-    def _write(self, content: bytes) -> None:
+    def add_line(self, content: bytes) -> None:
         self._digest.update(content)
         self._file.write(content)
+
+    def end(self, keys: int) -> None:
+        self._file.write(line({"backup": "end", "keys": keys, "sha256": self._digest.hexdigest()}))
+        self._file.flush()
 
 
 def line(fields: dict[str, Any]) -> bytes:
@@ -166,7 +166,7 @@ def read_archive(name: str, file: BinaryIO, time_ms: Callable[[], float]) -> Ite
                 is_cut = is_backup and not summed.last.endswith(b"\n")
                 raise damaged(name, number, "it is cut off here" if is_cut else reason, is_known=number > 1)
             else:
-                keys += found.about is None
+                keys += found.about is None and not found.is_continuation
                 yield found
     except PACKED_BADLY:
         raise damaged(name, number + 1, "the compressed file is cut off or damaged here") from None
@@ -184,15 +184,17 @@ def reason_against(found: Line) -> str:
         return "" if is_definition(found.about) else "no keyspace with a policy and voters"
     if found.item is None:
         return "" if found.reason == EXPIRED else found.reason
-    refusal = beyond(found.item)
+    refusal = beyond(key_of(found.item))
     return "" if refusal is None else refusal.message
 
 
 def check_begin(name: str, number: int, about: dict[str, Any]) -> None:
     if number > 1:
         raise damaged(name, number, "another backup begins here")
-    if about["backup"] != FORMAT:
-        text = f"{name} is a backup of the format {json.dumps(about['backup'])}, and this peernode reads {FORMAT}"
+    if about["backup"] not in FORMATS:
+        text = (
+            f"{name} is a backup of the format {json.dumps(about['backup'])}, and this peernode reads 1 and 2"
+        )
         raise PeernodeError(text, code="invalid", hint="restore it with the version that has made it")
 
 

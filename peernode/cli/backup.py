@@ -20,7 +20,7 @@ from .common import Context, client_command
 from .conflicts import latest
 from .definitions import create_missing
 from .folder import Skipped
-from .lines import Line, line_of, wall_ms
+from .lines import CollectionPart, Line, line_of, wall_ms
 from .output import printable
 from .report import Report
 
@@ -63,11 +63,12 @@ def backup(context: Context, target: str) -> int:
                     archive.add_keyspace(one)
             for name in (DEFAULT_KEYSPACE, *(one["name"] for one in keyspaces)):
                 for asked_ms, page in dated_pages(wire, name, time_ms, report):
-                    items = list(latest(node, page, name, report))
-                    archive.add_keys([line_of(item, name, asked_ms) for item in items])
-                    report.add(items)
-                    step(len(items))
-            archive.end()
+                    for item in latest(node, page, name, report):
+                        read_ms = time_ms() if isinstance(item, CollectionPart) else asked_ms
+                        archive.add_line(line_of(item, name, read_ms))
+                        report.add_one(item)
+                    step(len(page))
+            archive.end(report.count)
     count = 1 + len(keyspaces)
     report.more = {"keyspaces": count, "one_moment": False}
     report.notes.append(
@@ -144,7 +145,7 @@ def restore(context: Context, source: str, overwrite: bool) -> None:
             for keyspace, some in groupby(lines, lambda line: line[0]):
                 is_first = node.keyspace(keyspace or DEFAULT_KEYSPACE)["policy"] == "fww"
                 items = (item for _, item in some)
-                write_all(wire, items, report, keyspace, if_absent=is_first or not overwrite)
+                write_all(wire, items, report, keyspace, if_absent=is_first or not overwrite, time_ms=time_ms)
     left = told.living - report.count
     report.more = {"existing": left, "expired": told.expired, "keyspaces_created": told.created}
     report.notes = told.notes
@@ -167,14 +168,16 @@ class Told:
         self.notes: list[str] = []
 
 
-def living(lines: Iterator[Line], told: Told, step: Step) -> Iterator[tuple[str | None, NewItem]]:
+def living(
+    lines: Iterator[Line], told: Told, step: Step
+) -> Iterator[tuple[str | None, NewItem | CollectionPart]]:
     """The keys that have not expired, each with its keyspace."""
     for line in lines:
         step(1)
         if line.item is None:
-            told.expired += 1
+            told.expired += not line.is_continuation
         else:
-            told.living += 1
+            told.living += not line.is_continuation
             yield line.keyspace, line.item
 
 

@@ -18,6 +18,7 @@ from ..client.answers import Keyspace
 from ..client.bulk import beyond, put_batches
 from ..client.methods import Request
 from ..client.wire import Wire
+from .collections import write_missing_parts, write_parts
 from .common import Context, client_command
 from .conflicts import latest
 from .definitions import create_missing
@@ -25,7 +26,7 @@ from .folder import FolderWriter, Skipped, reason_of
 from .input.formats import ABOUT, FORMATS, Piece, Source, open_source
 from .input.typed import encoded
 from .keys import KEYSPACE
-from .lines import line_of, whole_file
+from .lines import CollectionPart, key_of, line_of, wall_ms, whole_file
 from .output import Output, printable
 from .report import Report
 
@@ -104,7 +105,8 @@ def import_keys(
             items = importable(found.pieces, encoded(prefix), report, step)
             for within, some in groupby(items, lambda each: each[0] or keyspace):
                 if wire is None:
-                    report.add(item for _, item in some)
+                    for _, item in some:
+                        report.add_one(item)
                 else:
                     define(context, found)
                     write_all(wire, (item for _, item in some), report, within, acks)
@@ -125,20 +127,29 @@ def define(context: Context, source: Source) -> None:
 
 def write_all(
     wire: Wire,
-    items: Iterable[NewItem],
+    items: Iterable[NewItem | CollectionPart],
     report: Report,
     keyspace: str | None,
     acks: int | None = None,
     *,
     if_absent: bool = False,
+    time_ms: Callable[[], float] = wall_ms,
 ) -> None:
-    """Write all items, or only those whose keys do not exist.
+    """Write all items, or only those whose keys do not exist. `time_ms` returns the cluster's time.
 
     Raises PeernodeError, which says how much was written before.
     """
     try:
-        for written, _ in put_batches(wire, items, keyspace=keyspace, acks=acks, if_absent=if_absent):
-            report.add(written)
+        for collection, run in groupby(items, lambda item: isinstance(item, CollectionPart) and item.key):
+            parts = (item for item in run if isinstance(item, CollectionPart))
+            if not collection:
+                plain = (item for item in run if isinstance(item, NewItem))
+                for written, _ in put_batches(wire, plain, keyspace=keyspace, acks=acks, if_absent=if_absent):
+                    report.add(written)
+            elif if_absent:
+                write_missing_parts(wire, parts, report, keyspace, time_ms)
+            else:
+                write_parts(wire, parts, report, keyspace, acks)
     except PeernodeError as error:
         if report.count:
             error.message = f"after {report.count} keys: {error.message}"
@@ -147,13 +158,13 @@ def write_all(
 
 def importable(
     pieces: Iterable[Piece], prefix: bytes, report: Report, step: Step
-) -> Iterator[tuple[str | None, NewItem]]:
+) -> Iterator[tuple[str | None, NewItem | CollectionPart]]:
     """The items that a daemon takes, each with the keyspace that it names. The others are reported as skipped."""
     for name, size, found, keyspace in pieces:
         step(size)
-        if isinstance(found, NewItem):
+        if not isinstance(found, Skipped):
             item = found._replace(key=prefix + found.key)
-            refusal = beyond(item)
+            refusal = beyond(key_of(item))
             if refusal is None:
                 yield keyspace, item
                 continue
@@ -188,7 +199,8 @@ def export_keys(
     files that you have; with --force those are replaced, and all others stay.
 
     FILE.jsonl, or - for standard output: one key a line, whole, with the time that it has still to live. FILE appears
-    when it is complete and takes the place of an older one.
+    when it is complete and takes the place of an older one. A Redis hash, set or sorted set of more than 256 KiB
+    takes several lines, and cannot be exported to a DIR.
 
     Without an option that is the default keyspace; others that hold keys are named. With --all-keyspaces each line
     says where it belongs, and import brings it back there.
@@ -292,21 +304,37 @@ def told_apart(found: list[Keyspace], report: Report) -> list[Keyspace]:
 
 
 def write_lines(
-    file: BinaryIO, items: Iterable[Item], report: Report, step: Step, keyspace: str | None = None
+    file: BinaryIO,
+    items: Iterable[Item | CollectionPart],
+    report: Report,
+    step: Step,
+    keyspace: str | None = None,
 ) -> None:
     for item in items:
         file.write(line_of(item, keyspace))
-        report.add([item])
-        step(1)
+        before = report.count
+        report.add_one(item)
+        step(report.count - before)
     file.flush()
 
 
 def write_files(
-    root: Path, items: Iterable[Item], prefix: bytes, report: Report, step: Step, *, force: bool
+    root: Path,
+    items: Iterable[Item | CollectionPart],
+    prefix: bytes,
+    report: Report,
+    step: Step,
+    *,
+    force: bool,
 ) -> None:
     check_folder(root, force=force)
     with FolderWriter(root, replace=force) as writer:
         for item in items:
+            if isinstance(item, CollectionPart):
+                if item.number == 1:
+                    reason = f"this {item.type} is too large for one value: export it to a FILE.jsonl"
+                    report.skip(Skipped(item.key, reason, is_failure=True))
+                continue
             for skipped in writer.write(item.key.removeprefix(prefix), item.value):
                 report.skip(skipped._replace(path=prefix + skipped.path))
             report.count, report.bytes = writer.files, writer.bytes

@@ -7,13 +7,15 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from ..client import Client, Conflict, Item
+from ..client import Client, Conflict, Item, PeernodeError
 from ..jsonable import as_json
+from .collections import read_parts
 from .common import Context, client_command
 from .completion import KEYS
 from .folder import Skipped
 from .input import typed
 from .keys import KEYSPACE, cell, content_of, encoded, sibling_json
+from .lines import CollectionPart
 from .output import iso, printable
 from .report import Report
 
@@ -76,10 +78,15 @@ def resolve(
         context.output.done(f"ok {version}", version)
 
 
-def latest(node: Client, items: Iterable[Item], keyspace: str | None, report: Report) -> Iterator[Item]:
-    """The same items, for a file: of a key that waits for a decision the latest version. It is told of these."""
+def latest(
+    node: Client, items: Iterable[Item], keyspace: str | None, report: Report
+) -> Iterator[Item | CollectionPart]:
+    """Complete the listed items that have no value, so that they can be written to a file.
+
+    A key with concurrent versions gets the latest one, which is reported. A large collection is read in parts.
+    """
     for item in items:
-        if not is_undecided(item):
+        if not lacks_value(item):
             yield item
             continue
         try:
@@ -91,10 +98,14 @@ def latest(node: Client, items: Iterable[Item], keyspace: str | None, report: Re
             text = f"{len(conflict.siblings)} versions wait for a decision: only the latest is there"
             report.skip(Skipped(item.key, text, is_failure=False))
             yield item._replace(value=there[-1]["value"] or b"", version=there[-1]["version"])
+        except PeernodeError as error:
+            if error.code != "too_large":
+                raise
+            yield from read_parts(node, item.key, keyspace, report)
 
 
-def is_undecided(item: tuple[object, ...]) -> bool:
-    """Whether a listed item has no value. Its type promises one, as it has one in all keyspaces but `manual` ones."""
+def lacks_value(item: tuple[object, ...]) -> bool:
+    """Whether a listed item has no value despite its type: it has concurrent versions, or is a large collection."""
     return item[1] is None
 
 

@@ -311,13 +311,16 @@ def cell(value: bytes) -> str:
 
 
 def shown(item: dict[str, Any]) -> str:
-    """The value of a listed key, or how many wait for a decision."""
+    """The value of a listed key, or why it has none."""
+    if item.get("too_large"):
+        return "(a collection of more than 256 KiB)"
     return cell(item["value"]) if item["value"] is not None else f"({item['siblings']} versions)"
 
 
 def item_json(item: dict[str, Any]) -> dict[str, Any]:
+    value: dict[str, Any]
     if item["value"] is None:
-        value = {"value": None, "siblings": item["siblings"]}
+        value = {name: item[name] for name in ("value", "siblings", "too_large") if name in item}
     else:
         value = as_json("value", item["value"])
     return {**as_json("key", item["key"]), **value, "version": item["version"]}

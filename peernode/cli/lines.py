@@ -4,6 +4,10 @@
     {"key_b64": "/w==", "value_b64": "/wA=", "expires_in_ms": 2500}
     {"keyspace": "bank", "key": "alice", "value": "100"}
     {"keyspace": "default", "key": "session", "value": "7f", "expires_ms": 1767225600000}
+    {"key": "ranking", "type": "zset", "part": 1, "members": [{"name": "anna", "value": "2.5"}]}
+
+The last form is for a hash, set or sorted set that is too large for one value. It takes several lines, each of which
+repeats the key's expiry time. A member may have its own `expires_ms`.
 
 Bytes that are no UTF-8 are in base64; a value that is a number, or other JSON, is its text. Fields that other
 commands print (version, modified, origin) are allowed and ignored. Any other field is an error, so that a misspelt
@@ -19,7 +23,7 @@ import secrets
 import signal
 import time
 from base64 import b64decode
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, Protocol
@@ -34,6 +38,9 @@ LINE_BYTES_MAX = 4 << 20
 EXPIRED = "it has expired"
 LIFETIMES = ("expires_in_ms", "expires_ms")
 KNOWN = {"key", "key_b64", "value", "value_b64", *LIFETIMES, "version", "modified", "origin", "keyspace"}
+OF_PARTS = KNOWN - {"value", "value_b64"} | {"type", "part", "members"}
+OF_MEMBERS = {"name", "name_b64", "value", "value_b64", "expires_ms"}
+COLLECTION_TYPES = ("hash", "set", "zset")
 OF_BACKUPS = {"backup", "policy"}
 """A line without a key that has one of these tells of a backup, or of a keyspace in it."""
 
@@ -44,18 +51,37 @@ class Readable(Protocol):
     def readline(self, size: int, /) -> bytes: ...
 
 
+class Member(NamedTuple):
+    """A member of a collection. `value` is a field's value or a score, and `expires_ms` is 0 without a TTL."""
+
+    name: bytes
+    value: bytes = b""
+    expires_ms: int = 0
+
+
+class CollectionPart(NamedTuple):
+    """Some members of a large collection. Parts are numbered from 1."""
+
+    key: bytes
+    type: str
+    number: int
+    members: list[Member]
+    expires_in_ms: int | None
+
+
 class Line(NamedTuple):
     """One line of a file: its number, its size, and its item, or else why it has none.
 
-    `about`: the fields of a line that only backups have.
+    `about`: the fields of a line that only backups have. `is_continuation`: its key began on an earlier line.
     """
 
     number: int
     size: int
-    item: NewItem | None
+    item: NewItem | CollectionPart | None
     reason: str = ""
     keyspace: str | None = None
     about: dict[str, Any] | None = None
+    is_continuation: bool = False
 
 
 def wall_ms() -> float:
@@ -96,7 +122,8 @@ def read_line(number: int, text: bytes, time_ms: Callable[[], float]) -> Line:
         ):
             return Line(number, len(text), None, about=given)
         item = item_of(with_text(given, text), time_ms)
-        return Line(number, len(text), item, "" if item else EXPIRED, given.get("keyspace"))
+        reason, is_continuation = "" if item else EXPIRED, given.get("part", 1) > 1
+        return Line(number, len(text), item, reason, given.get("keyspace"), is_continuation=is_continuation)
     except json.JSONDecodeError as error:
         return Line(number, len(text), None, f"no JSON: {error.msg} at character {error.pos + 1}")
     except UnicodeDecodeError:
@@ -122,19 +149,51 @@ def with_text(given: object, line: bytes) -> object:
     return given | {"value": as_text(verbatim["value"])}
 
 
-def item_of(given: object, time_ms: Callable[[], float]) -> NewItem | None:
+def item_of(given: object, time_ms: Callable[[], float]) -> NewItem | CollectionPart | None:
     """The item that a decoded line describes; None: it has expired. Raises ValueError, saying what is wrong."""
     if not isinstance(given, dict):
         raise ValueError("no JSON object")
-    if unknown := sorted(given.keys() - KNOWN):
-        raise ValueError(f"unknown name {unknown[0]!r}")
+    check_names(given, OF_PARTS if "members" in given else KNOWN)
     ttl_ms, expires_ms = (milliseconds_of(given, name) for name in LIFETIMES)
     if not isinstance(given.get("keyspace", ""), str):
         raise ValueError("keyspace is no string")
     if expires_ms is not None:
         ttl_ms = int(expires_ms - time_ms())
-    item = NewItem(bytes_of(given, "key"), bytes_of(given, "value"), ttl_ms)
-    return None if expires_ms is not None and item.ttl_ms is not None and item.ttl_ms <= 0 else item
+    key = bytes_of(given, "key")
+    item = (
+        part_of(given, key, ttl_ms) if "members" in given else NewItem(key, bytes_of(given, "value"), ttl_ms)
+    )
+    return None if expires_ms is not None and ttl_ms is not None and ttl_ms <= 0 else item
+
+
+def check_names(given: dict[str, object], known: set[str]) -> None:
+    if unknown := sorted(given.keys() - known):
+        raise ValueError(f"unknown name {unknown[0]!r}")
+
+
+def part_of(given: dict[str, object], key: bytes, ttl_ms: int | None) -> CollectionPart:
+    """The part of a collection that a decoded line describes. Raises ValueError."""
+    kind, number, members = given.get("type"), given.get("part", 1), given["members"]
+    if not isinstance(kind, str) or kind not in COLLECTION_TYPES:
+        raise ValueError(f"type is {kind!r}, not one of {', '.join(COLLECTION_TYPES)}")
+    if type(number) is not int or number < 1:
+        raise ValueError(f"part is {number!r}, not a positive whole number")
+    if not isinstance(members, list) or not members:
+        raise ValueError("members must be a list that is not empty")
+    return CollectionPart(key, kind, number, [member_of(member) for member in members], ttl_ms)
+
+
+def member_of(given: object) -> Member:
+    if not isinstance(given, dict):
+        raise ValueError("a member is not a JSON object")
+    check_names(given, OF_MEMBERS)
+    value = b"" if given.keys().isdisjoint(("value", "value_b64")) else bytes_of(given, "value")
+    return Member(bytes_of(given, "name"), value, milliseconds_of(given, "expires_ms") or 0)
+
+
+def key_of(item: NewItem | CollectionPart) -> NewItem:
+    """An item, or the key and TTL of a part, for checking them against the limits."""
+    return item if isinstance(item, NewItem) else NewItem(item.key, b"", item.expires_in_ms)
 
 
 def milliseconds_of(given: dict[str, object], name: str) -> int | None:
@@ -166,7 +225,7 @@ def encoded(name: str, text: str) -> bytes:
         raise ValueError(f"{name} has half of a surrogate pair, which has no UTF-8; use {name}_b64") from None
 
 
-def line_of(item: Item, keyspace: str | None = None, asked_ms: float | None = None) -> bytes:
+def line_of(item: Item | CollectionPart, keyspace: str | None = None, asked_ms: float | None = None) -> bytes:
     """An item as a line, which names its keyspace if that is given.
 
     `asked_ms`: when the item was asked for; then the line has the time at which it expires.
@@ -178,8 +237,18 @@ def line_of(item: Item, keyspace: str | None = None, asked_ms: float | None = No
     else:
         expiry = {"expires_ms": int(asked_ms + item.expires_in_ms)}
     within = {} if keyspace is None else {"keyspace": keyspace}
-    named = {**within, **as_json("key", item.key), **as_json("value", item.value), **expiry}
-    return document(named).encode() + b"\n"
+    content: Mapping[str, object]
+    if isinstance(item, CollectionPart):
+        content = {"type": item.type, "part": item.number, "members": list(map(member_json, item.members))}
+    else:
+        content = as_json("value", item.value)
+    return document({**within, **as_json("key", item.key), **content, **expiry}).encode() + b"\n"
+
+
+def member_json(member: Member) -> dict[str, object]:
+    value = as_json("value", member.value) if member.value else {}
+    expiry = {"expires_ms": member.expires_ms} if member.expires_ms else {}
+    return {**as_json("name", member.name), **value, **expiry}
 
 
 @contextmanager

@@ -10,6 +10,7 @@ from typing import TextIO
 from ..client import Item, NewItem
 from ..jsonable import as_json
 from .folder import Skipped
+from .lines import CollectionPart
 from .output import Output, printable
 
 LISTED_MAX = 10_000
@@ -32,12 +33,23 @@ class Report:
         self.more: dict[str, object] = {}
         """Further fields of the JSON document."""
 
-    def add(self, items: Iterable[NewItem] | Iterable[Item]) -> None:
+    def add(self, items: Iterable[NewItem | Item]) -> None:
         for item in items:
             self.count += 1
             self.bytes += len(item.value)
             if self._dry_run and self.count <= SHOWN:
                 self._first.append(item.key)
+
+    def add_part(self, part: CollectionPart, *, is_first: bool) -> None:
+        """Count a part of a collection. Only the first part counts as a key."""
+        self.add([NewItem(part.key, b"")] if is_first else [])
+        self.bytes += sum(len(member.name) + len(member.value) for member in part.members)
+
+    def add_one(self, item: NewItem | Item | CollectionPart) -> None:
+        if isinstance(item, CollectionPart):
+            self.add_part(item, is_first=item.number == 1)
+        else:
+            self.add([item])
 
     def skip(self, skipped: Skipped) -> None:
         self._skips += 1

@@ -162,6 +162,8 @@ class Status(TypedDict):
     """How often, since its start, it has brought a member up to date that lacked markers which are gone."""
     written_anew: int
     """Keys that such members had written, and that may have been deleted in between."""
+    collection_rows: NotRequired[bool]
+    """Whether the cluster has stored a Redis collection as rows, after which it refuses nodes older than 0.3."""
     loop_lag_ms: float
     run: int
     uptime_ms: int

@@ -12,7 +12,7 @@ from typing import cast
 import pytest
 
 from peernode.cli.archive import Archive, is_whole, read_archive
-from peernode.cli.lines import line_of
+from peernode.cli.lines import CollectionPart, Member, line_of
 from peernode.client import Item, NewItem, PeernodeError
 from peernode.client.answers import Status
 
@@ -22,18 +22,56 @@ from ..waiting import DEADLINE_S
 def whole_backup() -> bytes:
     file = io.BytesIO()
     archive = Archive(file, cast("Status", {"cluster_id": "c", "node": "a", "name": "a"}), 1000)
-    archive.add_keys([line_of(Item(b"k%d" % number, b"\xffv", "1"), "default") for number in range(2)])
-    archive.end()
+    for number in range(2):
+        archive.add_line(line_of(Item(b"k%d" % number, b"\xffv", "1"), "default"))
+    archive.end(2)
     return file.getvalue()
 
 
-def items_in(content: bytes) -> list[NewItem | None]:
+def items_in(content: bytes) -> list[NewItem | CollectionPart | None]:
     return [line.item for line in read_archive("x", io.BytesIO(content), lambda: 1000)]
 
 
 def test_a_whole_backup_is_read() -> None:
     """All of its keys, and nothing else."""
     assert items_in(whole_backup()) == [NewItem(b"k0", b"\xffv"), NewItem(b"k1", b"\xffv")]
+
+
+FORMAT_2 = b"""\
+{"backup": 2, "cluster_id": "c", "node": "a", "made_ms": 1000}
+{"keyspace": "redis", "key": "h", "type": "hash", "part": 1, \
+"members": [{"name": "a", "value": "1"}], "expires_ms": 1500}
+{"keyspace": "redis", "key": "h", "type": "hash", "part": 2, \
+"members": [{"name_b64": "/w==", "expires_ms": 1200}], "expires_ms": 1500}
+{"keyspace": "redis", "key": "k", "value": "v"}
+{"backup": "end", "keys": 2, "sha256": "496ca465f60ec5b08b44591142c74f713ebde20907bc76d00a6c7b320785f869"}
+"""
+
+
+def test_format_2_is_read():
+    """The parts of a collection count as one key, and carry the TTLs of the key and of its fields."""
+    assert items_in(FORMAT_2) == [
+        CollectionPart(b"h", "hash", 1, [Member(b"a", b"1")], 500),
+        CollectionPart(b"h", "hash", 2, [Member(b"\xff", b"", 1200)], 500),
+        NewItem(b"k", b"v"),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ('"type": "list", "members": [{"name": "a"}]', "type is 'list'"),
+        ('"type": "set", "part": "1", "members": [{"name": "a"}]', "part is '1'"),
+        ('"type": "set", "members": []', "members must be"),
+        ('"type": "set", "members": ["a"]', "not a JSON object"),
+        ('"type": "zset", "members": [{"name": "a", "score": "1"}]', "unknown name 'score'"),
+        ('"type": "set", "value": "v", "members": [{"name": "a"}]', "unknown name 'value'"),
+    ],
+)
+def test_an_invalid_part_is_refused(fields, reason):
+    """The error names the line and the field."""
+    with pytest.raises(PeernodeError, match=f"^x:1: .*{reason}"):
+        items_in(f'{{"key": "k", {fields}}}'.encode())
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

@@ -17,7 +17,7 @@ from typing import BinaryIO, NamedTuple
 
 from ...client import NewItem, PeernodeError
 from ..folder import Skipped, paths_below, read_folder
-from ..lines import EXPIRED, KNOWN, OF_BACKUPS, Line, is_definition, read_lines
+from ..lines import EXPIRED, KNOWN, OF_BACKUPS, CollectionPart, Line, is_definition, read_lines
 from .documents import LARGE, entries_of, kind_of
 from .env import read_env
 from .table import header_of, read_table
@@ -51,7 +51,7 @@ class Piece(NamedTuple):
 
     name: bytes
     step: int
-    found: NewItem | Skipped
+    found: NewItem | CollectionPart | Skipped
     keyspace: str | None = None
 
 

@@ -141,7 +141,8 @@ function showKeys(page) {
   show("keys", (page.items ?? []).map((item) =>
     html("li", {}, html("details", { "data-id": inUrl(item, "key") },
       html("summary", {}, html("code", {}, text(item, "key")),
-        faint(item.siblings ? `${item.siblings} versions wait for a decision` : text(item, "value"))),
+        faint(item.siblings ? `${item.siblings} versions wait for a decision`
+          : item.too_large ? "a collection of more than 256 KiB" : text(item, "value"))),
       html("pre", {}, text(item, "value", WHOLE_CHARS)),
       faint(`version ${item.version}`, item.expires_in_ms && `ends in ${duration(item.expires_in_ms)}`)))),
   page.detail ?? "No key here. Write one: peernode set color blue");
