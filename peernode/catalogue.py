@@ -50,6 +50,8 @@ CATALOGUE = {
     "kv.mput": WRITE,
     "kv.mget": READ,
     "kv.scan": PAGE,
+    "kv.members": PAGE.by("collections.members"),
+    "kv.put_members": WRITE.by("collections.put_members"),
     "kv.conflicts": PAGE.by("conflicts.conflicts"),
     "kv.resolve": WRITE.by("conflicts.resolve"),
     "kv.token": READ,

@@ -194,6 +194,9 @@ VIEW_BYTES = 1600
 ABSENT_VIEWS_MAX = 256
 """Keys that are cached as not being collections. A command looks its key up several times before it creates one."""
 
+OVERSIZED_COLLECTIONS_MAX = 4096
+"""Collections that are remembered as too large for one value, so that listings and watches need not read them."""
+
 WITNESSES_MAX = 4
 """Newly written rows that a cached collection remembers as proof that it is not empty."""
 

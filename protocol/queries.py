@@ -182,9 +182,9 @@ class Queries:
 
     # Keys
 
-    def get(self, keyspace: str, key: bytes, now: Instant) -> Entry | Refused | None:
+    def get(self, keyspace: str, key: bytes, now: Instant, renders: bool = True) -> Entry | Refused | None:
         """Read a key from committed rows. If it `is_staged`, wait for a `Barrier` first to get the newest value."""
-        return self._parts.reading.get(keyspace, key, self._parts.time.time_ms(now))
+        return self._parts.reading.get(keyspace, key, self._parts.time.time_ms(now), renders)
 
     def is_staged(self, keyspace: str, key: bytes) -> bool:
         return self._parts.reading.is_staged(keyspace, key)
@@ -202,10 +202,11 @@ class Queries:
         limit: int,
         now: Instant,
         looks_max: int = SCAN_LOOKS_MAX,
+        renders: bool = True,
     ) -> Page | Refused:
         """Read a page of committed entries, in the order of their keys. `after` is the `next` of the page before."""
         return self._parts.reading.scan(
-            keyspace, prefix, after, limit, self._parts.time.time_ms(now), looks_max
+            keyspace, prefix, after, limit, self._parts.time.time_ms(now), looks_max, renders
         )
 
     def undecided(

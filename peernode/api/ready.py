@@ -15,6 +15,7 @@ import msgspec
 from peernode.protocol.effects import Entry, Stage
 from peernode.protocol.keyspaces.names import SYSTEM_KEYSPACE
 from peernode.protocol.limits import KEYSPACE_CHARS_MAX, KEYSPACES_MAX
+from peernode.protocol.replica.entry import Rendered
 from peernode.protocol.requests.versions import Shown
 from peernode.protocol.types import NodeId, Slot
 
@@ -63,7 +64,7 @@ class Answers(Generic[A]):
     def keep(self, keyspace: str, entry: Entry, answer: A, size: int) -> None:
         """Keep the answer that tells this entry. `size`: its bytes."""
         slot = entry.keyspace, entry.key
-        if entry.expires_ms or isinstance(entry, Shown) or len(keyspace) > KEYSPACE_CHARS_MAX:
+        if entry.expires_ms or isinstance(entry, Shown | Rendered) or len(keyspace) > KEYSPACE_CHARS_MAX:
             return
         if self._keyspaces.get(keyspace) != entry.keyspace:
             if self._api.node.with_primary(keyspace) is not None:

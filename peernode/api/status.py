@@ -49,6 +49,7 @@ def status(api: Api, _: NoParams, answer: Answer[Status]) -> None:
             "markers": node.markers,
             "rolls": node.rolls,
             "written_anew": node.written_anew,
+            "collection_rows": node.collections.has_rows,
             "loop_lag_ms": round(api.runtime.lag_ms, 3),
             "run": node.identity.run,
             "uptime_ms": api.uptime_ms,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Annotated, Literal, TypedDict
 
 import msgspec
@@ -10,8 +11,9 @@ from peernode.protocol.effects import Entry
 from peernode.protocol.errors import Outcome, Refused
 from peernode.protocol.inputs import SkipFirstSync
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
-from peernode.protocol.limits import SCAN_ITEMS_MAX
+from peernode.protocol.limits import SCAN_ITEMS_MAX, SCAN_LOOKS_MAX
 from peernode.protocol.membership.table import Member, State
+from peernode.protocol.replica.entry import Rendered
 from peernode.protocol.replica.store import damaged_row
 from peernode.protocol.requests.reading import Page
 from peernode.protocol.requests.versions import Shown
@@ -75,16 +77,22 @@ def keys(api: Api, params: SyncKeys, answer: Answer[Records]) -> None:
             return damaged_row(page.damaged[0])
         members = (it for _, it in sorted(api.node.members.items()) if not it.record.witness)
         others = [member for member in members if member.state is not State.LEFT]
-        records = [record_view(api, entry, others) for entry in page.items]
+        records = [record_view(api, entry, others, SCAN_LOOKS_MAX // len(page.items)) for entry in page.items]
         return {"items": records, "next": page.next}
 
     api.once_stored(lambda: answer(read))
 
 
-def record_view(api: Api, entry: Entry, others: list[Member]) -> Record:
-    writes = entry.siblings if isinstance(entry, Shown) else (entry,)
+def record_view(api: Api, entry: Entry, others: list[Member], rows_max: int) -> Record:
+    """A collection with more than `rows_max` rows counts as missing on every member that lacks any write."""
+    writes: Sequence[Entry] | None = entry.siblings if isinstance(entry, Shown) else (entry,)
+    if isinstance(entry, Rendered):
+        writes = api.node.collections.stored_entries((entry.keyspace, entry.key), rows_max)
     holds = api.node.has_told_to_hold
-    missing = [member for member in others if not all(holds(member.node, write) for write in writes)]
+    if writes is None:
+        missing = [it for it in others if not holds(it.node, entry) or api.node.lag(it.node).ahead]
+    else:
+        missing = [member for member in others if not all(holds(member.node, write) for write in writes)]
     is_near = all(member.state is State.ALIVE for member in missing)
     return {
         "key": entry.key,

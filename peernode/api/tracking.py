@@ -16,7 +16,7 @@ import msgspec
 
 from peernode.protocol.effects import Effect, Entry, Stage
 from peernode.protocol.errors import Refused
-from peernode.protocol.keyspaces.names import COUNTERS, PRIMARY, SYSTEM_KEYSPACE, VERSIONS
+from peernode.protocol.keyspaces.names import COUNTERS, MEMBERS, PRIMARY, SYSTEM_KEYSPACE, VERSIONS
 from peernode.protocol.requests.meant import meant_by
 from peernode.protocol.types import Slot
 
@@ -98,7 +98,9 @@ class Tracking:
         for effect in effects:
             if isinstance(effect, Stage):
                 for row in effect.rows:
-                    if isinstance(row, Entry):
+                    if (
+                        isinstance(row, Entry) and row.keyspace != MEMBERS
+                    ):  # those are never acknowledged early
                         self._written(meant_by(row))
 
     def _written(self, entry: Entry) -> None:

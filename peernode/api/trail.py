@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING
 
 from peernode.protocol.clock import stamp_ms
+from peernode.protocol.collections.layout import PREFIX_BYTES, prefix_of, row_kind
 from peernode.protocol.effects import Entry
 from peernode.protocol.errors import Refused
-from peernode.protocol.keyspaces.names import COUNTERS
+from peernode.protocol.keyspaces.names import COUNTERS, MEMBERS
 from peernode.protocol.requests.counter import row_key, rows_of
 
 from ..engine.trail import Mark
@@ -18,11 +19,11 @@ from .api import Api
 from .names import name_of, version_of
 
 if TYPE_CHECKING:
-    from ..client.reports import KeyTrail, Step, Write
+    from ..client.reports import KeyTrail, Step, Write, WriteKind
 
 
 def trail_of(api: Api, keyspace: str, key: bytes) -> KeyTrail:
-    """With the counts of a counter, which are rows of their own. Nothing where the keyspace is not known here."""
+    """With the rows of a counter or a collection. Nothing where the keyspace is not known here."""
     meant = api.node.resolve_here(keyspace)
     held = None if isinstance(meant, Refused) else api.node.newest(meant.id, key)
     marks = deque[Mark]() if isinstance(meant, Refused) or not key else marks_of(api, meant.id, key, held)
@@ -40,14 +41,19 @@ def trail_of(api: Api, keyspace: str, key: bytes) -> KeyTrail:
 
 def marks_of(api: Api, keyspace: int, key: bytes, held: Entry | None) -> deque[Mark]:
     rows = [rows_of(held)] if held is not None and held.is_counter else []
+    prefix = prefix_of((keyspace, key))
 
-    def is_meant(entry: Entry) -> bool:
+    def is_meant(mark: Mark) -> bool:
+        entry = mark.entry
+        if entry.keyspace == MEMBERS:  # only what clients wrote, not sweeping or conversion
+            is_written = mark.what != "dropped" and (not entry.renews or entry.is_lifted)
+            return is_written and entry.key.startswith(prefix)
         if entry.keyspace != COUNTERS:
             return (entry.keyspace, entry.key) == (keyspace, key)
         is_count = entry.value is not None and entry.key == row_key(entry.key)
         return is_count and entry.key.startswith(tuple(rows))
 
-    found = (mark for mark in api.runtime.trail.marks(key, *rows) if is_meant(mark.entry))
+    found = (mark for mark in api.runtime.trail.marks(key, prefix, *rows) if is_meant(mark))
     return deque(found, TRAIL_MARKS_TOLD_MAX)
 
 
@@ -69,7 +75,7 @@ def steps_in(api: Api, marks: Iterable[Mark]) -> Iterator[Step]:
         elif version != current:
             peer = fetched.pop(version, None)
             yield {"version": version, "at_ms": at_ms, "what": "fetched" if peer else "stored", "cause": peer}
-            if entry.keyspace != COUNTERS:
+            if entry.keyspace not in (COUNTERS, MEMBERS):
                 if current is not None:
                     yield {"version": current, "at_ms": at_ms, "what": "replaced", "cause": version}
                 current = version
@@ -78,16 +84,21 @@ def steps_in(api: Api, marks: Iterable[Mark]) -> Iterator[Step]:
 
 
 def write_view(api: Api, entry: Entry) -> Write:
-    return {
+    write: Write = {
         "version": version_of(api, entry),
         "what": kind_of(entry),
         "by": None if api.node.has_voters(entry.keyspace) else name_of(api, entry.node),
         "at_ms": stamp_ms(entry.hlc),
         "order": [entry.set_at, entry.is_decided, entry.hlc],
     }
+    return write | {"row": entry.key[PREFIX_BYTES:].hex()} if entry.keyspace == MEMBERS else write
 
 
-def kind_of(entry: Entry) -> Literal["set", "delete", "renewal", "count"]:
+def kind_of(entry: Entry) -> WriteKind:
+    if entry.keyspace == MEMBERS:
+        if row_kind(entry.key) is None:
+            return "renewal"
+        return "member removal" if entry.value is None and not entry.expires_ms else "member write"
     if entry.keyspace == COUNTERS:
         return "count"
     if entry.is_deleted_counter or (entry.value is None and not entry.expires_ms):

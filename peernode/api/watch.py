@@ -17,6 +17,7 @@ from peernode.protocol.errors import Outcome, Refused
 from peernode.protocol.inputs import Await
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 from peernode.protocol.outcomes import Done
+from peernode.protocol.replica.entry import Rendered
 from peernode.protocol.replica.messages import as_heads, as_vector
 from peernode.protocol.replica.store import Origin, damaged_row
 from peernode.protocol.requests.versions import Shown
@@ -139,6 +140,8 @@ class Watch:
             value: dict[str, Any] = {"value": entry.value} if kind == "put" else {}
             if isinstance(entry, Shown) and entry.is_undecided:
                 value = {"siblings": len(entry.siblings)}
+            elif kind == "put" and isinstance(entry, Rendered) and entry.value is None:
+                value = {"damaged" if entry.is_damaged else "too_large": True}
             events.append({"type": kind, "key": entry.key, **value, "version": version_of(self._api, entry)})
         midway = {"midway": self._token(before.towards(news.place))} if len(events) > 1 else {}
         return {

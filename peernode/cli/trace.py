@@ -136,7 +136,9 @@ def without_arrival(write: Write, trail: KeyTrail) -> str:
 
 
 def supersedes(later: Write, write: Write) -> bool:
-    """A count only takes the place of an earlier count of its node."""
+    """A count only takes the place of an earlier count of its node, and a row that of the same row."""
+    if later.get("row") != write.get("row"):
+        return False
     if "count" in (later["what"], write["what"]) and (later["what"], later["by"]) != (
         write["what"],
         write["by"],

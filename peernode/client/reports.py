@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any, Literal, TypedDict
+from typing import TYPE_CHECKING, Any, Literal, NotRequired, TypedDict
 
 from ..catalogue import REPORT_TOPIC
 
@@ -52,14 +52,19 @@ class LogPage(TypedDict):
     more: bool
 
 
+WriteKind = Literal["set", "delete", "renewal", "count", "member write", "member removal"]
+
+
 class Write(TypedDict):
     """`order`: of two writes of a key the one with the greater one wins. `by` None: voters have decided on it."""
 
     version: str
-    what: Literal["set", "delete", "renewal", "count"]
+    what: WriteKind
     by: str | None
     at_ms: int
     order: list[int]
+    row: NotRequired[str]
+    """Identifies the member, or the TTL, of a collection."""
 
 
 class Step(TypedDict):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from heapq import merge
+from itertools import islice
 from operator import attrgetter
 
 import msgspec
@@ -16,7 +17,7 @@ from ..errors import Refused
 from ..keyspaces.names import MEMBERS
 from ..limits import SCAN_BYTES_MAX, SCAN_LOOKS_MAX
 from ..replica.replica import Replica
-from ..replica.store import Store
+from ..replica.store import DamagedRow, Store
 from ..types import Slot
 from .cache import UNREADABLE, Cache, TooLarge, View
 from .gate import Gate
@@ -145,6 +146,14 @@ class Collections:
         """Whether the key's entry or one of its rows is not durable yet."""
         staged = self._replica.overlay.members
         return self._replica.is_staged(slot) or (bool(staged) and prefix_of(slot) in staged)
+
+    def stored_entries(self, slot: Slot, limit: int) -> list[Entry] | None:
+        """The committed header and rows, with tombstones. None if there are more than `limit`, or any is damaged."""
+        try:
+            rows = list(islice(self._store.scan(MEMBERS, prefix_of(slot), None), limit + 1))
+            return [*filter(None, [self._store.get(*slot)]), *rows] if len(rows) <= limit else None
+        except DamagedRow:
+            return None
 
     def _view(self, slot: Slot, time_ms: int) -> View | Refused | None:
         """The view of a key if it is a collection. Before the first sync, rows may be missing."""

@@ -178,9 +178,12 @@ class Writer(Part):
         return floor > self._clock.last and stamp_ms(floor) > time_ms + AHEAD_MAX_MS
 
     def _take(self, turn: Turn, write: Write) -> None:
+        turn.reply_after_commit(write.ref, self.write(turn, write))
+
+    def write(self, turn: Turn, write: Write) -> Done | Refused:
+        """Stage a write, and return the answer that is due with its commit."""
         if (refusal := self.why_not(write, self._clock.time.time_ms(turn.now))) is not None:
-            turn.reply_after_commit(write.ref, refusal)
-            return
+            return refusal
         keyspace = self._keyspaces.resolve(write.keyspace)
         assert not isinstance(keyspace, Refused)
         slot = (keyspace.id, write.key)
@@ -188,9 +191,8 @@ class Writer(Part):
         try:
             self._write(turn, slot, write)
         except UNREADABLE:  # a row under a packed value, which the check did not read
-            turn.reply_after_commit(write.ref, damaged_collection(write.key))
-        else:
-            turn.reply_after_commit(write.ref, Done())
+            return damaged_collection(write.key)
+        return Done()
 
     def _write(self, turn: Turn, slot: Slot, write: Write) -> None:
         if isinstance(write, WriteMembers) and write.replace:

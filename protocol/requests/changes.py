@@ -12,7 +12,9 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ..collections.rendering import Renderer
 from ..effects import Entry, NewChanges
+from ..keyspaces.names import COUNTERS
 from ..limits import CHANGES_KEPT_BYTES_MAX
 from ..part import Part
 from ..replica.entry import row_bytes
@@ -23,7 +25,7 @@ from ..turn import Turn
 from ..types import CommitNumber, NodeId
 from .counter import counter_of, generation_of
 from .idle_watchers import IdleWatchers
-from .meant import meant_by
+from .meant import RowOwners
 
 if TYPE_CHECKING:
     from .watcher import Watcher
@@ -57,10 +59,12 @@ class Changes(Part):
         self,
         replica: Replica,
         store: Store,
+        renderer: Renderer,
         living: Callable[[], Living],
         between: Callable[[Living, Living], list[Entry]],
     ) -> None:
         self.replica, self.store, self.living, self.between = replica, store, living, between
+        self.renderer = renderer
         self._living: Living = {}
         self.watchers: set[object] = set()
         self.idle = IdleWatchers(replica.folds)
@@ -83,12 +87,14 @@ class Changes(Part):
         return self._changes[number - self.first][0]
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
-        shrunk = [it for it in map(counter_of, self.replica.vanished) if it is not None and self._lives(it)]
+        counters = (counter_of(row) for row in self.replica.vanished if row.keyspace == COUNTERS)
+        shrunk = [it for it in counters if it is not None and self._lives(it)]
         for counter in shrunk:
             self.replica.untold(turn, counter.keyspace)
         if self.watchers:
             _, heads = self.replica.fresh
-            entries = shrunk + [it for it in map(meant_by, self.replica.current) if not is_hidden(it)]
+            owners = RowOwners(self.renderer.committed, self.replica.tally.swept_ms, self.replica.vanished)
+            entries = shrunk + [it for it in owners.changes(self.replica.current) if not is_hidden(it)]
             if entries or heads:
                 self._add(turn, StoreChange(entries, heads, self.replica.tally.swept_ms))
 
@@ -100,7 +106,8 @@ class Changes(Part):
         elif self.watchers and before_ms != self._swept_ms:
             # A clock that was corrected backwards lets some live again.
             span = sorted((before_ms, self._swept_ms))
-            if expired := list(self.store.expiring(*span)):
+            owners = RowOwners(self.renderer.committed, self._swept_ms)
+            if expired := owners.changes(list(self.store.expiring(*span))):
                 self._add(turn, StoreChange(expired, {}, self._swept_ms))
 
     def seal(self, turn: Turn) -> None:

@@ -18,13 +18,15 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
+from ..collections.layout import is_header
+from ..collections.rendering import Renderer
 from ..effects import Entry
 from ..errors import DECODE_ERRORS, Refused
 from ..inputs import Resolve
 from ..keyspaces.names import HIDDEN, LOSERS, LWW, Keyspaces
 from ..limits import LOSERS_BYTES_MAX, LOSERS_MAX, LOSERS_PER_S, VERSION_BYTES_MAX, WRITTEN_BY_TURNS_MAX
 from ..part import Hear, Part, by_peer
-from ..replica.entry import row_bytes, version_text
+from ..replica.entry import Rendered, row_bytes, version_text
 from ..replica.messages import Pull, as_vector
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
@@ -85,11 +87,12 @@ class Losers(Part):
         keyspaces: Keyspaces,
         store: Store,
         resetting: Resetting,
+        renderer: Renderer,
         may_write: Callable[[Turn], bool],
         head_at: Callable[[NodeId, Origin], int],
         older: Callable[[int], list[str]],
     ) -> None:
-        self._keyspaces, self._resetting = keyspaces, resetting
+        self._keyspaces, self._resetting, self._renderer = keyspaces, resetting, renderer
         self._replica, self._store, self._may_write = replica, store, may_write
         self._head_at, self._older = head_at, older
         self._me = replica.origin[0]
@@ -219,23 +222,28 @@ class Losers(Part):
             return Refused(
                 "not_found", "nothing has lost under this key", "peernode kv conflicts shows what has"
             )
-        value, expires_ms = resolve.value, 0
+        value, expires_ms, kept = resolve.value, 0, None
         if resolve.take is not None:
             current = self._replica.newest(slot)
             if current is not None and current.is_counter and self._replica.lives(current, time_ms):
                 current = with_rows(current, self._resetting.rows(current, damaged=[]))
+            elif current is not None and is_header(current):
+                current = self._renderer.render_staged(current, time_ms)
             known = [entry for _, entry in rows] + ([current] if current is not None else [])
             taken = [entry for entry in known if version_text(entry) == resolve.take]
             if not taken:
                 text = f"the key has no version {resolve.take!r} to decide for"
                 return Refused("conflict", text, "peernode kv conflicts shows those that are kept")
+            kept = (
+                taken[0] if isinstance(taken[0], Rendered) else None
+            )  # rewriting it would lose concurrent adds
             value, expires_ms = (
                 taken[0].value,
                 end_of(taken[0]) if taken[0].is_counter else taken[0].expires_ms,
             )
         for row, _ in rows:
             self._replica.put(turn, (LOSERS, row.key), None, 0)
-        return self._resetting.put(turn, slot, value, expires_ms)
+        return kept or self._resetting.put(turn, slot, value, expires_ms)
 
     def all(self, prefix: bytes, time_ms: int) -> dict[int, dict[bytes, list[Entry]]]:
         """What has lost, by keyspace and key; of each the earliest first."""

@@ -17,6 +17,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from ..collections.layout import is_header
+from ..collections.rendering import Renderer
 from ..effects import Entry, Reply
 from ..errors import Refused
 from ..inputs import ACKS_WAIT_MS, Await
@@ -75,10 +77,11 @@ class Reading(Part):
         replica: Replica,
         keyspaces: Keyspaces,
         store: Store,
+        renderer: Renderer,
         run: int,
         has_rest_of: Callable[[NodeId, int], bool],
     ) -> None:
-        self._keyspaces = keyspaces
+        self._keyspaces, self._renderer = keyspaces, renderer
         self._replica, self._store, self._has_rest_of = replica, store, has_rest_of
         self._me: Givers = {replica.origin[0]: run}
         self._waiting: list[WaitingReader] = []
@@ -181,8 +184,11 @@ class Reading(Part):
         is_staged, run = self._replica.reached_head(origin) > here, givers.get(origin[0])
         return is_staged or run is None or not self._has_rest_of(origin[0], run)
 
-    def get(self, keyspace: str, key: bytes, time_ms: int) -> Entry | Refused | None:
-        """The committed entry of a key, None if there is none or it has expired."""
+    def get(self, keyspace: str, key: bytes, time_ms: int, renders: bool = True) -> Entry | Refused | None:
+        """The committed entry of a key, or None if there is none or it has expired.
+
+        A collection is `Rendered`, or without `renders`, represented by its header.
+        """
         meant = self._keyspaces.resolve_here(keyspace)
         if isinstance(meant, Refused):
             return meant
@@ -190,11 +196,14 @@ class Reading(Part):
             entry = self._store.get(meant.id, key)
             if entry is None:
                 return self._replica.blank
-            if self._replica.blank is not None and (entry.is_counter or entry.is_versioned):
+            if self._replica.blank is not None and (
+                entry.is_counter or entry.is_versioned or is_header(entry)
+            ):
                 return self._replica.blank  # it is made of rows of which some may not have come
             if self._may_be_staged(entry):
                 self.tell_staged()  # the disk was quicker than its word that it has this
-            return seen_as(entry, self._store, time_ms, self._replica.hides)
+            seen = seen_as(entry, self._store, time_ms, self._replica.hides)
+            return self._renderer.render(seen, time_ms) if renders and seen is not None else seen
         except DamagedRow:
             return damaged_row(key)
 
@@ -215,7 +224,8 @@ class Reading(Part):
                     yield None if 0 < entry.expires_ms <= time_ms else entry.value
 
     def _may_be_staged(self, entry: Entry) -> bool:
-        return entry.is_versioned or (entry.node in self._me and not self._replica.is_durable(entry))
+        has_rows = entry.is_versioned or is_header(entry)
+        return has_rows or (entry.node in self._me and not self._replica.is_durable(entry))
 
     def is_staged(self, keyspace: str, key: bytes) -> bool:
         """Whether a newer entry of this key is on its way to the disk."""
@@ -230,13 +240,23 @@ class Reading(Part):
         limit: int,
         time_ms: int,
         looks_max: int = SCAN_LOOKS_MAX,
+        renders: bool = True,
     ) -> Page | Refused:
         meant = self._replica.blank or self._keyspaces.resolve_here(keyspace)
         if isinstance(meant, Refused):
             return meant
         self.tell_staged()  # some of it may be on the disk already
+        hides, renderer = self._replica.hides, self._renderer if renders else None
         return read_page(
-            self._store, meant.id, prefix, after, limit, time_ms, self._replica.hides, looks_max=looks_max
+            self._store,
+            meant.id,
+            prefix,
+            after,
+            limit,
+            time_ms,
+            hides,
+            looks_max=looks_max,
+            renderer=renderer,
         )
 
     def undecided(
@@ -258,10 +278,11 @@ def read_page(
     hides: Callable[[Entry], bool] = lambda _: False,
     wanted: Callable[[Entry], bool] = lambda _: True,
     looks_max: int = SCAN_LOOKS_MAX,
+    renderer: Renderer | None = None,
 ) -> Page:
     """Committed entries that have not expired, in the order of their keys, as clients see them.
 
-    A page may be empty and still have a next one.
+    A page may be empty and still have a next one. Without a `renderer`, it has the headers of collections.
     """
     limit = max(1, min(limit, SCAN_ITEMS_MAX))
     items: list[Entry] = []
@@ -273,6 +294,9 @@ def read_page(
         looks += LOOKS_OF_SLOW_ENTRY if entry.is_versioned or 0 < entry.expires_ms <= time_ms else 1
         try:
             found = seen_as(entry, store, time_ms, hides)
+            if renderer is not None and found is not None and is_header(found):
+                before, found = renderer.rows_read, renderer.render(found, time_ms)
+                looks += renderer.rows_read - before
         except DamagedRow:
             damaged.append(entry.key)
             found = None

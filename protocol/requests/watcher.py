@@ -19,14 +19,16 @@ from typing import Any, Literal
 
 import msgspec
 
+from ..collections.layout import is_header
 from ..effects import Entry
+from ..keyspaces.names import MEMBERS
 from ..limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SCAN_LOOKS_MAX
-from ..replica.entry import row_bytes
+from ..replica.entry import Rendered, row_bytes
 from ..replica.folds import is_fold
 from ..replica.store import DamagedRow, Origin
 from .changes import Changes, Living
 from .counter import summed
-from .meant import meant_by
+from .meant import MemberChange, RowOwners
 from .reading import read_page
 from .versions import Shown, newest_of
 
@@ -85,6 +87,8 @@ class News(msgspec.Struct, frozen=True):
     catching: Catching | None = None
     overlap: int = 0
     """Changes before this number may have been told already, or what came after them."""
+    rest: News | None = None
+    """What did not fit, because its collections have yet to be rendered. It comes next."""
 
 
 class Watcher:
@@ -103,6 +107,8 @@ class Watcher:
         self._number = None if place is not None else changes.end
         self._catching: Catching | None = None
         self._overlap = 0
+        self._rest: News | None = None
+        self._renderer = changes.renderer
         self.items_max = SCAN_ITEMS_MAX
         """How many changes it is told at a time."""
         self.place = place or WatchPlace(
@@ -134,10 +140,20 @@ class Watcher:
     @property
     def has_gap(self) -> bool:
         """Whether it cannot go on, as it would have to read markers that are gone."""
-        horizon = self._replica.horizons.of.get(self.keyspace)
-        if horizon is None or self.is_idle or not self._is_behind:
+        if self.is_idle or not self._is_behind:
             return False
-        is_ending = self.keyspace in self._replica.horizons.ending
+        return self._has_gap_in(self.keyspace) or (self._has_gap_in(MEMBERS) and self._has_collections())
+
+    def _has_collections(self) -> bool:
+        first_key = self.keyspace.to_bytes(8, "big")
+        slot = next(iter(self._store.slots_behind((MEMBERS, first_key))), None)
+        return slot is not None and slot[0] == MEMBERS and slot[1].startswith(first_key)
+
+    def _has_gap_in(self, keyspace: int) -> bool:
+        horizon = self._replica.horizons.of.get(keyspace)
+        if horizon is None:
+            return False
+        is_ending = keyspace in self._replica.horizons.ending
         return self.place.swept_ms < horizon.over_ms or (
             is_ending and self._replica.lacks_gone(self.place.heads)
         )
@@ -149,6 +165,14 @@ class Watcher:
         """
         if not self._changes.has_begun or self.is_idle:
             return None
+        news = self._rest or self._next_news()
+        return self._rendered(news) if news and any(map(_is_of_collection, news.told)) else news
+
+    def take(self, news: News) -> None:
+        self.place, self._number = news.place, news.number
+        self._catching, self._overlap, self._rest = news.catching, news.overlap, news.rest
+
+    def _next_news(self) -> News | None:
         if self._number is None or self._is_behind:
             return self._catch_up()
         if self._number < self._changes.end:
@@ -159,9 +183,46 @@ class Watcher:
         self._changes.idle.add(self)
         return None
 
-    def take(self, news: News) -> None:
-        self.place, self._number = news.place, news.number
-        self._catching, self._overlap = news.catching, news.overlap
+    def _rendered(self, news: News) -> News:
+        """Replace headers and changes of members with the current values of their collections, as far as they fit.
+
+        Rows are read as they are now, so the place names everything that is stored here.
+        """
+        last = {entry.key: position for position, (_, entry) in enumerate(news.told)}
+        told: list[tuple[ChangeKind, Entry]] = []
+        place = self._beyond(news.place, self._folds.heads.items())
+        size, rows_max = 0, self._renderer.rows_read + SCAN_LOOKS_MAX
+        for position, change in enumerate(news.told):
+            if size >= SCAN_BYTES_MAX or self._renderer.rows_read >= rows_max:
+                rest = msgspec.structs.replace(news, told=news.told[position:], place=place, rest=None)
+                return News(
+                    told, self.place.towards(place), self._number, self._catching, self._overlap, rest
+                )
+            current: tuple[ChangeKind, Entry] | None = change
+            if _is_of_collection(change):
+                is_last = last[change[1].key] == position
+                current = self._collection_now(change[1], place.swept_ms) if is_last else None
+            if current is not None:
+                told.append(current)
+                size += row_bytes(current[1])
+        return msgspec.structs.replace(news, told=told, place=place, rest=None)
+
+    def _collection_now(self, changed: Entry, swept_ms: int) -> tuple[ChangeKind, Entry] | None:
+        """The state of a collection after this change. None if the key has no live header, which is its own change.
+
+        A collection that is damaged or too large is reported without a value.
+        """
+        without_value = Rendered(changed.keyspace, changed.key, *changed.version, None)
+        try:
+            header = self._store.get(changed.keyspace, changed.key)
+            if header is None or not is_header(header) or not header.live_at(swept_ms):
+                return None
+            rendered = self._renderer.render(header, swept_ms)
+        except DamagedRow:
+            return "put", msgspec.structs.replace(without_value, is_damaged=True)
+        if rendered is None:
+            return "expire" if 0 < changed.expires_ms <= swept_ms else "delete", without_value
+        return "put", rendered if rendered.value is not None else without_value
 
     @property
     def _is_behind(self) -> bool:
@@ -177,7 +238,7 @@ class Watcher:
         )
 
     def _is_current(self, entry: Entry) -> bool:
-        if entry.is_versioned or entry.is_counter:
+        if entry.is_versioned or entry.is_counter or isinstance(entry, MemberChange):
             return True
         try:
             stored = self._store.get(entry.keyspace, entry.key)
@@ -240,6 +301,7 @@ class Watcher:
             told = [self._told(entry, swept_ms) for entry in tied if self._knows(entry)]
             return News(told, self._moved(told, living=catching.living), None, catching)
         read, told, looks, size = dict(catching.read), [], 0, 0
+        owners = RowOwners(self._renderer.committed, swept_ms)
         for origin, known, top in self._unread():
             head = max(known, read.get(origin, 0))
             if head >= top:
@@ -249,7 +311,7 @@ class Watcher:
                     catching = msgspec.structs.replace(catching, read=read)
                     return News(told, self._moved(told, heads=self._sure(catching)), None, catching)
                 read[origin], looks = entry.seq, looks + 1
-                if self._wants(meant := meant_by(entry)) and not self._replica.is_under_way(entry):
+                if self._wants(meant := owners.meant_by(entry)) and not self._replica.is_under_way(entry):
                     self._tell(told, meant, swept_ms)
                     size += row_bytes(entry)
             read[origin] = top
@@ -277,11 +339,16 @@ class Watcher:
         where all is that is here.
         """
         unread = self._folds.heads.items() if self._is_behind else ()
-        heads, beyond = changes.get("heads", self.place.heads), dict(self.place.beyond)
-        for origin, seq in (*((entry.origin, entry.seq) for _, entry in told), *unread):
+        dots = (*((entry.origin, entry.seq) for _, entry in told), *unread)
+        return self._beyond(msgspec.structs.replace(self.place, **changes), dots)
+
+    def _beyond(self, place: WatchPlace, dots: Iterable[tuple[Origin, int]]) -> WatchPlace:
+        """The same place, which also needs these entries."""
+        heads, beyond = place.heads, dict(place.beyond)
+        for origin, seq in dots:
             beyond[origin] = max(seq, beyond.get(origin, 0))
         beyond = {origin: seq for origin, seq in beyond.items() if seq > self._folds.head_in(heads, origin)}
-        return msgspec.structs.replace(self.place, beyond=self._folds.rounded_up(beyond), **changes)
+        return msgspec.structs.replace(place, beyond=self._folds.rounded_up(beyond))
 
     def _expired(self, until_ms: int) -> tuple[int, list[tuple[ChangeKind, Entry]]]:
         """Entries that it knows, and that have expired since; with the time up to which these are all.
@@ -291,14 +358,14 @@ class Watcher:
         """
         since_ms = self.place.swept_ms
         told: list[tuple[ChangeKind, Entry]] = []
-        last_ms = since_ms
+        last_ms, owners = since_ms, RowOwners(self._renderer.committed, until_ms)
         first_ms, *_, end_ms = sorted((since_ms, until_ms, max(until_ms, self._replica.latest_erased_ms)))
         for looks, entry in enumerate(self._store.ended(first_ms, end_ms)):
             if since_ms < last_ms < entry.expires_ms and looks >= self.items_max:
                 return last_ms, told
             last_ms = entry.expires_ms
-            if self._knows(entry):
-                told.append(self._told(entry, until_ms))
+            if self._knows(meant := owners.meant_by(entry) if entry.keyspace == MEMBERS else entry):
+                told.append(self._told(meant, until_ms))
         return until_ms, told
 
     def _knows(self, entry: Entry) -> bool:
@@ -312,7 +379,9 @@ class Watcher:
             told.append(news)
 
     def _told(self, entry: Entry, swept_ms: int) -> tuple[ChangeKind, Entry]:
-        """What became of a key, by this entry of it."""
+        """What became of a key, by this entry of it. Collections are rendered later."""
+        if isinstance(entry, MemberChange):
+            return "put", entry
         if entry.is_versioned:
             found = newest_of(entry, self._store)
             return "put" if isinstance(found, Shown) else "delete", found
@@ -324,3 +393,9 @@ class Watcher:
         with suppress(DamagedRow):
             entry = summed(entry, self._store)
         return "put", entry
+
+
+def _is_of_collection(change: tuple[ChangeKind, Entry]) -> bool:
+    """Whether a change has yet to be rendered."""
+    kind, entry = change
+    return kind == "put" and (isinstance(entry, MemberChange) or is_header(entry))

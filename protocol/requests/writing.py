@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING
 import msgspec
 
 from ..clock import ClusterTime
+from ..collections.layout import HEADER_MAGIC
 from ..effects import Entry, Reply
 from ..errors import Outcome, Refused
 from ..inputs import Delete, Overwrite, Put, PutMany, Spread, Touch
@@ -44,6 +45,7 @@ from .results import REQUEST_RECORD, Results
 from .ties import Ties
 
 if TYPE_CHECKING:
+    from ..collections.keys import CollectionKeys
     from ..links.peer import PeerLink
     from ..membership.record import Heartbeat
 
@@ -94,6 +96,7 @@ class Writing(Part):
         ties: Ties,
         resetting: Resetting,
         seen: Callable[[Entry], Entry | Refused],
+        collections: CollectionKeys,
         time: ClusterTime,
         store: Store,
         coordinate: Callable[[Turn, Write, Definition], None],
@@ -101,7 +104,12 @@ class Writing(Part):
         run: int,
         older: Callable[[int], list[str]],
     ) -> None:
-        self._keyspaces, self._put, self._seen = keyspaces, resetting.put, seen
+        self._keyspaces, self._put, self._seen, self._collections = (
+            keyspaces,
+            resetting.put,
+            seen,
+            collections,
+        )
         self._run, self._older, self._branch, self._ties = run, older, branch, ties
         self._replica, self._sync, self._time, self._coordinate = replica, sync, time, coordinate
         self.results = Results(store.records(REQUEST_RECORD))
@@ -176,6 +184,8 @@ class Writing(Part):
         entry = check_item(touch.key, b"", touch.ttl_ms) or self._replica.known(slot)
         if isinstance(entry, Refused):
             turn.reply_after_commit(touch.ref, entry)
+        elif self._collections.has_rows(slot, time_ms):
+            turn.reply_after_commit(touch.ref, self._collections.touch(turn, slot, touch, time_ms))
         elif (refusal := self._refuse_renewal(keyspace, entry)) is not None:
             turn.reply_after_commit(touch.ref, refusal)
         elif not self._replica.lives(entry, time_ms):
@@ -312,7 +322,7 @@ class Writing(Part):
         if self._replica.is_behind:
             return DISK_IS_BEHIND
         if isinstance(write, PutMany):
-            return self._refuse_existing(write.keyspace, slots, time_ms) if write.if_absent else None
+            return self._refuse_existing(write, slots, time_ms) if write.if_absent else None
         if isinstance(write, Put):
             if write.while_alive and (refusal := self._refuse_short_life(write, slots[0])) is not None:
                 return refusal
@@ -322,11 +332,13 @@ class Writing(Part):
         if isinstance(newest, Refused):
             is_plain = isinstance(write, Delete) and write.if_version is None
             return None if is_plain and newest is not self._replica.blank else newest
-        seen = newest if self._replica.lives(newest, time_ms) else None
-        if seen is not None and (write.if_version is not None or isinstance(write, Put)):
-            if isinstance(shown := self._seen(seen), Refused):
-                return shown
-            seen = shown
+        seen: Entry | Refused | None = newest if self._replica.lives(newest, time_ms) else None
+        if self._collections.has_rows(slots[0], time_ms):
+            seen = self._collections.current(slots[0], write, time_ms)
+        elif isinstance(seen, Entry) and (write.if_version is not None or isinstance(write, Put)):
+            seen = self._seen(seen)
+        if isinstance(seen, Refused):
+            return seen
         if_absent = isinstance(write, Put) and write.if_absent
         refusal = check_conditions(seen, write.if_version, if_absent, time_ms)
         return Nothing() if refusal is None and seen is None and isinstance(write, Delete) else refusal
@@ -339,14 +351,16 @@ class Writing(Part):
             return too_old(names, "would hide such a key at once")
         return self._ties.why_not(slot, put.holder)
 
-    def _refuse_existing(self, keyspace: str, slots: list[Slot], time_ms: int) -> Refused | None:
+    def _refuse_existing(self, write: PutMany, slots: list[Slot], time_ms: int) -> Refused | None:
         living = []
-        for entry in map(self._replica.known, slots):
+        for slot in slots:
+            has_rows = self._collections.has_rows(slot, time_ms)
+            entry = self._collections.current(slot, write, time_ms) if has_rows else self._replica.known(slot)
             if isinstance(entry, Refused):
                 return entry
             if self._replica.lives(entry, time_ms):
                 living.append(entry)
-        return existing(keyspace, living, len(slots)) if living else None
+        return existing(write.keyspace, living, len(slots)) if living else None
 
     def _stage(self, turn: Turn, write: Write, slots: list[Slot], time_ms: int) -> list[Entry]:
         if isinstance(write, Put):
@@ -446,6 +460,8 @@ def check_item(key: bytes, value: bytes, ttl_ms: int | None) -> Refused | None:
         return Refused("too_large", f"the key has {len(key)} bytes; the limit is {KEY_BYTES_MAX}")
     if len(value) > VALUE_BYTES_MAX:
         return Refused("too_large", f"the value has {len(value)} bytes; the limit is {VALUE_BYTES_MAX}")
+    if value.startswith(HEADER_MAGIC):
+        return Refused("invalid", "the value begins with the 8 bytes that mark a collection", "encode it")
     if ttl_ms is not None and not 0 < ttl_ms <= TTL_MS_MAX:
         return Refused("invalid", f"a TTL of {ttl_ms} ms; it must be above 0 and at most {TTL_MS_MAX}")
     return None

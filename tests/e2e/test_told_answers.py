@@ -82,6 +82,8 @@ def answers_of(call: Any) -> Iterator[tuple[str, object]]:
         "kv.touch": {"key": "k", "ttl_ms": 60_000},
         "kv.delete": {"key": "k"},
         "kv.incr": {"key": "counted"},
+        "kv.put_members": {"key": "h", "type": "hash", "members": [{"name": "n", "expires_ms": 1 << 50}]},
+        "kv.members": {"key": "h"},
         "kv.conflicts": {},
         "kv.resolve": undecided,
         "keyspace.show": {"name": "bank"},

@@ -79,7 +79,10 @@ class Changed:
 
     def _is_new(self, database: Database, key: bytes) -> bool:
         api = self._face.api
-        return self.events.wants_new and api.node.get(database.name, key, api.runtime.burst.now()) is None
+        return (
+            self.events.wants_new
+            and api.node.get(database.name, key, api.runtime.burst.now(), renders=False) is None
+        )
 
     def _hear(self) -> None:
         if not self.is_open:

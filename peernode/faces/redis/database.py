@@ -183,7 +183,9 @@ class Database:
 
         There may be none in a page that has a next one.
         """
-        page = self._node.scan(self.name, prefix, after, limit, self._face.api.runtime.burst.now(), LOOKS_MAX)
+        page = self._node.scan(
+            self.name, prefix, after, limit, self._face.api.runtime.burst.now(), LOOKS_MAX, renders=False
+        )
         if isinstance(page, Refused):
             raise failure(page)
         if page.damaged:

@@ -1,0 +1,80 @@
+"""Conditional writes, deletes and touches of keys that may hold a collection.
+
+They decide by the rows, because a header does not change with the members, and can lag behind rows from other nodes.
+"""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from ..effects import Entry
+from ..errors import Outcome, Refused
+from ..inputs import Delete, ExpireCollection, Put, PutMany, Touch
+from ..life import BEFORE_ALL
+from ..outcomes import Nothing, Written
+from ..replica.replica import Replica
+from ..replica.store import DamagedRow
+from ..turn import Turn
+from ..types import Slot
+from .layout import is_header
+from .queries import Collections
+from .rendering import Renderer, too_large
+from .writer import Writer, damaged_collection
+
+
+class CollectionKeys:
+    """Answers for requests/writing.py where a key's entry does not tell what the key holds."""
+
+    def __init__(
+        self, collections: Collections, renderer: Renderer, writer: Writer, replica: Replica
+    ) -> None:
+        self._collections, self._renderer, self._writer, self._replica = (
+            collections,
+            renderer,
+            writer,
+            replica,
+        )
+
+    def has_rows(self, slot: Slot, time_ms: int) -> bool:
+        """Whether a key has a live header, or members that count."""
+        if not self._collections.has_rows:
+            return False
+        entry = self._replica.newest(slot)
+        if self._replica.lives(entry, time_ms) and is_header(entry):
+            return True
+        state = self._collections.state(slot, time_ms)
+        return state is not None and not isinstance(state, Refused) and not state.is_packed
+
+    def current(self, slot: Slot, write: Put | PutMany | Delete, time_ms: int) -> Entry | Refused | None:
+        """The entry against which the conditions of a write are checked, for a key that `has_rows`.
+
+        It has the version that a read would show. A plain delete needs none, so it also removes a damaged collection.
+        """
+        if_version = None if isinstance(write, PutMany) else write.if_version
+        if isinstance(write, Delete) and if_version is None:
+            is_empty = self._collections.state(slot, time_ms) is None
+            return None if is_empty else replace(self._entry(slot), value=b"", expires_ms=0)
+        rendered = self._render(slot, time_ms)
+        if isinstance(rendered, Entry) and rendered.value is None:
+            return replace(rendered, value=b"") if if_version is None else too_large(slot[1])
+        return rendered
+
+    def touch(self, turn: Turn, slot: Slot, touch: Touch, time_ms: int) -> Outcome:
+        """Write the TTL row of a key that `has_rows`. Repair would undo a change of the header alone."""
+        if self._collections.state(slot, time_ms) is None:
+            return Nothing()
+        expire = ExpireCollection(touch.ref, touch.keyspace, touch.key, time_ms + touch.ttl_ms)
+        if isinstance(outcome := self._writer.write(turn, expire), Refused):
+            return outcome
+        rendered = self._render(slot, time_ms)
+        return Written((rendered if isinstance(rendered, Entry) else self._entry(slot),))
+
+    def _render(self, slot: Slot, time_ms: int) -> Entry | Refused | None:
+        try:
+            return self._replica.blank or self._renderer.render_staged(self._entry(slot), time_ms)
+        except DamagedRow:
+            return damaged_collection(slot[1])
+
+    def _entry(self, slot: Slot) -> Entry:
+        """The newest entry of a key, or one with the lowest floor if members have arrived before their header."""
+        return self._replica.newest(slot) or Entry(*slot, BEFORE_ALL, *self._replica.origin, 0, None)
