@@ -77,6 +77,12 @@ WRITTEN_BY_TURNS_MAX = 10_000
 """Keys for which a node remembers that other nodes also write them, about 3 MiB."""
 HIDING_MAX = 10_000
 """Counters that wait to be checked for increments that a set or a delete had not seen."""
+REPAIR_QUEUE_MAX = 50_000
+"""Collections that wait for a repair, a sweep or the end of their TTL, in each queue. A scan finds the others."""
+REPAIR_STEP_ROWS_MAX = 250
+"""Rows that the repair and sweeping of collections write in one turn."""
+REPAIR_STEP_BYTES_MAX = 4 * 1024 * 1024
+"""Bytes of values that one such turn reads of a collection, or of the store."""
 
 # Transactions
 

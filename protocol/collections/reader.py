@@ -138,6 +138,10 @@ class Reader:
         groups = [ttl_key(prefix), *(group_of(prefix, kind) for kind in Kind)]
         yield from self.stored(groups, b"", END if floor is None else last_position(floor), 0, [])
 
+    def has_rows(self, slot: Slot) -> bool:
+        """Whether any row with a value is left under a key, counting or not."""
+        return next(self.rows_up_to(prefix_of(slot)), None) is not None
+
     def staged(self, prefix: bytes) -> Mapping[bytes, Entry]:
         """The staged rows of a collection by their keys, including tombstones."""
         return self._replica.overlay.members.get(prefix, {}) if self._sees_staged else {}

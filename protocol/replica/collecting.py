@@ -15,7 +15,7 @@ from typing import Protocol
 from ..config import Config
 from ..effects import Entry
 from ..errors import Refused
-from ..keyspaces.names import COUNTERS, SYSTEM_KEYSPACE, Keyspaces
+from ..keyspaces.names import COUNTERS, MEMBERS, SYSTEM_KEYSPACE, Keyspaces
 from ..limits import COLLECTED_ROWS_MAX, COLLECTED_ROWS_MIN, MARKERS_PASSED_MAX
 from ..part import Part
 from ..turn import Turn
@@ -163,7 +163,7 @@ class Markers:
         keyspace = self._store.marked_behind(self._keyspace)
         self._keyspace = SYSTEM_KEYSPACE if keyspace is None else keyspace
         self._from_ms, self._until_ms, self._staying = 0, -1, None
-        if keyspace is not None and (keyspace == COUNTERS or self._keyspaces.is_plain(keyspace)):
+        if keyspace is not None and (keyspace in (COUNTERS, MEMBERS) or self._keyspaces.is_plain(keyspace)):
             self._staying = self._kept // ROWS_SHARE if keyspace == COUNTERS else self._kept
             self._until_ms = self._replica.tally.swept_ms
         return keyspace is not None
@@ -184,7 +184,7 @@ class Markers:
         replica = self._replica
         if replica.is_staged((marker.keyspace, marker.key)) or not replica.is_durable(marker):
             return False
-        if any(walk.needs(marker) for walk in replica.walks.values()):
+        if any(walk.needs(marker) for walk in replica.walks.values()) or replica.horizons.hides_rows(marker):
             return False
         if marker.is_counter and not self._release(turn, marker, old_ms):
             return False

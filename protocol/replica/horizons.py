@@ -15,10 +15,12 @@ nodes that have the same heads agree on where markers are left out of their dige
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Protocol
 
 import msgspec
 
 from ..clock import stamp_ms
+from ..collections.layout import is_header
 from ..effects import Entry, RecordRow
 from ..keyspaces.epochs import MARK
 from ..keyspaces.names import COUNTERS, ID_BYTES
@@ -45,17 +47,38 @@ def is_before(entry: Entry, horizons: Mapping[int, Horizon]) -> bool:
     """Whether an entry is late where its key has none.
 
     What was only counted renews nothing, or an end, so it is late only if it is old itself. The rows of counters
-    never are, nor is what lives as long as a run, as nobody else could write it again.
+    never are, nor is what lives as long as a run, as nobody else could write it again, nor is the header of a
+    collection (see collections/purging.py).
     """
     horizon = horizons.get(entry.keyspace)
     if horizon is None or entry.set_at > horizon.stamp or entry.keyspace == COUNTERS or entry.is_by_run:
         return False
-    return not is_only_counted(entry) or entry.hlc <= horizon.stamp
+    return not is_header(entry) and (not is_only_counted(entry) or entry.hlc <= horizon.stamp)
 
 
 def is_only_counted(entry: Entry) -> bool:
     """Whether it is a counter that keeps no number which somebody had set."""
     return entry.is_counter and (entry.value or b"0").startswith(b"0")
+
+
+class Floors(Protocol):
+    """The exceptions that collections need from the rules for tombstones. collections/purging.py has the reasons."""
+
+    def hides_rows(self, entry: Entry) -> bool:
+        """Whether dropping this stored entry could make deleted or expired rows count again."""
+        ...
+
+    def is_floor(self, entry: Entry) -> bool:
+        """Whether an incoming entry is merged unchanged even if it is late."""
+        ...
+
+    def is_late(self, entry: Entry) -> bool:
+        """Whether an incoming entry is late although its key has an entry."""
+        ...
+
+    def prepare(self, turn: Turn, entries: list[Entry]) -> None:
+        """Called before entries from a peer that is behind the GC horizon are judged."""
+        ...
 
 
 class Horizons:
@@ -69,6 +92,7 @@ class Horizons:
         self.ending_elsewhere: set[int] = set()
         """Those that a caller of the roll has named: the entries that say so may be the last to come."""
         self.age_ms = int(age_s * 1000)
+        self.floors: Floors | None = None
         self._changed: dict[int, None] = {}
 
     def note(self, key: bytes, value: bytes | None) -> bool:
@@ -102,7 +126,7 @@ class Horizons:
         """Whether a counter would lose against a marker only because its author had dropped that, and so began from
         nothing. Then it has to go here, too."""
         is_ending = entry.keyspace in self.ending or entry.keyspace in self.ending_elsewhere
-        if entry.renewed != BEFORE_ALL or not is_ending:
+        if entry.renewed != BEFORE_ALL or not entry.is_counter or not is_ending:
             return False
         return over_ms(marker) + self.age_ms // 2 < stamp_ms(entry.hlc) and outranks(marker, entry)
 
@@ -110,6 +134,9 @@ class Horizons:
         """False for what is certainly not late, which is nearly all."""
         horizon = self.of.get(entry.keyspace)
         return horizon is not None and (entry.renews or entry.hlc <= horizon.stamp) != 0
+
+    def hides_rows(self, entry: Entry) -> bool:
+        return self.floors is not None and self.floors.hides_rows(entry)
 
     def is_stale(self, entry: Entry, time_ms: int) -> bool:
         """Whether a counter behind an end or a delete is so old that a later marker may have come and gone."""

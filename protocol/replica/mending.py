@@ -20,6 +20,7 @@ from collections.abc import Callable
 import msgspec
 
 from ..clock import COUNTER_BITS, ClusterTime, HybridClock, stamp_ms
+from ..collections.restamping import Restamping
 from ..effects import Entry, MarkRow
 from ..errors import Refused
 from ..keyspaces.names import Keyspaces
@@ -124,15 +125,17 @@ class Mending(Part):
         self._replica.horizons.set_back(bound)
         self._replica.begin_lineage(turn, self._new_lineage())
         self._replica.voids.declare(self._node, self.voided)
-        for entry in entries:
+        restamping = Restamping(entries, bound, self._latest_ms)
+        for entry in sorted(entries, key=restamping.sort_key):
             slot = (entry.keyspace, entry.key)
             renews = entry.renews if entry.renewed <= bound else entry.renewing(0)
             if entry.live_at(self._latest_ms):
                 moved_ms = stamp_ms(entry.hlc) - stamp_ms(bound) if entry.is_timed else 0
-                self._replica.put(turn, slot, entry.value, entry.expires_ms - moved_ms, renews)
+                value = restamping.value(entry, lambda: self._clock.tick(turn.now))
+                self._replica.put(turn, slot, value, entry.expires_ms - moved_ms, renews)
             elif entry.is_counter:  # a plain delete would show its rows again
                 self._replica.put(turn, slot, entry.value, min(entry.expires_ms, stamp_ms(bound)), renews)
             else:
-                self._replica.put(turn, slot, None, entry.expires_ms if entry.is_versioned else 0)
+                self._replica.put(turn, slot, None, entry.expires_ms if entry.is_versioned else 0, renews)
         turn.stage(MarkRow(VOIDED_MARK, msgspec.msgpack.encode(self.voided)))
         turn.stage(MarkRow(HLC_MARK, self._clock.last.to_bytes(8, "big")))

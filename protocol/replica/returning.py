@@ -52,6 +52,8 @@ class Striking(msgspec.Struct):
     after_seq: int = 0
     unnamed: deque[Dot] = msgspec.field(default_factory=deque)
     struck: int = 0
+    postponed: deque[Dot] | None = msgspec.field(default_factory=deque)
+    """Entries that hide rows of collections, and go after all others. None once their turn has come."""
 
 
 class Returning(Part):
@@ -125,6 +127,8 @@ class Returning(Part):
             self._look(striking)
         for _ in range(min(len(striking.unnamed), COLLECTED_ROWS_MAX)):
             self._strike(turn, striking, *striking.unnamed.popleft())
+        if striking.postponed and not (striking.origins or striking.unnamed):
+            striking.unnamed, striking.postponed = striking.postponed, None
         if striking.origins or striking.unnamed:
             self._wait(turn)
         else:
@@ -155,6 +159,9 @@ class Returning(Part):
                 (entry.keyspace, entry.key)
             ):
                 continue  # elsewhere a marker would have come: then the caller's disk has lost it
+            if striking.postponed is not None and replica.horizons.hides_rows(entry):
+                striking.postponed.append((origin, seq))
+                continue
             replica.drop(turn, entry)
             striking.struck += 1
             if entry.live_at(swept_ms):

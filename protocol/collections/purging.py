@@ -1,0 +1,78 @@
+"""Keeps the floor of a collection safe from tombstone garbage collection (see replica/horizons.py and late.py).
+
+The entry under a collection's key supplies its floor: rows written at or before that timestamp are deleted, although
+they may still be on disk. Losing the entry too early would bring them back, and moving it would delete others. So:
+
+- A key's tombstone is purged only when no row with a value is left under the key.
+- A header is never late. It renews an old floor, so it looks like the refresh of a deleted value, but lifting or
+  ending it would move that floor. The rows decide whether the collection exists, and they are judged one by one.
+- A late tombstone of a key is stored, because the peer that brings it may not have swept its rows yet.
+- Such a header or tombstone says nothing about the tombstones that were purged here. A string that is older than the
+  GC horizon is therefore still late if it replaces one.
+- A row from the conversion of a packed value renews that value, and is ended if it is late: its member must have been
+  removed here. That only follows if this node has converted the value too, so it does that before it judges the row.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from ..effects import Entry
+from ..keyspaces.names import HIDDEN, MEMBERS
+from ..replica.horizons import is_before
+from ..replica.replica import Replica
+from ..turn import Turn
+from ..types import Slot
+from .cache import UNREADABLE
+from .gate import Gate
+from .layout import is_header, owner_of, row_kind
+from .packed import MalformedValue, packed_kind
+from .reader import Reader
+from .writer import Writer
+
+
+class FloorGuard:
+    """Implements `horizons.Floors`. Nothing changes for a cluster that has never stored a collection as rows."""
+
+    def __init__(self, replica: Replica, reader: Reader, writer: Writer, gate: Gate) -> None:
+        self._replica, self._reader, self._writer, self._gate = replica, reader, writer, gate
+
+    def hides_rows(self, entry: Entry) -> bool:
+        if entry.keyspace == MEMBERS:
+            return entry.value is not None and row_kind(entry.key) is None
+        return self._gate.has_rows and self._reader.has_rows((entry.keyspace, entry.key))
+
+    def is_floor(self, entry: Entry) -> bool:
+        if entry.keyspace in HIDDEN or entry.is_counter or not self._gate.has_rows:
+            return False
+        return is_header(entry) or not entry.live_at(self._replica.tally.swept_ms)
+
+    def is_late(self, entry: Entry) -> bool:
+        horizons = self._replica.horizons.of
+        if entry.renews and self._converted_key(entry) is not None:
+            return True
+        if not is_before(entry, horizons) or entry.is_counter or self.is_floor(entry):
+            return False
+        current = self._replica.newest((entry.keyspace, entry.key))
+        return current is not None and self.is_floor(current) and current.written_at < entry.written_at
+
+    def prepare(self, turn: Turn, entries: list[Entry]) -> None:
+        for entry in entries:
+            if entry.renews and (slot := self._converted_key(entry)) is not None:
+                with suppress(*UNREADABLE, MalformedValue):
+                    self._writer.convert(turn, slot)
+
+    def _converted_key(self, entry: Entry) -> Slot | None:
+        """The key, if the entry stems from converting a packed value that is still here, and its rows may be late."""
+        horizon = self._replica.horizons.of.get(MEMBERS)
+        if horizon is None or entry.written_at > horizon.stamp:
+            return None
+        is_row = entry.keyspace == MEMBERS
+        if is_row:
+            slot = owner_of(entry)
+        else:
+            slot = (entry.keyspace, entry.key) if entry.value is None or is_header(entry) else None
+        current = self._replica.newest(slot) if slot is not None else None
+        if current is None or packed_kind(current.value) is None:
+            return None
+        return slot if current.written_at + is_row == entry.written_at else None

@@ -1,0 +1,298 @@
+"""Decides when a collection's header is repaired, its expiry is sealed, and its dead rows are swept.
+
+A header is derived from the rows, but the two are replicated independently. After concurrent writes they can
+disagree: a delete on one node replaces the header while a later add on another node survives, or two nodes each
+remove one of the last two members. A node that notices this rewrites the header. The rewrite keeps the floor, so it
+never removes a member, and any node may do it at any time.
+
+Keys are queued when a commit or an expiry may have caused such a disagreement. A node that took part in the conflict
+acts at once. The others wait for two to four seconds, and usually find the work done. The queues are bounded and live
+in memory, so a slow scan of the store finds whatever a restart, a failed commit or a full queue has dropped.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable
+from contextlib import suppress
+from heapq import heappop, heappush
+from math import inf
+
+from ..effects import Entry
+from ..errors import Refused
+from ..keyspaces.names import HIDDEN, MEMBERS
+from ..limits import REPAIR_QUEUE_MAX, REPAIR_STEP_BYTES_MAX, REPAIR_STEP_ROWS_MAX
+from ..part import Part
+from ..replica.entry import row_bytes
+from ..replica.replica import Replica
+from ..replica.store import Store
+from ..turn import Turn
+from ..types import CommitNumber, Instant, Slot
+from .cache import UNREADABLE
+from .gate import Gate
+from .layout import PREFIX_BYTES, is_header, owner_of
+from .packed import MalformedValue
+from .reader import Reader
+from .sweeper import Sweeper
+
+DELAY_S = 2.0
+"""Nodes that took no part in a conflict wait for this long, and up to twice that, so that they do not all write."""
+
+STEP_PAUSE_S = 0.02
+"""The pause between two steps while more work is due. Clients are served in between."""
+
+VISIT_ROWS = 3
+"""Checking one key costs about as much as writing this many rows."""
+
+SCAN_AGES = 6
+"""The store is scanned without a particular reason at this interval, in multiples of the tombstone age: hourly."""
+
+
+class RepairQueue(Part):
+    """Queues keys, and visits a bounded number of them per turn.
+
+    `is_informed` returns whether this node may write and has caught up with its peers. A repair during a sync would
+    act on half of the rows.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        store: Store,
+        reader: Reader,
+        gate: Gate,
+        sweeper: Sweeper,
+        time_ms: Callable[[Instant], int],
+        is_informed: Callable[[Turn], bool],
+    ) -> None:
+        self._replica, self._store, self._reader, self._gate = replica, store, reader, gate
+        self._sweeper, self._time_ms, self._is_informed = sweeper, time_ms, is_informed
+        self._now_s = 0.0
+        self._me = replica.origin[0]
+        self._delay_s = DELAY_S * (1 + self._me[0] / 256)
+        self._urgent: OrderedDict[Slot, bool] = OrderedDict()
+        """Keys to visit at once, and whether this node also sweeps them at once."""
+        self._delayed: OrderedDict[Slot, float] = OrderedDict()
+        """Keys with the time of their visit, in that order."""
+        self._deadlines: list[tuple[int, Slot]] = []
+        self._unsealed: set[tuple[int, Slot]] = set()
+        """A heap and a set of the deadlines that `_sealed_ms` would not find, because no header has them."""
+        self._expired_ms = replica.erased_ms
+        """Rows that expired up to this time have been queued."""
+        self._sealed_ms = 0
+        """Headers that expired up to this time have been queued for sealing, or are left to the scan."""
+        self._staged: CommitNumber | None = None
+        self._step_s = inf
+        self.needs_scan = True
+        """Whether some key may need a visit and is in no queue."""
+        replica.on_displaced = self._note_displaced
+
+    @property
+    def deadline_s(self) -> float:
+        return self._step_s
+
+    @property
+    def has_room(self) -> bool:
+        return len(self._delayed) < REPAIR_QUEUE_MAX // 2
+
+    def add(self, slot: Slot) -> None:
+        """Visit a key after the usual delay."""
+        if len(self._delayed) < REPAIR_QUEUE_MAX:
+            self._delayed.setdefault(slot, self._now_s + self._delay_s)
+        elif slot not in self._delayed:
+            self.needs_scan = True
+
+    def stored(self, turn: Turn, number: CommitNumber) -> None:
+        if self._staged is not None and self._staged <= number:
+            self._staged, self._step_s = None, turn.now.mono_s + STEP_PAUSE_S
+        self._now_s = turn.now.mono_s
+        if self._gate.has_rows and self._replica.blank is None:  # the first scan covers the first sync
+            self._note_commit()
+        if self._urgent and self._staged is None:
+            self._step_s = min(self._step_s, turn.now.mono_s + STEP_PAUSE_S)
+
+    def failed(self, turn: Turn, refusal: Refused) -> None:
+        if self._staged is not None:
+            self._staged, self.needs_scan = None, True
+
+    def tick(self, turn: Turn) -> None:
+        self._now_s = turn.now.mono_s
+        if self._now_s < self._step_s < inf:
+            return
+        self._step_s = inf
+        if not self._gate.has_rows:
+            return
+        has_more = self._note_expired_rows(turn)
+        if self._staged is None and not self._replica.is_behind and self._is_informed(turn):
+            sealable_ms, rows = self._sweeper.sealable_ms(turn.now), len(turn.rows)
+            has_more |= self._note_sealable(sealable_ms)
+            has_more |= self._visit_due(turn, sealable_ms)
+            self._staged = turn.number if len(turn.rows) > rows else None
+        if has_more:
+            self._step_s = turn.now.mono_s + STEP_PAUSE_S
+
+    # What queues a key
+
+    def _hurry(self, slot: Slot, *, sweeps: bool) -> None:
+        if len(self._urgent) < REPAIR_QUEUE_MAX or slot in self._urgent:
+            self._urgent[slot] = sweeps or self._urgent.get(slot, False)
+        else:
+            self.needs_scan = True
+
+    def _note_displaced(self, old: Entry, new: Entry | None) -> None:
+        """Queue a key if the entry that leaves is the only sign of a collection: a header, or a row with a value."""
+        if new is None and old.value is None:
+            return
+        is_mine = new is not None and new.node == self._me
+        if old.keyspace == MEMBERS:
+            is_by_writer = is_mine and new is not None and not new.is_lifted
+            if (new is None or new.value is None) and not is_by_writer and (slot := owner_of(old)):
+                if new is not None and new.renews:  # another node is sweeping, so wait until it has finished
+                    self._delayed.pop(slot, None)
+                self.add(slot)
+        elif old.keyspace not in HIDDEN and (is_header(old) or (old.value is None and old.renews)):
+            slot = old.keyspace, old.key
+            if new is None or self._replica.voids.is_void(old):
+                self.add(slot)
+            elif is_header(new) and new.written_at == old.written_at:
+                return
+            elif is_mine or old.node == self._me:
+                self._hurry(slot, sweeps=is_mine)
+            else:
+                self.add(slot)
+
+    def _note_commit(self) -> None:
+        """Queue the keys of new headers and rows, unless a local command wrote them and left them consistent."""
+        prefix = b""
+        for entry in self._replica.current:
+            is_row = entry.keyspace == MEMBERS
+            has_expired = is_row and 0 < entry.expires_ms <= self._expired_ms
+            if entry.node == self._me and not entry.is_lifted and not has_expired:
+                continue
+            if not is_row:
+                if entry.renews or is_header(entry):
+                    self._note_key(entry)
+            elif entry.key[:PREFIX_BYTES] != prefix and (slot := owner_of(entry)):
+                prefix = entry.key[:PREFIX_BYTES]
+                self.add(slot)
+
+    def _note_key(self, entry: Entry) -> None:
+        if entry.keyspace not in HIDDEN and (entry.value is None or is_header(entry)):
+            self.add((entry.keyspace, entry.key))
+
+    def _note_expired_rows(self, turn: Turn) -> bool:
+        """Queue the keys of fields that have expired. Returns whether more are left."""
+        until_ms = self._time_ms(turn.now)
+        expired, self._expired_ms = self._expired(self._expired_ms, until_ms)
+        for row in (it for it in expired if it.keyspace == MEMBERS):
+            if (slot := owner_of(row)) is None:
+                self.needs_scan = True  # the value, which names the key, has been erased already
+            elif row.node == self._me:
+                self._hurry(slot, sweeps=False)
+            else:
+                self.add(slot)
+        return self._expired_ms < until_ms
+
+    def _note_sealable(self, until_ms: int) -> bool:
+        """Queue the keys whose expiry may now be sealed. Returns whether more are left."""
+        if until_ms <= 0 or not self.has_room:
+            return False
+        expired, self._sealed_ms = self._expired(self._sealed_ms or until_ms, until_ms)
+        for entry in (it for it in expired if it.keyspace not in HIDDEN and it.renews):
+            if not self._reader.has_rows(slot := (entry.keyspace, entry.key)):
+                continue
+            if entry.node == self._me:
+                self._hurry(slot, sweeps=True)
+            else:
+                self.add(slot)
+        for _ in range(REPAIR_STEP_ROWS_MAX):
+            if not self._deadlines or self._deadlines[0][0] > until_ms:
+                return self._sealed_ms < until_ms
+            self._unsealed.remove(due := heappop(self._deadlines))
+            self.add(due[1])
+        return True
+
+    def _expired(self, after_ms: int, until_ms: int) -> tuple[list[Entry], int]:
+        """Return the first entries that expired within a period, and the time after which to continue."""
+        entries: list[Entry] = []
+        size = 0
+        for entry in self._store.ended(after_ms, until_ms):
+            if len(entries) == REPAIR_STEP_ROWS_MAX or size > REPAIR_STEP_BYTES_MAX:
+                if entry.expires_ms - 1 > after_ms:
+                    return entries, entry.expires_ms - 1
+                self.needs_scan = True  # one millisecond has more entries than a step can take
+                return entries, entry.expires_ms
+            entries.append(entry)
+            size += row_bytes(entry)
+        return entries, until_ms
+
+    # Visits
+
+    def _visit_due(self, turn: Turn, sealable_ms: int) -> bool:
+        """Visit keys until the step's budget is spent. Returns whether it was."""
+        budget = REPAIR_STEP_ROWS_MAX
+        while budget > 0 and not self._replica.is_behind:
+            if self._delayed and next(iter(self._delayed.values())) <= turn.now.mono_s:
+                slot, sweeps = self._delayed.popitem(last=False)[0], True
+            elif self._urgent:
+                slot, sweeps = self._urgent.popitem(last=False)
+            else:
+                return False
+            rows = len(turn.rows)
+            with suppress(*UNREADABLE, MalformedValue):  # clients get the error, and the scan tries again
+                self._visit(turn, slot, sealable_ms, budget if sweeps else 0)
+            budget -= VISIT_ROWS + len(turn.rows) - rows
+        return True
+
+    def _visit(self, turn: Turn, slot: Slot, sealable_ms: int, rows_max: int) -> None:
+        deadline_ms = self._sweeper.repair(turn, slot, sealable_ms)
+        if deadline_ms:
+            self._remember_deadline(deadline_ms, slot)
+        if not self._sweeper.sweep(turn, slot, rows_max):
+            if rows_max:
+                self._hurry(slot, sweeps=True)
+            else:
+                self.add(slot)
+
+    def _remember_deadline(self, deadline_ms: int, slot: Slot) -> None:
+        entry = self._replica.newest(slot)
+        is_found = entry is not None and entry.expires_ms == deadline_ms and 0 < self._sealed_ms < deadline_ms
+        if is_found or (deadline_ms, slot) in self._unsealed:
+            return
+        if len(self._unsealed) < REPAIR_QUEUE_MAX:  # the hourly scan finds the others
+            self._unsealed.add((deadline_ms, slot))
+            heappush(self._deadlines, (deadline_ms, slot))
+
+
+class RepairScan:
+    """A chore of replica/collecting.py that queues every key with a header or a row. `age_s` is the tombstone age."""
+
+    pause_ages = 0.05
+
+    def __init__(self, store: Store, queue: RepairQueue, gate: Gate, age_s: float) -> None:
+        self._store, self._queue, self._gate = store, queue, gate
+        self._interval_s = SCAN_AGES * age_s
+        self._after: Slot | None = None
+        self._due_s = 0.0
+
+    def step(self, turn: Turn, old_ms: int, rows_max: int) -> bool:
+        if self._after is None:
+            if not self._gate.has_rows or not (self._queue.needs_scan or turn.now.mono_s >= self._due_s):
+                return True
+            self._after, self._queue.needs_scan = (0, b""), False
+        if not self._queue.has_room:
+            return False
+        size, prefix = 0, b""
+        for count, entry in enumerate(self._store.behind(self._after)):
+            if count == rows_max or size > REPAIR_STEP_BYTES_MAX:
+                return False
+            self._after, size = (entry.keyspace, entry.key), size + row_bytes(entry)
+            if is_header(entry):
+                self._queue.add(self._after)
+            elif (
+                entry.keyspace == MEMBERS and entry.key[:PREFIX_BYTES] != prefix and (slot := owner_of(entry))
+            ):
+                self._queue.add(slot)
+                prefix = entry.key[:PREFIX_BYTES]
+        self._after, self._due_s = None, turn.now.mono_s + self._interval_s
+        return True

@@ -1,0 +1,112 @@
+"""Repairs one collection's header, makes its expiry final, and deletes its dead rows. repair.py decides when.
+
+Deleting a collection is a single write, which raises the key's *floor* above the timestamps of its rows. The rows
+stay on disk until they are swept: each is replaced by a tombstone that renews it. Such a tombstone wins against that
+version of the row only, so a concurrent add of the same member survives.
+
+Only the stored floor is used. An expiry also hides rows, but a concurrent EXPIRE or PERSIST may yet arrive and show
+them again, as it would keep a string. *Sealing* ends that possibility by storing the expiry as the floor. A client's
+next write seals at once. In the background this node waits until the deadline is as old as a tombstone must be, and
+until it has a majority's writes up to that time. So an isolated node cannot end a session that the others have
+renewed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..clock import ClusterTime
+from ..effects import Entry
+from ..keyspaces.names import MEMBERS
+from ..limits import REPAIR_STEP_BYTES_MAX
+from ..replica.entry import row_bytes
+from ..replica.replica import Replica
+from ..replica.store import Store
+from ..turn import Turn
+from ..types import Instant, Slot
+from .layout import HEADERS, deadline_of, is_header, prefix_of
+from .majority import MajorityWatermark
+from .reader import Reader
+from .writer import Writer
+
+
+class Sweeper:
+    """Does the background work on single keys. Its methods raise what `Writer.convert` raises.
+
+    `confirmed_ms` returns the time that the clocks of most members have reached.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        store: Store,
+        reader: Reader,
+        writer: Writer,
+        time: ClusterTime,
+        majority: MajorityWatermark,
+        confirmed_ms: Callable[[Instant], int],
+    ) -> None:
+        self._replica, self._reader, self._writer = replica, reader, writer
+        self._store, self._time, self._majority, self._confirmed_ms = store, time, majority, confirmed_ms
+
+    def sealable_ms(self, now: Instant) -> int:
+        """Return the latest deadline that may be sealed in the background. It is negative if none may."""
+        return min(self._confirmed_ms(now), self._majority.time_ms(now)) - self._replica.horizons.age_ms
+
+    def repair(self, turn: Turn, slot: Slot, sealable_ms: int) -> int:
+        """Make the key's entry agree with its rows, and seal a deadline up to `sealable_ms`.
+
+        Returns the deadline that is still to be sealed, or 0.
+        """
+        reader, prefix, time_ms = self._reader, prefix_of(slot), self._time.time_ms(turn.now)
+        entry = reader.entry(slot)
+        if entry is not None and self._replica.voids.is_void(entry):
+            return 0  # its author replaces it, and the true floor is unknown until then
+        if reader.packed_kind(entry, time_ms) is not None:
+            if not self._has_ever_had_rows(prefix):
+                return 0
+            self._writer.convert(turn, slot)
+        self._mirror(turn, slot, time_ms)
+        entry = reader.entry(slot)
+        ttl_row = reader.ttl_row(prefix, reader.floor_of(entry))
+        if ttl_row is None or (self._replica.lives(entry, time_ms) and not is_header(entry)):
+            return 0  # a TTL without members does not end a string
+        if deadline_of(ttl_row) > sealable_ms:
+            return deadline_of(ttl_row)
+        self._writer.seal_expiry(turn, slot)
+        return 0
+
+    def sweep(self, turn: Turn, slot: Slot, rows_max: int) -> bool:
+        """Delete up to `rows_max` rows at or below the stored floor. Returns whether none are left."""
+        dead = self._reader.rows_up_to(prefix_of(slot), self._reader.floor_of(self._reader.entry(slot)))
+        rows: list[Entry] = []
+        size, is_complete = 0, True
+        for row in dead:
+            if len(rows) >= rows_max or size > REPAIR_STEP_BYTES_MAX:
+                is_complete = False
+                break
+            rows.append(row)
+            size += row_bytes(row)
+        for row in rows:
+            self._replica.put_over(turn, (MEMBERS, row.key), row, None, 0, row.set_at)
+        return is_complete
+
+    def _mirror(self, turn: Turn, slot: Slot, time_ms: int) -> None:
+        """Most headers are right. They are recognized without the cache, from which a scan would evict indexes."""
+        entry, bounds = self._reader.entry(slot), self._reader.bounds(slot, time_ms)
+        kind = self._reader.visible_kind(prefix_of(slot), bounds.effective_floor, time_ms)
+        if kind is None:
+            is_right = entry is None or not is_header(entry)
+        else:
+            is_right = entry is not None and (entry.value, entry.expires_ms) == (
+                HEADERS[kind],
+                bounds.deadline_ms,
+            )
+        if not is_right:
+            self._writer.mirror(turn, slot)
+
+    def _has_ever_had_rows(self, prefix: bytes) -> bool:
+        """A tombstone counts too, because it may remove a member of the packed value."""
+        stored = next(iter(self._store.slots_behind((MEMBERS, prefix))), None)
+        is_stored = stored is not None and stored[0] == MEMBERS and stored[1].startswith(prefix)
+        return is_stored or bool(self._reader.staged(prefix))

@@ -1,0 +1,194 @@
+"""Hashes, sets and sorted sets under faults, and the wrong rules that the simulator catches."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from math import inf
+
+import pytest
+from msgspec.structs import replace
+
+from peernode.protocol.clock import COUNTER_BITS
+from peernode.protocol.collections import cache, packed, reader
+from peernode.protocol.collections.layout import Member, deadline_of, with_written
+from peernode.protocol.collections.majority import MajorityWatermark
+from peernode.protocol.collections.purging import FloorGuard
+from peernode.protocol.collections.reader import Bounds, Reader
+from peernode.protocol.collections.sweeper import Sweeper
+from peernode.protocol.collections.writer import Writer
+from peernode.protocol.effects import Entry
+from peernode.protocol.inputs import WriteMembers
+from peernode.protocol.keyspaces.names import MEMBERS
+from peernode.protocol.life import BEFORE_ALL
+from peernode.protocol.replica import horizons
+from peernode.protocol.replica.late import Late
+from peernode.protocol.replica.replica import Replica
+from peernode.protocol.requests.resetting import Resetting
+from peernode.protocol.turn import Turn
+from peernode.protocol.types import Slot
+
+from . import collection_traps as traps
+from .checks import Violation
+from .collection_runs import CollectionSwarm
+from .test_traps import Wrong, nothing, wrapped
+
+
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.fast), 1, 2, 3])
+def test_every_member_is_explained_by_the_clients_history(seed: int) -> None:
+    """Random commands under random faults. collection_runs.py runs more seeds."""
+    CollectionSwarm(seed).run()
+
+
+def as_one_value(self: Writer, turn: Turn, slot: Slot, write: WriteMembers) -> None:
+    entry = self._replica.newest(slot)
+    members = packed.unpack(entry)[0] if entry is not None else []
+    members += [Member(*change) for change in write.changes]
+    self._replica.put(turn, slot, packed.pack(write.kind, members), 0)
+
+
+def keeping_the_floor(self: Resetting, turn: Turn, slot: Slot, value: bytes | None, ends_ms: int) -> Entry:
+    current = self._replica.newest(slot)
+    return self._replica.put(turn, slot, value, ends_ms, current.set_at if current else BEFORE_ALL)
+
+
+def deleting_first(right: Callable, self: Writer, turn: Turn, slot: Slot, write: WriteMembers) -> None:
+    if self._view(turn, slot).kind is None:
+        self._delete(turn, slot)
+    right(self, turn, slot, write)
+
+
+def deleting_last(right: Callable, self: Writer, turn: Turn, slot: Slot, write: WriteMembers) -> None:
+    right(self, turn, slot, write)
+    if self._view(turn, slot).kind is None:
+        self._delete(turn, slot)
+
+
+def by_deadline_alone(floor: int, ttl_row: Entry | None, time_ms: int) -> Bounds:
+    bounds = reader.bounds_of(floor, ttl_row, time_ms)
+    has_expired = bounds.effective_floor > floor
+    return replace(bounds, effective_floor=deadline_of(ttl_row) << COUNTER_BITS) if has_expired else bounds
+
+
+def without_its_stamp(right: Callable, *args: object) -> int:
+    right(*args)
+    return 0
+
+
+def as_a_delete(right: Callable, self: Replica, turn: Turn, slot: Slot, *rest: object) -> Entry:
+    return right(self, turn, slot, *(rest[:3] if slot[0] == MEMBERS else rest))
+
+
+def up_to_the_deadline(right: Callable, self: Sweeper, turn: Turn, slot: Slot, rows_max: int) -> bool:
+    floor = self._reader.bounds(slot, self._time.time_ms(turn.now)).effective_floor
+    for row in list(self._reader.rows_up_to(reader.prefix_of(slot), floor)):
+        self._replica.put(turn, (MEMBERS, row.key), None, 0, row.set_at)
+    return True
+
+
+def as_written_now(right: Callable, self: Late, turn: Turn, entry: Entry, rank: int) -> None:
+    if entry.keyspace == MEMBERS and entry.value is not None:
+        entry = replace(entry, value=with_written(entry.value, rank))
+    right(self, turn, entry, rank)
+
+
+def as_an_add(self: Writer, turn: Turn, key: bytes, value: bytes, expires_ms: int, *_: object) -> None:
+    self._replica.put(turn, (MEMBERS, key), value, expires_ms)
+
+
+def mirroring_over_it(right: Callable, self: Sweeper, turn: Turn, slot: Slot, sealable_ms: int) -> int:
+    entry = self._replica.newest(slot)
+    if entry is not None and packed.packed_kind(entry.value) and self._reader.has_rows(slot):
+        self._replica.put(turn, slot, None, 0, entry.set_at)
+    return right(self, turn, slot, sealable_ms)
+
+
+def as_unseen(right: Callable, self: Late, turn: Turn, entry: Entry, parted: int) -> None:
+    right(self, turn, replace(entry, renews=0) if entry.keyspace == MEMBERS else entry, parted)
+
+
+NO_HEADERS: Wrong = (horizons, "is_header", nothing)
+NO_FLOORS: Wrong = (FloorGuard, "is_floor", nothing)
+
+WRONG_RULES: dict[str, tuple[Callable[[], None], str, list[Wrong]]] = {
+    "one_value_per_collection": (traps.created_twice, "M2", [(Writer, "_write", as_one_value)]),
+    "delete_sets_no_floor": (
+        traps.added_after_an_unseen_delete,
+        "M1",
+        [(Resetting, "put", keeping_the_floor)],
+    ),
+    "creation_sets_floor": (traps.created_twice, "M2", [wrapped(Writer, "_write", deleting_first)]),
+    "last_removal_deletes": (traps.emptied_beside_an_add, "M2", [wrapped(Writer, "_write", deleting_last)]),
+    "no_repair": (traps.added_after_an_unseen_delete, "M6", [(Sweeper, "_mirror", nothing)]),
+    "no_sweep": (traps.purged_before_the_sweep, "M7", [(Sweeper, "sweep", lambda *_: True)]),
+    "repair_seals": (
+        traps.persisted_during_a_short_partition,
+        "M2",
+        [(Sweeper, "sealable_ms", lambda self, now: self._time.time_ms(now))],
+    ),
+    "isolated_node_seals": (
+        traps.persisted_while_a_node_is_isolated,
+        "M8",
+        [(MajorityWatermark, "time_ms", lambda *_: inf)],
+    ),
+    "write_does_not_seal": (traps.refilled_after_its_expiry, "M1", [(Writer, "seal_expiry", nothing)]),
+    "ttl_ignores_stamps": (
+        traps.expired_with_the_clock_ahead,
+        "M4",
+        [(cache, "bounds_of", by_deadline_alone)],
+    ),
+    "add_outruns_ttl": (
+        traps.added_with_the_clock_ahead,
+        "M4",
+        [wrapped(Writer, "_write_members", without_its_stamp)],
+    ),
+    "refill_keeps_ttl": (traps.refilled_before_its_expiry, "M1", [(Writer, "_forget_ttl", nothing)]),
+    "sweep_is_a_write": (
+        traps.added_again_before_the_sweep,
+        "M2",
+        [wrapped(Replica, "put_over", as_a_delete)],
+    ),
+    "sweep_unsealed": (
+        traps.persisted_during_a_short_partition,
+        "M2",
+        [wrapped(Sweeper, "sweep", up_to_the_deadline)],
+    ),
+    "tombstone_goes_first": (traps.purged_before_the_sweep, "M3", [(FloorGuard, "hides_rows", nothing)]),
+    "floor_is_struck_first": (traps.struck_before_the_sweep, "M8", [(FloorGuard, "hides_rows", nothing)]),
+    "floor_by_entry_stamp": (traps.returned_after_a_delete, "M8", [wrapped(Late, "_lift", as_written_now)]),
+    "floor_by_rank": (
+        traps.string_returns_first,
+        "M2",
+        [(Reader, "floor_of", lambda _, entry: entry.set_at if entry else BEFORE_ALL)],
+    ),
+    "late_header_judged": (traps.created_while_away, "M2", [NO_HEADERS, NO_FLOORS]),
+    "late_tombstone_forgotten": (traps.deleted_while_away, "M8", [NO_FLOORS]),
+    "conversion_is_a_write": (traps.converted_twice, "M3", [(Writer, "_stage_converted", as_an_add)]),
+    "repair_skips_conversion": (
+        traps.added_beside_a_packed_value,
+        "M2",
+        [wrapped(Sweeper, "repair", mirroring_over_it)],
+    ),
+    "late_conversion_ends": (traps.converted_while_away, "M2", [(FloorGuard, "_converted_key", nothing)]),
+    "late_conversion_is_new": (
+        traps.converted_after_a_purged_removal,
+        "M3",
+        [wrapped(Late, "_judge", as_unseen)],
+    ),
+}
+SCHEDULES = list(dict.fromkeys(schedule for schedule, _, _ in WRONG_RULES.values()))
+
+
+@pytest.mark.parametrize("schedule", SCHEDULES)
+def test_a_schedule_ends_as_its_clients_expect(schedule: Callable[[], None]) -> None:
+    """Each schedule of collection_traps.py passes with the real rules."""
+    schedule()
+
+
+@pytest.mark.parametrize("name", WRONG_RULES)
+def test_a_wrong_rule_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each wrong rule trips the check that is named beside it."""
+    schedule, check, patches = WRONG_RULES[name]
+    for patch in patches:
+        monkeypatch.setattr(*patch)
+    with pytest.raises(Violation, match=f"^{check}"):
+        schedule()
