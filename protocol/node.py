@@ -115,9 +115,13 @@ class Node:
     def take(self, turn: Turn, event: Event) -> None:
         self._handlers[type(event)](turn, event)
 
+    def admit_at_once(self, turn: Turn) -> None:
+        """Carry out the further requests of this turn without waiting for the first sync."""
+        self.parts.admission.admit_at_once(turn)
+
     def savepoint(self, turn: Turn) -> Savepoint:
         """Mark the point of a turn to which `roll_back` returns."""
-        self.parts.admission.admit_at_once(turn)
+        self.admit_at_once(turn)
         return Savepoint(turn, self.parts.replica)
 
     def roll_back(self, savepoint: Savepoint) -> None:

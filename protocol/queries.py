@@ -288,6 +288,11 @@ class Queries:
         return tally.durable.entries - tally.durable.keys if tally.is_counted else None
 
     @property
+    def next_seq(self) -> int:
+        """The sequence number that this node's next entry will have, after all that are staged."""
+        return self._parts.replica.next_seq
+
+    @property
     def written(self) -> int:
         """The number of its last entry."""
         return self._parts.replica.own_head

@@ -209,6 +209,11 @@ class Runtime:
         if not self.burst.is_open:
             self._end_turn()
 
+    def admit_at_once(self) -> None:
+        """Let no write of this burst be put off, because the caller relies on reading it at once."""
+        self._turn = self._turn or self.core.begin(self.burst.now())
+        self.core.admit_at_once(self._turn)
+
     def savepoint(self) -> Callable[[], None]:
         """Return a function that undoes the writes dispatched from now on. It must be called within this burst."""
         assert self.burst.is_open and not self._is_busy

@@ -108,7 +108,7 @@ class Admission(Part):
         return partial(self._admit, carry_out)
 
     def admit_at_once(self, turn: Turn) -> None:
-        """Put off no further request in this turn, because a rollback could not undo it."""
+        """Put off no further request in this turn, because it may be read or rolled back at once."""
         self._atomic_at = turn.now
 
     def tick(self, turn: Turn) -> None:

@@ -35,6 +35,9 @@ T = TypeVar("T")
 CHECK_INTERVAL_S = 0.002
 """How often `step` reads the CPU clock, which takes a system call."""
 
+MEMBERS_PER_KEY = 20
+"""Reading so many members of a collection earns a request as much time as one key."""
+
 OUT_OF_TIME = (
     f"it used up its CPU time ({REQUEST_CPU_S} s, and up to {REQUEST_CPU_S_MAX} s with many keys); "
     "split it into smaller requests"
@@ -84,6 +87,7 @@ class Budget:
         self._slowdown: float | None = None
         """Measured once a request has used half of its time."""
         self._rows_before = 0
+        self._members: dict[int, int] = {}
 
     def limit(self, work: Callable[[], T], *, writes: bool) -> T:
         """Call `work`. If it raises Stopped, undo what it did and raise that again.
@@ -108,6 +112,7 @@ class Budget:
                 self.is_active = False
                 self._undo.clear()
                 self._keys.clear()
+                self._members.clear()
 
     def on_stop(self, undo: Callable[[], object]) -> None:
         """Call `undo` if the running request is stopped. This is for state outside the store."""
@@ -134,10 +139,16 @@ class Budget:
             if self.left_s <= 0:
                 raise Stopped(OUT_OF_TIME)
 
+    def allow_members(self, key: bytes, count: int) -> None:
+        """Give the request more time because it reads a collection of this size. Each key counts once."""
+        if self.is_active and count >= MEMBERS_PER_KEY:
+            self._members[hash(key)] = count // MEMBERS_PER_KEY
+
     @property
     def left_s(self) -> float:
         """The CPU time that the request may still use in this process."""
         keys_and_rows = len(self._keys) + self._runtime.staged_rows - self._rows_before
+        keys_and_rows += sum(self._members.values())
         allowed_s = min(REQUEST_CPU_S + keys_and_rows * REQUEST_CPU_S_PER_KEY, REQUEST_CPU_S_MAX)
         used_s = thread_time() - self._began_s
         if self._slowdown is None and used_s + self.lua_s > allowed_s / 2:

@@ -19,6 +19,10 @@ Work = Generator[None, None, bytes]
 """Work that may take long, in small steps, and its answer."""
 
 
+ALL_KEYS, FIRST_KEY, SOURCE_KEYS = slice(None), slice(1), slice(1, None)
+"""Values of `Command.indexed`. The source keys are those after the destination of a STORE command."""
+
+
 class Later:
     """An answer that comes later. Until then the connection's next requests wait, and nobody else does.
 
@@ -43,6 +47,8 @@ class Command:
     writes: bool = False
     events: tuple[str, ...] = ()
     """The keyspace event of each key, behind the letter of its class, where what is written does not tell it."""
+    indexed: slice | None = None
+    """The keys whose member index the command needs, as a slice of `keys_in`. See preloading.py."""
     about: str = ""
     is_free: bool = False
     """Allowed before the password."""

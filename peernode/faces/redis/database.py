@@ -1,18 +1,20 @@
-"""A database of Redis: a keyspace of this node, read and written as if there were nobody else.
+"""A Redis database: one keyspace of this node, as commands read and write it.
 
-A read sees what the commands before it have written, though it may not be on the disk yet. So whoever is told of that
-has to wait until it is: `Face.has_to_wait` says that an answer is of this kind. All commands of one read are decided
-without a pause, which makes each of them, and each transaction, atomic on this node.
+A read sees the writes of earlier commands even if they are not durable yet. A reply that depends on such a write must
+wait for its commit, which `Face.has_to_wait` requests. Commands run without a pause, so each command and each
+transaction is atomic on this node.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from peernode.protocol.collections.layout import HEADER_MAGIC, Kind, header_kind
+from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.effects import Entry
 from peernode.protocol.errors import Refused
-from peernode.protocol.inputs import Count, Overwrite
+from peernode.protocol.inputs import Count, ExpireCollection, Overwrite, WriteMembers
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, LWW
 from peernode.protocol.limits import KEY_BYTES_MAX, STAGED_BYTES_MAX, VALUE_BYTES_MAX
 from peernode.protocol.replica.messages import RENEWING_SINCE
@@ -20,48 +22,58 @@ from peernode.protocol.replica.store import damaged_row
 from peernode.protocol.requests.writing import DISK_IS_BEHIND
 
 from .budget import Stopped
+from .keyspace_events import ADDED, EXPIRES, PERSISTS, Event
 from .reply import WRONG_TYPE, Failure
 
 if TYPE_CHECKING:
     from .server import Face
 
+T = TypeVar("T")
 
-class Kind(NamedTuple):
-    """Of a value with fields: what TYPE says, how it begins, and since which version members know that."""
-
-    name: str
-    mark: bytes
-    since: int
-
+Change = tuple[bytes, bytes | None, int]
+"""The name of a member, its value or None to remove it, and its deadline or 0."""
 
 LOOKS_MAX = 400
-"""Entries that one page looks at, whether they live or not: some 2 ms."""
+"""Entries that one page visits, whether they are live or not: about 2 ms."""
 COUNTED_BYTES_MAX = 1 << 20
+"""The keys of a store up to this size are counted on demand."""
+MEMBERS_PER_WRITE = 500
+"""A larger write of members is split, so that peers get keepalives between its parts."""
 
 MARK = 0xFF
-"""No text begins so."""
-HASH = Kind("hash", b"\xffhash\xa9\x1d\x83", 1)
-SET = Kind("set", b"\xffsets\xa9\x1d\x83", 5)
-SORTED_SET = Kind("zset", b"\xffzset\xa9\x1d\x83", 5)
-KINDS = {kind.mark: kind.name for kind in (HASH, SET, SORTED_SET)}
+"""The first byte of a collection's header and of a packed collection. No UTF-8 text begins with it."""
+RESERVED_VALUE = (
+    "ERR this value begins with the bytes that mark a collection here; encode it, for example as base64"
+)
+
+
+class KeyState(NamedTuple):
+    """What exists under a key."""
+
+    kind: Kind | None
+    """None for a string."""
+    deadline_ms: int
+    """0 if the key has no TTL."""
+    entry: Entry | None
+    """The entry that holds the whole value, or None for a collection that is stored as rows."""
 
 
 class Database:
-    """One keyspace, by name."""
+    """One keyspace, by name. Every method may raise Failure."""
 
     def __init__(self, face: Face, name: str) -> None:
-        self._face, self.name = face, name
+        self.face, self.name = face, name
         self._node = face.api.node
         self._id, self._round = 0, -1
         self.may_be_emptied = name != DEFAULT_KEYSPACE
-        """Whether it holds what Redis clients have written, and not the configuration of a cluster."""
+        """Whether FLUSHDB is allowed. It must not delete the configuration of a cluster."""
         self._doubt: Refused | None = None
-        """Why nobody may write here, though what is here can be read."""
+        """Why the keyspace can be read but not written."""
 
     @property
     def id(self) -> int:
-        """The keyspace that the name means now. Raises Failure."""
-        if self._round != self._face.round:
+        """The ID of the keyspace that has this name now."""
+        if self._round != self.face.round:
             meant = self._node.resolve_here(self.name)
             if isinstance(meant, Refused):
                 raise failure(meant)
@@ -70,12 +82,29 @@ class Database:
                 raise Failure(f"ERR {text}")
             doubt = self._node.resolve(self.name)
             self._doubt = doubt if isinstance(doubt, Refused) else None
-            self._id, self._round = meant.id, self._face.round
+            self._id, self._round = meant.id, self.face.round
         return self._id
 
     def find(self, key: bytes) -> Entry | None:
-        """What stands under a key, of whatever kind. Raises Failure."""
-        face = self._face
+        """Return the live entry of a key. For a collection that is its header or its packed value."""
+        found = self._entry(key)
+        is_collection = found is not None and found.value and found.value[0] == MARK and kind_in(found)
+        return None if is_collection and self.state(key) is None else found
+
+    def state(self, key: bytes) -> KeyState | None:
+        """Return what exists under a key. The rows of a collection decide, because its header may lag behind them."""
+        found, slot, collections = self._entry(key), (self._id, key), self._node.collections
+        state = checked(collections.state(slot, self.face.time_ms))
+        if collections.is_staged(slot):
+            self.face.has_to_wait = True
+        if state is not None:
+            return KeyState(state.kind, state.deadline_ms, found if state.is_packed else None)
+        if found is None or kind_in(found):
+            return None
+        return KeyState(None, found.expires_ms if found.is_timed else 0, found)
+
+    def _entry(self, key: bytes) -> Entry | None:
+        face = self.face
         face.budget.step(key)
         slot = (self._id if self._round == face.round else self.id), key
         found = self._node.latest(slot, face.time_ms)
@@ -92,16 +121,16 @@ class Database:
         return found
 
     def plain_values(self, keys: list[bytes]) -> Iterable[bytes | None]:
-        """Of the first of these keys; `find` knows of the others."""
+        """Return the values of as many of these keys as can be read quickly, from the first one on."""
         try:
-            return self._node.plain_values(self.id, keys, self._face.time_ms)
+            return self._node.plain_values(self.id, keys, self.face.time_ms)
         except Failure:
             return ()
 
     def string(self, key: bytes) -> Entry | None:
-        """The same, where it has to be a string. Raises Failure."""
+        """Return the entry of a string. A collection is an error."""
         found = self.find(key)
-        if found is not None and found.value and found.value[0] == MARK and kind_of(found) != "string":
+        if found is not None and found.value and found.value[0] == MARK and kind_in(found):
             raise Failure(WRONG_TYPE)
         return found
 
@@ -110,25 +139,26 @@ class Database:
         return found.value if found is not None else None
 
     def text(self, key: bytes) -> bytes | None:
-        """The same; also nothing where something else than a string is."""
-        found = self.find(key)
-        return None if found is None or kind_of(found) != "string" else found.value
+        """Return the value of a string, or None if the key is missing or a collection."""
+        found = self._entry(key)
+        return None if found is None or kind_in(found) else found.value
 
     def version(self, key: bytes) -> tuple[object, ...]:
-        """Changes whenever somebody writes the key, or it ends."""
+        """Return a value that changes whenever the key or one of its members is written or expires."""
         found, newest = self.find(key), self._node.newest(self.id, key)
         counted = found.value if found is not None and found.is_counter else None
-        return (newest.version if newest is not None else None, found is not None, counted)
+        members = self._node.collections.version((self.id, key), self.face.time_ms)
+        return (newest.version if newest is not None else None, found is not None, counted, members)
 
     def change(self, key: bytes, value: bytes) -> None:
-        """Write another value, and keep the end that the key has."""
+        """Write a new value and keep the TTL of the key."""
         found = self.find(key)
         self.put(key, value, found.expires_ms if found is not None and found.is_timed else 0)
 
     def put(self, key: bytes, value: bytes, ends_ms: int = 0, *, since: int = 1) -> None:
-        """Write a value that lives until `ends_ms`, 0: until it is deleted. Raises Failure.
+        """Write a value with a deadline, or without one if `ends_ms` is 0. It replaces a collection.
 
-        `since`: the version that all members have to speak for that.
+        `since` is the protocol version that all members of the cluster need in order to read the value.
         """
         self.check(key, value)
         if since > 1:
@@ -136,37 +166,88 @@ class Database:
         self._write(key, value, ends_ms)
 
     def check(self, key: bytes, value: bytes) -> None:
-        """Raises Failure if they are too large."""
+        """Raise Failure if this key and value cannot be stored."""
         if not 0 < len(key) <= KEY_BYTES_MAX:
             text = f"a key of {len(key)} bytes; it has at least 1 and at most {KEY_BYTES_MAX} here"
             raise Failure(f"ERR {text}")
         if len(value) > VALUE_BYTES_MAX:
-            raise Failure(self._face.too_large)
+            raise Failure(self.face.too_large)
+        if value.startswith(HEADER_MAGIC):
+            raise Failure(RESERVED_VALUE)
 
     def renew(self, found: Entry, ends_ms: int) -> None:
-        """Let what was found live until then, 0: until it is deleted. It loses against a later delete elsewhere."""
+        """Give an entry a new deadline, or none if it is 0. This loses against a later delete on another node."""
         self._write(found.key, found.value, ends_ms, renews=True)
 
+    def expire(self, key: bytes, state: KeyState, deadline_ms: int) -> None:
+        """Give a key of any type a new deadline, or none if it is 0."""
+        if state.entry is not None and not (state.kind and self._node.collections.uses_rows):
+            self.renew(state.entry, deadline_ms)
+            return
+        write = ExpireCollection(self.face.commit.hear, self.name, key, deadline_ms)
+        self._check_rows(write, EXPIRES if deadline_ms else PERSISTS)
+        self.face.api.runtime.dispatch(write)
+
+    def write_members(
+        self, key: bytes, kind: Kind, changes: list[Change], *, replace: bool = False, deadline_ms: int = 0
+    ) -> None:
+        """Write the rows of a collection, all or none. With `replace`, delete the key first and set its deadline."""
+        self.check(key, b"")
+        whole = WriteMembers(
+            self.face.commit.hear, self.name, key, kind, tuple(changes), replace, deadline_ms
+        )
+        self._check_rows(whole, ADDED[kind])
+        if len(changes) <= MEMBERS_PER_WRITE:
+            self.face.api.runtime.dispatch(whole)
+            return
+        assert self.face.budget.is_active, "a refusal of a later part must roll back the earlier ones"
+        for start in range(0, len(changes), MEMBERS_PER_WRITE):
+            some = whole.changes[start : start + MEMBERS_PER_WRITE]
+            part = WriteMembers(
+                whole.ref, self.name, key, kind, some, replace and not start, 0 if start else deadline_ms
+            )
+            if (refusal := self._node.collections.why_not(part, self.face.time_ms)) is not None:
+                raise Stopped(refusal.message)
+            self.face.budget.step()
+            self.face.api.runtime.dispatch(part)
+
+    def _check_rows(self, write: WriteMembers | ExpireCollection, event: Event) -> None:
+        """Refuse a write before it is dispatched, because a refusal after that fails all replies of its commit."""
+        self._may_write(1)
+        refusal, entry = (
+            self._node.collections.why_not(write, self.face.time_ms),
+            self._node.newest(self.id, write.key),
+        )
+        if entry is not None and entry.renews and entry.is_timed and entry.expires_ms <= self.face.time_ms:
+            # The write would make the expiry final. Before the first sync, a later EXPIRE may not have arrived.
+            refusal = refusal or self._node.why_no_counts
+        if refusal is not None:
+            raise self._write_failure(refusal)
+        self.face.changed.will_write_rows((self.id, write.key), event)
+
     def delete(self, key: bytes) -> bool:
-        """Delete a key. Returns whether it was there."""
-        found = self.find(key) is not None
-        if found:
+        """Delete a key of any type, even a damaged collection. Returns whether it existed."""
+        found, slot, collections = self._entry(key), (self._id, key), self._node.collections
+        is_collection = collections.state(slot, self.face.time_ms) is not None
+        self.face.has_to_wait |= collections.is_staged(slot)
+        exists = is_collection or (found is not None and not kind_in(found))
+        if exists or found is not None:
             self._write(key, None)
-        return found
+        return exists
 
     def count(self, key: bytes, by: int) -> None:
-        """Add to a whole number, so that what other nodes count meanwhile is not lost."""
+        """Add to a counter. Concurrent increments on other nodes are not lost."""
         if (refusal := self._node.why_no_counts) is not None:
             raise self._write_failure(refusal)
         self._may_write(1)
-        self._face.api.dispatch(Count(self._face.commit.hear, self.name, key, by))
+        self.face.api.dispatch(Count(self.face.commit.hear, self.name, key, by))
 
     def size(self) -> tuple[int, int] | None:
-        """How many keys there are, and how many of them have an end; None: a large store was not counted yet.
+        """Return the number of keys and of keys with a TTL, or None if a large store has not been counted yet.
 
-        A small one is counted now, without what has expired a moment ago. Raises Failure.
+        A small store is counted now, so the result excludes keys that expired a moment ago.
         """
-        face, keyspace = self._face, self.id
+        face, keyspace = self.face, self.id
         if (refusal := self._node.why_blank) is not None:
             raise failure(refusal)
         if face.api.runtime.store_bytes()[1] > COUNTED_BYTES_MAX:
@@ -179,12 +260,12 @@ class Database:
         return keys + len(found), ends + sum(entry.is_timed for entry in found)
 
     def page(self, prefix: bytes, after: bytes | None, limit: int) -> tuple[list[Entry], bytes | None]:
-        """Some keys that begin with a prefix, in their order, and behind which key the next ones are; None: none are.
+        """Return the entries of some keys with a prefix, in key order, and the `after` of the next page, or None.
 
-        There may be none in a page that has a next one.
+        A page may be empty although there is a next one.
         """
         page = self._node.scan(
-            self.name, prefix, after, limit, self._face.api.runtime.burst.now(), LOOKS_MAX, renders=False
+            self.name, prefix, after, limit, self.face.api.runtime.burst.now(), LOOKS_MAX, renders=False
         )
         if isinstance(page, Refused):
             raise failure(page)
@@ -198,7 +279,7 @@ class Database:
         }
         if not staged:
             return page.items, page.next
-        self._face.has_to_wait = True
+        self.face.has_to_wait = True
         items = {entry.key: entry for entry in page.items if entry.key not in staged}
         items |= {key: found for key in staged if (found := self.find(key)) is not None}
         return [items[key] for key in sorted(items)], page.next
@@ -206,37 +287,50 @@ class Database:
     def _write(self, key: bytes, value: bytes | None, ends_ms: int = 0, *, renews: bool = False) -> None:
         self._may_write(RENEWING_SINCE if renews else 1)
         if not renews:
-            self._face.collections.forget(self.id, key)
-        write = Overwrite(self._face.commit.hear, self.name, key, value, ends_ms, renews)
-        self._face.api.runtime.dispatch(write)
+            self.face.packed.forget(self.id, key)
+        write = Overwrite(self.face.commit.hear, self.name, key, value, ends_ms, renews)
+        self.face.api.runtime.dispatch(write)
 
     def _may_write(self, since: int) -> None:
         refusal = (self.id and self._doubt) or self._node.why_no_writes(since)
         if refusal is not None:
             raise self._write_failure(refusal)
-        self._face.budget.step()
-        self._face.has_to_wait = True
+        self.face.budget.step()
+        self.face.api.runtime.admit_at_once()
+        self.face.has_to_wait = True
 
     def _write_failure(self, refusal: Refused) -> Failure | Stopped:
         """A request that fills the write queue is stopped, so that it does not leave some of its writes behind."""
-        if refusal is DISK_IS_BEHIND and self._face.budget.is_active:
+        if refusal is DISK_IS_BEHIND and self.face.budget.is_active:
             return Stopped(
                 f"{refusal.message} ({STAGED_BYTES_MAX >> 20} MiB); try again, or write less at a time"
             )
         return failure(refusal)
 
 
-def kind_of(entry: Entry) -> str:
-    """What TYPE says."""
-    return KINDS.get((entry.value or b"")[: len(HASH.mark)], "string")
+def kind_in(entry: Entry) -> Kind | None:
+    """Return the type of the collection whose header or packed value an entry holds, or None for a string."""
+    return header_kind(entry.value) or packed_kind(entry.value)
+
+
+def type_name(kind: Kind | None) -> str:
+    """Return the reply of TYPE."""
+    return "string" if kind is None else kind.name.lower()
+
+
+def checked(result: T | Refused) -> T:
+    """Return the result of a query. Raises Failure if it is a refusal."""
+    if isinstance(result, Refused):
+        raise failure(result)
+    return result
 
 
 CODES = {"unavailable": "LOADING", "storage_full": "MISCONF"}
-"""The words of Redis for what a client may try again later, and for a disk that takes no writes."""
+"""Redis's error codes for a request that may be retried later, and for a disk that takes no writes."""
 
 
 def failure(refusal: Refused) -> Failure:
-    """A refusal of the node, as an error of Redis."""
+    """Convert a refusal of the node into a Redis error."""
     hint = f" ({refusal.hint})" if refusal.hint else ""
     code = CODES.get(refusal.code, "ERR") if refusal.retryable else "ERR"
     return Failure(f"{code} {refusal.message}{hint}")

@@ -1,7 +1,7 @@
-"""How long keys live. Their end is kept as a time of the cluster, in ms, and travels with them.
+"""Commands on the TTL of a key. A deadline is stored as cluster time in milliseconds, and replicates with the key.
 
-A new end for a value that was there renews it, and wins against nothing that was written after that value. So a
-session that slides is not brought back by a request that did not know that it was deleted.
+A new deadline does not count as a new write of the value, so it loses against every write or delete after that value.
+A node that extends a session without knowing that it was deleted therefore does not bring it back.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ def invalid_time(name: str) -> Failure:
 
 
 def end_ms(session: Session, name: str, text: bytes, unit_ms: int, is_absolute: bool) -> int:
-    """The end that a command tells for a key that it writes. It has to be positive. Raises Failure."""
+    """Return the deadline for the TTL argument of a write, which must be positive. Raises Failure."""
     value = integer(text) * unit_ms
     ends_ms = value if is_absolute else value + session.face.time_ms
     if value <= 0 or ends_ms > MOST:
@@ -34,7 +34,7 @@ def end_ms(session: Session, name: str, text: bytes, unit_ms: int, is_absolute: 
 
 
 def live_until(session: Session, key: bytes, value: bytes, ends_ms: int) -> None:
-    """Write a key that may have ended already."""
+    """Write a string with a deadline, or delete the key if the deadline has passed."""
     if 0 < ends_ms <= session.face.time_ms:
         session.database.check(key, value)
         session.database.delete(key)
@@ -43,7 +43,7 @@ def live_until(session: Session, key: bytes, value: bytes, ends_ms: int) -> None
 
 
 def expiring(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
-    """EXPIRE, or one of its relatives."""
+    """Return EXPIRE, PEXPIRE, EXPIREAT or PEXPIREAT."""
 
     def run(session: Session, arguments: list[bytes]) -> bytes:
         conditions = conditions_of(arguments[3:])
@@ -51,20 +51,20 @@ def expiring(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
         ends_ms = value if is_absolute else value + session.face.time_ms
         if not LEAST <= value <= MOST or ends_ms > MOST:
             raise invalid_time(name)
-        found = session.database.find(arguments[1])
-        if found is None or not holds(conditions, found.expires_ms if found.is_timed else None, ends_ms):
+        found = session.database.state(arguments[1])
+        if found is None or not holds(conditions, found.deadline_ms or None, ends_ms):
             return ZERO
         if ends_ms <= session.face.time_ms:
             session.database.delete(arguments[1])
         else:
-            session.database.renew(found, min(ends_ms, TIME_MS_MAX))
+            session.database.expire(arguments[1], found, min(ends_ms, TIME_MS_MAX))
         return ONE
 
     return Command(name, -3, run, (1, 1, 1), writes=True)
 
 
 def conditions_of(arguments: list[bytes]) -> set[bytes]:
-    """Raises Failure."""
+    """Parse the options NX, XX, GT and LT. Raises Failure."""
     found = set()
     for argument in arguments:
         if argument.upper() not in CONDITIONS:
@@ -78,7 +78,7 @@ def conditions_of(arguments: list[bytes]) -> set[bytes]:
 
 
 def holds(conditions: set[bytes], old_ms: int | None, new_ms: int) -> bool:
-    """Whether a key with this end, None: without one, may get the new one."""
+    """Whether the conditions allow a new deadline. `old_ms` is None if there is no deadline yet."""
     if old_ms is None:
         return not conditions & {b"XX", b"GT"}
     refused = {b"NX"} | ({b"GT"} if new_ms <= old_ms else set()) | ({b"LT"} if new_ms >= old_ms else set())
@@ -86,22 +86,22 @@ def holds(conditions: set[bytes], old_ms: int | None, new_ms: int) -> bool:
 
 
 def persist(session: Session, arguments: list[bytes]) -> bytes:
-    found = session.database.find(arguments[1])
-    if found is None or not found.is_timed:
+    found = session.database.state(arguments[1])
+    if found is None or not found.deadline_ms:
         return ZERO
-    session.database.renew(found, 0)
+    session.database.expire(arguments[1], found, 0)
     return ONE
 
 
 def telling(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
-    """TTL, or one of its relatives."""
+    """Return TTL, PTTL, EXPIRETIME or PEXPIRETIME."""
 
     def run(session: Session, arguments: list[bytes]) -> bytes:
-        found = session.database.find(arguments[1])
-        if found is None or not found.is_timed:
+        found = session.database.state(arguments[1])
+        if found is None or not found.deadline_ms:
             return number(-2 if found is None else -1)
-        told_ms = found.expires_ms - (0 if is_absolute else session.face.time_ms)
-        return number((told_ms + unit_ms // 2) // unit_ms)
+        left_ms = found.deadline_ms - (0 if is_absolute else session.face.time_ms)
+        return number((left_ms + unit_ms // 2) // unit_ms)
 
     return Command(name, 2, run, (1, 1, 1))
 

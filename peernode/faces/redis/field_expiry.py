@@ -1,13 +1,12 @@
-"""How long fields of hashes live: HEXPIRE and its relatives. Each answers with one number for each field."""
+"""The expiry of single fields of a hash: HEXPIRE and related commands. Each replies with one number per field."""
 
 from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
 from .command import Command
-from .database import HASH
 from .expiry import CONDITIONS, holds, invalid_time
-from .hashes import write
+from .hashes import hash_at
 from .numbers import integer
 from .reply import Failure, array, number
 from .requests import whole
@@ -16,12 +15,12 @@ if TYPE_CHECKING:
     from .session import Session
 
 ENDS_MS_MAX = 2**46 - 1
-"""Redis takes no later one."""
+"""The latest deadline that Redis accepts for a field."""
 MISSING, ENDLESS, KEPT, CHANGED, DELETED = -2, -1, 0, 1, 2
 
 
 def names_in(words: list[bytes], if_none: str = "Number of fields must be a positive integer") -> list[bytes]:
-    """Of `FIELDS 2 a b`. Raises Failure."""
+    """Return the names in arguments such as `FIELDS 2 a b`. Raises Failure."""
     if words[0].upper() != b"FIELDS":
         raise Failure("ERR Mandatory argument FIELDS is missing or not at the right position")
     if (count := whole(words[1]) or 0) < 1:
@@ -33,8 +32,7 @@ def names_in(words: list[bytes], if_none: str = "Number of fields must be a posi
 
 def expiring(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
     def run(session: Session, arguments: list[bytes]) -> bytes:
-        key, now_ms = arguments[1], session.face.time_ms
-        held = session.face.collections.held(session.database, key, HASH)
+        fields, now_ms = hash_at(session, arguments[1]), session.face.time_ms
         if (value := integer(arguments[2])) < 0:
             raise Failure("ERR invalid expire time, must be >= 0")
         if (ends_ms := value * unit_ms + (0 if is_absolute else now_ms)) > ENDS_MS_MAX:
@@ -45,44 +43,44 @@ def expiring(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
         for field in names_in(
             arguments[3 + len(conditions) :], "Parameter `numFields` should be greater than 0"
         ):
-            if field not in held.lives or (is_over and field in changes):
+            if (old := fields.member(field)) is None or (is_over and field in changes):
                 answers.append(MISSING)
-            elif holds(conditions, ends_ms if field in changes else held.ends_ms.get(field), ends_ms):
-                changes[field] = None if is_over else held.lives[field]
+            elif holds(conditions, ends_ms if field in changes else old.expires_ms or None, ends_ms):
+                changes[field] = None if is_over else old.value
                 answers.append(DELETED if is_over else CHANGED)
             else:
                 answers.append(KEPT)
-        write(session, key, changes, ends_ms)
+        fields.write(changes, 0 if is_over else ends_ms)
         return array(list(map(number, answers)))
 
     return Command(name, -6, run, (1, 1, 1), writes=True, events=("h hexpire",))
 
 
 def hpersist(session: Session, arguments: list[bytes]) -> bytes:
-    held = session.face.collections.held(session.database, arguments[1], HASH)
-    answers = []
+    fields, answers = hash_at(session, arguments[1]), []
     changes: dict[bytes, bytes] = {}
     for field in names_in(arguments[2:]):
-        if field in held.ends_ms and field not in changes:
-            changes[field] = held.lives[field]
+        old = fields.member(field)
+        if old is not None and old.expires_ms and field not in changes:
+            changes[field] = old.value
             answers.append(CHANGED)
         else:
-            answers.append(ENDLESS if field in held.lives else MISSING)
-    write(session, arguments[1], changes)
+            answers.append(MISSING if old is None else ENDLESS)
+    fields.write(changes)
     return array(list(map(number, answers)))
 
 
 def telling(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
     def run(session: Session, arguments: list[bytes]) -> bytes:
-        held = session.face.collections.held(session.database, arguments[1], HASH)
+        fields = hash_at(session, arguments[1])
         since_ms = 0 if is_absolute else session.face.time_ms
 
-        def told(field: bytes) -> int:
-            if field in held.ends_ms:
-                return (held.ends_ms[field] - since_ms + unit_ms - 1) // unit_ms
-            return ENDLESS if field in held.lives else MISSING
+        def deadline_of(name: bytes) -> int:
+            if (field := fields.member(name)) is None:
+                return MISSING
+            return (field.expires_ms - since_ms + unit_ms - 1) // unit_ms if field.expires_ms else ENDLESS
 
-        return array([number(told(field)) for field in names_in(arguments[2:])])
+        return array([number(deadline_of(field)) for field in names_in(arguments[2:])])
 
     return Command(name, -5, run, (1, 1, 1))
 

@@ -1,14 +1,15 @@
-"""Commands on hashes (see fields.py)."""
+"""Commands on hashes. The expiry of single fields is in field_expiry.py."""
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
-from .command import Command
-from .database import HASH
+from peernode.protocol.collections.layout import Kind
+
+from .collection import Collection
+from .command import ALL_KEYS, Command
+from .listing import bulk_array, member_pairs, random_names, scan_members
 from .numbers import LEAST, MOST, added, fraction, integer
-from .picking import drawn, paired, scanned
 from .reply import NOT_FLOAT, OK, ONE, SYNTAX, ZERO, Failure, array, bulk, number
 from .requests import whole
 
@@ -16,14 +17,8 @@ if TYPE_CHECKING:
     from .session import Session
 
 
-def all_of(session: Session, key: bytes) -> Mapping[bytes, bytes]:
-    return session.face.collections.read(session, key, HASH)
-
-
-def write(
-    session: Session, key: bytes, changes: Mapping[bytes, bytes | None], ends_ms: int | None = 0
-) -> int:
-    return session.face.collections.write(session, key, HASH, changes, ends_ms)
+def hash_at(session: Session, key: bytes) -> Collection:
+    return Collection(session.database, key, Kind.HASH)
 
 
 def hset(session: Session, arguments: list[bytes]) -> bytes:
@@ -38,68 +33,65 @@ def hmset(session: Session, arguments: list[bytes]) -> bytes:
 def _set(session: Session, arguments: list[bytes], name: str) -> int:
     if len(arguments) % 2:
         raise Failure(f"ERR wrong number of arguments for '{name}' command")
-    changes = dict(zip(arguments[2::2], arguments[3::2], strict=True))
-    return write(session, arguments[1], changes)
+    return hash_at(session, arguments[1]).add(dict(zip(arguments[2::2], arguments[3::2], strict=True)))
 
 
 def hsetnx(session: Session, arguments: list[bytes]) -> bytes:
     _, key, name, value = arguments
-    if name in all_of(session, key):
+    if name in (fields := hash_at(session, key)):
         return ZERO
-    write(session, key, {name: value})
+    fields.write({name: value})
     return ONE
 
 
 def hget(session: Session, arguments: list[bytes]) -> bytes:
-    return session.found(all_of(session, arguments[1]).get(arguments[2]))
+    return session.found(hash_at(session, arguments[1]).value(arguments[2]))
 
 
 def hmget(session: Session, arguments: list[bytes]) -> bytes:
-    fields = all_of(session, arguments[1])
-    return array([session.found(fields.get(name)) for name in arguments[2:]])
+    fields = hash_at(session, arguments[1])
+    return array([session.found(fields.value(name)) for name in arguments[2:]])
 
 
 def hdel(session: Session, arguments: list[bytes]) -> bytes:
-    there = all_of(session, arguments[1])
-    unwanted = {name: None for name in arguments[2:] if name in there}
-    if unwanted:
-        write(session, arguments[1], unwanted)
-    return number(len(unwanted))
+    return number(hash_at(session, arguments[1]).remove(arguments[2:]))
 
 
 def hgetall(session: Session, arguments: list[bytes]) -> bytes:
-    return session.mapping({bulk(name): bulk(value) for name, value in all_of(session, arguments[1]).items()})
+    fields = hash_at(session, arguments[1]).members
+    header = b"*%d" % (2 * len(fields)) if session.protocol == 2 else b"%%%d" % len(fields)
+    return bulk_array(session, [part for it in fields.values() for part in (it.name, it.value)], header)
 
 
 def hkeys(session: Session, arguments: list[bytes]) -> bytes:
-    return array(list(map(bulk, all_of(session, arguments[1]))))
+    return bulk_array(session, hash_at(session, arguments[1]).members)
 
 
 def hvals(session: Session, arguments: list[bytes]) -> bytes:
-    return array(list(map(bulk, all_of(session, arguments[1]).values())))
+    return bulk_array(session, [it.value for it in hash_at(session, arguments[1]).members.values()])
 
 
 def hlen(session: Session, arguments: list[bytes]) -> bytes:
-    return number(len(all_of(session, arguments[1])))
+    return number(len(hash_at(session, arguments[1]).members))
 
 
 def hexists(session: Session, arguments: list[bytes]) -> bytes:
-    return ONE if arguments[2] in all_of(session, arguments[1]) else ZERO
+    return ONE if arguments[2] in hash_at(session, arguments[1]) else ZERO
 
 
 def hstrlen(session: Session, arguments: list[bytes]) -> bytes:
-    return number(len(all_of(session, arguments[1]).get(arguments[2], b"")))
+    return number(len(hash_at(session, arguments[1]).value(arguments[2]) or b""))
 
 
 def hincrby(session: Session, arguments: list[bytes]) -> bytes:
     _, key, name, by = arguments
-    step = integer(by)
-    old = whole(all_of(session, key).get(name, b"0"))
-    if old is None:
+    step, fields = integer(by), hash_at(session, key)
+    field = fields.member(name)
+    if (old := whole(field.value) if field else 0) is None:
         raise Failure("ERR hash value is not an integer")
     if not LEAST <= old + step <= MOST:
         raise Failure("ERR increment or decrement would overflow")
-    write(session, key, {name: b"%d" % (old + step)}, ends_ms=None)
+    fields.write({name: b"%d" % (old + step)}, field.expires_ms if field else 0)
     return number(old + step)
 
 
@@ -107,13 +99,15 @@ def hincrbyfloat(session: Session, arguments: list[bytes]) -> bytes:
     _, key, name, by = arguments
     if fraction(by) is None:
         raise Failure("ERR value is NaN or Infinity")
+    fields = hash_at(session, key)
+    field = fields.member(name)
     try:
-        total = added(all_of(session, key).get(name, b"0"), by)
+        total = added(field.value if field else b"0", by)
     except Failure as failure:
         raise Failure(
             "ERR hash value is not a float" if str(failure) == NOT_FLOAT else str(failure)
         ) from None
-    write(session, key, {name: total}, ends_ms=None)
+    fields.write({name: total}, field.expires_ms if field else 0)
     return bulk(total)
 
 
@@ -123,34 +117,35 @@ def hrandfield(session: Session, arguments: list[bytes]) -> bytes:
         raise Failure(SYNTAX)
     if with_values and count > MOST // 2:
         raise Failure("ERR value is out of range")
-    fields = all_of(session, arguments[1])
-    found = drawn(session, list(fields.items() if with_values else dict.fromkeys(fields, b"").items()), count)
+    fields = hash_at(session, arguments[1])
+    names = random_names(session, fields, count)
     if len(arguments) == 2:
-        return session.found(found[0][0] if found else None)
+        return session.found(names[0] if names else None)
     if with_values:
-        return paired(session, [(bulk(name), bulk(value)) for name, value in found])
-    return array([bulk(name) for name, _ in found])
+        members = fields.members
+        return member_pairs(session, names, [members[name].value for name in names], bulk)
+    return bulk_array(session, names)
 
 
 def hscan(session: Session, arguments: list[bytes]) -> bytes:
-    return scanned(arguments, lambda: all_of(session, arguments[1]), may_omit=True)
+    return scan_members(session, arguments, Kind.HASH)
 
 
 COMMANDS = (
-    Command("hset", -4, hset, (1, 1, 1), writes=True),
-    Command("hmset", -4, hmset, (1, 1, 1), writes=True),
-    Command("hsetnx", 4, hsetnx, (1, 1, 1), writes=True),
+    Command("hset", -4, hset, (1, 1, 1), writes=True, events=("h hset",)),
+    Command("hmset", -4, hmset, (1, 1, 1), writes=True, events=("h hset",)),
+    Command("hsetnx", 4, hsetnx, (1, 1, 1), writes=True, events=("h hset",)),
     Command("hget", 3, hget, (1, 1, 1)),
     Command("hmget", -3, hmget, (1, 1, 1)),
     Command("hdel", -3, hdel, (1, 1, 1), writes=True, events=("h hdel",)),
-    Command("hgetall", 2, hgetall, (1, 1, 1)),
-    Command("hkeys", 2, hkeys, (1, 1, 1)),
-    Command("hvals", 2, hvals, (1, 1, 1)),
-    Command("hlen", 2, hlen, (1, 1, 1)),
+    Command("hgetall", 2, hgetall, (1, 1, 1), indexed=ALL_KEYS),
+    Command("hkeys", 2, hkeys, (1, 1, 1), indexed=ALL_KEYS),
+    Command("hvals", 2, hvals, (1, 1, 1), indexed=ALL_KEYS),
+    Command("hlen", 2, hlen, (1, 1, 1), indexed=ALL_KEYS),
     Command("hexists", 3, hexists, (1, 1, 1)),
     Command("hstrlen", 3, hstrlen, (1, 1, 1)),
     Command("hincrby", 4, hincrby, (1, 1, 1), writes=True, events=("h hincrby",)),
     Command("hincrbyfloat", 4, hincrbyfloat, (1, 1, 1), writes=True, events=("h hincrbyfloat",)),
-    Command("hrandfield", -2, hrandfield, (1, 1, 1)),
+    Command("hrandfield", -2, hrandfield, (1, 1, 1), indexed=ALL_KEYS),
     Command("hscan", -3, hscan, (1, 1, 1)),
 )

@@ -1,4 +1,4 @@
-"""Commands on keys of any kind."""
+"""Commands on keys of any type."""
 
 from __future__ import annotations
 
@@ -7,11 +7,14 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import TYPE_CHECKING
 
+from peernode.protocol.collections.layout import Kind
 from peernode.protocol.effects import Entry
 
 from ...limits import ENTRY_OVERHEAD_BYTES
-from .command import Command, Later, Work, container
-from .database import Database, kind_of
+from .budget import Stopped
+from .collection import Collection, copier
+from .command import FIRST_KEY, Command, Later, Work, container
+from .database import Database, kind_in, type_name
 from .globs import beginning, compiled
 from .numbers import integer, small
 from .reply import OK, ONE, SYNTAX, ZERO, Failure, array, bulk, number, simple
@@ -23,11 +26,11 @@ if TYPE_CHECKING:
     from .session import Session
 
 PAGE = 100
-"""Keys of one step of long work."""
+"""Keys in one step of a command that takes turns with other clients."""
 DELETED_AT_ONCE = 16
-"""The same where each is deleted, which takes twenty times as long."""
+"""Keys in one step of a command that deletes them, which takes twenty times as long as listing them."""
 SCAN_COUNT = 10
-"""How many keys SCAN looks at when it is not told."""
+"""The default COUNT of SCAN."""
 EMBEDDED_BYTES_MAX = 44
 """Longer strings have another encoding in Redis."""
 NO_SUCH_KEY = "ERR no such key"
@@ -44,12 +47,12 @@ def delete(session: Session, arguments: list[bytes]) -> bytes:
 
 
 def exists(session: Session, arguments: list[bytes]) -> bytes:
-    return number(sum(session.database.find(key) is not None for key in arguments[1:]))
+    return number(sum(session.database.state(key) is not None for key in arguments[1:]))
 
 
 def kind(session: Session, arguments: list[bytes]) -> bytes:
-    found = session.database.find(arguments[1])
-    return simple("none" if found is None else kind_of(found))
+    found = session.database.state(arguments[1])
+    return simple("none" if found is None else type_name(found.kind))
 
 
 def rename(session: Session, arguments: list[bytes]) -> bytes:
@@ -63,20 +66,17 @@ def renamenx(session: Session, arguments: list[bytes]) -> bytes:
 
 def _rename(session: Session, arguments: list[bytes], *, only_new: bool) -> bool:
     database, (_, old, new) = session.database, arguments
-    found = database.find(old)
-    if found is None:
+    if database.state(old) is None:
         raise Failure(NO_SUCH_KEY)
-    if old == new or (only_new and database.find(new) is not None):
+    if old == new or (only_new and database.state(new) is not None):
         return False
-    database.check(new, found.value or b"")
-    database.delete(old)
-    _write(database, new, found)
+    write_copy = copier(database, old, database, new)
+    database.delete(old)  # first, because Redis publishes the event of the old name first
+    try:
+        write_copy()
+    except Failure as failure:
+        raise Stopped(str(failure)) from None  # this undoes the delete
     return True
-
-
-def _write(database: Database, key: bytes, found: Entry) -> None:
-    """Write what was found under another key."""
-    database.put(key, found.value or b"", found.expires_ms if found.is_timed else 0)
 
 
 def copy(session: Session, arguments: list[bytes]) -> bytes:
@@ -92,10 +92,9 @@ def copy(session: Session, arguments: list[bytes]) -> bytes:
             raise Failure(SYNTAX)
     if into is session.database and source == target:
         raise Failure(SAME)
-    found = session.database.find(source)
-    if found is None or (into.find(target) is not None and not replaces):
+    if session.database.state(source) is None or (into.state(target) is not None and not replaces):
         return ZERO
-    _write(into, target, found)
+    copier(session.database, source, into, target)()
     if into is not session.database:
         session.face.changed.wrote_in(into, target, "g copy_to")
     return ONE
@@ -105,17 +104,16 @@ def move(session: Session, arguments: list[bytes]) -> bytes:
     into = database_at(session, arguments[2])
     if into is session.database:
         raise Failure(SAME)
-    found = session.database.find(arguments[1])
-    if found is None or into.find(arguments[1]) is not None:
+    if session.database.state(arguments[1]) is None or into.state(arguments[1]) is not None:
         return ZERO
-    _write(into, arguments[1], found)
+    copier(session.database, arguments[1], into, arguments[1])()
     session.face.changed.wrote_in(into, arguments[1], "g move_to")
     session.database.delete(arguments[1])
     return ONE
 
 
 def database_at(session: Session, text: bytes) -> Database:
-    """The database with this number. Raises Failure."""
+    """Return the database whose number is this argument. Raises Failure."""
     found = small(text)
     if not session.face.has_database(found):
         raise Failure(NOT_IN_RANGE)
@@ -125,12 +123,17 @@ def database_at(session: Session, text: bytes) -> Database:
 def all_keys(
     database: Database, prefix: bytes = b"", after: bytes | None = None, size: int = PAGE
 ) -> Iterator[list[Entry]]:
-    """All keys, page by page."""
+    """Yield the entries of all keys with a prefix, page by page."""
     while True:
         page, after = database.page(prefix, after, size)
         yield page
         if after is None:
             return
+
+
+def is_listed(database: Database, entry: Entry) -> bool:
+    """Whether a key of a page exists. The header of a hash outlives its last field until it is repaired."""
+    return kind_in(entry) is not Kind.HASH or database.state(entry.key) is not None
 
 
 def keys(session: Session, arguments: list[bytes]) -> bytes | Later:
@@ -140,7 +143,7 @@ def keys(session: Session, arguments: list[bytes]) -> bytes | Later:
         found, count = bytearray(), 0
         matches = compiled(pattern).fullmatch
         for page in all_keys(database, beginning(pattern)):
-            some = [bulk(entry.key) for entry in page if matches(entry.key)]
+            some = [bulk(entry.key) for entry in page if matches(entry.key) and is_listed(database, entry)]
             found += b"".join(some)
             count += len(some)
             session.face.budget.check_reply(len(found))
@@ -163,7 +166,7 @@ def dbsize(session: Session, _: list[bytes]) -> bytes | Later:
 
 
 def randomkey(session: Session, _: list[bytes]) -> bytes | Later:
-    """Some key behind a random place, else behind none: keys after a gap are found more often."""
+    """Pick from the page of keys after a random position. Keys that follow a gap are picked more often."""
 
     def work(database: Database, chance: Random) -> Work:
         first, following = database.page(b"", None, PAGE)
@@ -182,10 +185,7 @@ def randomkey(session: Session, _: list[bytes]) -> bytes | Later:
 
 
 def scan(session: Session, arguments: list[bytes]) -> bytes:
-    """A cursor stands for the last key that was looked at.
-
-    So whatever is written meanwhile, no key is left out that is there all the time.
-    """
+    """A cursor stands for the last key that was visited, so a key that exists during the whole scan is returned."""
     cursor = whole(arguments[1].removeprefix(b"-"))
     if cursor is None:
         raise Failure("ERR invalid cursor")
@@ -207,7 +207,11 @@ def scan(session: Session, arguments: list[bytes]) -> bytes:
     matches = compiled(pattern).fullmatch
     page, after = session.database.page(beginning(pattern), place, count)
     found = [
-        bulk(entry.key) for entry in page if matches(entry.key) and wanted in (b"", kind_of(entry).encode())
+        bulk(entry.key)
+        for entry in page
+        if matches(entry.key)
+        and wanted in (b"", type_name(kind_in(entry)).encode())
+        and is_listed(session.database, entry)
     ]
     following = 0 if after is None else session.face.cursors.after(session.database.id, after)
     return array([bulk(b"%d" % following), array(found)])
@@ -241,27 +245,27 @@ def _flush(databases: list[Database]) -> Work:
 
 
 def encoding(session: Session, arguments: list[bytes]) -> bytes:
-    found = session.database.find(arguments[2])
+    found = session.database.state(arguments[2])
     if found is None:
         return session.null
-    value = found.value or b""
-    if kind_of(found) != "string":
+    if found.entry is None or found.kind is not None:
         return bulk(b"listpack")
+    value = found.entry.value or b""
     if whole(value) is not None:
         return bulk(b"int")
     return bulk(b"embstr" if len(value) <= EMBEDDED_BYTES_MAX else b"raw")
 
 
 def refcount(session: Session, arguments: list[bytes]) -> bytes:
-    return session.null if session.database.find(arguments[2]) is None else ONE
+    return session.null if session.database.state(arguments[2]) is None else ONE
 
 
 def idletime(session: Session, arguments: list[bytes]) -> bytes:
-    return session.null if session.database.find(arguments[2]) is None else ZERO
+    return session.null if session.database.state(arguments[2]) is None else ZERO
 
 
 def freq(session: Session, arguments: list[bytes]) -> bytes:
-    if session.database.find(arguments[2]) is None:
+    if session.database.state(arguments[2]) is None:
         return session.null
     raise Failure(
         "ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that when "
@@ -270,18 +274,18 @@ def freq(session: Session, arguments: list[bytes]) -> bytes:
 
 
 def usage(session: Session, arguments: list[bytes]) -> bytes:
-    """What the key takes in memory where it is cached."""
+    """Estimate the memory that a key takes while it is cached."""
     options = arguments[3:]
     if options and (len(options) != 2 or options[0].upper() != b"SAMPLES"):
         raise Failure(SYNTAX)
     if options and integer(options[1]) < 0:
         raise Failure(SYNTAX)
-    found = session.database.find(arguments[2])
-    return (
-        session.null
-        if found is None
-        else number(ENTRY_OVERHEAD_BYTES + len(found.key) + len(found.value or b""))
-    )
+    key = arguments[2]
+    if (found := session.database.state(key)) is None:
+        return session.null
+    value = found.entry and found.entry.value
+    size = Collection(session.database, key, found.kind).memory_bytes if found.kind else len(value or b"")
+    return number(ENTRY_OVERHEAD_BYTES + len(key) + size)
 
 
 ONE_KEY = (2, 2, 1)
@@ -292,10 +296,26 @@ COMMANDS = (
     Command("exists", -2, exists, (1, -1, 1)),
     Command("touch", -2, exists, (1, -1, 1)),
     Command("type", 2, kind, (1, 1, 1)),
-    Command("rename", 3, rename, (1, 2, 1), writes=True, events=("g rename_from", "g rename_to")),
-    Command("renamenx", 3, renamenx, (1, 2, 1), writes=True, events=("g rename_from", "g rename_to")),
-    Command("copy", -3, copy, (1, 2, 1), writes=True, events=("g copy_to",)),
-    Command("move", 3, move, (1, 1, 1), writes=True, events=("g move_from",)),
+    Command(
+        "rename",
+        3,
+        rename,
+        (1, 2, 1),
+        writes=True,
+        events=("g rename_from", "g rename_to"),
+        indexed=FIRST_KEY,
+    ),
+    Command(
+        "renamenx",
+        3,
+        renamenx,
+        (1, 2, 1),
+        writes=True,
+        events=("g rename_from", "g rename_to"),
+        indexed=FIRST_KEY,
+    ),
+    Command("copy", -3, copy, (1, 2, 1), writes=True, events=("g copy_to",), indexed=FIRST_KEY),
+    Command("move", 3, move, (1, 1, 1), writes=True, events=("g move_from",), indexed=FIRST_KEY),
     Command("keys", 2, keys),
     Command("dbsize", 1, dbsize),
     Command("randomkey", 1, randomkey),
@@ -309,5 +329,5 @@ COMMANDS = (
         Command("object|idletime", 3, idletime, ONE_KEY),
         Command("object|freq", 3, freq, ONE_KEY),
     ),
-    container("memory", Command("memory|usage", -3, usage, ONE_KEY)),
+    container("memory", Command("memory|usage", -3, usage, ONE_KEY, indexed=FIRST_KEY)),
 )

@@ -1,7 +1,8 @@
 """Keyspace events: messages on `__keyspace@N__:KEY` and `__keyevent@N__:EVENT` when a key changes, on any node.
 
-What a client of this node has done has the name that Redis gives it. What came from elsewhere is told by what became
-of the key: `set`, `hset`, `sadd`, `zadd`, `incrby`, `expire`, `persist`, `del`, `expired`.
+A write by a client of this node is published under the name that Redis gives it. Any other change is named after its
+effect: `set`, `incrby`, `hset`, `hdel`, `hexpired`, `sadd`, `srem`, `zadd`, `zrem`, `expire`, `persist`,
+`del` or `expired`.
 """
 
 from __future__ import annotations
@@ -9,9 +10,12 @@ from __future__ import annotations
 from collections import OrderedDict
 from typing import TYPE_CHECKING
 
+from peernode.protocol.collections.layout import Kind, is_header
+from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.effects import Entry
+from peernode.protocol.requests.meant import MemberChange
+from peernode.protocol.types import Slot
 
-from .database import kind_of
 from .reply import Failure
 from .topics import CHANNEL
 
@@ -20,23 +24,24 @@ if TYPE_CHECKING:
 
 SETTING = "notify-keyspace-events"
 CLASSES = "g$lshzxetd"
-"""All that `A` stands for."""
+"""The event classes that `A` stands for."""
 OTHERS = "KEmn"
 NOTED_MAX = 10_000
-"""Writes that are on their way to the disk, of which it is remembered what they are called."""
+"""Keys whose uncommitted writes are remembered with the names of their events."""
 EVENTS_MAX = 1000
 """Events of one key in one commit. Of more, the latest are published."""
 
 Event = str
-"""The letter of its class, a blank, and its name."""
+"""The letter of the event's class, a space, and its name."""
 
 SET, DELETED, EXPIRES, PERSISTS = "$ set", "g del", "g expire", "g persist"
 NEW = "n new"
-WRITTEN = {"hash": "h hset", "set": "s sadd", "zset": "z zadd"}
+ADDED = {Kind.HASH: "h hset", Kind.SET: "s sadd", Kind.ZSET: "z zadd"}
+REMOVED = {Kind.HASH: "h hdel", Kind.SET: "s srem", Kind.ZSET: "z zrem"}
 
 
 def flags_of(text: str) -> str:
-    """The setting as Redis writes it. Raises Failure."""
+    """Return a value of the setting in the form in which Redis reports it. Raises Failure."""
     if set(text) - set(f"A{CLASSES}{OTHERS}"):
         why = "Invalid event class character. Use 'Ag$lshzxeKEtmdn'."
         raise Failure(f"ERR CONFIG SET failed (possibly related to argument '{SETTING}') - {why}")
@@ -46,11 +51,13 @@ def flags_of(text: str) -> str:
 
 
 class KeyspaceEvents:
+    """Publishes the events of each change once it is committed."""
+
     def __init__(self, face: Face) -> None:
         self._face = face
         face.settings[SETTING] = ""
-        self._noted: OrderedDict[tuple[int, bytes], tuple[object, list[Event]]] = OrderedDict()
-        """What clients here have done to a key since it last changed, and the version that it will have."""
+        self._noted: OrderedDict[Slot, tuple[object, list[tuple[int, Event]]]] = OrderedDict()
+        """By key: the version of its staged entry, and unpublished events with their sequence numbers."""
 
     @property
     def _flags(self) -> str:
@@ -64,31 +71,35 @@ class KeyspaceEvents:
     def wants_new(self) -> bool:
         return "n" in self._flags
 
-    def wrote(self, named: tuple[Event, ...], entry: Entry, *, is_new: bool) -> None:
-        """A client has written this, by a command that has `named` its event or not. `is_new`: the disk lacks the
-        key."""
+    def is_unnoted(self, entry: Entry) -> bool:
+        """Whether this staged entry was written after the last call of `wrote` for its key."""
+        return self._noted.get((entry.keyspace, entry.key), (None,))[0] != entry.version
+
+    def wrote(self, slot: Slot, entry: Entry | None, seq: int, events: list[Event], *, is_new: bool) -> None:
+        """Note the events of a client's write. `entry` is the key's staged entry, if it has one."""
         if not self.is_wanted:
             return
-        slot = entry.keyspace, entry.key
         self._face.budget.restore_on_stop(self._noted, slot)
-        version, events = self._noted.pop(slot, (None, []))
-        if version != entry.version:
-            events = events or ([NEW] if is_new and entry.value is not None else [])
-            is_emptied = entry.value is None and any(event[0] in "hsz" for event in named)
-            events = [*events, *(named or events_of(entry)), *([DELETED] if is_emptied else [])][-EVENTS_MAX:]
-        self._noted[slot] = (entry.version, events)
+        _, noted = self._noted.pop(slot, (None, []))
+        noted = [*(noted or [(seq, NEW)] * is_new), *((seq, event) for event in events)]
+        self._noted[slot] = (entry and entry.version, noted[-EVENTS_MAX:])
         if len(self._noted) > NOTED_MAX:
             self._noted.popitem(last=False)
 
-    def changed(self, number: int, entry: Entry, swept_ms: int) -> None:
-        """A key of this database has changed."""
+    def changed(self, number: int, entries: list[Entry], swept_ms: int) -> None:
+        """Publish the events of one key in one commit."""
         if not self.is_wanted:
             return
-        version, events = self._noted.pop((entry.keyspace, entry.key), (None, []))
-        if version != entry.version or not events:
-            events = events_of(entry, swept_ms)
+        slot, own_id = (entries[0].keyspace, entries[0].key), self._face.api.node.node_id
+        last_seq = max((entry.seq for entry in entries if entry.node == own_id), default=0)
+        version, noted = self._noted.pop(slot, (None, []))
+        if later := [(seq, event) for seq, event in noted if seq > last_seq]:
+            self._noted[slot] = (version, later)
+        events = [event for seq, event in noted if seq <= last_seq]
+        unnamed = [entry for entry in entries if entry.node != own_id or not events]
+        events += dict.fromkeys(event for entry in unnamed for event in events_of(entry, swept_ms))
         for event in events:
-            self._tell(number, entry.key, event[0], event[2:].encode())
+            self._tell(number, slot[1], event[0], event[2:].encode())
 
     def _tell(self, number: int, key: bytes, kind: str, event: bytes) -> None:
         flags, tell = self._flags, self._face.messages.tell
@@ -101,7 +112,13 @@ class KeyspaceEvents:
 
 
 def events_of(entry: Entry, swept_ms: int = 0) -> list[Event]:
-    """What became of a key by this entry."""
+    """Return the events that describe the effect of an entry."""
+    if isinstance(entry, MemberChange):
+        if entry.kind is None:
+            return [PERSISTS if entry.is_removal else EXPIRES]
+        if entry.is_removal:
+            return ["h hexpired" if entry.expires_ms else REMOVED[entry.kind]]
+        return [ADDED[entry.kind]]
     if entry.is_deleted_counter:
         return [DELETED]
     if entry.is_counter and not entry.is_timed and (entry.value is None or entry.renews):
@@ -110,7 +127,9 @@ def events_of(entry: Entry, swept_ms: int = 0) -> list[Event]:
         return ["x expired"]
     if entry.value is None:
         return [DELETED]
+    if is_header(entry):
+        return []  # the rows that it mirrors have the events
     if entry.renewed:
         return [EXPIRES if entry.expires_ms else PERSISTS]
-    events = [WRITTEN.get(kind_of(entry), SET)]
+    events = [ADDED[kind] if (kind := packed_kind(entry.value)) else SET]
     return [*events, EXPIRES] if entry.is_timed else events

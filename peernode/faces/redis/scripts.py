@@ -13,7 +13,7 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 
 from .budget import Budget, Stopped
 from .builtin_scripts import BUILTIN_SCRIPTS, Commands
-from .command import Command, Later, Work, container
+from .command import ALL_KEYS, Command, Later, Work, container
 from .globs import beginning, compiled
 from .keys import all_keys
 from .lua.process import Call, Lua, why_no_lua
@@ -231,7 +231,10 @@ def function(_: Session, __: list[bytes]) -> bytes:
 
 
 COMMANDS = (
-    *(Command(name, -3, evaluate, key_count_at=2) for name in ("eval", "evalsha", "eval_ro", "evalsha_ro")),
+    *(
+        Command(name, -3, evaluate, key_count_at=2, indexed=ALL_KEYS)
+        for name in ("eval", "evalsha", "eval_ro", "evalsha_ro")
+    ),
     Command("fcall", -3, function),
     Command("fcall_ro", -3, function),
     container(

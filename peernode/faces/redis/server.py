@@ -23,10 +23,10 @@ from .budget import Budget
 from .changed import Changed
 from .cursors import Cursors
 from .database import Database
-from .fields import Collections
 from .info import IDLE_SETTINGS
 from .locks import Locks
 from .messages import Messages
+from .packed_writer import PackedWriter
 from .reply import error
 from .scripts import Scripts
 from .session import Session
@@ -70,7 +70,7 @@ class Face(Rounds[Connection]):
         self.sessions: dict[int, Session] = {}
         self._databases: dict[int, Database] = {}
         self.messages = Messages(self, nursery)
-        self.collections = Collections(self, nursery)
+        self.packed = PackedWriter(self, nursery)
         self.locks = Locks(self, setup.locks) if setup.locks else None
         self.changed = Changed(self)
         self.scripts = Scripts(self.budget)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -10,6 +10,7 @@ from ...limits import TRANSACTION_BYTES_MAX
 from .budget import Stopped
 from .command import Command, Later, Work
 from .database import MARK, Database
+from .preloading import load_indexes
 from .reply import QUEUED, SHOWN_BYTES, Failure, array, bulk, error, shown
 from .requests import ARGUMENT_BYTES, Oversized
 from .table import COMMANDS
@@ -21,7 +22,8 @@ if TYPE_CHECKING:
 QUEUED_MAX = 100_000
 """Commands of one transaction."""
 FEW_ARGUMENTS_MAX = 8
-"""A command with more arguments, or with a list of keys, runs within the limits of budget.py."""
+"""A command with more arguments, a list of keys or a member index runs within the limits of budget.py."""
+LIMITS_ITSELF = frozenset(("exec", "eval", "evalsha", "eval_ro", "evalsha_ro"))
 NO_AUTH = "NOAUTH Authentication required."
 
 
@@ -42,6 +44,8 @@ class Session:
         self.silent_for = 0
         """So many requests get no answer; -1: none does."""
         self.began_s, self.last = face.now_s, ""
+        self._loading: Iterator[bool] | None = None
+        """Loads the member indexes that the current request needs."""
         self.begin_anew()
 
     def begin_anew(self) -> None:
@@ -129,9 +133,19 @@ class Session:
             return self._refuse(f"ERR Can't execute '{command.name}': {allowed}")
         if self.queue is not None and not command.is_direct:
             return self._put_off(command, arguments)
-        if len(arguments) > FEW_ARGUMENTS_MAX or (len(arguments) > 3 and command.keys[1] < 0):
+        if command.indexed is not None and not self._has_indexes(command, arguments):
+            return self.connection.repeat(arguments)
+        has_many = len(arguments) > FEW_ARGUMENTS_MAX or (len(arguments) > 3 and command.keys[1] < 0)
+        if has_many or (command.indexed is not None and command.name not in LIMITS_ITSELF):
             return self._run_limited(command, arguments)
         return self.run(command, arguments)
+
+    def _has_indexes(self, command: Command, arguments: list[bytes]) -> bool:
+        """Load one slice of the member indexes that a request needs. Returns whether the request can run now."""
+        self._loading = self._loading or load_indexes(self, command, arguments)
+        if next(self._loading, True):
+            self._loading = None
+        return self._loading is None
 
     def _run_limited(self, command: Command, arguments: list[bytes]) -> bytes | Later:
         try:
@@ -175,6 +189,8 @@ class Session:
         assert command.run is not None
         face = self.face
         face.budget.reply_bytes = 0
+        if face.changed.hears_clients:
+            face.changed.forget_rows()
         face.counts.calls[command.name] += 1
         face.counted_key = b"" if command.keys[0] and not command.writes else None
         try:

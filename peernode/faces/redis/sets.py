@@ -1,114 +1,134 @@
-"""Commands on sets: a member is a field without a value (see fields.py)."""
+"""Commands on sets. A member of a set has an empty value."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable, Mapping
-from itertools import filterfalse
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain, filterfalse
 from typing import TYPE_CHECKING
 
-from .command import Command
-from .database import SET
+from peernode.protocol.collections.layout import Kind, Member
+
+from .collection import Collection, members_of_all, replace
+from .command import ALL_KEYS, SOURCE_KEYS, Command
+from .listing import bulk_array, pop_count, random_names, scan_members
 from .numbers import integer
-from .picking import drawn, pop_count, scanned
-from .reply import ONE, SYNTAX, ZERO, Failure, array, bulk, number
+from .reply import ONE, SYNTAX, ZERO, Failure, array, number
 from .requests import whole
 
 if TYPE_CHECKING:
     from .session import Session
 
-Combine = Callable[[list[Collection[bytes]]], Iterable[bytes]]
+Operands = list[Mapping[bytes, Member]]
+Combine = Callable[[Operands], list[bytes]]
 
 
-def members(session: Session, key: bytes) -> Mapping[bytes, bytes]:
-    return session.face.collections.read(session, key, SET)
+def set_at(session: Session, key: bytes) -> Collection:
+    return Collection(session.database, key, Kind.SET)
 
 
-def add(session: Session, key: bytes, names: Iterable[bytes]) -> int:
-    """Also those that are there: so it wins against a removal elsewhere that was earlier."""
-    return session.face.collections.write(session, key, SET, dict.fromkeys(names, b""))
+def as_set(session: Session, names: Sequence[bytes]) -> bytes:
+    return bulk_array(session, names, (b"*%d" if session.protocol == 2 else b"~%d") % len(names))
 
 
-def remove(session: Session, key: bytes, names: Iterable[bytes]) -> int:
-    there = members(session, key)
-    return -session.face.collections.write(session, key, SET, {name: None for name in names if name in there})
+def sadd(session: Session, arguments: list[bytes]) -> bytes:
+    """Existing members are written again, so that the add wins against an earlier removal on another node."""
+    return number(set_at(session, arguments[1]).add(dict.fromkeys(arguments[2:], b"")))
 
 
-def as_set(session: Session, names: Iterable[bytes]) -> bytes:
-    return (b"*" if session.protocol == 2 else b"~") + array([*map(bulk, names)])[1:]
+def srem(session: Session, arguments: list[bytes]) -> bytes:
+    return number(set_at(session, arguments[1]).remove(arguments[2:]))
+
+
+def scard(session: Session, arguments: list[bytes]) -> bytes:
+    return number(len(set_at(session, arguments[1]).members))
 
 
 def smembers(session: Session, arguments: list[bytes]) -> bytes:
-    return as_set(session, members(session, arguments[1]))
+    return as_set(session, list(set_at(session, arguments[1]).members))
 
 
 def sismember(session: Session, arguments: list[bytes]) -> bytes:
-    return ONE if arguments[2] in members(session, arguments[1]) else ZERO
+    return ONE if arguments[2] in set_at(session, arguments[1]) else ZERO
 
 
 def smismember(session: Session, arguments: list[bytes]) -> bytes:
-    there = members(session, arguments[1])
-    return array([ONE if name in there else ZERO for name in arguments[2:]])
+    members = set_at(session, arguments[1])
+    return array([ONE if name in members else ZERO for name in arguments[2:]])
 
 
 def smove(session: Session, arguments: list[bytes]) -> bytes:
-    _, source, target, name = arguments
-    if not (there := members(session, source)):
+    source, name = set_at(session, arguments[1]), arguments[3]
+    if not source.exists:
         return ZERO
-    is_new = name not in members(session, target)
-    if name in there and source != target:
-        add(session, target, [name] if is_new else [])
-        remove(session, source, [name])
-    return ONE if name in there else ZERO
+    target = set_at(session, arguments[2])
+    if name not in source:
+        return ZERO
+    if source.key != target.key:
+        if name not in target:
+            target.write({name: b""})
+        source.write({name: None})
+    return ONE
 
 
 def spop(session: Session, arguments: list[bytes]) -> bytes:
     count = pop_count(arguments)
-    names = drawn(session, list(members(session, arguments[1])), count)
-    remove(session, arguments[1], names)
-    return as_set(session, names) if len(arguments) == 3 else session.found(names[0] if names else None)
+    members = set_at(session, arguments[1])
+    names = random_names(session, members, count)
+    reply = as_set(session, names) if len(arguments) == 3 else session.found(names[0] if names else None)
+    members.write(dict.fromkeys(names))
+    return reply
 
 
 def srandmember(session: Session, arguments: list[bytes]) -> bytes:
     if len(arguments) > 3:
         raise Failure(SYNTAX)
     count = integer(arguments[2]) if len(arguments) == 3 else 1
-    names = drawn(session, list(members(session, arguments[1])), count)
-    return array([*map(bulk, names)]) if len(arguments) == 3 else session.found(names[0] if names else None)
+    names = random_names(session, set_at(session, arguments[1]), count)
+    return bulk_array(session, names) if len(arguments) == 3 else session.found(names[0] if names else None)
 
 
 def sscan(session: Session, arguments: list[bytes]) -> bytes:
-    return scanned(arguments, lambda: members(session, arguments[1]), with_values=False)
+    return scan_members(session, arguments, Kind.SET)
 
 
-def union(sets: list[Collection[bytes]]) -> Iterable[bytes]:
-    return dict.fromkeys(name for one in sets for name in one)
+def union(sets: Operands) -> list[bytes]:
+    return list(dict.fromkeys(chain.from_iterable(sets)))
 
 
-def intersection(sets: list[Collection[bytes]]) -> Iterable[bytes]:
-    return [name for name in min(sets, key=len) if all(name in one for one in sets)]
+def intersection(sets: Operands) -> list[bytes]:
+    smallest = min(sets, key=len)
+    names = list(smallest)
+    for other in sets:
+        names = list(filter(other.keys().__contains__, names))
+    return names
 
 
-def difference(sets: list[Collection[bytes]]) -> Iterable[bytes]:
-    return [*filterfalse({*union(sets[1:])}.__contains__, sets[0])]
+def difference(sets: Operands) -> list[bytes]:
+    return list(filterfalse(set(chain.from_iterable(sets[1:])).__contains__, sets[0]))
 
 
-def operands(session: Session, keys: list[bytes]) -> list[Collection[bytes]]:
+def operands(session: Session, keys: list[bytes]) -> Operands:
     """The sets to combine. Repeats after the first key do not change the result, and would only cost time."""
-    return [members(session, key) for key in (keys[0], *dict.fromkeys(keys[1:]))]
+    by_key = members_of_all([set_at(session, key) for key in dict.fromkeys(keys)])
+    return [by_key[key] for key in (keys[0], *dict.fromkeys(keys[1:]))]
 
 
 def combining(name: str, combine: Combine) -> tuple[Command, Command]:
-    """SUNION or one of its relatives, and the same with STORE."""
+    """Return SUNION, SINTER or SDIFF, and its STORE variant."""
 
-    def tell(session: Session, arguments: list[bytes]) -> bytes:
+    def read(session: Session, arguments: list[bytes]) -> bytes:
         return as_set(session, combine(operands(session, arguments[1:])))
 
     def store(session: Session, arguments: list[bytes]) -> bytes:
         names = combine(operands(session, arguments[2:]))
-        return number(session.face.collections.replace(session, arguments[1], SET, dict.fromkeys(names, b"")))
+        replace(session.database, arguments[1], Kind.SET, [(name, b"", 0) for name in names])
+        return number(len(names))
 
-    stored = Command(f"{name}store", -3, store, (1, -1, 1), writes=True, events=(f"s {name}store",))
-    return Command(name, -2, tell, (1, -1, 1)), stored
+    events = (f"s {name}store",)
+    return (
+        Command(name, -2, read, (1, -1, 1), indexed=ALL_KEYS),
+        Command(f"{name}store", -3, store, (1, -1, 1), writes=True, events=events, indexed=SOURCE_KEYS),
+    )
 
 
 def sintercard(session: Session, arguments: list[bytes]) -> bytes:
@@ -121,29 +141,27 @@ def sintercard(session: Session, arguments: list[bytes]) -> bytes:
     for word in options:
         if word.upper() != b"LIMIT" or (text := next(options, None)) is None:
             raise Failure(SYNTAX)
-        if (told := whole(text)) is None or told < 0:
+        if (wanted := whole(text)) is None or wanted < 0:
             raise Failure("ERR LIMIT can't be negative")
-        limit = told
-    found = len(list(intersection(operands(session, given[:count]))))
+        limit = wanted
+    found = len(intersection(operands(session, given[:count])))
     return number(min(found, limit or found))
 
 
 KEY = (1, 1, 1)
 
 COMMANDS = (
-    Command("sadd", -3, lambda at, it: number(add(at, it[1], it[2:])), KEY, writes=True, events=("s sadd",)),
-    Command(
-        "srem", -3, lambda at, it: number(remove(at, it[1], it[2:])), KEY, writes=True, events=("s srem",)
-    ),
-    Command("scard", 2, lambda at, it: number(len(members(at, it[1]))), KEY),
-    Command("smembers", 2, smembers, KEY),
+    Command("sadd", -3, sadd, KEY, writes=True, events=("s sadd",)),
+    Command("srem", -3, srem, KEY, writes=True, events=("s srem",)),
+    Command("scard", 2, scard, KEY, indexed=ALL_KEYS),
+    Command("smembers", 2, smembers, KEY, indexed=ALL_KEYS),
     Command("sismember", 3, sismember, KEY),
     Command("smismember", -3, smismember, KEY),
     Command("smove", 4, smove, (1, 2, 1), writes=True, events=("s srem", "s sadd")),
-    Command("spop", -2, spop, KEY, writes=True, events=("s spop",)),
-    Command("srandmember", -2, srandmember, KEY),
+    Command("spop", -2, spop, KEY, writes=True, events=("s spop",), indexed=ALL_KEYS),
+    Command("srandmember", -2, srandmember, KEY, indexed=ALL_KEYS),
     Command("sscan", -3, sscan, KEY),
-    Command("sintercard", -3, sintercard, key_count_at=1),
+    Command("sintercard", -3, sintercard, key_count_at=1, indexed=ALL_KEYS),
     *combining("sunion", union),
     *combining("sinter", intersection),
     *combining("sdiff", difference),

@@ -1,20 +1,22 @@
-"""ZUNION, ZINTER and ZDIFF: several sorted sets as one. A plain set counts as one whose scores are all 1."""
+"""ZUNION, ZINTER and ZDIFF, which combine sorted sets. A plain set counts as a sorted set whose scores are all 1."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import reduce
 from math import isnan
 from operator import add
 from typing import TYPE_CHECKING, NamedTuple
 
-from .command import Command
-from .database import SORTED_SET, kind_of
-from .numbers import double, double_text, integer
+from peernode.protocol.collections.layout import Kind
+
+from .collection import Collection, members_of_all
+from .command import ALL_KEYS, SOURCE_KEYS, Command
+from .listing import in_steps
+from .numbers import double, integer
 from .reply import SYNTAX, Failure, number
 from .requests import whole
-from .sets import Combine, difference, intersection, members, union
-from .sorted_sets import listed, ranked
+from .sets import Combine, difference, intersection, union
+from .sorted_sets import listed, store_ranked
 
 if TYPE_CHECKING:
     from .session import Session
@@ -30,23 +32,21 @@ class Sum(NamedTuple):
     limit: int
 
 
-def scores_of(session: Session, key: bytes) -> dict[bytes, float]:
-    found = session.database.find(key)
-    if found is not None and kind_of(found) == "set":
-        return dict.fromkeys(members(session, key), 1.0)
-    return {name: score for score, name in ranked(session, key)}
+def operand_at(session: Session, key: bytes) -> Collection:
+    state = session.database.state(key)
+    return Collection(session.database, key, Kind.SET if state and state.kind is Kind.SET else Kind.ZSET)
 
 
 def summed(
     session: Session, name: str, given: list[bytes], combine: Combine, allowed: Iterable[bytes]
 ) -> Sum:
-    """`given` begins with the number of keys. Raises Failure."""
+    """Parse the arguments, which begin with the number of keys, and combine the sets. Raises Failure."""
     if (count := integer(given[0])) < 1:
         raise Failure(f"ERR at least 1 input key is needed for '{name}' command")
     if count >= len(given):
         raise Failure(SYNTAX)
-    by_key = {key: scores_of(session, key) for key in dict.fromkeys(given[1 : count + 1])}
-    sets, options = [by_key[key] for key in given[1 : count + 1]], given[count + 1 :]
+    keys, options = given[1 : count + 1], given[count + 1 :]
+    by_key = members_of_all([operand_at(session, key) for key in dict.fromkeys(keys)])
     weights, aggregate, with_scores, limit = [1.0] * count, AGGREGATES[b"SUM"], False, 0
     while options:
         session.face.budget.step()
@@ -62,23 +62,19 @@ def summed(
             case b"AGGREGATE", [how, *options] if how.upper() in AGGREGATES:
                 aggregate = AGGREGATES[how.upper()]
             case b"LIMIT", [most, *options]:
-                if (told := whole(most)) is None or (limit := told) < 0:
+                if (wanted := whole(most)) is None or (limit := wanted) < 0:
                     raise Failure("ERR LIMIT can't be negative")
             case _:
                 raise Failure(SYNTAX)
 
-    def score(member: bytes) -> float:
-        session.face.budget.step()
-        parts = (
-            or_zero(one[member] * weight) for one, weight in zip(sets, weights, strict=True) if member in one
-        )
-        return reduce(lambda so_far, part: or_zero(aggregate(so_far, part)), parts)
-
-    return Sum(
-        {member: score(member) for member in combine([sets[0], *{id(it): it for it in sets[1:]}.values()])},
-        with_scores,
-        limit,
-    )
+    names = set(combine([by_key[key] for key in (keys[0], *dict.fromkeys(keys[1:]))]))
+    scores: dict[bytes, float] = {}
+    for key, weight in zip(keys, weights, strict=True):
+        for member in in_steps(session, by_key[key].values()):
+            if member.name in names:
+                part, so_far = or_zero(float(member.value or 1) * weight), scores.get(member.name)
+                scores[member.name] = part if so_far is None else or_zero(aggregate(so_far, part))
+    return Sum(scores, with_scores, limit)
 
 
 def or_zero(score: float) -> float:
@@ -86,22 +82,33 @@ def or_zero(score: float) -> float:
 
 
 def combining(name: str, combine: Combine, allowed: tuple[bytes, ...]) -> tuple[Command, Command]:
-    """The command that tells the sum, and the one that stores it."""
+    """Return ZUNION, ZINTER or ZDIFF, and its STORE variant. `allowed` lists their options."""
 
-    def tell(session: Session, arguments: list[bytes]) -> bytes:
+    def read(session: Session, arguments: list[bytes]) -> bytes:
         found = summed(session, name, arguments[1:], combine, (*allowed, b"WITHSCORES"))
         in_order = sorted((score, member) for member, score in found.scores.items())
         return listed(session, in_order, with_scores=found.with_scores)
 
     def store(session: Session, arguments: list[bytes]) -> bytes:
         found = summed(session, f"{name}store", arguments[2:], combine, allowed)
-        fields = {member: double_text(score) for member, score in found.scores.items()}
-        return number(session.face.collections.replace(session, arguments[1], SORTED_SET, fields))
+        return store_ranked(
+            session, arguments[1], sorted((score, member) for member, score in found.scores.items())
+        )
 
-    stored = Command(
-        f"{name}store", -4, store, (1, 1, 1), key_count_at=2, writes=True, events=(f"z {name}store",)
+    events = (f"z {name}store",)
+    return (
+        Command(name, -3, read, key_count_at=1, indexed=ALL_KEYS),
+        Command(
+            f"{name}store",
+            -4,
+            store,
+            (1, 1, 1),
+            key_count_at=2,
+            writes=True,
+            events=events,
+            indexed=SOURCE_KEYS,
+        ),
     )
-    return Command(name, -3, tell, key_count_at=1), stored
 
 
 def zintercard(session: Session, arguments: list[bytes]) -> bytes:
@@ -113,5 +120,5 @@ COMMANDS = (
     *combining("zunion", union, WEIGHTED),
     *combining("zinter", intersection, WEIGHTED),
     *combining("zdiff", difference, ()),
-    Command("zintercard", -3, zintercard, key_count_at=1),
+    Command("zintercard", -3, zintercard, key_count_at=1, indexed=ALL_KEYS),
 )

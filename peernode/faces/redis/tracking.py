@@ -67,8 +67,8 @@ class Tracking:
         self.clients: dict[Session, Mode] = {}
         self._readers: OrderedDict[Slot, dict[Session, None]] = OrderedDict()
         """Of each key, the oldest first."""
-        self._own: OrderedDict[Slot, tuple[object, Session]] = OrderedDict()
-        """Who has written what is on its way to the disk, if that client does not want to hear of it."""
+        self._own: OrderedDict[Slot, tuple[range, Session]] = OrderedDict()
+        """Uncommitted writes of clients with NOLOOP: the sequence numbers of the entries, and the client."""
         self._broadcasts: dict[Session, dict[bytes, dict[bytes, None]]] = {}
         """The keys to be told, by their prefix."""
         self._prefixes: PrefixIndex[tuple[Session, bytes]] = PrefixIndex()
@@ -113,17 +113,17 @@ class Tracking:
             (_, oldest), readers = self._readers.popitem(last=False)
             self._tell(readers, oldest)
 
-    def wrote(self, session: Session, entry: Entry) -> None:
+    def wrote(self, session: Session, slot: Slot, seqs: range) -> None:
         mode = self.clients.get(session)
         if mode is not None and mode.is_noloop:
-            self._own[entry.keyspace, entry.key] = (entry.version, session)
+            self._own[slot] = (seqs, session)
             if len(self._own) > KEYS_MAX:
                 self._own.popitem(last=False)
 
     def changed(self, entry: Entry) -> None:
         slot = entry.keyspace, entry.key
-        version, writer = self._own.pop(slot, (None, None))
-        spared = writer if version == entry.version else None
+        seqs, writer = self._own.pop(slot, ((), None))
+        spared = writer if entry.seq in seqs and entry.node == self._face.api.node.node_id else None
         self._tell([it for it in self._readers.pop(slot, ()) if it is not spared], entry.key)
         for session, prefix in self._prefixes.matching(entry.key):
             if session is not spared:

@@ -10,7 +10,7 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from .budget import Stopped
-from .command import Command
+from .command import ALL_KEYS, Command
 from .reply import OK, Failure, array
 
 if TYPE_CHECKING:
@@ -84,7 +84,7 @@ def unwatch(session: Session, _: list[bytes]) -> bytes:
 
 COMMANDS = (
     Command("multi", 1, multi, is_direct=True),
-    Command("exec", 1, execute, is_direct=True),
+    Command("exec", 1, execute, is_direct=True, indexed=ALL_KEYS),
     Command("discard", 1, discard, is_direct=True),
     Command("watch", -2, watch, (1, -1, 1), is_direct=True),
     Command("unwatch", 1, unwatch),

@@ -13,7 +13,7 @@ from ...readiness import HANG_UP, READ, WRITE
 from .command import Later, Work
 from .database import failure
 from .reply import Failure, error
-from .requests import ProtocolError, Requests
+from .requests import Oversized, ProtocolError, Requests
 from .session import Session
 
 if TYPE_CHECKING:
@@ -74,6 +74,8 @@ class Connection:
         self._work: Work | None = None
         """What is being done for it in several rounds."""
         self._is_work_silent = False
+        self._repeated: list[bytes] | None = None
+        """A request that could not begin yet. It is executed again in the next round."""
         self._is_ending = False
         """No further request will be handled; what was said is still sent."""
         self.is_overrun = False
@@ -138,6 +140,12 @@ class Connection:
         is_silent = bool(self.session.silent_for)
         self._later = later = Later(answer)
         return later
+
+    def repeat(self, request: list[bytes]) -> Later:
+        """Execute this request again after other clients have had their turn."""
+        self._repeated, self._later = request, Later(self.say)
+        self._face.resume_later(self)
+        return self._later
 
     def do(self, work: Work) -> bytes | Later:
         """Do some steps. If that was not all, the answer comes in a later round."""
@@ -211,20 +219,19 @@ class Connection:
             self._go_on_with(self._work)  # also when the client has gone: a database is emptied whole
         if self._is_closed:
             return
-        said = self._said
+        said, repeated = self._said, self._take_repeated()
         try:
             while self._later is None and not self._is_ending:
-                self._needs_room = self._held_bytes > SMALL_BYTES and not self._has_room
-                if not self._needs_room and (keys := requests.gets()) and self._answer_gets(keys):
-                    continue
-                request = None if self._needs_room else requests.next()
+                request, repeated = repeated or self._next_request(), None
                 if request is None:
                     break
                 face.has_to_wait = False
-                face.requests += 1
                 self._is_answering = True
                 answer = session.execute(request)
                 self._is_answering = False
+                if self._repeated is not None:
+                    break
+                face.requests += 1
                 if not (session.silent_for and session.suppresses(answer)) and isinstance(answer, bytes):
                     if face.has_to_wait:
                         self._unsure.append(len(said))
@@ -240,6 +247,21 @@ class Connection:
         if not self._is_closed:
             self._keep(requests.kept_bytes + session.transaction_bytes)
         face.flush_later(self)
+
+    def _take_repeated(self) -> list[bytes] | None:
+        request, self._repeated = self._repeated, None
+        if request is not None:
+            self._later = None
+        return request
+
+    def _next_request(self) -> list[bytes] | Oversized | None:
+        """Answer the plain GETs that come first, and return the request after them if there is room for its reply."""
+        while True:
+            self._needs_room = self._held_bytes > SMALL_BYTES and not self._has_room
+            if self._needs_room:
+                return None
+            if not ((keys := self.requests.gets()) and self._answer_gets(keys)):
+                return self.requests.next()
 
     def _answer_gets(self, keys: list[bytes]) -> bool:
         """Returns whether any was answered."""

@@ -7,8 +7,9 @@ from random import Random
 
 import pytest
 
-from peernode.faces.redis.database import HASH
-from peernode.faces.redis.fields import DELETED_MAX, Field, decoded, encoded
+from peernode.faces.redis.packed_writer import DELETED_MAX
+from peernode.protocol.collections.layout import Kind
+from peernode.protocol.collections.packed import Field, decode, encode
 
 from ...waiting import wait_until
 from ..daemons import Daemons, cut
@@ -149,5 +150,5 @@ def test_the_bytes_of_fields_stay() -> None:
     """Without an end they are those that released nodes read and write."""
     fields = {b"a": Field(1, b"x"), b"b": Field(2, None), b"c": Field(3, b"y", 4)}
     stored = bytes.fromhex("ff68617368a91d83 83 c40161 9201c40178 c40162 9202c0 c40163 9303c4017904")
-    assert encoded(fields, HASH) == stored
-    assert decoded(stored, HASH) == fields
+    assert encode(Kind.HASH, fields) == stored
+    assert decode(stored) == fields

@@ -1,0 +1,185 @@
+"""What commands must do because a collection is many rows: scans, limits, rollback, WATCH, events and tracking."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from peernode.faces.redis.database import MEMBERS_PER_WRITE
+from peernode.protocol.collections.layout import HEADER_MAGIC
+from peernode.protocol.limits import COMMAND_ROWS_MAX
+
+from ...waiting import wait_until
+from ..daemons import daemons_in
+from .resp import Raw, encode, parts
+from .servers import free_port
+
+
+@pytest.fixture(scope="module")
+def ports(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, int]]:
+    with daemons_in(tmp_path_factory.mktemp("pair")) as daemons:
+        first, second = free_port(), free_port()
+        a = daemons("a").start("--redis", str(first))
+        daemons("b").start("--redis", str(second), "--seed", a.address)
+        yield first, second
+
+
+@pytest.fixture
+def pair(ports: tuple[int, int]) -> Iterator[tuple[Raw, Raw]]:
+    """A client of each node."""
+    with Raw(ports[0]) as a, Raw(ports[1]) as b:
+        wait_until(lambda: b("EXISTS", "ready") == b":0\r\n")
+        yield a, b
+
+
+def strings(reply: bytes) -> list[str]:
+    return [part.split(b"\r\n")[1].decode() for part in parts(reply)]
+
+
+def replicate(node: Raw, *commands: str) -> None:
+    for command in commands:
+        assert node.ask(command.split(), ("WAIT", 1, 20_000))[1] == b":1\r\n"
+
+
+def test_a_scan_returns_each_lasting_member_once(pair):
+    """Other members come and go meanwhile, and the pages are read from both nodes in turn."""
+    a, _ = pair
+    lasting = [f"lasting{number}" for number in range(700)]
+    replicate(a, f"SADD scanned {' '.join(lasting)}")
+    cursor, pages = 0, []
+    while cursor or not pages:
+        following, page = parts(pair[len(pages) % 2]("SSCAN", "scanned", cursor, "MATCH", "lasting*"))
+        cursor = int(following.split()[1])
+        assert cursor < 2**53
+        pages.append(strings(page))
+        a.ask(("SADD", "scanned", len(pages)), ("SREM", "scanned", len(pages) - 2))
+    assert len(pages) > 10
+    assert sorted(name for page in pages for name in page) == sorted(lasting)
+
+
+@pytest.mark.fast
+def test_a_stopped_script_leaves_a_collection_unchanged(redis):
+    """The index, which the script has changed too, agrees with the rows afterwards."""
+    redis.ask(("ZADD", "z", 1, "a", 2, "b"), ("ZCARD", "z"))
+    script = """redis.call('zpopmin', 'z') redis.call('zadd', 'z', 0, 'c') redis.call('expire', 'z', 100)
+        redis.call('zunionstore', 'copy', 1, 'z') while true do redis.call('ping') end"""
+    assert b"has changed nothing" in redis("EVAL", script, 1, "z")
+    assert strings(redis("ZRANGE", "z", 0, -1)) == ["a", "b"]
+    assert redis.ask(("TTL", "z"), ("EXISTS", "copy")) == [b":-1\r\n", b":0\r\n"]
+
+
+@pytest.mark.fast
+def test_a_refused_write_changes_nothing_and_fails_no_other_command(redis):
+    """The member that is too large comes after the first part of the write, and other writes share the commit."""
+    fields = [part for number in range(MEMBERS_PER_WRITE + 1) for part in (number, "v")]
+    before, large, many, reserved, after = redis.ask(
+        ("SET", "before", 1),
+        ("HSET", "h", *fields, "n" * 200_000, "v" * 200_000),
+        ("SADD", "s", *range(COMMAND_ROWS_MAX + 1)),
+        ("SET", "reserved", HEADER_MAGIC + b"\x01"),
+        ("SADD", "after", 1),
+    )
+    assert (before, after) == (b"+OK\r\n", b":1\r\n")
+    assert large.startswith(b"-ERR") and b"at most 20000 members" in many and b"mark a collection" in reserved
+    assert strings(redis("KEYS", "*")) == ["after", "before"]
+
+
+@pytest.mark.fast
+def test_a_renamed_hash_keeps_its_order_and_its_deadlines(redis):
+    """The key and one field have deadlines. Nothing remains of the set that it replaces."""
+    names = [f"f{number}" for number in range(MEMBERS_PER_WRITE + 1)]
+    redis.ask(
+        ("HSET", "old", *(part for name in names for part in (name, "v"))),
+        ("HEXPIREAT", "old", 4_000_000_000, "FIELDS", 1, "f1"),
+        ("EXPIREAT", "old", 4_100_000_000),
+        ("SADD", "new", "replaced"),
+        ("RENAME", "old", "new"),
+    )
+    assert strings(redis("HKEYS", "new")) == names
+    assert redis("HEXPIRETIME", "new", "FIELDS", 2, "f0", "f1") == b"*2\r\n:-1\r\n:4000000000\r\n"
+    assert redis.ask(("EXPIRETIME", "new"), ("EXISTS", "old")) == [b":4100000000\r\n", b":0\r\n"]
+
+
+@pytest.mark.parametrize("change", ["HSET {} f 2", "HSET {} new 1", "HDEL {} f", "EXPIRE {} 100", "DEL {}"])
+def test_watch_sees_a_change_on_either_node(pair, change):
+    """A write to another collection does not abort the transaction."""
+    a, _ = pair
+    for number, writer in enumerate(pair):
+        key = f"watched{number}{change.replace(' ', '')}"
+        replicate(a, f"HSET {key} f 1 g 1")
+        for command, reply in ((f"HSET other{key} f 1", b"*0\r\n"), (change.format(key), b"*-1\r\n")):
+            a("WATCH", key)
+            replicate(writer, command)
+            assert a.ask(("MULTI",), ("EXEC",))[1] == reply, command
+
+
+EVENTS = {
+    "HSET h a 1 b 2": "hset",
+    "HDEL h a": "hdel",
+    "EXPIRE h 100": "expire",
+    "HSET h c 3": "hset",
+    "PERSIST h": "persist",
+    "DEL h": "del",
+    "SADD s a b": "sadd",
+    "SREM s missing": "",
+    "SREM s a b": "srem del",
+    "ZADD z 1 a 2 b": "zadd",
+    "ZREM z a": "zrem",
+    "PEXPIRE z 1000": "expire expired",
+    "ZADD z 1 a": "zadd",
+    "SET z text": "set",
+}
+"""Commands, and the events that Redis publishes for them."""
+
+
+@pytest.mark.parametrize("writer", [0, 1])
+def test_events_are_the_same_for_local_and_remote_writes(pair, ports, writer):
+    """Headers, sealing and sweeping publish nothing."""
+    client = pair[writer]
+    with Raw(ports[0]) as listener:
+        listener.ask(
+            ("CONFIG", "SET", "notify-keyspace-events", "KA"), ("PSUBSCRIBE", f"__keyspace@{writer + 1}__:*")
+        )
+        client("SELECT", writer + 1)
+        for command, events in EVENTS.items():
+            replicate(client, command)
+            assert [strings(listener.answer())[3] for _ in events.split()] == events.split(), command
+    pair[0]("CONFIG", "SET", "notify-keyspace-events", "")
+
+
+def test_a_tracking_client_is_told_of_members_that_others_write(pair):
+    """With NOLOOP it is not told of its own."""
+    a, b = pair
+    a.ask(("HELLO", 3), ("CLIENT", "TRACKING", "ON", "NOLOOP"), ("SADD", "tracked", 1), ("SCARD", "tracked"))
+    replicate(a, "SADD tracked 2")
+    assert a("SCARD", "tracked") == b":2\r\n"
+    b("SADD", "tracked", 3)
+    assert a.answer() == b">2\r\n$10\r\ninvalidate\r\n*1\r\n$7\r\ntracked\r\n"
+
+
+def test_a_large_sorted_set_is_loaded_and_removed_while_others_are_served(daemons):
+    """Another client's write, which is sent later, is seen by the commands that follow the long one."""
+    port, count = free_port(), COMMAND_ROWS_MAX + 1000
+    node = daemons("large").start("--redis", str(port))
+    with Raw(port, 120) as client:
+        for first in range(0, count, 1000):
+            client("ZADD", "z", *(part for number in range(first, first + 1000) for part in (number, number)))
+    node.terminate()
+    node.start("--redis", str(port))
+    with Raw(port, 120) as client, Raw(port, 120) as other:
+
+        def in_turns(*commands: tuple[str | int, ...]) -> bytes:
+            client.sock.sendall(b"".join(map(encode, [("SET", "turn", "mine"), *commands, ("GET", "turn")])))
+            client.answer()
+            other("SET", "turn", "other")
+            *_, reply, turn = [client.answer() for _ in range(len(commands) + 1)]
+            assert turn == b"$5\r\nother\r\n"
+            return reply
+
+        assert in_turns(("MULTI",), ("ZRANK", "z", count - 1), ("EXEC",)) == b"*1\r\n:%d\r\n" % (count - 1)
+        removal = ("ZREMRANGEBYSCORE", "z", 1, "+inf")
+        assert b"at most 20000 members" in client.ask(("MULTI",), removal, ("EXEC",))[2]
+        assert b"at most 20000 members" in client("RENAME", "z", "y")
+        assert in_turns(removal) == b":%d\r\n" % (count - 1)
+        assert strings(client("ZRANGE", "z", 0, -1)) == ["0"]
