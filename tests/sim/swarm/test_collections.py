@@ -31,6 +31,7 @@ from . import collection_traps as traps
 from .checks import Violation
 from .collection_runs import CollectionSwarm
 from .test_traps import Wrong, nothing, wrapped
+from .watchers import Watchers
 
 
 @pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.fast), 1, 2, 3])
@@ -188,6 +189,7 @@ def test_a_schedule_ends_as_its_clients_expect(schedule: Callable[[], None]) -> 
 def test_a_wrong_rule_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each wrong rule trips the check that is named beside it."""
     schedule, check, patches = WRONG_RULES[name]
+    monkeypatch.setattr(Watchers, "_compare", nothing)  # the oracle has to catch it, not a watcher
     for patch in patches:
         monkeypatch.setattr(*patch)
     with pytest.raises(Violation, match=f"^{check}"):

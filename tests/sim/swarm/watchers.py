@@ -10,6 +10,7 @@ from __future__ import annotations
 from random import Random
 from typing import TYPE_CHECKING
 
+from peernode.protocol.collections.layout import is_header
 from peernode.protocol.effects import Entry
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, SYSTEM_KEYSPACE, define
 from peernode.protocol.life import by_run
@@ -183,10 +184,21 @@ class Watchers:
         living = (
             it for it in host.disk.scan(KEYSPACE, b"", None) if replica.lives(it, replica.tally.swept_ms)
         )
-        there = {entry.key: known_of(summed(entry, host.disk)) for entry in living}
+        render = host.node.parts.changes.renderer.render
+        shown = filter(None, (render(it, replica.tally.swept_ms) for it in living))
+        there = {entry.key: known_of(summed(entry, host.disk)) for entry in shown}
         for key in sorted(there.keys() | client.known.keys()):
             known, is_there = client.known.get(key), there.get(key)
             require(
-                known == is_there or replica.is_staged((KEYSPACE, key)),
+                known == is_there or self._is_changing(host, key),
                 f"W1: {client.name} is wrong about {key!r} on {host.name}: {known}, not {is_there}",
             )
+
+    def _is_changing(self, host: Host, key: bytes) -> bool:
+        """Sweeping is not reported. It can reach a node before the delete of its collection, which is reported."""
+        if host.node.queries.collections.is_staged((KEYSPACE, key)):
+            return True
+        entry, vector = host.disk.get(KEYSPACE, key), host.node.parts.replica.vector
+        elsewhere = (it for other in self._swarm.hosts.values() for it in other.disk.coverage().items())
+        is_collection = entry is not None and is_header(entry)
+        return is_collection and any(it.head > vector.get(origin, 0) for origin, it in elsewhere)
