@@ -201,6 +201,11 @@ class Writer(Part):
         if view.is_packed:
             self.convert(turn, slot)
             view = self._view(turn, slot)
+        elif view.kind is not None and view.entry is not None and not is_header(view.entry):
+            self.mirror(
+                turn, slot
+            )  # a string that later members have replaced must not show again if they go
+            view = self._view(turn, slot)
         is_expire = isinstance(write, ExpireCollection)
         adds = isinstance(write, WriteMembers) and any(value is not None for _, value, _ in write.changes)
         if view.effective_floor > view.floor and (adds or view.kind is not None):

@@ -34,9 +34,13 @@ from .test_traps import Wrong, nothing, wrapped
 from .watchers import Watchers
 
 
-@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.fast), 1, 2, 3])
+@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.fast), 1, 2, 3, 84, 96, 115, 258])
 def test_every_member_is_explained_by_the_clients_history(seed: int) -> None:
-    """Random commands under random faults. collection_runs.py runs more seeds."""
+    """Random commands under random faults. collection_runs.py runs more seeds.
+
+    In seed 115 removing the last member showed a string again. Seeds 1, 84, 96 and 258 reach states that the checks
+    have to allow for.
+    """
     CollectionSwarm(seed).run()
 
 

@@ -195,10 +195,16 @@ class Watchers:
             )
 
     def _is_changing(self, host: Host, key: bytes) -> bool:
-        """Sweeping is not reported. It can reach a node before the delete of its collection, which is reported."""
+        """Whether the report of a change may still be on its way.
+
+        Sweeping is not reported, and can reach a node before the delete of its collection. An expiry that the header
+        does not have yet is reported when the header is repaired.
+        """
         if host.node.queries.collections.is_staged((KEYSPACE, key)):
             return True
         entry, vector = host.disk.get(KEYSPACE, key), host.node.parts.replica.vector
         elsewhere = (it for other in self._swarm.hosts.values() for it in other.disk.coverage().items())
         is_collection = entry is not None and is_header(entry)
-        return is_collection and any(it.head > vector.get(origin, 0) for origin, it in elsewhere)
+        is_behind = any(it.head > vector.get(origin, 0) for origin, it in elsewhere)
+        state = host.node.queries.collections.state((KEYSPACE, key), host.node.parts.replica.tally.swept_ms)
+        return is_collection and (is_behind or state is None)
