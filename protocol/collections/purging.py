@@ -11,6 +11,8 @@ they may still be on disk. Losing the entry too early would bring them back, and
   GC horizon is therefore still late if it replaces one.
 - A row from the conversion of a packed value renews that value, and is ended if it is late: its member must have been
   removed here. That only follows if this node has converted the value too, so it does that before it judges the row.
+- Deleting a packed value leaves no tombstones of rows. So a converted row is also late if it is older than the GC
+  horizon of its key's keyspace. Otherwise a conversion on an absent node would undo the delete.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ from contextlib import suppress
 from ..effects import Entry
 from ..keyspaces.names import HIDDEN, MEMBERS
 from ..replica.horizons import is_before
+from ..replica.messages import Horizon
 from ..replica.replica import Replica
 from ..turn import Turn
 from ..types import Slot
@@ -49,7 +52,7 @@ class FloorGuard:
 
     def is_late(self, entry: Entry) -> bool:
         horizons = self._replica.horizons.of
-        if entry.renews and self._converted_key(entry) is not None:
+        if entry.renews and (self._converted_key(entry) is not None or self._may_be_deleted(entry)):
             return True
         if not is_before(entry, horizons) or entry.is_counter or self.is_floor(entry):
             return False
@@ -61,18 +64,31 @@ class FloorGuard:
             if entry.renews and (slot := self._converted_key(entry)) is not None:
                 with suppress(*UNREADABLE, MalformedValue):
                     self._writer.convert(turn, slot)
+            if entry.renews and self._may_be_deleted(entry):
+                self._replica.inherit(turn, {}, [Horizon(MEMBERS, entry.set_at, 0)])
+
+    def _may_be_deleted(self, row: Entry) -> bool:
+        """Whether this is a converted row whose packed value a purged tombstone may have deleted."""
+        slot = owner_of(row) if row.keyspace == MEMBERS and not row.is_lifted else None
+        if slot is None or row.written_at > self._horizon(slot[0]):
+            return False
+        return self._replica.newest((MEMBERS, row.key)) is None
+
+    def _horizon(self, keyspace: int) -> int:
+        """The timestamp up to which converted rows under the keys of a keyspace can be late."""
+        horizons = self._replica.horizons.of
+        return max((horizons[it].stamp for it in (MEMBERS, keyspace) if it in horizons), default=0)
 
     def _converted_key(self, entry: Entry) -> Slot | None:
         """The key, if the entry stems from converting a packed value that is still here, and its rows may be late."""
-        horizon = self._replica.horizons.of.get(MEMBERS)
-        if horizon is None or entry.written_at > horizon.stamp:
-            return None
         is_row = entry.keyspace == MEMBERS
         if is_row:
             slot = owner_of(entry)
         else:
             slot = (entry.keyspace, entry.key) if entry.value is None or is_header(entry) else None
-        current = self._replica.newest(slot) if slot is not None else None
+        if slot is None or entry.written_at > self._horizon(slot[0]):
+            return None
+        current = self._replica.newest(slot)
         if current is None or packed_kind(current.value) is None:
             return None
         return slot if current.written_at + is_row == entry.written_at else None

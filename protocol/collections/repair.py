@@ -6,7 +6,7 @@ remove one of the last two members. A node that notices this rewrites the header
 never removes a member, and any node may do it at any time.
 
 Keys are queued when a commit or an expiry may have caused such a disagreement. A node that took part in the conflict
-acts at once. The others wait for two to four seconds, and usually find the work done. The queues are bounded and live
+acts at once. The others wait for one to two seconds, and usually find the work done. The queues are bounded and live
 in memory, so a slow scan of the store finds whatever a restart, a failed commit or a full queue has dropped.
 """
 
@@ -35,8 +35,11 @@ from .packed import MalformedValue
 from .reader import Reader
 from .sweeper import Sweeper
 
-DELAY_S = 2.0
-"""Nodes that took no part in a conflict wait for this long, and up to twice that, so that they do not all write."""
+DELAY_S = 1.0
+"""Nodes that took no part in a conflict wait for this long, and up to twice that, so that they do not all write.
+
+It must stay below `Config.differ_s`: nodes can hold different headers until the repair, and would report that.
+"""
 
 STEP_PAUSE_S = 0.02
 """The pause between two steps while more work is due. Clients are served in between."""

@@ -14,7 +14,7 @@ from functools import partial
 
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.collections import packed
-from peernode.protocol.collections.layout import Member, header_kind, owner_of, prefix_of, written_of
+from peernode.protocol.collections.layout import Kind, Member, header_kind, owner_of, prefix_of, written_of
 from peernode.protocol.errors import Refused
 from peernode.protocol.inputs import Event, ExpireCollection, Overwrite, WriteMembers
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, MEMBERS
@@ -49,7 +49,7 @@ class CollectionClients:
         state = collections.state(slot, time_ms)
         if state is None:
             entry = host.node.parts.replica.newest(slot)
-            is_string = entry is not None and entry.live_at(time_ms) and header_kind(entry.value) is None
+            is_string = entry is not None and entry.live_at(time_ms) and _kind_of(entry.value) is None
             return View(string=entry.value if is_string else None)
         members: Members = {}
         page = collections.page(slot, None, PAGE, time_ms)
@@ -151,7 +151,7 @@ class CollectionClients:
     def _check_header(self, host: Host, key: bytes) -> None:
         view, entry = self.read(host, key), host.disk.get(KEYSPACE, key)
         value = entry.value if entry is not None and entry.live_at(self.time_ms(host)) else None
-        kind = header_kind(value) or packed.packed_kind(value)
+        kind = _kind_of(value)
         header = (kind, entry.expires_ms if kind else 0)
         require(header == (view.kind, view.deadline_ms), f"M6: {host.name} has {entry} for {view}")
 
@@ -164,6 +164,10 @@ class CollectionClients:
             bounds = host.node.parts.collection_reader.bounds(slot, old_ms)
             floor = bounds.floor if is_string else bounds.effective_floor
             require(written_of(row) > floor, f"M7: {host.name} keeps a dead row of {slot[1]}")
+
+
+def _kind_of(value: bytes | None) -> Kind | None:
+    return header_kind(value) or packed.packed_kind(value)
 
 
 def _request(command: Command, ref: object) -> Event:

@@ -22,7 +22,7 @@ from .endings import AGE_S
 from .hosts import Host
 from .sites import KEY, KEYSPACE, Sites
 
-DELAY_S = 4.5
+DELAY_S = 2.5
 """After this time every node has repaired and swept what other nodes wrote."""
 
 
@@ -184,8 +184,8 @@ def added_with_the_clock_ahead() -> None:
 
 
 def _deleted_unseen() -> Script:
-    """A delete follows an add that it has not seen, so the row stays on all disks for a few seconds."""
-    script = Script(marker_age_s=1)
+    """A delete follows an add that it has not seen, so the row stays on all disks for a second or two."""
+    script = Script(marker_age_s=0.5)
     script.add(script.c, "x", then_s=0.001)
     script.clear(script.a)
     return script
@@ -317,3 +317,13 @@ def converted_after_a_purged_removal() -> None:
     script.advance(AGE_S + 1.5)
     script.add(script.c, "z")
     script.end_with("yz")
+
+
+def converted_after_a_purged_delete() -> None:
+    """A conversion does not bring back a packed value that the other nodes have deleted and forgotten."""
+    script = Script()
+    script.pack(script.a, "xy", then_s=1)
+    script.part(script.c)
+    script.clear(script.a, then_s=AGE_S + 1.5)
+    script.add(script.c, "z")
+    script.end_with("z")

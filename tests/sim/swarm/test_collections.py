@@ -34,12 +34,15 @@ from .test_traps import Wrong, nothing, wrapped
 from .watchers import Watchers
 
 
-@pytest.mark.parametrize("seed", [pytest.param(0, marks=pytest.mark.fast), 1, 2, 3, 84, 96, 115, 258])
+@pytest.mark.parametrize(
+    "seed", [pytest.param(0, marks=pytest.mark.fast), 1, 2, 3, 84, 96, 115, 258, 364, 381, 418, 594, 729]
+)
 def test_every_member_is_explained_by_the_clients_history(seed: int) -> None:
     """Random commands under random faults. collection_runs.py runs more seeds.
 
-    In seed 115 removing the last member showed a string again. Seeds 1, 84, 96 and 258 reach states that the checks
-    have to allow for.
+    In seed 115 removing the last member showed a string again. In 381 a conversion undid a purged delete, and in 418
+    a lifted add was ended. In 364 and 594 digests differed until a header was repaired. The other seeds from 84 on
+    reach states that the checks have to allow for.
     """
     CollectionSwarm(seed).run()
 
@@ -174,6 +177,11 @@ WRONG_RULES: dict[str, tuple[Callable[[], None], str, list[Wrong]]] = {
         [wrapped(Sweeper, "repair", mirroring_over_it)],
     ),
     "late_conversion_ends": (traps.converted_while_away, "M2", [(FloorGuard, "_converted_key", nothing)]),
+    "conversion_undoes_delete": (
+        traps.converted_after_a_purged_delete,
+        "M3",
+        [(FloorGuard, "_may_be_deleted", nothing)],
+    ),
     "late_conversion_is_new": (
         traps.converted_after_a_purged_removal,
         "M3",
