@@ -16,7 +16,7 @@ from peernode.protocol.types import Slot
 
 from .schema import entry_checksum
 
-Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int]
+Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int, bytes]
 """In the order of `ENTRY_COLUMNS`."""
 KEY: Final = 1
 EXPIRES: Final = 5
@@ -52,10 +52,13 @@ class Preparing:
         size, numbers = 0, self.numbers
         for row in stage.rows:
             if isinstance(row, Entry):
-                keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews = astuple(row)
+                keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews, source = astuple(row)
                 number = numbers.get((node, lineage)) or self._number((node, lineage))
-                checksum = entry_checksum(keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews)
-                entries[keyspace, key] = keyspace, key, number, seq, hlc, expires_ms, checksum, value, renews
+                checksum = entry_checksum(
+                    keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews, source
+                )
+                columns = keyspace, key, number, seq, hlc, expires_ms, checksum, value, renews, source
+                entries[keyspace, key] = columns
                 size += len(value) if value else 0
             elif isinstance(row, Dropped):
                 entries.pop((row.keyspace, row.key), None)

@@ -285,14 +285,16 @@ class Reader:
             cursor.close()
 
     def _entry(self, row: Columns) -> Entry:
-        keyspace, key, number, seq, hlc, expires_ms, checksum, value, renews = row
+        keyspace, key, number, seq, hlc, expires_ms, checksum, value, renews, source = row
         if number not in self._origins:
             self._load_origins()
         node, lineage = self._origins.get(number, NOBODY)
-        if checksum != entry_checksum(keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews):
+        if checksum != entry_checksum(
+            keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews, source
+        ):
             self._note_damage((keyspace, key))
             raise DamagedRow(f"key {key!r} fails its checksum")
-        return Entry(keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews)
+        return Entry(keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews, source)
 
     def _note_damage(self, slot: Slot) -> None:
         if slot not in self.damaged and len(self.damaged) < DAMAGED_MAX:

@@ -40,7 +40,7 @@ UNREADABLE = (sqlite3.DatabaseError, MemoryError)
 CHECKS_TABLES_SINCE = (3, 33)
 """Earlier versions of SQLite check only a whole database."""
 
-KEEP = f"INSERT OR IGNORE INTO entry ({ENTRY_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)"
+KEEP = f"INSERT OR IGNORE INTO entry ({ENTRY_COLUMNS}) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 
 
 def rebuild(path: Path) -> bool:
@@ -160,24 +160,25 @@ class Entries:
             query = f"SELECT {ENTRY_COLUMNS} FROM entry WHERE rowid = ?"
             found = self._other.execute(query, (number,)).fetchone()
         if found is None:
-            self._keep_damaged((*slot, 0, 0, b"", 0))
+            self._keep_damaged((*slot, 0, 0, b"", 0, b""))
         elif self._is_intact(found):
             self._take(number, found)
         else:
             self._take(number, (*slot, *found[2:]))
 
     def _is_intact(self, row: Row) -> bool:
-        keyspace, key, number, seq, hlc, expires_ms, checksum, value, renews = row
+        keyspace, key, number, seq, hlc, expires_ms, checksum, value, renews, source = row
         if number not in self._origins:
             return False
         node, lineage = self._origins[number]
         return bool(
-            checksum == entry_checksum(keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews)
+            checksum
+            == entry_checksum(keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews, source)
         )
 
     def _keep_damaged(self, row: Row) -> None:
         """With its origin and number where these make sense, as peers must not take it for sent."""
-        keyspace, key, number, seq, *_, value, _ = row
+        keyspace, key, number, seq, *_, value, _, _ = row
         if isinstance(keyspace, int) and isinstance(key, bytes):
             dot = (number, seq) if number in self._origins and isinstance(seq, int) else (0, 0)
-            self._new.execute(KEEP, (keyspace, key, *dot, 0, 0, -1, value, 0))
+            self._new.execute(KEEP, (keyspace, key, *dot, 0, 0, -1, value, 0, b""))

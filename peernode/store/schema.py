@@ -85,9 +85,11 @@ CREATE INDEX entry_marker ON entry (keyspace, {OVER_MS}) WHERE {IS_MARKER};
 """,
     # Listings use an index without tombstones. It has the expiry, so expired rows are skipped without being read.
     # The rows of collections are sorted by their write time, which finds those on either side of a floor.
+    # A TTL refresh names the write whose value it keeps.
     f"""
 CREATE INDEX entry_present ON entry (keyspace, key, expires) WHERE {IS_PRESENT};
 CREATE INDEX entry_member ON entry ({ROW_GROUP}, {ROW_POSITION}, expires) WHERE {IS_MEMBER_ROW};
+ALTER TABLE entry ADD COLUMN source BLOB NOT NULL DEFAULT x'';
 """,
 )
 """The SQL that leads from each schema to the next. A new file takes all steps. `mark` has `name` and `value` in
@@ -95,7 +97,7 @@ all schemas."""
 
 SCHEMA = len(STEPS)
 
-ENTRY_COLUMNS = "keyspace, key, origin, seq, hlc, expires, checksum, value, renews"
+ENTRY_COLUMNS = "keyspace, key, origin, seq, hlc, expires, checksum, value, renews, source"
 SEALED = {"origin": "node, lineage, head, beyond, gone", "mark": "name, value", "record": "kind, key, value"}
 """The other tables, and what the checksum of their rows is over."""
 
@@ -323,11 +325,13 @@ def entry_checksum(
     expires: int,
     value: bytes | None,
     renews: int = 0,
+    source: bytes = b"",
 ) -> int:
-    """The checksum of an entry: CRC-32 over all its columns. `renews` counts where there is something to renew."""
+    """The checksum of an entry: CRC-32 over all its columns. `renews` and `source` count only if they are set."""
     columns = (keyspace, key, node, lineage, seq, hlc, expires, value is None)
+    optional = (renews, source) if source != b"" else (renews,) if renews else ()
     try:
-        return crc32(value or b"", crc32(_encode((*columns, renews) if renews else columns)))
+        return crc32(value or b"", crc32(_encode(columns + optional)))
     except TypeError:  # one wrong bit has made text of the value, or a number
         return 1 << 32
 

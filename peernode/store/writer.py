@@ -31,13 +31,13 @@ from .wal import REFUSED, Wal
 
 COMMITS_MARK = "commits"
 
-UPSERT_ENTRY = """INSERT INTO entry (keyspace, key, origin, seq, hlc, expires, checksum, value, renews)
-VALUES {} ON CONFLICT (keyspace, key) DO UPDATE SET origin = excluded.origin,
+UPSERT_ENTRY = f"""INSERT INTO entry ({ENTRY_COLUMNS})
+VALUES {{}} ON CONFLICT (keyspace, key) DO UPDATE SET origin = excluded.origin,
 seq = excluded.seq, hlc = excluded.hlc, expires = excluded.expires, checksum = excluded.checksum,
-value = excluded.value, renews = excluded.renews"""
+value = excluded.value, renews = excluded.renews, source = excluded.source"""
 REPLACE_ENTRY = f"REPLACE INTO entry ({ENTRY_COLUMNS}) VALUES {{}}"
 """Deletes the old row, so the new one gets the next rowid (https://sqlite.org/lang_conflict.html)."""
-ENTRY_PLACES = "(?, ?, ?, ?, ?, ?, ?, ?, ?)"
+ENTRY_PLACES = "(?, ?, ?, ?, ?, ?, ?, ?, ?, ?)"
 DELETE_ENTRY = "DELETE FROM entry WHERE {}"
 SLOT_PLACES = "(keyspace = ? AND key = ?)"
 

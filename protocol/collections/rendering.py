@@ -97,7 +97,9 @@ class Renderer(Part):
         if latest is None or len(value) > VALUE_BYTES_MAX:
             return Rendered(entry.keyspace, entry.key, *entry.version, None, bounds.deadline_ms)
         checksum = blake2b(b"%d %b" % (bounds.deadline_ms, value), digest_size=8).hexdigest()
-        return Rendered(entry.keyspace, entry.key, *latest.version, value, bounds.deadline_ms, 0, checksum)
+        return Rendered(
+            entry.keyspace, entry.key, *latest.version, value, bounds.deadline_ms, checksum=checksum
+        )
 
     def _read(
         self, reader: Reader, prefix: bytes, kind: Kind, floor: int, time_ms: int

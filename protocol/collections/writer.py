@@ -32,6 +32,7 @@ from ..limits import COMMAND_ROWS_MAX, VALUE_BYTES_MAX
 from ..outcomes import Done
 from ..part import Part, Take
 from ..replica.replica import Replica
+from ..replica.sources import source_of
 from ..requests.writing import DISK_IS_BEHIND, check_item, keep_name, too_old
 from ..turn import Turn
 from ..types import Instant, Slot
@@ -138,7 +139,7 @@ class Writer(Part):
         for key, value, expires_ms in rows:
             current = self._replica.newest((MEMBERS, key))
             if current is None or current.written_at < written:
-                self._stage_converted(turn, key, value, expires_ms, written, current)
+                self._stage_converted(turn, key, value, expires_ms, entry, current)
         self._renew(turn, slot, entry, HEADERS[kind], deadline_ms, self._reader.floor_of(entry))
         self.mirror(turn, slot)
 
@@ -277,14 +278,18 @@ class Writer(Part):
             self._stage(turn, slot, self._stamp_above([entry], turn.now), value, deadline_ms, floor)
 
     def _stage_converted(
-        self, turn: Turn, key: bytes, value: bytes, expires_ms: int, written: int, current: Entry | None
+        self, turn: Turn, key: bytes, value: bytes, expires_ms: int, packed: Entry, current: Entry | None
     ) -> None:
+        """The row names the packed value as its source, so that it is not taken for a new write if it is late."""
+        written = self._reader.floor_of(packed) + 1
         if current is not None and current.set_at >= written:  # an earlier write that was lifted
-            self._stage(turn, (MEMBERS, key), written, value, expires_ms, current.set_at + 1)
+            stamp, renews = written, current.set_at + 1
         else:
-            self._stage(
-                turn, (MEMBERS, key), self._stamp_above([current], turn.now), value, expires_ms, written
-            )
+            stamp, renews = self._stamp_above([current], turn.now), written
+        row = Entry(
+            MEMBERS, key, stamp, *self._replica.origin, 0, value, expires_ms, renews, source_of(packed)
+        )
+        self._replica.write_again(turn, row)
 
     def _stamp_above(self, entries: Iterable[Entry | None], now: Instant) -> int:
         """A new timestamp that outranks these entries."""

@@ -14,7 +14,7 @@ nodes that have the same heads agree on where markers are left out of their dige
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Protocol
 
 import msgspec
@@ -22,10 +22,12 @@ import msgspec
 from ..clock import stamp_ms
 from ..collections.layout import is_header
 from ..effects import Entry, RecordRow
+from ..errors import Refused
 from ..keyspaces.epochs import MARK
 from ..keyspaces.names import COUNTERS, ID_BYTES
 from ..life import BEFORE_ALL
 from ..turn import Turn
+from ..types import Slot
 from .entry import outranks, over_ms
 from .messages import Horizon
 from .store import Store
@@ -51,7 +53,7 @@ def is_before(entry: Entry, horizons: Mapping[int, Horizon]) -> bool:
     collection (see collections/purging.py).
     """
     horizon = horizons.get(entry.keyspace)
-    if horizon is None or entry.set_at > horizon.stamp or entry.keyspace == COUNTERS or entry.is_by_run:
+    if horizon is None or entry.written_at > horizon.stamp or entry.keyspace == COUNTERS or entry.is_by_run:
         return False
     return not is_header(entry) and (not is_only_counted(entry) or entry.hlc <= horizon.stamp)
 
@@ -130,10 +132,26 @@ class Horizons:
             return False
         return over_ms(marker) + self.age_ms // 2 < stamp_ms(entry.hlc) and outranks(marker, entry)
 
-    def is_near(self, entry: Entry) -> bool:
-        """False for what is certainly not late, which is nearly all."""
+    def is_late(
+        self,
+        entry: Entry,
+        time_ms: int,
+        look_up: Callable[[Slot], Entry | Refused | None],
+        blank: Refused | None,
+    ) -> bool:
+        """Whether a purged tombstone may have superseded an incoming entry. See `Replica.known` for `look_up`."""
+        if self.floors is not None and self.floors.is_late(entry):
+            return True
         horizon = self.of.get(entry.keyspace)
-        return horizon is not None and (entry.renews or entry.hlc <= horizon.stamp) != 0
+        if horizon is None or not (entry.renews or entry.hlc <= horizon.stamp):
+            return False
+        is_stale = self.is_stale(entry, time_ms)
+        if not (is_stale or is_before(entry, self.of)):
+            return False
+        known = look_up((entry.keyspace, entry.key))
+        if isinstance(known, Entry):  # a counter that began from nothing ranks below all before it
+            return is_stale and known.renewed == BEFORE_ALL and known.hlc > entry.hlc
+        return known in (None, blank)
 
     def hides_rows(self, entry: Entry) -> bool:
         return self.floors is not None and self.floors.hides_rows(entry)

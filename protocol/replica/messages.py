@@ -14,7 +14,7 @@ from ..limits import BATCH_BYTES_MAX, ORIGINS_MAX, ROLL_PIECE_MAX, ROW_BUCKETS
 from ..types import NodeId, Payload
 from ..wire.fields import Counter, Head, Heads, Id32, Stamp
 from ..wire.registry import Route, Stream
-from .entry import Renewals, Row, from_rows, renewals_in, row_bytes, to_rows
+from .entry import Renewals, Row, Sources, from_rows, renewals_in, row_bytes, sources_in, to_rows
 from .store import Origin
 from .tally import HASH_BYTES
 
@@ -25,13 +25,17 @@ class Batch(Payload, frozen=True):
     `confirm`: whoever holds them durably is to tell the author at once (`Holding`).
     """
 
-    later_fields = 1
+    later_fields = 2
     lineage: Counter
     first: Counter
     last: Counter
     rows: list[Row]
     confirm: bool = False
     renews: Renewals = ()
+    sources: Sources = ()
+
+    def entries(self, author: NodeId) -> list[Entry]:
+        return from_rows((author, self.lineage), self.rows, self.renews, self.sources)
 
 
 class Floor(Payload, frozen=True):
@@ -121,14 +125,14 @@ class Chunk(Payload, frozen=True):
     """Piece `index` of a session. `lineage` is the sender's own: it names its store.
 
     `cut`, in the first piece, is the vector that counts once the last piece is stored. `position` (node, lineage,
-    seq): everything in the cut before it was sent. `renews`: those of each group, or none at all.
+    seq): everything in the cut before it was sent. `renews` and `sources`: those of each group, or none at all.
 
     The first piece also tells since when its sender may hold what the reader never had (`parted`, see parting.py),
     and whether it `calls` the roll. Then it names the keyspaces in which markers are `ending`, and the rows are
     followed by pieces of the `roll`, and by its `end`.
     """
 
-    later_fields = 6
+    later_fields = 7
     session: Counter
     index: Counter
     lineage: Counter
@@ -142,13 +146,14 @@ class Chunk(Payload, frozen=True):
     roll: tuple[Call, ...] = ()
     end: RollEnd | None = None
     ending: tuple[Counter, ...] = ()
+    sources: tuple[Sources, ...] = ()
 
     def entries(self) -> Iterator[tuple[Origin, list[Entry]]]:
         """Those of each origin."""
-        renews = iter(self.renews)
+        renews, sources = iter(self.renews), iter(self.sources)
         for group in self.groups:
             origin = (NodeId(group.node), group.lineage)
-            yield origin, from_rows(origin, group.rows, next(renews, ()))
+            yield origin, from_rows(origin, group.rows, next(renews, ()), next(sources, ()))
 
 
 class More(Payload, frozen=True):
@@ -190,19 +195,22 @@ def batches_of(lineage: int, first: int, entries: list[Entry], *, confirm: bool)
     ends = [*(piece[-1].seq for piece in pieces[:-1]), entries[-1].seq]
     starts = [first, *(end + 1 for end in ends)]
     return [
-        Batch(lineage, start, end, to_rows(piece), confirm, renewals_in(piece))
+        Batch(lineage, start, end, to_rows(piece), confirm, renewals_in(piece), sources_in(piece))
         for start, end, piece in zip(starts, ends, pieces, strict=False)
     ]
 
 
-def grouped(entries: list[Entry]) -> tuple[list[Group], tuple[Renewals, ...]]:
+def grouped(entries: list[Entry]) -> tuple[list[Group], tuple[Renewals, ...], tuple[Sources, ...]]:
     """Rows sorted by origin, so that each origin is told once; and what they renew."""
     groups: dict[Origin, list[Entry]] = {}
     for origin, run in groupby(entries, attrgetter("node", "lineage")):
         groups.setdefault(origin, []).extend(run)
     renews = tuple(renewals_in(group) for group in groups.values())
     rows = [Group(*origin, to_rows(group)) for origin, group in groups.items()]
-    return rows, renews if any(renews) else ()
+    if not any(renews):
+        return rows, (), ()
+    sources = tuple(sources_in(group) for group in groups.values())
+    return rows, renews, sources if any(sources) else ()
 
 
 def as_heads(vector: Mapping[Origin, int]) -> list[Head]:

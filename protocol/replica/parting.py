@@ -1,7 +1,8 @@
 """Since when this node may hold writes that a member never had.
 
-That tells what a late renewal is worth (late.py): a session that began before was known to that member, and has ended
-there; one that began after is news to it. In doubt the time is too early, and the session lives.
+Versions before 0.3 judge a late TTL refresh by this time, and so does late.py if the refresh has no `source`. A value
+that was written before it was known to that member, and has ended there. A later value is new to the member. In doubt
+the time is too early, and the value lives.
 """
 
 from __future__ import annotations

@@ -12,10 +12,13 @@ after each audit the node asks that peer once more, with a head that ends where 
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from ..effects import Entry
 from ..turn import Turn
 from ..types import NodeId
 from .replica import HLC_MARK, Replica
+from .sources import SourceIndex, pack_source
 from .store import Origin, Store
 
 
@@ -61,7 +64,14 @@ class Reissuing:
         """Write what is current under the doubtful numbers again, under the new lineage."""
         if self.above:
             for entry in self._doubtful():
-                self._replica.write_again(turn, entry)
+                self._replica.write_again(turn, self._with_sound_source(entry))
+
+    def _with_sound_source(self, entry: Entry) -> Entry:
+        """Replace a source whose number is in doubt: a peer may cover that number and never have had the write."""
+        dot = SourceIndex().unpack(entry.source, (self._origin,))
+        if dot is None or dot[1] <= self._head:
+            return entry
+        return replace(entry, source=pack_source(self._replica.origin, self._replica.next_seq))
 
     def _doubtful(self) -> list[Entry]:
         """In the order of their stamps: that is the order in which a node writes."""

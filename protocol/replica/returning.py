@@ -182,7 +182,7 @@ class Returning(Part):
         striking.then(turn, striking.struck + len(in_vain))
 
     def _met(self, entry: Entry, current: Entry) -> None:
-        if entry.set_at == current.set_at:
+        if entry.written_at == current.written_at:
             dots = self._renewed.setdefault(_write_of(entry), [(current.origin, current.seq)])
             dots.append((entry.origin, entry.seq))
             self._renewals += 1
@@ -190,9 +190,9 @@ class Returning(Part):
             self._renewed, self._renewals = {}, 0
 
     def _renewed_in_vain(self, striking: Striking) -> Iterator[Entry]:
-        for (slot, set_at), dots in self._renewed.items():
+        for (slot, written_at), dots in self._renewed.items():
             entry = self._replica.newest(slot)
-            if entry is None or entry.set_at != set_at or is_only_counted(entry):
+            if entry is None or entry.written_at != written_at or is_only_counted(entry):
                 continue
             # The entry itself may have come where the others were gone.
             is_named = any(striking.roll.names(*dot) for dot in (*dots, (entry.origin, entry.seq)))
@@ -222,4 +222,4 @@ class Returning(Part):
 
 
 def _write_of(entry: Entry) -> tuple[Slot, int]:
-    return (entry.keyspace, entry.key), entry.set_at
+    return (entry.keyspace, entry.key), entry.written_at

@@ -216,8 +216,10 @@ class Serving(Part):
             return
         session.has_rows, last = not last, last and walk.calling is None
         lineage, position = self._replica.lineage, walk.position
-        groups, renews = grouped(entries)
-        chunk = Chunk(session.number, session.index, lineage, groups, None, position, last, renews)
+        groups, renews, sources = grouped(entries)
+        chunk = Chunk(
+            session.number, session.index, lineage, groups, None, position, last, renews, sources=sources
+        )
         if session.index == 0:
             parted = self._parted(self._links[link].peer) if self._reads_rolls(link) else 0
             chunk = replace(chunk, cut=session.cut, parted=parted)

@@ -52,7 +52,7 @@ class RowOwners:
         is_removal = not entry.live_at(self._time_ms)
         expired_ms = entry.expires_ms if is_removal else 0
         (keyspace, key), kind = slot, row_kind(entry.key)
-        return MemberChange(keyspace, key, *entry.version, None, expired_ms, 0, kind, is_removal)
+        return MemberChange(keyspace, key, *entry.version, None, expired_ms, kind=kind, is_removal=is_removal)
 
     def changes(self, entries: list[Entry]) -> list[Entry]:
         """Map the entries of one commit, with one `MemberChange` for each key, kind and direction.

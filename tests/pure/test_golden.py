@@ -30,6 +30,7 @@ from peernode.protocol.identity.tickets import (
 )
 from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.replica.messages import Batch, Call, Chunk, Horizon, Pull, RollEnd
+from peernode.protocol.replica.sources import pack_source
 from peernode.protocol.types import Payload
 from peernode.protocol.wire.envelope import Sealer, check_signature, read_header
 from peernode.protocol.wire.frames import Framer, Kind, frame
@@ -112,6 +113,11 @@ for number, route in REGISTRY.routes.items():
 _END = RollEnd([HEAD], [Horizon(1, 3 << 16, 4)], [HEAD])
 GOLDEN["v5/022-chunk-roll.bin"] = message(
     replace(SAMPLES[Chunk], parted=2 << 16, calls=True, roll=(Call(*HEAD[:2], [1, 1, 300]),), end=_END)
+)
+_RENEWALS, _SOURCES = ((1, 2 << 16),), (pack_source(HEAD[:2], 300),)
+GOLDEN["v6/020-batch-sources.bin"] = message(replace(SAMPLES[Batch], renews=_RENEWALS, sources=_SOURCES))
+GOLDEN["v6/022-chunk-sources.bin"] = message(
+    replace(SAMPLES[Chunk], renews=(_RENEWALS,), sources=(_SOURCES,))
 )
 
 

@@ -30,7 +30,7 @@ class GoesBack(Writer):
         columns = "".join(
             f"ALTER TABLE {table} DROP COLUMN checksum;" for table in ("origin", "mark", "record")
         )
-        columns += "DROP INDEX entry_member;"
+        columns += "DROP INDEX entry_member;ALTER TABLE entry DROP COLUMN source;"
         columns += "DROP INDEX entry_present;DROP INDEX entry_marker;ALTER TABLE origin DROP COLUMN gone;"
         self._connection.executescript(
             f"BEGIN;{columns}ALTER TABLE entry DROP COLUMN renews;PRAGMA user_version=1;COMMIT;"

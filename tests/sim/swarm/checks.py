@@ -49,7 +49,6 @@ class Checks:
         self._altered: set[tuple[str, Slot]] = set()
         """What was lost or altered on a disk, and has to be mended before the end."""
         self.may_differ = False
-        self._by_id = {host.keys.node_id: host for host in hosts.values()}
 
     def stored(self, host: Host, entries: list[Entry], latest_ms: int) -> None:
         """Rows reached a disk: a dot names one entry for ever (S1), stamps of a node rise (H1).
@@ -221,7 +220,7 @@ class Checks:
 
     def _is_void(self, entry: Entry) -> bool:
         """Whether its author has taken it back, and written it again."""
-        author = self._by_id[entry.node]
+        author = next(host for host in self._hosts.values() if host.keys.node_id == entry.node)
         return author.node is None or author.node.parts.replica.voids.is_void(entry)
 
     def _check_tally(self, host: Host) -> None:

@@ -15,6 +15,7 @@ from peernode.protocol.replica.pulling import Pulling
 from .checks import require
 from .drills import settled
 from .endings import AGE_S, Endings, ending_plan, ignore, without_faults
+from .fakes import Disk, FakeKeys
 from .hosts import Host
 
 KEYSPACE = define(DEFAULT_KEYSPACE).id
@@ -92,6 +93,30 @@ class Sites(Endings):
         host.node.parts.replica.merge(turn, origin, [Entry(KEYSPACE, KEY, stamp, *origin, 5, b"v")])
         for effect in host.node.finish(turn):
             self._perform(host, effect)
+
+    # Machines
+
+    def join(self, donor: Host, skew_ms: int = 0) -> Host:
+        """Add a node that reaches the same nodes as `donor`, and wait for its first sync."""
+        name = f"n{len(self.nodes) + 1}"
+        host = Host(name, FakeKeys(self.authority, name), skew_ms)
+        for other in self.nodes:
+            if not self.reaches(donor.name, other.name):
+                self.block((name, other.name), (other.name, name))
+        self.hosts[name] = self.by_id[host.keys.node_id] = host
+        self.nodes.append(host)
+        self.watchers.add(name)
+        self.boot(host, donor.address)
+        self.advance(1)
+        return host
+
+    def restore(self, host: Host, backup: Disk) -> None:
+        """Restart a node from an older disk, or from an empty one. The node can tell that it is a copy."""
+        self.crash(host)
+        host.disk, host.place = backup.copy(), b"%d." % host.life
+        self.checks.restored(host)
+        self.watchers.set_back(host)
+        self.boot(host)
 
     # Paths
 

@@ -87,7 +87,7 @@ class Swarm:
         self._heap: list[tuple[float, int, Callable[[], None]]] = []
         self._order = count()
         self._trace = blake2b(digest_size=16)
-        authority = Authority(str(seed).encode())
+        self.authority = authority = Authority(str(seed).encode())
         names = [f"n{i + 1}" for i in range(self.plan.nodes)]
         skews = [self.rng.randint(-self.plan.skew_ms, self.plan.skew_ms) for _ in names]
         self.hosts = {

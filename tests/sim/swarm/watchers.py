@@ -59,10 +59,17 @@ class Watchers:
     def __init__(self, swarm: Swarm) -> None:
         self._swarm = swarm
         self._random = Random(f"watchers {swarm.seed}")
-        self._residents = {name: Client(f"the watcher on {name}", 1.0) for name in swarm.hosts}
-        self._slow = {name: Client(f"the slow watcher on {name}", 0.05) for name in swarm.hosts}
+        self._residents: dict[str, Client] = {}
+        self._slow: dict[str, Client] = {}
+        for name in swarm.hosts:
+            self.add(name)
         self._rover = Client("the watcher that moves about", 0.5)
         self.resumed = self.resynced = 0
+
+    def add(self, name: str) -> None:
+        """Give a host new watchers, which start from nothing."""
+        self._residents[name] = Client(f"the watcher on {name}", 1.0)
+        self._slow[name] = Client(f"the slow watcher on {name}", 0.05)
 
     def subscribe(self, host: Host) -> None:
         """Its daemon has just been started."""

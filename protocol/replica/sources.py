@@ -1,0 +1,55 @@
+"""Names the client write that a TTL refresh or a lifted entry keeps alive.
+
+A refresh replaces the entry that it refreshes, and has a new dot. Its `source` keeps the dot of the original write in
+a short form. A node that covers that dot and holds no entry for the key has had the write, and has seen it deleted or
+expire. The test uses only the node's own version vector, so it does not matter how either node got its data.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from hashlib import blake2b
+
+from ..effects import Entry
+from ..life import ending
+from .store import Origin
+
+TAG_BYTES = 8
+SOURCE_BYTES_MAX = TAG_BYTES + 8
+
+
+def pack_source(origin: Origin, seq: int) -> bytes:
+    """Return the short form of a dot: a hash of the origin, then the sequence number."""
+    return _tag(origin) + seq.to_bytes((seq.bit_length() + 7) // 8, "big")
+
+
+def source_of(entry: Entry) -> bytes:
+    """Return the source for an entry that keeps this entry's value. It is empty if the original write is unknown."""
+    return entry.source if entry.renewed else pack_source(entry.origin, entry.seq)
+
+
+def kept_source(current: Entry | None, value: bytes | None, renews: int) -> bytes:
+    """Return the source for a write that replaces `current`. It is empty unless the write refreshes that entry."""
+    if current is None or current.value is None or value is None:
+        return b""
+    return source_of(current) if renews in (current.set_at, ending(current.set_at)) else b""
+
+
+class SourceIndex:
+    """Turns the source of an entry back into a dot."""
+
+    def __init__(self) -> None:
+        self._origins: dict[bytes, Origin] = {}
+        self._indexed: Collection[Origin] = ()
+
+    def unpack(self, source: bytes, known: Collection[Origin]) -> tuple[Origin, int] | None:
+        """Return the dot, or None if its origin is not among the `known` origins, which may only grow."""
+        if known is not self._indexed or len(known) != len(self._origins):
+            self._indexed, self._origins = known, {_tag(origin): origin for origin in known}
+        found = self._origins.get(source[:TAG_BYTES])
+        return None if found is None else (found, int.from_bytes(source[TAG_BYTES:], "big"))
+
+
+def _tag(origin: Origin) -> bytes:
+    node, lineage = origin
+    return blake2b(node + lineage.to_bytes(8, "big"), digest_size=TAG_BYTES, person=b"pn/source").digest()

@@ -1,0 +1,107 @@
+"""Records what clients did and were told, and checks what nodes show against that record alone.
+
+The oracle never reads a stored timestamp, rank or dot, so an entry that the system rewrote cannot justify itself.
+
+- E4: if the last write of a key set a value that cannot have expired, every node shows that value
+- E5: no counter includes an increment that an acknowledged set or delete had seen
+- E6: no node shows a value that an acknowledged set or delete had seen, or a value that no client set
+- E7: no node shows a value after the latest expiry that a client gave it
+
+A write that no delete had seen may return after the tombstone is purged (docs/guide/keys.md), so a last delete
+promises no more than E6.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass
+from math import inf
+
+from peernode.protocol.errors import Refused
+from peernode.protocol.outcomes import Nothing
+
+from .checks import require
+
+
+@dataclass
+class Operation:
+    """One request. Times are simulated seconds."""
+
+    kind: str
+    """`set`, `delete` or `touch`."""
+    host: str
+    began_s: float
+    value: bytes | None = None
+    """The value of a set. No two sets have the same."""
+    ttl_s: float = inf
+    seen: bytes | None = None
+    """The value that the node showed when it carried the request out, if the client knows it."""
+    seen_counts: int = 0
+    """The increments that the node showed then, one bit for each."""
+    ended_s: float = inf
+    is_certain: bool = False
+    """Whether it was acknowledged, and no lost disk can have taken it back."""
+    has_failed: bool = False
+
+
+class History:
+    """All requests by key. `slack_s` is the most by which two clocks can differ."""
+
+    def __init__(self, now: Callable[[], float], slack_s: float) -> None:
+        self._now, self._slack_s = now, slack_s
+        self.by_key: defaultdict[bytes, list[Operation]] = defaultdict(list)
+
+    def begin(self, key: bytes, operation: Operation) -> Callable[[object], None]:
+        """Record a request, and return the callback for its answer."""
+        self.by_key[key].append(operation)
+
+        def answered(outcome: object) -> None:
+            operation.ended_s, operation.has_failed = self._now(), isinstance(outcome, Nothing)
+            operation.is_certain = not isinstance(outcome, Nothing | Refused)
+
+        return answered
+
+    def disk_lost(self, host: str, since_s: float) -> None:
+        """Note that what a node acknowledged after this time may exist nowhere any more."""
+        for operations in self.by_key.values():
+            for operation in operations:
+                if operation.host == host and operation.ended_s >= since_s:
+                    operation.is_certain = False
+
+    def check(self, key: bytes, value: bytes | None, counts: int = 0) -> None:
+        """Check the value and the increments that all nodes show for a key in the end. Raises Violation."""
+        operations = [it for it in self.by_key[key] if not it.has_failed]
+        writes = [it for it in operations if it.kind != "touch"]
+        certain = [it for it in writes if it.is_certain]
+        for write in certain:
+            require(not counts & write.seen_counts, f"E5: {key} has counts {counts:#x} again after {write}")
+            require(value is None or value != write.seen, f"E6: {key} is {value} again after {write}")
+        if value is not None:
+            origin = next((it for it in writes if it.value == value), None)
+            require(origin is not None, f"E6: {key} is {value}, which no client set")
+            expiry_s = max(it.ended_s + it.ttl_s for it in _lifetimes(origin, operations))
+            require(
+                self._now() <= expiry_s + self._slack_s, f"E7: {key} outlives its expiry at {expiry_s:.2f} s"
+            )
+        last = [it for it in writes if not any(self._follows(other, it) for other in certain)]
+        if certain and all(
+            it.value is not None and not self._may_have_expired(it, operations) for it in last
+        ):
+            require(
+                value in [it.value for it in last], f"E4: {key} is {value}, but was last written by {last}"
+            )
+
+    def _follows(self, later: Operation, earlier: Operation) -> bool:
+        has_seen = earlier.value is not None and later.seen == earlier.value
+        return has_seen or later.began_s > earlier.ended_s + self._slack_s
+
+    def _may_have_expired(self, write: Operation, operations: list[Operation]) -> bool:
+        return any(
+            it.began_s + it.ttl_s <= self._now() + self._slack_s for it in _lifetimes(write, operations)
+        )
+
+
+def _lifetimes(write: Operation, operations: list[Operation]) -> list[Operation]:
+    """Return the set, and all refreshes that may have given its value another expiry."""
+    return [write, *(it for it in operations if it.kind == "touch" and it.seen in (write.value, None))]
