@@ -1,7 +1,7 @@
 """What this node holds, in sums that every commit and every expiry keeps up to date.
 
 The *content digest* is the sum of the item hashes of all entries that are alive, modulo 2**128; people compare it.
-The hidden keyspace never counts. Any other entry counts as long as it expires after `swept_ms`, the time up to which
+Of hidden entries only the rows of collections count. An entry counts if it expires after `swept_ms`, up to which
 expired entries have been taken out. The tally is stored together with that time, so after a restart it is right at
 once.
 
@@ -21,7 +21,7 @@ from zlib import crc32
 import msgspec
 
 from ..effects import Entry
-from ..keyspaces.names import HIDDEN
+from ..keyspaces.names import HIDDEN, MEMBERS
 from ..limits import CENSUS_BYTES_MAX, CENSUS_ROWS_MAX, ROW_BUCKETS, SWEPT_MAX
 from ..types import Slot
 from ..wire.fields import COUNTER_MAX
@@ -240,18 +240,18 @@ class Tally:
         for sign, weighed in ((1, came), (-1, went)):
             for entry in weighed:
                 keyspace, ends_ms, has_value = entry.keyspace, entry.expires_ms, entry.value is not None
-                is_live = False
-                if entry.key and keyspace not in HIDDEN:
-                    entries += sign
-                    is_live = has_value and not 0 < ends_ms <= swept_ms
+                is_key = keyspace not in HIDDEN and entry.key != b""
+                entries += sign * is_key
+                is_live = has_value and (is_key or keyspace == MEMBERS) and not 0 < ends_ms <= swept_ms
                 is_compared = (ends_ms > as_of_ms if ends_ms else has_value) or keyspace not in ending
                 if not (is_live or is_compared):
                     continue
                 item_hash, row_hash = hashes_of(entry, is_live)
                 if is_live:
                     digest += sign * item_hash
-                    keys += sign
-                    sizes[keyspace, ends_ms > 0 and entry.is_timed] += sign
+                    if is_key:
+                        keys += sign
+                        sizes[keyspace, ends_ms > 0 and entry.is_timed] += sign
                     if 0 < ends_ms < expires_ms:
                         expires_ms = ends_ms
                 if is_compared:

@@ -163,3 +163,61 @@ def test_values_replicate_between_a_released_daemon_and_todays(daemons, tmp_path
         wait_until(
             lambda: changed == replies(old_redis, reads), what="the released daemon to show the changes"
         )
+
+
+def uses_rows(daemon) -> bool:
+    with daemon.connect() as node:
+        return node.status()["collection_rows"]
+
+
+def test_rows_are_used_only_after_the_last_upgrade(daemons, tmp_path_factory):
+    """Until then today's daemon writes packed values, also while the released one is down."""
+    old, new = daemons("old"), daemons("new")
+    with released(released_code(SCHEMA_5, tmp_path_factory)):
+        old_redis = start(old)
+    with old_redis, start(new, "--seed", old.address) as new_redis:
+        daemons.meet()
+        write(new_redis, ["SADD tags mixed"])
+        wait_until(
+            lambda: ask(old_redis, "SMEMBERS tags") == {"mixed"}, what="the released daemon to read it"
+        )
+        old.kill()
+        wait_until(lambda: new.state_of("old") == "dead", what="the released daemon to be missed")
+        write(new_redis, ["SADD tags down"])
+        assert not uses_rows(new)
+
+        with start(old, "--seed", new.address) as upgraded_redis:
+            daemons.meet()
+            wait_until(lambda: new.state_of("old") == "alive", what="the upgraded daemon to be back")
+            write(new_redis, ["SADD tags upgraded"])
+            assert uses_rows(new)
+            members = {"mixed", "down", "upgraded"}
+            wait_until(lambda: ask(upgraded_redis, "SMEMBERS tags") == members, what="the rows to arrive")
+            assert uses_rows(old)
+
+
+def test_only_a_cluster_without_collections_admits_a_released_daemon(daemons, tmp_path_factory):
+    """After the first collection has been stored, both sides say why the released daemon cannot join."""
+    code, new = released_code(SCHEMA_5, tmp_path_factory), daemons("new")
+    with start(new) as redis:
+        write(redis, ["SET text hello", "INCR visits", "HGETALL missing", "SREM missing member"])
+        with released(code):
+            early = daemons("early")
+            with start(early, "--seed", new.address) as early_redis:
+                wait_until(
+                    lambda: ask(early_redis, "GET text") == "hello", what="the released daemon to join"
+                )
+        assert early.terminate() == 0
+        wait_until(lambda: new.state_of("early") == "left", what="the released daemon to leave")
+
+        write(redis, ["SADD tags first"])
+        with released(code):
+            late = daemons("late")
+            late.launch("--seed", new.address)
+
+        for daemon in (new, late):
+            wait_until(
+                lambda log=daemon.log: "collections" in log.read_text(), what=f"{daemon.name} to explain"
+            )
+            assert "unsupported_version" in daemon.log.read_text()
+        assert new.state_of("late") is None

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from peernode.protocol.effects import Entry
-from peernode.protocol.keyspaces.names import HIDDEN, VERSIONS
+from peernode.protocol.keyspaces.names import HIDDEN, MEMBERS, VERSIONS
 from peernode.protocol.membership.table import State
 from peernode.protocol.replica.coverage import NOTHING
 from peernode.protocol.replica.entry import DIGEST_MODULUS, hashes_of
@@ -228,7 +228,10 @@ class Checks:
         tally = host.node.parts.replica.tally
         records = (entry for entry in host.disk.entries.values() if entry.keyspace not in HIDDEN)
         live = [entry for entry in records if entry.live_at(tally.swept_ms)]
-        digest = sum(hashes_of(it)[0] for it in live) % DIGEST_MODULUS
+        rows = [
+            it for it in host.disk.entries.values() if it.keyspace == MEMBERS and it.live_at(tally.swept_ms)
+        ]
+        digest = sum(hashes_of(it)[0] for it in live + rows) % DIGEST_MODULUS
         require(
             tally.durable.keys == len(live),
             f"T1: {host.name} counts {tally.durable.keys} keys of {len(live)}",

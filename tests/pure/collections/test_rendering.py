@@ -1,0 +1,205 @@
+"""Reads, watches and conditional writes of collections by clients that see a key as one value."""
+
+from __future__ import annotations
+
+import pytest
+
+from peernode.protocol.collections.layout import HEADERS, Kind
+from peernode.protocol.collections.packed import decode
+from peernode.protocol.collections.rendering import is_too_large
+from peernode.protocol.inputs import Delete, Put, PutMany, Resolve, Touch, WriteMembers
+from peernode.protocol.keyspaces.names import DEFAULT_ID, MEMBERS
+from peernode.protocol.limits import SCAN_BYTES_MAX, VALUE_BYTES_MAX
+from peernode.protocol.outcomes import Nothing, Written
+from peernode.protocol.replica.entry import version_text
+from peernode.protocol.replica.messages import Horizon
+
+from .rig import KEY, Site, add, in_turn, overwrite, remove
+
+NAMES = [b"%03d" % number for number in range(100)]
+"""With values of 4,000 bytes, 65 of them fit into one value."""
+
+
+def get(site: Site):
+    return site.node.queries.get("default", KEY, site.now)
+
+
+def watch(site: Site, place=None):
+    site.wait(0.5)
+    return site.node.queries.watcher(DEFAULT_ID, b"", place, lists=True)
+
+
+def messages(watcher):
+    while (news := watcher.look()) is not None:
+        watcher.take(news)
+        yield news.told
+
+
+def events(watcher):
+    """The kind of each new event, with the names in its value."""
+    told = [change for message in messages(watcher) for change in message]
+    return [
+        (kind, entry.value and list(decode(entry.value)) if kind == "put" else None) for kind, entry in told
+    ]
+
+
+def test_reads_and_watches_show_only_committed_members():
+    """A staged member may still be lost with its commit."""
+    site = Site()
+    site.run(add(b"b", b"a"))
+    watcher = watch(site)
+
+    site.handle(add(b"staged"), remove(b"a"))
+
+    assert list(decode(get(site).value)) == [b"b", b"a"]
+    assert events(watcher) == [("put", [b"b", b"a"])]
+
+
+def test_a_watch_reports_each_change_once():
+    """Additions, removals and the expiry of a field give the new value. Removing the last member is a delete."""
+    site = Site()
+    watcher = watch(site)
+    site.run(add(b"a", b"b"), add(b"brief", expires_ms=site.time_ms + 1000))
+    assert events(watcher) == [("put", [b"a", b"b", b"brief"])]
+    site.run(remove(b"a"))
+    assert events(watcher) == [("put", [b"b", b"brief"])]
+    site.wait(2)
+    assert events(watcher) == [("put", [b"b"])]
+    site.run(remove(b"b"))
+    assert events(watcher) == [("delete", None)]
+
+
+@pytest.mark.parametrize("is_expired", [False, True])
+def test_a_resumed_watch_learns_of_a_member_that_is_gone(is_expired):
+    """Neither a member's tombstone nor an expired field whose value was erased names its collection."""
+    site = Site()
+    site.run(add(b"stays"), add(b"goes", expires_ms=site.time_ms + 5000 if is_expired else 0))
+    watcher = watch(site)
+    events(watcher)
+    watcher.close()
+
+    site.wait(30) if is_expired else site.run(remove(b"goes"))
+
+    assert events(watch(site, watcher.place)) == [("put", [b"stays"])]
+
+
+def test_a_watch_cannot_resume_past_lost_rows():
+    """It must list the keys again if rows have gone without a trace, unless its keyspace has no collections."""
+    site = Site()
+    site.run(add(b"a"))
+    watcher = watch(site)
+    turn = site.node.begin(site.now)
+    site.node.parts.replica.inherit(turn, {}, [Horizon(MEMBERS, 0, watcher.place.swept_ms + 1)])
+    site.node.finish(turn)
+
+    assert site.node.queries.watcher(DEFAULT_ID, b"", watcher.place, lists=True).has_gap
+    assert not site.node.queries.watcher(DEFAULT_ID - 1, b"", watcher.place, lists=True).has_gap
+
+
+def test_a_small_commit_to_many_collections_gives_bounded_messages():
+    """Each event has a whole collection, so the events of one commit are spread over several messages."""
+    site, keys = Site(), [b"%d" % number for number in range(10)]
+    site.run(*(WriteMembers("", "default", key, Kind.HASH, ((b"a", bytes(200_000), 0),)) for key in keys))
+    watcher = watch(site)
+    events(watcher)
+
+    site.run(*(WriteMembers("", "default", key, Kind.HASH, ((b"b", b"", 0),)) for key in keys))
+
+    sent = list(messages(watcher))
+    assert [entry.key for message in sent for _, entry in message] == keys
+    assert max(sum(len(it.value) for _, it in message) for message in sent) < SCAN_BYTES_MAX + VALUE_BYTES_MAX
+
+
+def test_a_large_collection_is_read_again_only_when_it_may_fit():
+    """Otherwise a watch would read thousands of rows for each write."""
+    site = Site()
+    site.run(add(*NAMES, value=bytes(4000)))
+    assert is_too_large(get(site))
+    before = site.node.parts.renderer.rows_read
+
+    site.run(add(b"more"), remove(NAMES[0]))
+    assert is_too_large(get(site))
+    assert site.node.parts.renderer.rows_read - before < 20
+
+    site.run(remove(*NAMES[66:]))
+    assert list(decode(get(site).value)) == [*NAMES[1:66], b"more"]
+
+
+def test_conditions_see_members():
+    """A version is stale after any change of a member, even a staged one, and a large collection has none."""
+    site = Site()
+    site.run(add(b"a"), add(b"b"))
+    stale = version_text(get(site))
+    assert site.run(remove(b"a"), Put("", "default", KEY, b"v", if_version=stale))[1].code == "conflict"
+
+    site.run(add(*NAMES, value=bytes(4000)))
+    refusals = site.run(
+        Delete("", "default", KEY, if_version=version_text(get(site))),
+        Put("", "default", KEY, b"v", if_absent=True),
+        PutMany("", "default", ((KEY, b"v", None),), if_absent=True),
+    )
+    assert [refusal.code for refusal in refusals] == ["too_large", "exists", "exists"]
+    first, second = site.run(Delete("", "default", KEY), Delete("", "default", KEY))
+    assert (type(first), type(second), site.names()) == (Written, Nothing, [])
+
+
+def test_a_delete_removes_members_that_arrived_before_their_header():
+    """Otherwise the key would appear after a delete that found nothing."""
+    author, site = Site("author"), Site()
+    author.run(add(b"a"))
+    site.merge([row for row in author.disk.entries.values() if row.keyspace == MEMBERS])
+
+    assert isinstance(site.run(Delete("", "default", KEY))[0], Written)
+    assert site.names() == []
+
+
+def test_a_touch_expires_the_members():
+    """It writes the TTL row, which a later write of a member keeps, and returns the version that reads show."""
+    site = Site()
+    site.run(add(b"a"))
+    (touched,) = site.run(Touch("", "default", KEY, 1000))
+    assert version_text(touched.entry) == version_text(get(site))
+    site.run(add(b"b"))
+
+    site.wait(2)
+
+    assert (get(site), site.names()) == (None, [])
+    assert site.run(Touch("", "default", KEY, 1000)) == [Nothing()]
+
+
+def test_a_conflict_can_be_resolved_in_favour_of_a_collection():
+    """The members stay as they are, and the string that had lost is forgotten."""
+    other, site = Site("other"), Site()
+    in_turn((other, overwrite(b"lost")), (site, overwrite(None)), (site, add(*NAMES, value=bytes(4000))))
+    site.pull(other)
+    assert list(site.node.queries.lost(b"", site.now)[DEFAULT_ID]) == [KEY]
+
+    (outcome,) = site.run(Resolve("", "default", KEY, version_text(get(site)), None))
+
+    assert isinstance(outcome, Written)
+    assert (site.names(), site.node.queries.lost(b"", site.now)) == (NAMES, {})
+
+
+def test_a_client_cannot_write_a_header():
+    """It would be taken for a collection, and switch the cluster to rows."""
+    header = HEADERS[Kind.SET]
+    writes = (
+        Put("", "default", KEY, header),
+        PutMany("", "default", ((KEY, header, None),)),
+        overwrite(header),
+    )
+    assert [refusal.code for refusal in Site().run(*writes)] == ["invalid"] * 3
+
+
+def test_the_content_digest_covers_members():
+    """Nodes whose members differ must not report the same digest. A collection still counts as one key."""
+    author, site = Site("author"), Site()
+    author.run(add(b"a"))
+    site.pull(author)
+    author.run(add(b"b"))
+    assert site.node.queries.content.digest != author.node.queries.content.digest
+
+    site.pull(author)
+
+    assert site.node.queries.content.digest == author.node.queries.content.digest
+    assert site.node.queries.content.keys == 1
