@@ -104,12 +104,13 @@ class Reader:
         time_ms: int,
         damaged: list[bytes] | None = None,
     ) -> Iterator[Entry]:
+        # With `IN` instead of one query per group, SQLite 3.40 sorts all matching rows before it returns the first.
         where = (
-            f"INDEXED BY entry_member WHERE {IS_MEMBER_ROW} AND {ROW_GROUP} IN ({', '.join('?' * len(groups))}) "
-            f"AND {ROW_POSITION} > ? AND {ROW_POSITION} <= ? AND expires NOT BETWEEN 1 AND ? "
-            f"ORDER BY {ROW_GROUP}, {ROW_POSITION}"
+            f"INDEXED BY entry_member WHERE {IS_MEMBER_ROW} AND {ROW_GROUP} = ? "
+            f"AND {ROW_POSITION} > ? AND {ROW_POSITION} <= ? AND expires NOT BETWEEN 1 AND ? ORDER BY {ROW_POSITION}"
         )
-        return self._select(where, (*groups, after, up_to, time_ms), damaged)
+        for group in sorted(groups):
+            yield from self._select(where, (group, after, up_to, time_ms), damaged)
 
     def behind(self, slot: Slot) -> Iterator[Entry]:
         return self._select("WHERE (keyspace, key) > (?, ?) ORDER BY keyspace, key", slot, damaged=[])

@@ -118,3 +118,13 @@ def test_replacing_the_key_cures_damage(damaged: Site) -> None:
     assert damaged.collections.index(SLOT, damaged.time_ms).code == "internal"
     damaged.run(replace(add(b"x"), replace=True))
     assert list(damaged.collections.index(SLOT, damaged.time_ms).members) == [b"x"]
+
+
+def test_the_first_row_of_a_large_collection_is_found_without_reading_the_others(tmp_path: Path) -> None:
+    """Each slice of an index begins such a query, so otherwise loading takes quadratic time."""
+    with closing(Database(tmp_path / "store.sqlite")) as database:
+        Site(disk=database).run(add(*(b"%d" % number for number in range(2000))))
+        steps = []
+        database._connection.set_progress_handler(lambda: steps.append(1), 1)
+        assert next(database.member_rows([group_of(PREFIX, Kind.HASH)], b"", END, 0))
+        assert len(steps) < 200
