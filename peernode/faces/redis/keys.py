@@ -7,7 +7,6 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import TYPE_CHECKING
 
-from peernode.protocol.collections.layout import Kind
 from peernode.protocol.effects import Entry
 
 from ...limits import ENTRY_OVERHEAD_BYTES
@@ -131,11 +130,6 @@ def all_keys(
             return
 
 
-def is_listed(database: Database, entry: Entry) -> bool:
-    """Whether a key of a page exists. The header of a hash outlives its last field until it is repaired."""
-    return kind_in(entry) is not Kind.HASH or database.state(entry.key) is not None
-
-
 def keys(session: Session, arguments: list[bytes]) -> bytes | Later:
     pattern, database = arguments[1], session.database
 
@@ -143,7 +137,7 @@ def keys(session: Session, arguments: list[bytes]) -> bytes | Later:
         found, count = bytearray(), 0
         matches = compiled(pattern).fullmatch
         for page in all_keys(database, beginning(pattern)):
-            some = [bulk(entry.key) for entry in page if matches(entry.key) and is_listed(database, entry)]
+            some = [bulk(entry.key) for entry in page if matches(entry.key)]
             found += b"".join(some)
             count += len(some)
             session.face.budget.check_reply(len(found))
@@ -209,9 +203,7 @@ def scan(session: Session, arguments: list[bytes]) -> bytes:
     found = [
         bulk(entry.key)
         for entry in page
-        if matches(entry.key)
-        and wanted in (b"", type_name(kind_in(entry)).encode())
-        and is_listed(session.database, entry)
+        if matches(entry.key) and wanted in (b"", type_name(kind_in(entry)).encode())
     ]
     following = 0 if after is None else session.face.cursors.after(session.database.id, after)
     return array([bulk(b"%d" % following), array(found)])
