@@ -108,3 +108,19 @@ def test_patterns_mean_what_they_mean_in_redis(pattern: bytes, key: bytes, match
 def test_no_pattern_takes_long() -> None:
     """Many stars over a key that almost matches do not multiply."""
     assert not compiled(b"*a" * 200 + b"b").fullmatch(b"a" * 1024)
+
+
+@pytest.mark.parametrize("following", [[b"DEL", b"k"], [b"Get", b"k"], [b"GET", b"key"], [b"ECHO", b""]])
+def test_a_request_after_a_get_is_read_whole(following: list[bytes]) -> None:
+    """The shortcuts must not consume the beginning of a request that only looks like theirs, or is incomplete."""
+    first = encoded([b"GET", b"a"])
+    raw = first + encoded(following)
+    for cut in range(len(first), len(raw) + 1):
+        parser, found = Requests(), []
+        for chunk in (raw[:cut], raw[cut:]):
+            parser.feed(chunk)
+            keys = parser.gets()
+            if keys:
+                parser.take_gets(len(keys), len(keys))
+            found += [*([b"GET", key] for key in keys), *iter(parser.next, None)]
+        assert found == [[b"GET", b"a"], following], cut

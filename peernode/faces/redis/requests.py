@@ -27,9 +27,11 @@ STAR, DOLLAR, ZERO = b"*$0"
 LENGTHS = {b"%d" % number: number for number in range(2048)}
 """Looking a number up is quicker than reading it."""
 SHORT_LINE_BYTES = 8
-SHORT = re.compile(rb"\*[1-9]\r\n(?:\$\d{1,3}\r\n[^\r]{0,999}+\r\n){1,9}+").match
-"""What most requests look like. Cut at its line ends it is one, if the numbers in it are right."""
-GETS = re.compile(rb"(?:\*2\r\n\$3\r\n(?:GET|get)\r\n\$\d{1,3}\r\n[^\r]{1,999}+\r\n){1,128}+").match
+SHORT = re.compile(rb"\*[1-9]\r\n(?:\$\d{1,3}\r\n[^\r]{0,999}+\r\n){1,9}").match
+"""What most requests look like. Cut at its line ends it is one, if the numbers in it are right.
+
+The groups here and in GETS must not be possessive: Python 3.11.2 then includes a part of a failed repetition."""
+GETS = re.compile(rb"(?:\*2\r\n\$3\r\n(?:GET|get)\r\n\$\d{1,3}\r\n[^\r]{1,999}+\r\n){1,128}").match
 """The same for requests of five lines that come most of all, and in rows."""
 BULK_HEADS = [b"$%d" % length for length in range(1000)]
 ESCAPES = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
