@@ -228,9 +228,10 @@ class Database:
     def delete(self, key: bytes) -> bool:
         """Delete a key of any type, even a damaged collection. Returns whether it existed."""
         found, slot, collections = self._entry(key), (self._id, key), self._node.collections
-        is_collection = collections.state(slot, self.face.time_ms) is not None
-        self.face.has_to_wait |= collections.is_staged(slot)
-        exists = is_collection or (found is not None and not kind_in(found))
+        exists = found is not None and not kind_in(found)
+        if not exists:  # a string is deleted whatever rows lie under it, so they need not be read
+            exists = collections.state(slot, self.face.time_ms) is not None
+            self.face.has_to_wait |= collections.is_staged(slot)
         if exists or found is not None:
             self._write(key, None)
         return exists
