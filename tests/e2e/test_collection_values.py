@@ -16,8 +16,6 @@ from .http.web import Web
 from .redis.resp import Raw, parts
 from .redis.servers import free_port
 
-pytestmark = pytest.mark.fast
-
 YEAR_2100 = 4102444800
 LARGE = {b"field%03d" % number: b"\xff%d" % number + b"x" * 4000 for number in range(300)}
 """More than two parts of a backup."""
@@ -65,6 +63,7 @@ def site(shared_site):
     return shared_site
 
 
+@pytest.mark.fast
 def test_a_value_that_was_read_can_be_written_as_another_collection(site):
     """The value carries the fields and their TTLs, and replaces what the key held."""
     site.redis("HSET", "from", "a", "1", "b", "2")
@@ -79,6 +78,7 @@ def test_a_value_that_was_read_can_be_written_as_another_collection(site):
     assert site.node.status()["keys"] == 2
 
 
+@pytest.mark.fast
 def test_the_etag_follows_the_members(site):
     """Removing an old member leaves the header and the latest row as they are, but changes the ETag."""
     site.redis("SADD", "tags", "a")
@@ -96,6 +96,7 @@ def test_the_etag_follows_the_members(site):
     assert site.redis("SCARD", "tags") == b":0\r\n"
 
 
+@pytest.mark.fast
 def test_caches_follow_the_members(site):
     """Neither the daemon's response cache nor a near cache keeps a value after a member was added or removed."""
     site.redis("SADD", "tags", "first")
@@ -111,6 +112,7 @@ def test_caches_follow_the_members(site):
             wait_until(lambda it=is_member: (b"second" in near.get("tags").value) == it, what=command)
 
 
+@pytest.mark.fast
 def test_a_large_collection_does_not_hide_its_neighbours(site):
     """`get` refuses it and names a remedy. Listings and watches show it without a value."""
     site.node.put("a", "1")
@@ -132,7 +134,10 @@ def test_a_large_collection_does_not_hide_its_neighbours(site):
         assert changes.hear(DEADLINE_S)[:3] == ("put", b"big", None)
 
 
-@pytest.mark.parametrize("commands", [(["backup"], ["restore"]), (["kv", "export"], ["kv", "import"])])
+@pytest.mark.parametrize(
+    "commands",
+    [pytest.param((["backup"], ["restore"]), marks=pytest.mark.fast), (["kv", "export"], ["kv", "import"])],
+)
 def test_collections_of_any_size_come_back_from_a_file(site, tmp_path, commands):
     """Members, scores and the TTLs of keys and fields are kept, and each collection counts as one key."""
     site.write_large("big")
@@ -179,6 +184,7 @@ def test_restore_completes_only_a_collection_that_it_had_begun(site, tmp_path):
     assert site.fields("big") == LARGE
 
 
+@pytest.mark.fast
 def test_trace_and_sync_keys_see_members(site):
     """A trace lists the writes of members, and `acks` and the sync state cover their rows."""
     site.node.call("kv.put_members", key="tags", type="set", members=[{"name": "a"}, {"name": "b"}], acks=1)

@@ -134,7 +134,7 @@ def start(daemon, *options: str) -> Raw:
 
 @pytest.mark.parametrize("commit", SCRIPTS)
 def test_stored_values_survive_the_upgrade(daemons, tmp_path_factory, commit):
-    """Members, scores, counts and expiry times are kept, and nothing that was removed comes back."""
+    """Members, scores, counts and expiry times are kept, also when the first write converts a value to rows."""
     writes, reads, changes = SCRIPTS[commit]
     daemon = daemons("a")
     with released(released_code(commit, tmp_path_factory)), start(daemon) as redis:
@@ -146,7 +146,14 @@ def test_stored_values_survive_the_upgrade(daemons, tmp_path_factory, commit):
     with start(daemon) as redis:
         assert reads == replies(redis, reads)
         assert (keys, str(len(keys))) == (sorted(ask(redis, "KEYS *")), ask(redis, "DBSIZE"))
+        assert not uses_rows(daemon)
         assert changes == replies(redis, changes)
+        assert uses_rows(daemon)
+        changed = replies(redis, reads)
+    assert daemon.terminate() == 0
+
+    with start(daemon) as redis:
+        assert changed == replies(redis, reads)
 
 
 def test_values_replicate_between_a_released_daemon_and_todays(daemons, tmp_path_factory):
@@ -215,9 +222,7 @@ def test_only_a_cluster_without_collections_admits_a_released_daemon(daemons, tm
             late = daemons("late")
             late.launch("--seed", new.address)
 
-        for daemon in (new, late):
-            wait_until(
-                lambda log=daemon.log: "collections" in log.read_text(), what=f"{daemon.name} to explain"
-            )
-            assert "unsupported_version" in daemon.log.read_text()
+        reason = "which a node of version 5 cannot read; upgrade that node"
+        wait_until(lambda: reason in late.log.read_text(), what="the released daemon to log the reason")
+        wait_until(lambda: reason in new.log.read_text(), what="today's daemon to log the reason")
         assert new.state_of("late") is None
