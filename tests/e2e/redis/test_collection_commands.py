@@ -135,7 +135,7 @@ EVENTS = {
 
 @pytest.mark.parametrize("writer", [0, 1])
 def test_events_are_the_same_for_local_and_remote_writes(pair, ports, writer):
-    """Headers, sealing and sweeping publish nothing."""
+    """Headers, sweeping, and sealing by a client's write publish nothing."""
     client = pair[writer]
     with Raw(ports[0]) as listener:
         listener.ask(
