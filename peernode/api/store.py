@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import TypedDict
 
 from peernode.protocol.errors import Refused
+from peernode.protocol.keyspaces.names import MEMBERS
 
 from ..engine.checks import Finding
 from .api import Api
@@ -61,7 +62,13 @@ def seen(api: Api, _: NoParams, answer: Answer[Seen]) -> None:
 def troubles(api: Api) -> list[str]:
     """What is wrong with the disk, for people."""
     found = list(api.runtime.losses.told)
-    if damaged := api.runtime.damaged - api.runtime.damage_seen:
+    unseen = api.runtime.damaged - api.runtime.damage_seen
+    if any(keyspace == MEMBERS for keyspace, _ in unseen):
+        found.append(
+            "members of hashes, sets or sorted sets are damaged on the disk; peernode backup names their keys. "
+            "Another node that has them repairs them, and so does replacing or deleting those keys"
+        )
+    if damaged := {slot for slot in unseen if slot[0] != MEMBERS}:
         key = min(damaged)[1].decode(errors="backslashreplace")
         found.append(
             f"entries are damaged on the disk, such as {key!r}; a write mends one, as does a member that has it"

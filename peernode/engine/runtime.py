@@ -42,6 +42,7 @@ from peernode.protocol.effects import (
 from peernode.protocol.errors import Fault, RemoteFault
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Durable, Event, LinkDown, LinkUp, PersistFailed, Received, Tick
+from peernode.protocol.keyspaces.names import MEMBERS
 from peernode.protocol.membership.evidence import Acks
 from peernode.protocol.membership.renewal import Certify
 from peernode.protocol.node import Node
@@ -367,9 +368,13 @@ class Runtime:
         Peers notice that by comparing, and mend it. Without any it is noted at once, as the tally is corrected
         now: a run that ends before the check does would leave no trace of it.
         """
-        gone = -altered.keys - len(self.damaged)
+        gone = -altered.keys - sum(keyspace != MEMBERS for keyspace, _ in self.damaged)
         loss = f"{gone} keys are gone from the disk"
-        if gone > 0 and not self.folder.has_others:
+        # Members of collections are in the digest, but are not counted.
+        lacks_members = not (altered.keys or self.damaged) and self.node.collections.has_rows
+        if lacks_members:
+            loss = "the content of the disk has changed: members of hashes, sets or sorted sets may be gone"
+        if (gone > 0 or lacks_members) and not self.folder.has_others:
             self.losses.note(loss, self.world.now().wall_ms)
 
         def hear(found: Finding) -> None:

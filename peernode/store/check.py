@@ -3,6 +3,9 @@ index, or in the head of a page, and SQLite finds fewer rows without a word.
 
 So the indexes are held against the tables (https://sqlite.org/pragma.html#pragma_integrity_check), and the rows
 against the number of keys that was stored with them. That takes some 4 s for a million entries.
+
+A row of a collection is found by the timestamp in its value and by its expiry. If those are corrupt, no read reaches
+the row to verify its checksum, so that is done here.
 """
 
 from __future__ import annotations
@@ -12,13 +15,14 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
-from peernode.protocol.keyspaces.names import HIDDEN
+from peernode.protocol.collections.layout import STAMP_BYTES
+from peernode.protocol.keyspaces.names import HIDDEN, MEMBERS
 from peernode.protocol.life import TIME_MS_MAX
 from peernode.protocol.replica.replica import TALLY_MARK
 from peernode.protocol.replica.store import DamagedRow
 from peernode.protocol.replica.tally import Tally
 
-from .schema import SEALED, is_sealed, open_reader
+from .schema import PLACEHOLDER_CHECKSUM, SEALED, entry_checksum, is_sealed, open_reader
 
 CACHE_KIB = 65_536
 STEPS_BETWEEN_LOOKS = 1_000_000
@@ -27,6 +31,12 @@ KEYS = f"""SELECT count(*) FROM entry NOT INDEXED WHERE keyspace NOT IN ({",".jo
 AND length(key) > 0 AND (expires BETWEEN :swept + 1 AND {TIME_MS_MAX}
                          OR (value IS NOT NULL AND (expires = 0 OR expires > {TIME_MS_MAX})))"""
 """Counts no fewer than the tally: a value may have been erased since that was stored."""
+
+UNUSUAL_MEMBERS = f"""SELECT entry.checksum, keyspace, key, node, lineage, seq, hlc, expires, value, renews, source
+FROM entry NOT INDEXED LEFT JOIN origin ON origin.id = entry.origin
+WHERE keyspace = {MEMBERS} AND entry.checksum != {PLACEHOLDER_CHECKSUM}
+AND (expires != 0 OR typeof(value) != 'blob' OR hex(substr(value, 1, {STAMP_BYTES})) != printf('%016X', hlc))"""
+"""Leaves out the rows without an expiry whose two timestamps agree. Reads are certain to reach those."""
 
 
 def check(path: Path, is_given_up: Callable[[], bool] = lambda: False) -> int:
@@ -43,6 +53,9 @@ def check(path: Path, is_given_up: Callable[[], bool] = lambda: False) -> int:
             for row in connection.execute(f"SELECT checksum, {columns} FROM {table}"):
                 if not is_sealed(row):
                     raise DamagedRow(f"a row of the table {table} fails its checksum")
+        for checksum, *columns in connection.execute(UNUSUAL_MEMBERS):
+            if checksum != entry_checksum(*columns):
+                raise DamagedRow("a row of a hash, set or sorted set fails its checksum")
         stored = connection.execute("SELECT value FROM mark WHERE name = ?", (TALLY_MARK,)).fetchone()
         tally = Tally(stored and stored[0])
         (keys,) = connection.execute(KEYS, {"swept": tally.swept_ms}).fetchone()

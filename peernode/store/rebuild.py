@@ -2,7 +2,8 @@
 
 Entries are read by the table and by the index over keys, and damage seldom hits both. So a key whose row is lost is
 still known, and gets a row that fails its checksum: who asks for it is told so, not that there is none, and any
-intact version replaces it.
+intact version replaces it. The rows of collections are found by the timestamp in their value, so such a placeholder
+gets the latest timestamp of the store: it counts as a member until the collection is deleted or replaced.
 
 Where marks or records may be lost the new database looks like a copy, as it may have forgotten what it had promised.
 Without its origins no entry could be verified: then there is none.
@@ -13,9 +14,13 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from peernode.protocol.collections.layout import STAMP_BYTES
+from peernode.protocol.keyspaces.names import MEMBERS
+from peernode.protocol.replica.replica import HLC_MARK
 from peernode.protocol.replica.settling import PLACE_MARK
 from peernode.protocol.replica.store import DamagedRow
 from peernode.protocol.requests.results import REQUEST_RECORD
@@ -23,6 +28,7 @@ from peernode.protocol.requests.results import REQUEST_RECORD
 from .check import check_structure
 from .schema import (
     ENTRY_COLUMNS,
+    PLACEHOLDER_CHECKSUM,
     SEALED,
     entry_checksum,
     is_sealed,
@@ -181,4 +187,14 @@ class Entries:
         keyspace, key, number, seq, *_, value, _, _ = row
         if isinstance(keyspace, int) and isinstance(key, bytes):
             dot = (number, seq) if number in self._origins and isinstance(seq, int) else (0, 0)
-            self._new.execute(KEEP, (keyspace, key, *dot, 0, 0, -1, value, 0, b""))
+            value = self._latest_stamp if keyspace == MEMBERS else value
+            self._new.execute(KEEP, (keyspace, key, *dot, 0, 0, PLACEHOLDER_CHECKSUM, value, 0, b""))
+
+    @cached_property
+    def _latest_stamp(self) -> bytes:
+        """The clock's last timestamp. If its mark is lost, this is a timestamp above all intact entries."""
+        mark = self._new.execute("SELECT value FROM mark WHERE name = ?", (HLC_MARK,)).fetchone()
+        if mark is not None:
+            return bytes(mark[0])
+        (latest,) = self._new.execute("SELECT max(hlc) FROM entry").fetchone()
+        return int((latest or 0) + 1).to_bytes(STAMP_BYTES, "big")

@@ -98,6 +98,8 @@ all schemas."""
 SCHEMA = len(STEPS)
 
 ENTRY_COLUMNS = "keyspace, key, origin, seq, hlc, expires, checksum, value, renews, source"
+PLACEHOLDER_CHECKSUM = -1
+"""Marks a row that stands for an entry that a rebuild could not read. No entry has this checksum."""
 SEALED = {"origin": "node, lineage, head, beyond, gone", "mark": "name, value", "record": "kind, key, value"}
 """The other tables, and what the checksum of their rows is over."""
 

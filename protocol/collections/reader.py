@@ -125,10 +125,12 @@ class Reader:
         ]
         yield from self.stored([group], last_position(floor), END, time_ms)
 
-    def rows_up_to(self, prefix: bytes, floor: int | None = None) -> Iterator[Entry]:
+    def rows_up_to(
+        self, prefix: bytes, floor: int | None = None, damaged: list[bytes] | None = None
+    ) -> Iterator[Entry]:
         """The rows that have a value and were written at or below a floor; without a floor, all that have a value.
 
-        This includes all kinds, the TTL row and expired fields, but not damaged rows.
+        This includes all kinds, the TTL row and expired fields. The keys of damaged rows are appended to `damaged`.
         """
         yield from [
             it
@@ -136,11 +138,15 @@ class Reader:
             if it.value is not None and (floor is None or written_of(it) <= floor)
         ]
         groups = [ttl_key(prefix), *(group_of(prefix, kind) for kind in Kind)]
-        yield from self.stored(groups, b"", END if floor is None else last_position(floor), 0, [])
+        found: list[bytes] = []
+        yield from self.stored(groups, b"", END if floor is None else last_position(floor), 0, found)
+        if damaged is not None:
+            damaged += [key for key in found if not self._is_replaced(key)]
 
     def has_rows(self, slot: Slot) -> bool:
-        """Whether any row with a value is left under a key, counting or not."""
-        return next(self.rows_up_to(prefix_of(slot)), None) is not None
+        """Whether any row with a value is left under a key, counting or not. A damaged row may have one."""
+        damaged: list[bytes] = []
+        return next(self.rows_up_to(prefix_of(slot), None, damaged), None) is not None or bool(damaged)
 
     def staged(self, prefix: bytes) -> Mapping[bytes, Entry]:
         """The staged rows of a collection by their keys, including tombstones."""

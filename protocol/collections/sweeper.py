@@ -24,7 +24,7 @@ from ..replica.replica import Replica
 from ..replica.store import Store
 from ..turn import Turn
 from ..types import Instant, Slot
-from .layout import HEADERS, deadline_of, is_header, prefix_of
+from .layout import HEADERS, deadline_of, is_header, prefix_of, written_of
 from .majority import MajorityWatermark
 from .reader import Reader
 from .writer import Writer
@@ -77,11 +77,17 @@ class Sweeper:
         return 0
 
     def sweep(self, turn: Turn, slot: Slot, rows_max: int) -> bool:
-        """Delete up to `rows_max` rows at or below the stored floor. Returns whether none are left."""
-        dead = self._reader.rows_up_to(prefix_of(slot), self._reader.floor_of(self._reader.entry(slot)))
+        """Delete up to `rows_max` rows at or below the stored floor. Returns whether none are left.
+
+        The version of a damaged row is unknown, so its tombstone renews the floor. A later version still wins.
+        """
+        floor = self._reader.floor_of(self._reader.entry(slot))
         rows: list[Entry] = []
+        damaged: list[bytes] = []
         size, is_complete = 0, True
-        for row in dead:
+        for row in self._reader.rows_up_to(prefix_of(slot), floor, damaged):
+            if written_of(row) > floor:  # a corrupt index must not make this node delete a member everywhere
+                continue
             if len(rows) >= rows_max or size > REPAIR_STEP_BYTES_MAX:
                 is_complete = False
                 break
@@ -89,7 +95,10 @@ class Sweeper:
             size += row_bytes(row)
         for row in rows:
             self._replica.put_over(turn, (MEMBERS, row.key), row, None, 0, row.set_at)
-        return is_complete
+        spare = rows_max - len(rows)
+        for key in damaged[:spare]:
+            self._replica.put_over(turn, (MEMBERS, key), None, None, 0, floor)
+        return is_complete and len(damaged) <= spare
 
     def _mirror(self, turn: Turn, slot: Slot, time_ms: int) -> None:
         """Most headers are right. They are recognized without the cache, from which a scan would evict indexes."""

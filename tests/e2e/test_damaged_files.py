@@ -175,6 +175,61 @@ def test_keys_of_a_page_that_is_lost_are_not_taken_for_absent(daemons: Daemons) 
         assert node.health()["reasons"] == []
 
 
+def with_a_set(daemon: Daemon, acks: int = 0) -> bytes:
+    """Store a set with the member key/1500, and stop the daemon. Returns its value."""
+    members = [{"name": b"key/%d" % number, "value": b""} for number in range(1000, 2000)]
+    with daemon.connect() as node:
+        node.call("kv.put_members", key="tags", type="set", members=members, acks=acks)
+        value = node.get("tags").value
+    daemon.terminate()
+    return value
+
+
+def value_of_set(daemon: Daemon) -> bytes | None:
+    with suppress(PeernodeError), daemon.connect() as node:
+        return node.get("tags").value
+    return None
+
+
+def test_members_of_a_page_that_is_lost_are_not_taken_for_absent(daemons: Daemons) -> None:
+    """The collection is an error until it is deleted, and the delete also removes the damaged rows."""
+    a = daemons("a").start()
+    with_a_set(a)
+    flip_in_head(a, LEAF_OF_TABLE, 0, 1)
+    with a.start().connect() as node:
+        with pytest.raises(PeernodeError, match="damaged"):
+            node.get("tags")
+        done = daemons.command("backup", "-")
+        assert (done.returncode, "failed tags: damaged" in done.stderr) == (1, True)
+        assert "sets or sorted sets are damaged" in str(node.health())
+        wait_until(lambda: node.status()["markers"] is not None, what="the census")
+        assert node.delete("tags")
+        node.call("kv.put_members", key="tags", type="set", members=[{"name": "new"}])
+        assert b"key/" not in node.get("tags").value
+        wait_until(lambda: node.health()["reasons"] == [], what="the damaged rows to be swept")
+
+
+def test_members_of_a_page_that_is_lost_come_back_from_a_peer(daemons: Daemons) -> None:
+    """Until then the collection is an error, so the first value that is read is the whole set."""
+    a = daemons("a").start()
+    b = daemons("b").start("--seed", a.address)
+    daemons.meet()
+    whole = with_a_set(b, acks=1)
+    flip_in_head(b, LEAF_OF_TABLE, 0, 1)
+    b.start()
+    assert wait_until(lambda: value_of_set(b), what="the set to be repaired") == whole
+    assert "and is rebuilt" in b.log.read_text()
+
+
+def test_members_that_are_gone_are_reported(daemons: Daemons) -> None:
+    """They have left the table and its indexes alike, so only the digest shows it."""
+    a = daemons("a").start()
+    with_a_set(a)
+    edit(a.folder / "store.sqlite", "DELETE FROM entry WHERE rowid BETWEEN 100 AND 107")
+    with a.start().connect() as node:
+        wait_until(lambda: "sorted sets may be gone" in str(node.health()))
+
+
 def test_a_node_alone_tells_of_commits_that_its_wal_has_lost(daemons: Daemons) -> None:
     """In the log and in `health`, over restarts, until a person has seen it."""
     a = filled(daemons)

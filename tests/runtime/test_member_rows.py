@@ -15,8 +15,11 @@ from peernode.protocol.collections.layout import Kind, group_of, member_key, pos
 from peernode.protocol.collections.reader import END
 from peernode.protocol.effects import Stage, StoreRow
 from peernode.protocol.keyspaces.names import MEMBERS
+from peernode.protocol.replica.store import DamagedRow
 from peernode.protocol.types import CommitNumber
+from peernode.store.check import check
 from peernode.store.reader import BY_SLOT, Reader
+from peernode.store.rebuild import rebuild
 from peernode.store.schema import open_reader
 from peernode.store.writer import Writer
 
@@ -118,6 +121,43 @@ def test_replacing_the_key_cures_damage(damaged: Site) -> None:
     assert damaged.collections.index(SLOT, damaged.time_ms).code == "internal"
     damaged.run(replace(add(b"x"), replace=True))
     assert list(damaged.collections.index(SLOT, damaged.time_ms).members) == [b"x"]
+
+
+HIDING_EDITS = [
+    "value = x''",
+    "value = NULL",
+    "value = zeroblob(length(value))",
+    "value = CAST(value AS TEXT)",
+    "expires = 1",
+]
+
+
+@pytest.mark.parametrize("edit", HIDING_EDITS)
+@pytest.mark.parametrize("key", [ttl_key(PREFIX), member_key(PREFIX, Kind.HASH, b"a")], ids=["ttl", "a"])
+@pytest.mark.parametrize("has_clock", [True, False], ids=["clock", "no clock"])
+def test_damage_that_hides_a_row_is_an_error_after_the_rebuild(path: Path, edit, key, has_clock) -> None:
+    """The check finds it. The collection is then refused instead of being served without the row."""
+    assert check(path) == 0
+    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
+        connection.execute(f"UPDATE entry SET {edit} WHERE key = ?", (key,))
+        connection.execute("DELETE FROM mark WHERE name = 'hlc' AND ?", (not has_clock,))
+    with pytest.raises(DamagedRow):
+        check(path)
+    rebuild(path)
+    with closing(Database(path)) as database:
+        site = Site(disk=database, run=2)
+        assert check(path) == 0
+        assert site.collections.index(SLOT, site.time_ms).code == "internal"
+        with pytest.raises(DamagedRow):
+            site.node.parts.renderer.render(database.get(*SLOT), site.time_ms)
+
+
+@pytest.mark.parametrize("damaged", [member_key(PREFIX, Kind.HASH, b"a")], indirect=True, ids=["a"])
+def test_a_damaged_row_of_a_deleted_collection_is_swept(damaged: Site) -> None:
+    """Otherwise the error would return when the key's tombstone is purged."""
+    damaged.run(overwrite(None))
+    damaged.wait(5)
+    assert not any(row.value for row in damaged.disk.scan(MEMBERS, PREFIX, None))
 
 
 def test_the_first_row_of_a_large_collection_is_found_without_reading_the_others(tmp_path: Path) -> None:
