@@ -176,6 +176,7 @@ class WriteMembers(Event, frozen=True):
 
     Each change is (name, value, expires_ms), and a value of None removes the member. `replace` deletes the key first.
     A `deadline_ms` other than 0 also sets the key's TTL. Without changes, it only repairs the key's entry.
+    With `renews`, members that exist keep their values and timestamps, and get only the new `expires_ms`.
     """
 
     ref: object
@@ -185,6 +186,7 @@ class WriteMembers(Event, frozen=True):
     changes: tuple[tuple[bytes, bytes | None, int], ...]
     replace: bool = False
     deadline_ms: int = 0
+    renews: bool = False
 
 
 class ExpireCollection(Event, frozen=True):

@@ -8,6 +8,7 @@
 - `EXPIRE` and `PERSIST` write or delete the TTL row. Adding to an empty collection deletes the version of the TTL row
   that it sees, so that a new collection does not inherit a deadline. A write whose timestamp is past a pending
   deadline rewrites the TTL row, so that its members still expire with the others.
+- A new deadline for a field only renews its row, so it undoes no concurrent write, removal or delete.
 - *Sealing* stores the effective floor in the key's entry, which makes an expiry final. Each write seals first.
   Otherwise a new TTL row would replace the expired one, and the expired members would count again.
 - Replacing a collection deletes the key, and then adds the members under a later timestamp.
@@ -235,7 +236,16 @@ class Writer(Part):
         for position, (key, current) in enumerate(zip(changes, currents, strict=True)):
             name, value, expires_ms = changes[key]
             is_present = current is not None and counts(current, view.effective_floor, time_ms)
-            if value is not None:
+            if (
+                current is not None
+                and is_present
+                and write.renews
+                and not self._replica.voids.is_void(current)
+            ):
+                self._replica.put_over(
+                    turn, (MEMBERS, key), current, current.value, expires_ms, current.set_at
+                )
+            elif value is not None:
                 order = (_order_in(current) if is_present else None) or order_of(stamp, position)
                 row = encode_member(stamp, write.key, Member(name, value, expires_ms, order))
                 self._stage(turn, (MEMBERS, key), stamp, row, expires_ms)

@@ -61,13 +61,15 @@ class RowOwners:
         """
         if all(entry.keyspace != MEMBERS for entry in entries):
             return list(map(meant_by, entries))
-        written = {(entry.keyspace, entry.key) for entry in entries}
+        converted_at = {(entry.keyspace, entry.key): entry.written_at + 1 for entry in entries}
         changes: dict[object, Entry] = {}
         for position, entry in enumerate(entries):
             meant = self.meant_by(entry)
             if not isinstance(meant, MemberChange):
                 changes[position] = meant
-            elif meant.is_removal or not (entry.renews and (meant.keyspace, meant.key) in written):
+            elif meant.is_removal or not (
+                entry.renews and entry.written_at == converted_at.get((meant.keyspace, meant.key))
+            ):
                 changes[meant.keyspace, meant.key, meant.kind, meant.is_removal] = meant
         return list(changes.values())
 

@@ -87,14 +87,19 @@ class Collection:
 
     # Writes
 
-    def write(self, values: Mapping[bytes, bytes | None], expires_ms: int = 0) -> None:
-        """Set members, or remove those whose value is None. `expires_ms` is the deadline of those that are set."""
+    def write(
+        self, values: Mapping[bytes, bytes | None], expires_ms: int = 0, *, renews: bool = False
+    ) -> None:
+        """Set members, or remove those whose value is None. `expires_ms` is the deadline of those that are set.
+
+        `renews` means that only their deadlines change, which loses against a concurrent write or removal.
+        """
         if not values:
             return
         changes = [(name, value, 0 if value is None else expires_ms) for name, value in values.items()]
         if self._reader.uses_rows:
             check_row_count(len(changes))
-            self._database.write_members(self.key, self._kind, changes)
+            self._database.write_members(self.key, self._kind, changes, renews=renews)
         else:
             self._face.packed.write(self._database, self.key, self._kind, changes)
 

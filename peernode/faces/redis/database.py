@@ -189,12 +189,19 @@ class Database:
         self.face.api.runtime.dispatch(write)
 
     def write_members(
-        self, key: bytes, kind: Kind, changes: list[Change], *, replace: bool = False, deadline_ms: int = 0
+        self,
+        key: bytes,
+        kind: Kind,
+        changes: list[Change],
+        *,
+        replace: bool = False,
+        deadline_ms: int = 0,
+        renews: bool = False,
     ) -> None:
-        """Write the rows of a collection, all or none. With `replace`, delete the key first and set its deadline."""
+        """Write the rows of a collection, all or none. See `WriteMembers` for the options."""
         self.check(key, b"")
         whole = WriteMembers(
-            self.face.commit.hear, self.name, key, kind, tuple(changes), replace, deadline_ms
+            self.face.commit.hear, self.name, key, kind, tuple(changes), replace, deadline_ms, renews
         )
         self._check_rows(whole, ADDED[kind])
         if len(changes) <= MEMBERS_PER_WRITE:
@@ -204,7 +211,14 @@ class Database:
         for start in range(0, len(changes), MEMBERS_PER_WRITE):
             some = whole.changes[start : start + MEMBERS_PER_WRITE]
             part = WriteMembers(
-                whole.ref, self.name, key, kind, some, replace and not start, 0 if start else deadline_ms
+                whole.ref,
+                self.name,
+                key,
+                kind,
+                some,
+                replace and not start,
+                0 if start else deadline_ms,
+                renews,
             )
             if (refusal := self._node.collections.why_not(part, self.face.time_ms)) is not None:
                 raise Stopped(refusal.message)

@@ -50,7 +50,7 @@ def expiring(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
                 answers.append(DELETED if is_over else CHANGED)
             else:
                 answers.append(KEPT)
-        fields.write(changes, 0 if is_over else ends_ms)
+        fields.write(changes, 0 if is_over else ends_ms, renews=not is_over)
         return array(list(map(number, answers)))
 
     return Command(name, -6, run, (1, 1, 1), writes=True, events=("h hexpire",))
@@ -66,7 +66,7 @@ def hpersist(session: Session, arguments: list[bytes]) -> bytes:
             answers.append(CHANGED)
         else:
             answers.append(MISSING if old is None else ENDLESS)
-    fields.write(changes)
+    fields.write(changes, renews=True)
     return array(list(map(number, answers)))
 
 
