@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.collections import cache, packed, reader
-from peernode.protocol.collections.layout import Member, deadline_of, with_written
+from peernode.protocol.collections.layout import Member, deadline_of, is_header, with_written
 from peernode.protocol.collections.majority import MajorityWatermark
 from peernode.protocol.collections.purging import FloorGuard
 from peernode.protocol.collections.reader import Bounds, Reader
@@ -99,6 +99,10 @@ def as_written_now(right: Callable, self: Late, turn: Turn, entry: Entry, rank: 
     right(self, turn, entry, rank)
 
 
+def as_a_client_write(right: Callable, self: Late, turn: Turn, entry: Entry, parted: int) -> None:
+    right(self, turn, replace(entry, renews=0) if is_header(entry) else entry, parted)
+
+
 def as_an_add(self: Writer, turn: Turn, key: bytes, value: bytes, expires_ms: int, *_: object) -> None:
     self._replica.put(turn, (MEMBERS, key), value, expires_ms)
 
@@ -168,7 +172,11 @@ WRONG_RULES: dict[str, tuple[Callable[[], None], str, list[Wrong]]] = {
         "M2",
         [(Reader, "floor_of", lambda _, entry: entry.set_at if entry else BEFORE_ALL)],
     ),
-    "late_header_judged": (traps.created_while_away, "M2", [NO_HEADERS, NO_FLOORS]),
+    "late_header_judged": (
+        traps.created_while_away,
+        "M2",
+        [NO_HEADERS, NO_FLOORS, wrapped(Late, "_judge", as_a_client_write)],
+    ),
     "late_tombstone_forgotten": (traps.deleted_while_away, "M8", [NO_FLOORS]),
     "conversion_is_a_write": (traps.converted_twice, "M3", [(Writer, "_stage_converted", as_an_add)]),
     "repair_skips_conversion": (
