@@ -5,7 +5,11 @@ An entry is either no part of what was promised, or a wrong result that has been
 
 from . import SCHEMA_3
 
-LOSSES: dict[str, str] = {}
+LOSSES = {
+    "answers > commands > keyspace create: primary > primary: was string, is null (since 66f572b)": (
+        "the answer does not wait for the first lease; 66f572b also answers null if the lease is not stored yet"
+    ),
+}
 """Lines of `losses.py`, as a failing test shows them."""
 
 TESTS = {

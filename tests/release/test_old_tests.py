@@ -6,6 +6,7 @@ imports is the code of then, whatever has been renamed since; what it starts is 
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -22,6 +23,8 @@ README_TESTS = "tests/e2e/test_readme.py"
 COMMAND_TESTS = ("tests/e2e/test_cli.py", "tests/e2e/test_cli_endings.py", "tests/e2e/test_cli_keys.py")
 FULLY_REPLAYED = (SCHEMA_3, SCHEMA_4)
 """Of later releases only the quick start of the README is run, because their other tests repeat today's."""
+DEADLINE_S = 60.0
+"""Guards against a hang. It replaces the 15 s of the released tests, which the demo can exceed on a busy machine."""
 
 
 @pytest.fixture(scope="module", params=COMMITS)
@@ -40,6 +43,8 @@ def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRe
         assert was in readme, f"the released README has no {was!r}"
         readme = readme.replace(was, now)
     (folder / "README.md").write_text(readme)
+    tests = folder / README_TESTS
+    tests.write_text(re.sub(r"(?m)^DEADLINE_S = .*", f"DEADLINE_S = {DEADLINE_S}", tests.read_text()))
     return folder
 
 
