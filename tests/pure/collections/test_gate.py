@@ -65,9 +65,23 @@ def test_no_row_is_written_while_a_member_is_older() -> None:
 
 @pytest.mark.parametrize("keyspace", [SWITCH_SLOT[0], MEMBERS, SLOT[0]], ids=["record", "row", "header"])
 def test_any_trace_of_a_collection_ends_the_link_to_a_released_node(keyspace: int) -> None:
-    """The released node joined here while another node was switching."""
+    """The released node joined here while another node was switching. A restart changes nothing."""
     site, other = Site("a"), Site("b")
     other.run(add(b"x"))
     site.link(released())
     site.merge([it for it in other.disk.entries.values() if it.keyspace == keyspace])
     assert is_refused(site.commit()) and site.collections.uses_rows
+    assert is_refused(Site("a", site.disk, run=2).link(released()))
+
+
+def test_a_header_whose_commit_fails_does_not_switch() -> None:
+    """It switches the node once it has been stored."""
+    site, other = Site("a"), Site("b")
+    other.run(add(b"x"))
+    site.merge([other.disk.get(*SLOT)])
+    assert site.collections.has_rows
+    site.fail()
+    assert not site.collections.has_rows
+    site.merge([other.disk.get(*SLOT)])
+    site.commit()
+    assert Site("a", site.disk, run=2).collections.has_rows
