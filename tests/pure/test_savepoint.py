@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from peernode.protocol.effects import Reply, Stage
 from peernode.protocol.inputs import Count, Overwrite
 from peernode.protocol.keyspaces.names import define
+from peernode.protocol.savepoint import Savepoint
 
 from .rig import Rig, of
 
@@ -50,6 +54,8 @@ def outcome(stored, staged, before, discarded, after) -> tuple[object, ...]:
     counted = replica.tally.durable
     assert not (replica.under_way or replica.has_staged)
     assert replica.own_head == replica.written(replica.lineage)
+    assert replica.reached == replica.durable == rig.disk.coverage()
+    assert replica.own_head == rig.disk.top(replica.origin), "the version vector names a discarded write"
     replica.tally.recount()
     rig.wait(2)
     assert (replica.tally.durable.digest, replica.tally.durable.keys) == (counted.digest, counted.keys)
@@ -60,3 +66,26 @@ def outcome(stored, staged, before, discarded, after) -> tuple[object, ...]:
 def test_discarded_writes_leave_no_trace(stored, staged, before, discarded, after) -> None:
     """Values, counters, replies, the version vector and the digest are as without them."""
     assert outcome(stored, staged, before, discarded, after) == outcome(stored, staged, before, [], after)
+
+
+RESTORE_COVERAGE = Savepoint._restore_coverage
+COVERAGE_MUTANTS = {
+    "restores_nothing": lambda self, commit: None,
+    "keeps_the_commit": lambda self, commit: RESTORE_COVERAGE(self, SimpleNamespace(covered={})),
+    "keeps_the_replica": lambda self, commit: (
+        setattr(self, "_reached", self._replica.reached[self._replica.origin]),
+        RESTORE_COVERAGE(self, commit),
+    ),
+}
+
+
+@pytest.mark.parametrize("name", COVERAGE_MUTANTS)
+@pytest.mark.parametrize("kept", [0, 1])
+def test_a_rollback_that_keeps_its_sequence_numbers_is_caught(name, kept, monkeypatch) -> None:
+    """The node would announce a write that no peer can get. `kept` writes precede the savepoint in its turn."""
+    write = Overwrite("", "app", b"a", b"7")
+    history = [write], [], [write] * kept, [write], []
+    outcome(*history)
+    monkeypatch.setattr(Savepoint, "_restore_coverage", COVERAGE_MUTANTS[name])
+    with pytest.raises(AssertionError):
+        outcome(*history)
