@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from email.utils import formatdate
 from typing import NamedTuple
 
 import pytest
@@ -94,6 +95,21 @@ def test_the_etag_follows_the_members(site):
         site.node.delete("tags", if_version=etag.strip('"'))
     site.node.delete("tags", if_version=site.other.get("tags").version)
     assert site.redis("SCARD", "tags") == b":0\r\n"
+
+
+@pytest.mark.fast
+def test_a_date_does_not_hide_the_removal_of_a_member(site):
+    """The remaining member is older than the date in the request, and the removal is later."""
+    site.redis("SADD", "tags", "a", "b")
+    second = site.node.get("tags").modified_ms // 1000
+    wait_until(lambda: site.other.put("clock", "") and site.other.get("clock").modified_ms // 1000 > second)
+    site.redis("SREM", "tags", "a")
+
+    path, date = f"/v1/kv/tags?after={site.node.token()}", formatdate(second, usegmt=True)
+    assert site.web.get(path, if_modified_since=date).status == 200
+    for method in ("GET", "PUT", "DELETE"):
+        assert site.web.ask(method, path, if_unmodified_since=date).status == 412
+    assert site.redis("SCARD", "tags") == b":1\r\n"
 
 
 @pytest.mark.fast

@@ -5,6 +5,7 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import Any
 
+from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.errors import Refused
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 
@@ -30,7 +31,7 @@ async def get(api: Api, request: Request) -> Response:
     headers = headers_of(item) | {"peernode-expires-in-ms": str(item["expires_in_ms"] or "")}
     headers = {name: value for name, value in headers.items() if value}
     headers["accept-ranges"] = "none"
-    return Response(item["value"], BYTES, headers=headers, modified_ms=item["modified_ms"])
+    return Response(item["value"], BYTES, headers=headers, modified_ms=modified_ms_of(api, item))
 
 
 async def put(api: Api, request: Request) -> Response:
@@ -106,7 +107,16 @@ async def validators_of(api: Api, params: dict[str, Any]) -> Validators | None:
         if problem.refused.code == "conflict":  # concurrent versions must be resolved first
             raise Problem(problem.refused, HTTPStatus.PRECONDITION_FAILED) from None
         raise
-    return Validators(item["version"], item["modified_ms"])
+    return Validators(item["version"], modified_ms_of(api, item))
+
+
+def modified_ms_of(api: Api, item: dict[str, Any]) -> int:
+    """The latest time at which a key may have changed.
+
+    A collection does not record when a member was removed or expired, so it counts as modified just now.
+    """
+    now_ms = api.node.time_ms(api.now()) if packed_kind(item["value"]) is not None else 0
+    return max(int(item["modified_ms"]), now_ms)
 
 
 def whole_value(request: Request) -> bytes:
