@@ -25,6 +25,8 @@ KIND_LINES_MAX = 1000
 """Lines of one kind that may come at once. Strangers can cause hundreds a second, and must not fill the disk."""
 KIND_LINES_PER_S = 1
 """How many of them may follow in the long run."""
+REASON_BUDGETS = {"unsupported_version": (3, 1 / 60)}
+"""The same two limits for reasons that persist until an operator acts, while the refused peer keeps dialling."""
 WARNINGS = frozenset(
     (
         "clock.jumped",
@@ -63,8 +65,9 @@ class Log:
     def event(self, name: str, **fields: str) -> None:
         """Log an event. Of a flood of one kind only some lines are written, which tell how many `times` it came."""
         now_ms, kind = self._wall_ms(), f"{name} {fields.get('reason')}"
-        last_ms, left, lacked = self._budgets.get(kind, (now_ms, KIND_LINES_MAX, 0))
-        left = min(KIND_LINES_MAX, left + max(0, now_ms - last_ms) / 1000 * KIND_LINES_PER_S)
+        lines_max, per_s = REASON_BUDGETS.get(fields.get("reason", ""), (KIND_LINES_MAX, KIND_LINES_PER_S))
+        last_ms, left, lacked = self._budgets.get(kind, (now_ms, lines_max, 0))
+        left = min(lines_max, left + max(0, now_ms - last_ms) / 1000 * per_s)
         if left < 1:
             self._budgets[kind] = (now_ms, left, lacked + 1)
             return

@@ -6,6 +6,9 @@ import msgspec
 
 from .limits import MARKER_AGE_S, MARKERS_KEPT, SYNC_ROWS_MAX
 
+PROTOCOL_MAX = 6
+"""The highest protocol version that this code speaks."""
+
 
 class Config(msgspec.Struct, frozen=True):
     """The settings of a node. Times are in seconds; the defaults are for one machine or a LAN."""
@@ -15,7 +18,7 @@ class Config(msgspec.Struct, frozen=True):
     software: str = "0"
     tags: tuple[tuple[str, str], ...] = ()
     protocol_min: int = 1
-    protocol_max: int = 6
+    protocol_max: int = PROTOCOL_MAX
     votes: bool = True  # whether it may be named a voter of a coordinated keyspace
     is_witness: bool = False  # whether it only votes: see replica/witness.py
 

@@ -45,7 +45,11 @@ class Gate:
             return partial(self._serve_program, runtime, stream, program)
         peer = peer_of(stream, keys.cluster_id)
         runtime.watch(sock, peer, None)
-        greeted = await greet(stream, keys, runtime.node.registry, runtime.hello(), peer, dialled=False)
+        # A peer backs off after a failed handshake, but redials at once after a link that was cut.
+        objection = runtime.node.collections.version_objection
+        greeted = await greet(
+            stream, keys, runtime.node.registry, runtime.hello(), peer, dialled=False, objection=objection
+        )
         return partial(runtime.run_link, stream, greeted, None, seed=False)
 
     async def greet_joiner(self, sock: trio.socket.SocketType) -> None:

@@ -13,7 +13,9 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
+from peernode.protocol.config import PROTOCOL_MAX
 from peernode.protocol.errors import Fault, Refused, RemoteFault
 from peernode.protocol.identity.certificates import public_key_of
 from peernode.protocol.identity.keys import NodeKey
@@ -102,7 +104,7 @@ async def _converse(stream: Stream, ticket: Ticket, key: NodeKey, nonce: bytes, 
     answer = challenge_answer(ticket, key, challenge, leaf, nonce, kind)
     if not as_program and id_of(ticket.secret, NodeId(public_key_of(leaf))) != ticket.ticket_id:
         raise RemoteFault(Fault.REFUSED_TICKET, "this member did not make this ticket")
-    await messages.send(encode(answer))
+    await messages.send(encode(replace(answer, protocol_max=PROTOCOL_MAX)))
     verdict = decode_verdict(await messages.receive())
     if isinstance(verdict, JoinRefused):
         raise (NotYet if verdict.code == "unavailable" else TicketRefused)(verdict.message)

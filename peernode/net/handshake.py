@@ -5,6 +5,8 @@ A refusal is told to the peer in a CLOSE frame before we hang up, so that both l
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from peernode.protocol.errors import Fault, RemoteFault
 from peernode.protocol.types import Keys, NodeId
 from peernode.protocol.wire.frames import Framer, Kind
@@ -23,10 +25,17 @@ class Greeted:
 
 
 async def greet(
-    stream: Stream, keys: Keys, registry: Registry, hello: Hello, peer: NodeId, *, dialled: bool
+    stream: Stream,
+    keys: Keys,
+    registry: Registry,
+    hello: Hello,
+    peer: NodeId,
+    *,
+    dialled: bool,
+    objection: Callable[[int], str] | None = None,
 ) -> Greeted:
     """Exchange HELLO and CONFIRM. Raises RemoteFault, after telling the peer, or trio's stream errors."""
-    handshake = Handshake(keys, registry, hello, peer, dialled=dialled)
+    handshake = Handshake(keys, registry, hello, peer, dialled=dialled, objection=objection)
     framer = Framer()
     try:
         await stream.send_all(handshake.hello())

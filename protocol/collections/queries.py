@@ -60,6 +60,7 @@ class Collections:
         )
         self.why_not = writer.why_not
         """Returns the refusal that a `WriteMembers` or `ExpireCollection` would get now, or None."""
+        self.version_objection = gate.objection
 
     @property
     def uses_rows(self) -> bool:

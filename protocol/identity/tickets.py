@@ -85,13 +85,17 @@ class JoinChallenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge
 
 
 class JoinRequest(msgspec.Struct, frozen=True, array_like=True, tag="request"):
-    """The joiner's answer: it proves that it knows the secret, and that it has the key of this node."""
+    """The joiner's answer: it proves that it knows the secret, and that it has the key of this node.
+
+    `protocol_max` is the highest protocol version that it speaks. It is 0, and not sent, before version 6.
+    """
 
     ticket_id: Bytes8
     node_id: Bytes32
     nonce: Bytes16
     proof: Bytes32
     signature: Bytes64
+    protocol_max: Annotated[int, msgspec.Meta(ge=0, le=255)] = 0
 
 
 class ProgramRequest(JoinRequest, frozen=True, array_like=True, tag="program"):
@@ -135,13 +139,18 @@ class ProgramTicketRow(TicketRow, frozen=True, array_like=True):
     """The same of a ticket for programs."""
 
 
-encode = msgspec.msgpack.encode
 _challenges = msgspec.msgpack.Decoder(JoinChallenge)
 _requests: msgspec.msgpack.Decoder[JoinRequest] = msgspec.msgpack.Decoder(JoinRequest | ProgramRequest)
 _verdicts: msgspec.msgpack.Decoder[JoinGranted | JoinRefused] = msgspec.msgpack.Decoder(
     JoinGranted | JoinRefused
 )
 _tickets = msgspec.msgpack.Decoder(Ticket)
+
+
+def encode(message: object) -> bytes:
+    if isinstance(message, JoinRequest) and not message.protocol_max:
+        message = msgspec.to_builtins(message, builtin_types=(bytes,))[:-1]
+    return msgspec.msgpack.encode(message)
 
 
 def id_of(secret: bytes, issuer: NodeId) -> bytes:

@@ -77,7 +77,8 @@ class Shared(Protocol):
 
 class Invitations(Part):
     """The tickets of this node. `stored` returns the records of a kind, `address` where this node is dialled, and
-    `others` where the members are that live, and serve programs."""
+    `others` where the members are that live, and serve programs. `version_objection` returns why a
+    node with a given highest protocol version cannot join, or an empty string."""
 
     def __init__(
         self,
@@ -87,8 +88,9 @@ class Invitations(Part):
         address: Callable[[], str],
         others: Callable[[], list[str]],
         shared: Shared,
+        version_objection: Callable[[int], str],
     ) -> None:
-        self._others, self._shared = others, shared
+        self._others, self._shared, self._version_objection = others, shared, version_objection
         self._keys, self._stored, self._revocations, self._address = keys, stored, revocations, address
         self.rows = self._load()
 
@@ -190,6 +192,8 @@ class Invitations(Part):
             return Refused("not_allowed", "this node was expelled for good; a new folder is a new node")
         if isinstance(row, ProgramTicketRow):
             grant = Grant(self._keys.issue_program(joiner), ())
+        elif objection := self._version_objection(request.protocol_max):
+            return Refused("not_allowed", f"{objection}, and join again with the same ticket")
         else:
             try:
                 grant = self._keys.issue(joiner)

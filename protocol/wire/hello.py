@@ -10,6 +10,7 @@ Fields may be added at their end.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from hashlib import sha256
 from typing import Annotated
 
@@ -95,10 +96,20 @@ class Handshake:
     """One end of the handshake. Call `hello`, then `receive` for each frame until it returns `Established`.
 
     `peer` is the node that the other end's certificate belongs to. `dialled`: this end has opened the connection.
+    `objection` returns why the highest common version is too low for this node, or an empty string.
     """
 
-    def __init__(self, keys: Keys, registry: Registry, mine: Hello, peer: NodeId, *, dialled: bool) -> None:
-        self._keys, self._registry = keys, registry
+    def __init__(
+        self,
+        keys: Keys,
+        registry: Registry,
+        mine: Hello,
+        peer: NodeId,
+        *,
+        dialled: bool,
+        objection: Callable[[int], str] | None = None,
+    ) -> None:
+        self._keys, self._registry, self._objection = keys, registry, objection
         self._mine, self._peer, self._dialled = mine, peer, dialled
         self._my_body = _encode(mine if mine.witness else msgspec.structs.astuple(mine)[:-1])
         self._theirs: Hello | None = None
@@ -132,6 +143,8 @@ class Handshake:
         if not self._keys.verify(self._peer, signed.sig, HELLO_DOMAIN + signed.body):
             raise RemoteFault(Fault.BAD_SIGNATURE, "the signature of the HELLO")
         self.version = common_version(self._mine, theirs)
+        if self._objection is not None and (why := self._objection(self.version)):
+            raise RemoteFault(Fault.UNSUPPORTED_VERSION, why)
         self._theirs = theirs
         ours_first = (self._my_body, signed.body) if self._dialled else (signed.body, self._my_body)
         self._transcript = sha256(b"peernode/transcript/v1\0" + b"".join(map(_sized, ours_first))).digest()

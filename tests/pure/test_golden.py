@@ -91,6 +91,7 @@ GOLDEN: dict[str, Golden] = {
     ),
     "v1/join-challenge.bin": join(CHALLENGE, decode_challenge),
     "v1/join-request.bin": join(REQUEST, decode_request),
+    "v6/join-request.bin": join(replace(REQUEST, protocol_max=6), decode_request),
     "v1/join-granted.bin": join(
         JoinGranted(BOB_GRANT.chain, BOB_GRANT.issuing, ("10.0.0.1:7000",)), decode_verdict
     ),

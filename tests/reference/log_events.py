@@ -24,7 +24,8 @@ change. The values of keys are never logged. `run --log-level` sets the lowest l
 [`peernode logs`](../operations/monitoring.md) shows the recent lines of any member.
 
 Repeated events are rate limited. Most `info` events can be logged {KIND_LINES_MAX:,} times in a burst, and then
-{KIND_LINES_PER_S} per second. Warnings about an ongoing condition are repeated at most every {REPEAT_MS // 1000} s.
+{KIND_LINES_PER_S} per second. Refusals of a peer's protocol version are logged once a minute after the first few.
+Warnings about an ongoing condition are repeated at most every {REPEAT_MS // 1000} s.
 The next line then has the field `times`, which counts the occurrences.
 A line has at most {LINE_CHARS_MAX:,} characters."""
 

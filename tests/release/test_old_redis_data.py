@@ -8,6 +8,7 @@ import pytest
 
 from ..e2e.redis.resp import Raw, parts
 from ..e2e.redis.servers import free_port
+from ..e2e.test_joining import invite
 from ..waiting import wait_until
 from . import SCHEMA_4, SCHEMA_5
 from .released import released, released_code
@@ -219,10 +220,37 @@ def test_only_a_cluster_without_collections_admits_a_released_daemon(daemons, tm
 
         write(redis, ["SADD tags first"])
         with released(code):
-            late = daemons("late")
-            late.launch("--seed", new.address)
+            early.launch("--seed", new.address)
 
         reason = "which a node of version 5 cannot read; upgrade that node"
-        wait_until(lambda: reason in late.log.read_text(), what="the released daemon to log the reason")
+        wait_until(lambda: reason in early.log.read_text(), what="the released daemon to log the reason")
         wait_until(lambda: reason in new.log.read_text(), what="today's daemon to log the reason")
-        assert new.state_of("late") is None
+        assert new.state_of("early") == "left"
+        with new.connect() as node:
+            wait_until(lambda: node.status()["refused"]["unsupported_version"] >= 6, what="further dials")
+        assert "dial.refused" in early.log.read_text(), "only a failed handshake makes it back off"
+        assert new.log.read_text().count(reason) < 6
+
+
+def test_a_released_daemon_is_refused_before_it_spends_its_ticket(daemons, tmp_path_factory):
+    """It exits with the remedy, and the same single-use ticket lets it join once it has been upgraded."""
+    code, new, late = released_code(SCHEMA_5, tmp_path_factory), daemons("new"), daemons("late")
+    with start(new) as redis, new.connect() as node:
+        write(redis, ["SADD tags first"])
+        ticket = invite(new)
+        with released(code):
+            late.launch("--ticket", ticket)
+
+        assert late.wait() != 0
+        assert "upgrade that node to peernode 0.3 or later, and join again" in late.log.read_text()
+        assert (len(node.members()), "joiner.granted" in new.log.read_text()) == (1, False)
+        late.start("--ticket", ticket)
+        wait_until(lambda: new.state_of("late") == "alive", what="the upgraded daemon to join")
+
+
+def test_a_released_daemon_accepts_the_ticket_request_of_today(daemons, tmp_path_factory):
+    """The request has one more field than the issuer knows."""
+    with released(released_code(SCHEMA_5, tmp_path_factory)):
+        old = daemons("old").start()
+    daemons("new").start("--ticket", invite(old))
+    wait_until(lambda: old.state_of("new") == "alive", what="today's daemon to join")
