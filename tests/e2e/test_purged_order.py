@@ -63,6 +63,8 @@ def test_later_writes_win_when_their_node_returns_last(daemons: Daemons) -> None
         last.put("setting", "v1", acks=1)
         partition([c], [a], [b])
         last.put("setting", "v2")
+        # An open connection would deliver the tombstones when the partition heals, and no write would be late.
+        wait_until(lambda: centre.status()["links"] == 0, what="the links to close")
         assert centre.delete("session")
         assert first.touch("session", TTL_S)
         last.put("session", "new login", ttl=TTL_S)
