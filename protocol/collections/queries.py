@@ -25,6 +25,7 @@ from .index import MemberIndex
 from .layout import GROUP_BYTES, Kind, Member, decode_member, group_of, is_header, member_key, prefix_of
 from .packed import MalformedValue, packed_kind
 from .reader import Reader, counts
+from .repair import RepairQueue
 from .writer import Writer, damaged_collection
 
 _DAMAGE = (*UNREADABLE, MalformedValue)
@@ -49,7 +50,14 @@ class Collections:
     """Answers queries about collections. A `slot` is a keyspace id and a key, and `time_ms` is cluster time."""
 
     def __init__(
-        self, replica: Replica, store: Store, reader: Reader, cache: Cache, gate: Gate, writer: Writer
+        self,
+        replica: Replica,
+        store: Store,
+        reader: Reader,
+        cache: Cache,
+        gate: Gate,
+        writer: Writer,
+        repair: RepairQueue,
     ) -> None:
         self._replica, self._store, self._reader, self._cache, self._gate = (
             replica,
@@ -61,6 +69,8 @@ class Collections:
         self.why_not = writer.why_not
         """Returns the refusal that a `WriteMembers` or `ExpireCollection` would get now, or None."""
         self.version_objection = gate.objection
+        self.awaits_repair, self.keys_awaiting_repair = repair.is_queued, repair.queued_keys
+        """A collection that has survived a concurrent delete or write has no header until its key is repaired."""
 
     @property
     def uses_rows(self) -> bool:

@@ -98,6 +98,14 @@ class RepairQueue(Part):
     def has_room(self) -> bool:
         return len(self._delayed) < REPAIR_QUEUE_MAX // 2
 
+    def is_queued(self, slot: Slot) -> bool:
+        """Whether a key waits for a visit, so that its entry may disagree with its rows."""
+        return slot in self._delayed or slot in self._urgent
+
+    def queued_keys(self, keyspace: int) -> list[bytes]:
+        """The keys of one keyspace that wait for a visit."""
+        return [key for it, key in (*self._urgent, *self._delayed) if it == keyspace]
+
     def add(self, slot: Slot) -> None:
         """Visit a key after the usual delay."""
         if len(self._delayed) < REPAIR_QUEUE_MAX:

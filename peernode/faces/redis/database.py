@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from peernode.protocol.collections.layout import HEADER_MAGIC, Kind, header_kind
+from peernode.protocol.collections.layout import HEADER_MAGIC, HEADERS, Kind, header_kind
 from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.effects import Entry
 from peernode.protocol.errors import Refused
@@ -88,6 +88,12 @@ class Database:
     def find(self, key: bytes) -> Entry | None:
         """Return the live entry of a key. For a collection that is its header or its packed value."""
         found = self._entry(key)
+        if self._node.collections.awaits_repair((self._id, key)):
+            state = self.state(key)
+            if state is not None and state.kind is not None and state.entry is None:
+                return Entry(
+                    self._id, key, 0, self._node.node_id, 0, 0, HEADERS[state.kind], state.deadline_ms
+                )
         is_collection = found is not None and found.value and found.value[0] == MARK and kind_in(found)
         return None if is_collection and self.state(key) is None else found
 

@@ -229,6 +229,11 @@ def _flush(databases: list[Database]) -> Work:
         if not database.may_be_emptied:
             raise Failure(NO_FLUSH.format(name=database.name))
     for database in databases:
+        for key in database.face.api.node.collections.keys_awaiting_repair(
+            database.id
+        ):  # they may be unlisted
+            database.delete(key)
+            yield
         for page in all_keys(database, size=DELETED_AT_ONCE):
             for entry in page:
                 database.delete(entry.key)

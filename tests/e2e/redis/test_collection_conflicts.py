@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from ...waiting import wait_until
 from . import test_collection_rows
 from .resp import Raw, parts
 from .test_collection_rows import on_both, partitioned, run, sync
@@ -9,6 +12,10 @@ from .test_collection_rows import on_both, partitioned, run, sync
 cluster, pair = test_collection_rows.cluster, test_collection_rows.pair
 
 FAR_S = 4_000_000_000
+
+
+def time_of(node: Raw) -> list[int]:
+    return [int(part.split()[1]) for part in parts(node("TIME"))]
 
 
 def test_a_new_deadline_for_a_field_undoes_no_other_write(cluster, pair):
@@ -47,3 +54,36 @@ def test_a_hash_that_is_created_with_a_field_deadline_is_reported(cluster, pair)
         run(a, "DEL timed")
         assert parts(listener.answer())[2] == b"$4\r\nhset\r\n"
     run(b, "CONFIG SET notify-keyspace-events g")
+
+
+@pytest.mark.parametrize(
+    ("command", "reply", "left"),
+    [
+        ("FLUSHDB", b"+OK", []),
+        ("SETNX {} text", b":0", ["late"]),
+        ("APPEND {} text", b"-WRONGTYPE", ["late"]),
+    ],
+)
+def test_commands_see_a_set_whose_header_is_not_repaired_yet(cluster, pair, command, reply, left):
+    """A member has survived a concurrent DEL. The key is listed again only a second or two after it arrives."""
+    a, b = pair
+    key = command.split()[0]
+    run(a, f"SADD {key} early")
+    with partitioned(cluster, pair):
+        run(a, f"DEL {key}")
+        deleted_at = time_of(a)
+        wait_until(lambda: time_of(b) > deleted_at)
+        run(b, f"SADD {key} late")
+    assert a(*command.format(key).split()).startswith(reply)
+    sync(pair)
+    assert on_both(pair, f"SMEMBERS {key}") == left
+
+
+def test_a_field_that_is_expired_at_once_deletes_no_other_field(cluster, pair):
+    """The hash becomes empty on one node, after the other node has added a field."""
+    a, b = pair
+    run(a, "HSET leases short 1")
+    with partitioned(cluster, pair):
+        run(b, "HSET leases lasting 1")
+        run(a, "HPEXPIRE leases 0 FIELDS 1 short")
+    assert on_both(pair, "HKEYS leases") == ["lasting"]
