@@ -196,6 +196,9 @@ class RepairQueue(Part):
         until_ms = self._time_ms(turn.now)
         expired, self._expired_ms = self._expired(self._expired_ms, until_ms)
         for row in (it for it in expired if it.keyspace == MEMBERS):
+            self._replica.overlay.changed_members.append(
+                row.key
+            )  # the cache counts this as a change, for WATCH
             if (slot := owner_of(row)) is None:
                 self.needs_scan = True  # the value, which names the key, has been erased already
             elif row.node == self._me:

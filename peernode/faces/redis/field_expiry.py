@@ -51,6 +51,8 @@ def expiring(name: str, unit_ms: int, *, is_absolute: bool) -> Command:
             else:
                 answers.append(KEPT)
         fields.write(changes, 0 if is_over else ends_ms, renews=not is_over)
+        if is_over and changes:
+            session.face.changed.wrote_in(session.database, fields.key, "h hdel")
         return array(list(map(number, answers)))
 
     return Command(name, -6, run, (1, 1, 1), writes=True, events=("h hexpire",))

@@ -87,3 +87,33 @@ def test_a_field_that_is_expired_at_once_deletes_no_other_field(cluster, pair):
         run(b, "HSET leases lasting 1")
         run(a, "HPEXPIRE leases 0 FIELDS 1 short")
     assert on_both(pair, "HKEYS leases") == ["lasting"]
+
+
+def test_watch_sees_the_expiry_of_a_field(pair):
+    """As in Redis, the transaction is aborted once the node has noticed the expiry."""
+    a, _ = pair
+    a.ask(
+        ("HSET", "watched", "short", 1, "lasting", 1),
+        ("HPEXPIRE", "watched", 500, "FIELDS", 1, "short"),
+        ("WATCH", "watched"),
+    )
+    run(a, "HSET witness later 1", "HPEXPIRE witness 600 FIELDS 1 later")
+    wait_until(lambda: a("KEYS", "witness") == b"*0\r\n")
+    assert a.ask(("MULTI",), ("EXEC",))[1] == b"*-1\r\n"
+
+
+def test_a_field_deadline_in_the_past_is_reported_as_a_removal(cluster, pair):
+    """These are the events of Redis 7.4."""
+    a, _ = pair
+    with Raw(cluster[1][0]) as listener:
+        listener.ask(("CONFIG", "SET", "notify-keyspace-events", "KA"), ("SUBSCRIBE", "__keyspace@0__:past"))
+        for command in (
+            "HSET past f 1 g 1",
+            "HEXPIRE past 0 FIELDS 1 f",
+            "HEXPIRE past 0 FIELDS 1 g",
+            "SET past 1",
+        ):
+            run(a, command)
+        events = [parts(listener.answer())[2].split()[1] for _ in range(5)]
+    run(a, "CONFIG SET notify-keyspace-events g")
+    assert events == [b"hset", b"hdel", b"hdel", b"del", b"set"]
