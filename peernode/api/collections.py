@@ -21,6 +21,10 @@ from .params import Answer, Empty, Params
 
 TypeName = Literal["hash", "set", "zset"]
 
+REPLACED = Refused(
+    "conflict", "the collection was replaced after the previous page was read", "read it again from the start"
+)
+
 
 class KvMembers(Params, frozen=True):
     """`after` is the `next` of the previous page. With `type`, a collection of another type is refused."""
@@ -56,9 +60,12 @@ class KvPutMembers(Params, frozen=True):
 
 
 class ListedMember(TypedDict):
+    """Only the fields of a hash have `order`. Sorting by it gives their insertion order."""
+
     name: bytes
     value: bytes
     expires_ms: NotRequired[int]
+    order: NotRequired[str]
 
 
 class MemberListing(TypedDict):
@@ -95,19 +102,25 @@ def read_members(api: Api, keyspace: int, params: KvMembers) -> MemberListing | 
         return not_found(params.key) if entry is None or is_header(entry) else WRONG_KIND
     if params.type not in (None, name := state.kind.name.lower()):
         return WRONG_KIND
-    page = api.node.collections.page(slot, params.after, min(params.limit, SCAN_ITEMS_MAX), time_ms)
+    generation = api.node.collections.generation(slot, time_ms)
+    if params.after and not params.after.startswith(generation):
+        return REPLACED
+    after = params.after[len(generation) :] if params.after else None
+    page = api.node.collections.page(slot, after, min(params.limit, SCAN_ITEMS_MAX), time_ms)
     if isinstance(page, Refused):
         return page
     return {
         "type": name,
-        "members": list(map(member_view, page.members)),
-        "next": page.next,
+        "members": [member_view(member, state.kind) for member in page.members],
+        "next": None if page.next is None else generation + page.next,
         "expires_in_ms": max(1, state.deadline_ms - time_ms) if state.deadline_ms else None,
     }
 
 
-def member_view(member: Member) -> ListedMember:
+def member_view(member: Member, kind: Kind) -> ListedMember:
     view: ListedMember = {"name": member.name, "value": member.value}
+    if kind is Kind.HASH:
+        view["order"] = member.order.hex()
     return view | {"expires_ms": member.expires_ms} if member.expires_ms else view
 
 

@@ -22,6 +22,9 @@ from .report import Report
 if TYPE_CHECKING:
     from ..client.answers import Undecided
 
+READ_ATTEMPTS_MAX = 5
+"""How often a large collection is read from its start, if it keeps being replaced meanwhile."""
+
 
 @client_command("conflicts")
 @click.argument("prefix", default="", shell_complete=KEYS)
@@ -86,9 +89,16 @@ def latest(
     A key with concurrent versions gets the latest one, which is reported. A large collection is read in parts.
     """
     for item in items:
-        if not lacks_value(item):
+        if lacks_value(item):
+            yield from _completed(node, item, keyspace, report)
+        else:
             yield item
-            continue
+
+
+def _completed(
+    node: Client, item: Item, keyspace: str | None, report: Report
+) -> Iterator[Item | CollectionPart]:
+    for _ in range(READ_ATTEMPTS_MAX):
         try:
             found = node.get(item.key, keyspace=keyspace)
             if found is not None:
@@ -101,7 +111,11 @@ def latest(
         except PeernodeError as error:
             if error.code != "too_large":
                 raise
-            yield from read_parts(node, item.key, keyspace, report)
+            if not (yield from read_parts(node, item.key, keyspace, report)):
+                continue
+        return
+    reason = f"it was replaced during each of {READ_ATTEMPTS_MAX} attempts to read it; pause its writers"
+    report.skip(Skipped(item.key, reason, is_failure=True))
 
 
 def lacks_value(item: tuple[object, ...]) -> bool:

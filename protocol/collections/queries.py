@@ -22,7 +22,17 @@ from ..types import Slot
 from .cache import UNREADABLE, Cache, TooLarge, View
 from .gate import Gate
 from .index import MemberIndex
-from .layout import GROUP_BYTES, Kind, Member, decode_member, group_of, is_header, member_key, prefix_of
+from .layout import (
+    GROUP_BYTES,
+    STAMP_BYTES,
+    Kind,
+    Member,
+    decode_member,
+    group_of,
+    is_header,
+    member_key,
+    prefix_of,
+)
 from .packed import MalformedValue, packed_kind
 from .reader import Reader, counts
 from .repair import RepairQueue
@@ -152,6 +162,17 @@ class Collections:
         """
         view, entry = self._view(slot, time_ms), self._replica.newest(slot)
         return entry.version if entry is not None else None, view.serial if isinstance(view, View) else view
+
+    def generation(self, slot: Slot, time_ms: int) -> bytes:
+        """A value that changes when a collection is deleted, replaced or expires, but not when a member changes.
+
+        It is empty if the key is not a readable collection.
+        """
+        view = self._view(slot, time_ms)
+        if not isinstance(view, View) or view.kind is None:
+            return b""
+        floor = self._reader.floor_of(view.entry) if view.is_packed else view.effective_floor
+        return bytes([view.kind]) + floor.to_bytes(STAMP_BYTES, "big")
 
     def is_staged(self, slot: Slot) -> bool:
         """Whether the key's entry or one of its rows is not durable yet."""

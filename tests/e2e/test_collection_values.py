@@ -9,6 +9,8 @@ from typing import NamedTuple
 import pytest
 
 import peernode
+from peernode.cli.conflicts import READ_ATTEMPTS_MAX, latest
+from peernode.cli.report import Report
 from peernode.client import Client, Conflict, PeernodeError
 
 from ..waiting import DEADLINE_S, wait_until
@@ -155,7 +157,7 @@ def test_a_large_collection_does_not_hide_its_neighbours(site):
     [pytest.param((["backup"], ["restore"]), marks=pytest.mark.fast), (["kv", "export"], ["kv", "import"])],
 )
 def test_collections_of_any_size_come_back_from_a_file(site, tmp_path, commands):
-    """Members, scores and the TTLs of keys and fields are kept, and each collection counts as one key."""
+    """Members, their order, scores and the TTLs of keys and fields are kept. A collection counts as one key."""
     site.write_large("big")
     site.redis("HSET", "small", "field007", "1")
     site.redis("ZADD", "ranks", "-inf", "low", *(it for value in LARGE.values() for it in (2.5, value)))
@@ -170,11 +172,43 @@ def test_collections_of_any_size_come_back_from_a_file(site, tmp_path, commands)
 
     assert summary.get("restored", summary.get("imported")) == 3
     assert (site.fields("big"), site.fields("small")) == (LARGE, {b"field007": b"1"})
+    assert list(site.fields("big")) == list(LARGE)
     assert site.redis("ZRANGE", "ranks", 0, -1, "WITHSCORES") == ranks
     for key in ("big", "small"):
         assert site.redis("HEXPIRETIME", key, "FIELDS", 1, "field007") == b"*1\r\n:%d\r\n" % YEAR_2100
         assert 99_000 < int(site.redis("TTL", key)[1:]) < 101_000
     assert site.redis("TTL", "ranks") == b":-1\r\n"
+
+
+class Interfering:
+    """A client that runs the next of some Redis commands before it asks for a further page of members."""
+
+    def __init__(self, site: Site, commands: list[tuple[str, ...]]) -> None:
+        self._site, self._commands, self.get = site, commands, site.node.get
+
+    def call(self, method: str, **params):
+        if params.get("after") and self._commands:
+            self._site.redis(*self._commands.pop(0))
+        return self._site.node.call(method, **params)
+
+
+@pytest.mark.fast
+def test_a_collection_that_is_replaced_during_a_backup_is_not_mixed(site):
+    """The backup has the new value whole, or names the key as a failure if it never gets to the end."""
+    other = {b"other%03d" % number: b"y" * 4000 for number in range(200)}
+    site.redis("HSET", "other", *(it for pair in other.items() for it in pair))
+    site.write_large("big")
+    listed, replace = list(site.node.scan("big")), ("COPY", "other", "big", "REPLACE")
+
+    def backed_up(*commands: tuple[str, ...]) -> tuple[list, int]:
+        report = Report("backed_up")
+        return list(latest(Interfering(site, list(commands)), listed, None, report)), report.exit_code(False)
+
+    parts, status = backed_up(replace)
+    assert ({it.name: it.value for part in parts for it in part.members}, status) == (other, 0)
+    assert backed_up(*[replace] * READ_ATTEMPTS_MAX) == ([], 1)
+    items, status = backed_up(("SET", "big", "text"))
+    assert ([it.value for it in items], status) == ([b"text"], 0)
 
 
 def test_restore_completes_only_a_collection_that_it_had_begun(site, tmp_path):

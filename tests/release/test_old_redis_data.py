@@ -229,7 +229,7 @@ def test_only_a_cluster_without_collections_admits_a_released_daemon(daemons, tm
         with new.connect() as node:
             wait_until(lambda: node.status()["refused"]["unsupported_version"] >= 6, what="further dials")
         assert "dial.refused" in early.log.read_text(), "only a failed handshake makes it back off"
-        assert new.log.read_text().count(reason) < 6
+        assert new.log.read_text().count("peer.refused") < 5
 
 
 def test_a_released_daemon_is_refused_before_it_spends_its_ticket(daemons, tmp_path_factory):
