@@ -28,7 +28,7 @@ from ..keyspaces.names import COUNTERS, ID_BYTES
 from ..life import BEFORE_ALL
 from ..turn import Turn
 from ..types import Slot
-from .entry import outranks, over_ms
+from .entry import is_only_counted, outranks, over_ms
 from .messages import Horizon
 from .store import Store
 
@@ -56,11 +56,6 @@ def is_before(entry: Entry, horizons: Mapping[int, Horizon]) -> bool:
     if horizon is None or entry.written_at > horizon.stamp or entry.keyspace == COUNTERS or entry.is_by_run:
         return False
     return not is_header(entry) and (not is_only_counted(entry) or entry.hlc <= horizon.stamp)
-
-
-def is_only_counted(entry: Entry) -> bool:
-    """Whether it is a counter that keeps no number which somebody had set."""
-    return entry.is_counter and (entry.value or b"0").startswith(b"0")
 
 
 class Floors(Protocol):

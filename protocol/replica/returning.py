@@ -25,9 +25,9 @@ from ..limits import COLLECTED_ROWS_MAX, ROLL_PIECE_MAX, SYNC_LOOKS_MAX, WALK_RE
 from ..part import Part
 from ..turn import Turn
 from ..types import CommitNumber, Slot
-from .entry import outranks
+from .entry import is_only_counted, outranks
 from .folds import Vector
-from .horizons import is_before, is_only_counted
+from .horizons import is_before
 from .late import Late
 from .messages import Horizon, RollEnd, as_vector
 from .replica import Replica

@@ -24,8 +24,12 @@ def pack_source(origin: Origin, seq: int) -> bytes:
 
 
 def source_of(entry: Entry) -> bytes:
-    """Return the source for an entry that keeps this entry's value. It is empty if the original write is unknown."""
-    return entry.source if entry.renewed else pack_source(entry.origin, entry.seq)
+    """Return the source for an entry that keeps this entry's value. It is empty if the original write is unknown.
+
+    A lifted value without a source stands in for that write. Its timestamp does not tell which nodes have had it.
+    """
+    is_original = not entry.renewed or (entry.is_lifted and not entry.source and not entry.is_counter)
+    return pack_source(entry.origin, entry.seq) if is_original else entry.source
 
 
 def kept_source(current: Entry | None, value: bytes | None, renews: int) -> bytes:
