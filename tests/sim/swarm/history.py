@@ -19,6 +19,8 @@ from dataclasses import dataclass
 from math import inf
 
 from peernode.protocol.errors import Refused
+from peernode.protocol.inputs import Delete, Put, Touch
+from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
 from peernode.protocol.outcomes import Nothing
 
 from .checks import require
@@ -43,6 +45,14 @@ class Operation:
     is_certain: bool = False
     """Whether it was acknowledged, and no lost disk can have taken it back."""
     has_failed: bool = False
+
+    def request(self, answered: Callable[[object], None], key: bytes) -> Put | Touch | Delete:
+        """Return this operation as a request for a plain key."""
+        if self.kind == "set":
+            return Put(answered, DEFAULT_KEYSPACE, key, self.value, int(self.ttl_s * 1000))
+        if self.kind == "touch":
+            return Touch(answered, DEFAULT_KEYSPACE, key, int(self.ttl_s * 1000))
+        return Delete(answered, DEFAULT_KEYSPACE, key)
 
 
 class History:

@@ -17,6 +17,7 @@ from .drills import settled
 from .endings import AGE_S, Endings, ending_plan, ignore, without_faults
 from .fakes import Disk, FakeKeys
 from .hosts import Host
+from .sessions import value_on
 
 KEYSPACE = define(DEFAULT_KEYSPACE).id
 KEY = b"session"
@@ -56,8 +57,7 @@ class Sites(Endings):
             self.put(host, b"other/%d" % self._others)
 
     def value(self, host: Host, key: bytes = KEY) -> bytes | None:
-        found = host.node.queries.get(DEFAULT_KEYSPACE, key, self.instant(host))
-        return found.value if isinstance(found, Entry) else None
+        return value_on(self, host, key)
 
     def shown(self, key: bytes = KEY) -> set[bytes | None]:
         """On all nodes that run."""

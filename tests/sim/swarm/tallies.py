@@ -67,8 +67,8 @@ class Tallies:
         found = host.node.queries.latest((define(KEYSPACE).id, key), time_ms)
         return found if isinstance(found, Entry) else None
 
-    def at_quiet(self, *, is_exact: bool) -> None:
-        """`is_exact`: no disk was set back, and nobody was away while markers went."""
+    def at_quiet(self, *, is_exact: bool, keeps_disks: bool) -> None:
+        """`keeps_disks`: no disk was restored. `is_exact`: also, no node was away while tombstones were purged."""
         hosts = [host for host in self._swarm.hosts.values() if host.node is not None]
         for key, truth in self._truths.items():
             shown = [self.shown(host, key) for host in hosts]
@@ -78,6 +78,7 @@ class Tallies:
             if is_exact and key.startswith(b"hits"):
                 lost = truth.counted & ~truth.seen & ~number
                 require(not lost, f"K4: {key} lacks {lost:#x}")
+            if keeps_disks and key.startswith(b"hits"):
                 require(0 <= number < 1 << truth.bits, f"K5: {key} is {number:#x}")
                 require(not number & truth.undone, f"K5: {key} has {number & truth.undone:#x} again")
             elif is_exact and shown[0] is not None and not truth.ends_owed:
