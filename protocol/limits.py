@@ -203,6 +203,9 @@ ABSENT_VIEWS_MAX = 256
 OVERSIZED_COLLECTIONS_MAX = 4096
 """Collections that are remembered as too large for one value, so that listings and watches need not read them."""
 
+RENDERED_VALUES_MAX = 16
+"""Collections whose single value is kept until the next commit. Each takes at most 256 KiB."""
+
 WITNESSES_MAX = 4
 """Newly written rows that a cached collection remembers as proof that it is not empty."""
 

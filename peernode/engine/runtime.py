@@ -50,6 +50,7 @@ from peernode.protocol.turn import Turn
 from peernode.protocol.types import Instant, LinkId, NodeId, Slot, node_text
 from peernode.protocol.wire.hello import Hello, close_frame
 
+from ..limits import KEEPALIVE_INTERVAL_S
 from ..log import Log
 from ..net.arrivals import Arrivals
 from ..net.handshake import Greeted
@@ -176,7 +177,9 @@ class Runtime:
         self._to_flush: dict[Link, None] = {}
         self._sleep = trio.CancelScope()
         self._link_ids = 0
+        self._keepalive_s = 0.0
         self.node.use_kernel(self._ask_kernel)
+        node.parts.renderer.on_render = self._send_keepalive_if_late
         self._perform: dict[type, Callable[[Any], None]] = {
             Send: self._send,
             Reply: self._reply,
@@ -235,6 +238,12 @@ class Runtime:
         for link in filter(None, map(self.links.get, send.links)):
             link.send(send.frame, bulk=False)  # the next heartbeat cuts a link whose queue is full
             link.flush(is_urgent=True)
+
+    def _send_keepalive_if_late(self) -> None:
+        now_s = trio.current_time()
+        if now_s > max(self._sleep.deadline, self._keepalive_s) + KEEPALIVE_INTERVAL_S:
+            self._keepalive_s = now_s
+            self.send_keepalive()
 
     def _end_turn(self) -> None:
         """Perform the effects of the turn, then hand over what they gathered: to the store, to peers, to clients."""

@@ -2,13 +2,16 @@
 
 Writing such a value replaces the collection, like any other write of its key. A collection whose packed value would
 exceed `VALUE_BYTES_MAX` has no value. Finding that out means reading thousands of rows, so it is remembered until
-enough of them have been replaced.
+enough of them have been replaced. The latest large values are kept until the next commit, because all watchers and
+readers of a key ask for the same one.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from hashlib import blake2b
 from operator import attrgetter
+from typing import NamedTuple
 
 import msgspec
 
@@ -16,7 +19,7 @@ from ..effects import Entry
 from ..errors import Refused
 from ..keyspaces.names import MEMBERS
 from ..life import TIME_MS_MAX
-from ..limits import OVERSIZED_COLLECTIONS_MAX, VALUE_BYTES_MAX
+from ..limits import OVERSIZED_COLLECTIONS_MAX, RENDERED_VALUES_MAX, VALUE_BYTES_MAX
 from ..part import Part
 from ..replica.entry import Rendered
 from ..replica.replica import Replica
@@ -35,6 +38,18 @@ LOOKUP_ROWS = 10
 
 SURPLUS_BYTES = VALUE_BYTES_MAX // 4
 """How far beyond the limit rows are read, so that the next few removals need not read them again."""
+
+KEPT_ROWS_MIN = 100
+"""A value with fewer members is quickly rendered again, and is not kept."""
+
+
+class Kept(NamedTuple):
+    """The value of the collection under `header`, which is valid between two times if nothing is committed."""
+
+    header: Entry
+    rendered: Rendered
+    since_ms: int
+    until_ms: int
 
 
 class Oversized(msgspec.Struct, gc=False):
@@ -58,7 +73,10 @@ class Renderer(Part):
         self.committed = Reader(store, replica, sees_staged=False)
         self._staged = Reader(store, replica)
         self._oversized: dict[bytes, Oversized] = {}
+        self._kept: dict[bytes, Kept] = {}
         self.rows_read = 0
+        self.on_render: Callable[[], None] = lambda: None
+        """Called before rows are read. Many values in a row can take longer than peers wait for a heartbeat."""
 
     def render(self, entry: Entry, time_ms: int) -> Entry | None:
         """Render a committed header, or return None if no member counts. Raises DamagedRow.
@@ -81,14 +99,19 @@ class Renderer(Part):
         return self._render(self._staged, entry, time_ms)
 
     def stored(self, turn: Turn, number: CommitNumber) -> None:
+        self._kept.clear()
         for row in self._replica.vanished if self._oversized else ():
             if row.keyspace == MEMBERS and (known := self._oversized.get(row.key[:PREFIX_BYTES])):
                 known.size -= len(row.value or b"")
 
     def _render(self, reader: Reader, entry: Entry, time_ms: int) -> Rendered | None:
         prefix, floor = prefix_of((entry.keyspace, entry.key)), reader.floor_of(entry)
-        bounds = bounds_of(floor, reader.ttl_row(prefix, floor), time_ms)
         self.rows_read += LOOKUP_ROWS
+        kept = self._kept.get(prefix) if reader is self.committed else None
+        if kept is not None and kept.header == entry and kept.since_ms <= time_ms < kept.until_ms:
+            return kept.rendered
+        self.on_render()
+        bounds = bounds_of(floor, reader.ttl_row(prefix, floor), time_ms)
         kind = reader.visible_kind(prefix, bounds.effective_floor, time_ms)
         if kind is None:
             return None
@@ -97,9 +120,15 @@ class Renderer(Part):
         if latest is None or len(value) > VALUE_BYTES_MAX:
             return Rendered(entry.keyspace, entry.key, *entry.version, None, bounds.deadline_ms)
         checksum = blake2b(b"%d %b" % (bounds.deadline_ms, value), digest_size=8).hexdigest()
-        return Rendered(
+        rendered = Rendered(
             entry.keyspace, entry.key, *latest.version, value, bounds.deadline_ms, checksum=checksum
         )
+        if reader is self.committed and len(members) >= KEPT_ROWS_MIN:
+            if len(self._kept) >= RENDERED_VALUES_MAX:
+                del self._kept[next(iter(self._kept))]
+            ends_ms = filter(None, (bounds.deadline_ms, *(member.expires_ms for member in members)))
+            self._kept[prefix] = Kept(entry, rendered, time_ms, min(ends_ms, default=TIME_MS_MAX))
+        return rendered
 
     def _read(
         self, reader: Reader, prefix: bytes, kind: Kind, floor: int, time_ms: int

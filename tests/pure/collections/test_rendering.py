@@ -55,6 +55,31 @@ def test_reads_and_watches_show_only_committed_members():
     assert events(watcher) == [("put", [b"b", b"a"])]
 
 
+def test_many_watchers_share_one_reading_of_a_collection():
+    """Otherwise one new member costs a reading of all rows for each watcher."""
+    site = Site()
+    site.run(add(*NAMES))
+    watchers, renderer = [watch(site) for _ in range(20)], site.node.parts.renderer
+    for watcher in watchers:
+        events(watcher)
+    site.run(add(b"new"))
+    before = renderer.rows_read
+
+    assert [events(watcher) for watcher in watchers] == [[("put", [*NAMES, b"new"])]] * 20
+    assert renderer.rows_read - before < 4 * len(NAMES)
+
+
+def test_a_kept_value_ends_with_a_field():
+    """No commit announces the expiry of a field, or that the clock was set back."""
+    site = Site()
+    site.run(add(*NAMES), add(b"brief", expires_ms=(end_ms := site.time_ms + 1000)))
+    header, render = site.disk.get(DEFAULT_ID, KEY), site.node.parts.renderer.render
+
+    shown = [b"brief" in decode(render(header, it).value) for it in (end_ms - 1, end_ms, end_ms - 1)]
+
+    assert shown == [True, False, True]
+
+
 def test_a_watch_reports_each_change_once():
     """Additions, removals and the expiry of a field give the new value. Removing the last member is a delete."""
     site = Site()
