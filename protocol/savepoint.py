@@ -57,8 +57,8 @@ class Savepoint:
 
     def _restore_entries(self, discarded: list[Entry]) -> None:
         """Make the entries that the discarded ones had replaced current again, in the overlay and in the tally."""
-        replica = self._replica
-        newest = {(entry.keyspace, entry.key): entry for entry in discarded}
+        replica, over = self._replica, self._replica.progress.over
+        newest = {(entry.keyspace, entry.key): entry for entry in over(discarded)}
         commits = replica.under_way
         earlier = {
             slot: entry
@@ -72,4 +72,4 @@ class Savepoint:
             if entry not in dropped:
                 replica.overlay.add(entry)
         replica.tally.went += newest.values()
-        replica.tally.came += filter(None, map(replica.newest, newest))
+        replica.tally.came += filter(None, map(replica.newest, over(newest)))

@@ -177,9 +177,9 @@ class Runtime:
         self._to_flush: dict[Link, None] = {}
         self._sleep = trio.CancelScope()
         self._link_ids = 0
-        self._keepalive_s = 0.0
+        self._keepalive_s, self._is_performing = 0.0, False
         self.node.use_kernel(self._ask_kernel)
-        node.parts.renderer.on_render = self._send_keepalive_if_late
+        node.parts.replica.progress.report = self._send_keepalive_if_late
         self._perform: dict[type, Callable[[Any], None]] = {
             Send: self._send,
             Reply: self._reply,
@@ -231,7 +231,11 @@ class Runtime:
 
     def send_keepalive(self) -> None:
         """Tell the peers at once that this node is running, while a long request delays its heartbeats."""
-        if self._is_busy:
+        if not self._is_busy:
+            self._send_keepalive()
+
+    def _send_keepalive(self) -> None:
+        if self._is_performing:
             return  # it would overtake messages that are numbered but not sent yet
         send = self.core.keepalive()
         assert isinstance(send, Send)
@@ -243,7 +247,7 @@ class Runtime:
         now_s = trio.current_time()
         if now_s > max(self._sleep.deadline, self._keepalive_s) + KEEPALIVE_INTERVAL_S:
             self._keepalive_s = now_s
-            self.send_keepalive()
+            self._send_keepalive()
 
     def _end_turn(self) -> None:
         """Perform the effects of the turn, then hand over what they gathered: to the store, to peers, to clients."""
@@ -270,10 +274,12 @@ class Runtime:
     def _perform_all(self, effects: list[Effect]) -> None:
         """Perform effects, and those of events that come up meanwhile."""
         while True:
+            self._is_performing = True
             for hear in self.on_decided:
                 hear(effects)
             for effect in effects:
                 self._perform[type(effect)](effect)
+            self._is_performing = False
             if not self._events:
                 return
             effects = self.core.handle(self._events.popleft(), self.world.now())

@@ -236,7 +236,7 @@ class Cache(Part):
     def _apply_changes(self) -> None:
         overlay = self._replica.overlay
         keys, overlay.changed_members = overlay.changed_members, []
-        for key in keys:
+        for key in self._replica.progress.over(keys):
             if (view := self._views.get(key[:PREFIX_BYTES])) is not None and not view.is_packed:
                 try:
                     self._apply(view, key, self._reader.entry((MEMBERS, key)))

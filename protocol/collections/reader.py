@@ -174,6 +174,8 @@ class Reader:
                     raise DamagedRow(key)
             if row is not None and not self._is_replaced(row.key):
                 yield row
+            elif row is not None:
+                self._replica.progress.report()  # a large removal can replace thousands of rows
 
     def _is_replaced(self, row_key: bytes) -> bool:
         return self._sees_staged and self._replica.is_staged((MEMBERS, row_key))

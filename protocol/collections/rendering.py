@@ -8,7 +8,6 @@ readers of a key ask for the same one.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from hashlib import blake2b
 from operator import attrgetter
 from typing import NamedTuple
@@ -75,8 +74,6 @@ class Renderer(Part):
         self._oversized: dict[bytes, Oversized] = {}
         self._kept: dict[bytes, Kept] = {}
         self.rows_read = 0
-        self.on_render: Callable[[], None] = lambda: None
-        """Called before rows are read. Many values in a row can take longer than peers wait for a heartbeat."""
 
     def render(self, entry: Entry, time_ms: int) -> Entry | None:
         """Render a committed header, or return None if no member counts. Raises DamagedRow.
@@ -110,7 +107,7 @@ class Renderer(Part):
         kept = self._kept.get(prefix) if reader is self.committed else None
         if kept is not None and kept.header == entry and kept.since_ms <= time_ms < kept.until_ms:
             return kept.rendered
-        self.on_render()
+        self._replica.progress.report()
         bounds = bounds_of(floor, reader.ttl_row(prefix, floor), time_ms)
         kind = reader.visible_kind(prefix, bounds.effective_floor, time_ms)
         if kind is None:

@@ -23,6 +23,7 @@ import msgspec
 from ..effects import Entry
 from ..keyspaces.names import HIDDEN, MEMBERS
 from ..limits import CENSUS_BYTES_MAX, CENSUS_ROWS_MAX, ROW_BUCKETS, SWEPT_MAX
+from ..progress import Progress
 from ..types import Slot
 from ..wire.fields import COUNTER_MAX
 from .entry import DIGEST_MODULUS, NEVER_MS, hashes_of, row_bytes
@@ -80,7 +81,10 @@ class Tally:
     `ending`: the keyspaces in which markers end. `recount` when there is one more.
     """
 
-    def __init__(self, stored: bytes | None, ending: Collection[int] = ()) -> None:
+    def __init__(
+        self, stored: bytes | None, ending: Collection[int] = (), progress: Progress | None = None
+    ) -> None:
+        self._progress = progress or Progress()
         digest, keys, self.swept_ms = (
             msgspec.msgpack.decode(stored, type=tuple[bytes, int, int]) if stored else (b"", 0, 0)
         )
@@ -219,11 +223,12 @@ class Tally:
 
     def _note(self, came: Collection[Entry], went: Collection[Entry]) -> Weight:
         """A census under way hears of the keys that it has counted already."""
-        census = self._census
+        census, over = self._census, self._progress.over
         if census.is_complete:
-            return self._weigh(came, went, census.buckets, census.sizes)
-        self._count(filter(census.has_passed, came), filter(census.has_passed, went))
-        return self._weigh(came, went, [0] * ROW_BUCKETS, Counter() if self._sizes is None else self._sizes)
+            return self._weigh(over(came), over(went), census.buckets, census.sizes)
+        self._count(filter(census.has_passed, over(came)), filter(census.has_passed, over(went)))
+        sizes = Counter[Shape]() if self._sizes is None else self._sizes
+        return self._weigh(over(came), over(went), [0] * ROW_BUCKETS, sizes)
 
     def _count(self, came: Iterable[Entry], went: Iterable[Entry]) -> None:
         census = self._census

@@ -1,0 +1,54 @@
+"""A node whose turn takes seconds is not reported as stalled, as long as the turn makes progress."""
+
+from __future__ import annotations
+
+import pytest
+
+from .patched import patched
+from .redis.resp import Raw
+from .redis.servers import free_port
+
+SLOW = """
+import time
+from peernode.protocol.collections import rendering
+from peernode.protocol.replica import tally
+
+def slowed(function, delay_s):
+    return lambda *arguments: time.sleep(delay_s) or function(*arguments)
+"""
+"""Each test makes one step so slow that its request takes more than two seconds."""
+MEMBERS = range(10_000)
+REPLICATED_WRITE = ("SADD", "other", 1), ("WAIT", 1, 0)
+
+
+def read_values(node, redis):
+    keys = [b"%d" % number for number in range(50)]
+    redis.ask(*(("SADD", key, "member") for key in keys))
+    with node.connect() as client:
+        assert len(client.call("kv.mget", keys=keys)["items"]) == len(keys)
+
+
+def roll_back(node, redis):
+    redis("SET", "large", "x" * 250_000)
+    reply = redis.ask(("MULTI",), ("SADD", "set", *MEMBERS), *[("GET", "large")] * 140, ("EXEC",))[-1]
+    assert reply.startswith(b"-EXECABORT")
+
+
+@pytest.mark.parametrize(
+    ("ask", "step", "delay_s"),
+    [
+        (read_values, "rendering.pack", 0.05),
+        (roll_back, "tally.hashes_of", 0.0001),
+    ],
+)
+def test_a_long_turn_sends_keepalives(daemons, ask, step, delay_s):
+    """The link stays up too, so no keepalive has overtaken another message."""
+    port, code = free_port(), patched(f"{SLOW}\n{step} = slowed({step}, {delay_s})")
+    node = daemons("a").start("--redis", str(port), "--redis-db", "0=default", prefix=code)
+    peer = daemons("b").start("--seed", node.address)
+    daemons.meet()
+    with Raw(port) as redis:
+        assert redis.ask(*REPLICATED_WRITE)[-1] == b":1\r\n"
+        ask(node, redis)
+        assert redis.ask(*REPLICATED_WRITE)[-1] == b":1\r\n"
+    assert [it for it in ("member.stalled", "link.cut", "link.down") if it in peer.log.read_text()] == []
