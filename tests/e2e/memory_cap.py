@@ -16,6 +16,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from http.client import HTTPException, HTTPResponse
 from pathlib import Path
 from typing import Any
@@ -24,11 +25,13 @@ import msgpack
 
 from peernode.client.errors import PeernodeError
 from peernode.limits import HTTP_CLIENTS_MAX, HTTP_STREAMS_MAX, MESSAGE_BYTES_MAX
+from peernode.protocol.limits import BATCH_ITEMS_MAX, RENDERED_VALUES_MAX, VALUE_BYTES_MAX
 
 from ..waiting import DEADLINE_S
 from .daemons import Daemons, daemons_in
 from .http.web import Web
 from .patched import ONE_GIB, patched
+from .redis import largest
 from .redis.resp import Raw, encode
 from .redis.servers import free_port
 
@@ -45,10 +48,11 @@ class Cluster:
 
     def __init__(self, daemons: Daemons, stack: ExitStack) -> None:
         self.redis_port, self._stack = free_port(), stack
-        self.web = Web(daemons("a")).start("--redis", str(self.redis_port), prefix=patched(ONE_GIB))
+        redis = ("--redis", str(self.redis_port), "--redis-db", "0=default")
+        self.web = Web(daemons("a")).start(*redis, prefix=patched(ONE_GIB))
         self.a = self.web.daemon
         self.b, _ = (daemons(it).start("--seed", self.a.address, prefix=patched(ONE_GIB)) for it in "bc")
-        self._members = daemons.all
+        self.daemons = daemons
         self.client = stack.enter_context(self.a.connect())
         daemons.meet()
         self.client.create_keyspace("voted", "coordinated", voters=["a", "b", "c"])
@@ -83,7 +87,7 @@ class Cluster:
         assert self.web.get("/v1/kv/small?keyspace=voted").body == b"1"
         with Raw(self.redis_port) as redis:
             assert redis("PING") == b"+PONG\r\n"
-        assert TROUBLE.findall("".join(it.log.read_text() for it in self._members)) == []
+        assert TROUBLE.findall("".join(it.log.read_text() for it in self.daemons.all)) == []
         peaks = [
             re.findall(r"Vm(?:Peak|HWM):\s*(\d+)", Path(f"/proc/{it.pid}/status").read_text())
             for it in (self.a, self.b)
@@ -194,6 +198,65 @@ def redis_replies(cluster: Cluster) -> None:
     cluster.flood(CLIENTS, encode(("MGET", *"k" * 100)) + encode(("GET", "k")) * 40, cluster.redis_port)
 
 
+def largest_collection(kind: str, width: int, cluster: Cluster) -> None:
+    """Each command gets its largest request (redis/largest.py), and the other frontends read the collection too."""
+    with Raw(cluster.redis_port, 5 * DEADLINE_S) as redis:
+        collection = largest.Collection(redis, kind, width)
+        for number, size in enumerate(collection.sizes()):
+            collection.grow(size)
+            collection.read(must_be_served=number == 0)
+            collection.copy(must_be_served=number == 0)
+            if number == 0:
+                collection.remove()
+            read_as_values(cluster, [largest.KEY.encode()])
+    backup = cluster.daemons.command(
+        "backup", str(cluster.daemons.home / "backup"), "--node", "a", timeout_s=300
+    )
+    assert backup.returncode == 0, backup.stderr
+
+
+def read_as_values(cluster: Cluster, keys: list[bytes]) -> None:
+    """Ask the socket and HTTP for collections, in each way at once."""
+    calls = (
+        call("kv.get", key=keys[0]),
+        call("kv.mget", keys=(keys * BATCH_ITEMS_MAX)[:BATCH_ITEMS_MAX]),
+        call("kv.members", key=keys[0]),
+        call("kv.scan"),
+        call("kv.watch"),
+    )
+    opened = [sock for request in calls for sock in cluster.flood(20, request)]
+    for path in (f"/v1/kv/{keys[0].decode()}", "/v1/kv", "/v1/watch"):
+        opened += cluster.flood(20, get(path), cluster.web.port)
+    for sock in opened:
+        sock.close()
+
+
+def collections_as_values(cluster: Cluster) -> None:
+    """Each set has almost as many members as fit into one value, so reading it as a value visits the most rows."""
+    keys = KEYS[: RENDERED_VALUES_MAX + 4]
+    with Raw(cluster.redis_port) as redis:
+        for key in keys:
+            assert redis("SADD", key, *range(12_000)) == b":12000\r\n"
+    assert len(cluster.client.get(KEYS[0]).value) > VALUE_BYTES_MAX // 2
+    read_as_values(cluster, keys)
+    opened = cluster.connect(len(keys), cluster.web.port)
+    for sock, key in zip(opened, keys, strict=True):
+        sock.sendall(get(f"/v1/kv/{key.decode()}"))
+    await_answers(opened)
+
+
+def concurrent_collection_commands(cluster: Cluster) -> None:
+    """Many clients copy the largest hash at once, and then many ask for all of it."""
+    with Raw(cluster.redis_port) as redis:
+        collection = largest.Collection(redis, "hash", largest.WIDTHS["long"])
+        collection.grow(collection.sizes()[0])
+    copiers = cluster.connect(largest.REPEATS, cluster.redis_port)
+    for number, sock in enumerate(copiers):
+        sock.sendall(encode(("COPY", largest.KEY, number)))
+    await_answers(copiers)
+    cluster.flood(100, encode(("HGETALL", largest.KEY)) * 3, cluster.redis_port)
+
+
 def all_frontends(cluster: Cluster) -> None:
     for load in (local_reads, redis_replies, http_pages):
         load(cluster)
@@ -224,7 +287,12 @@ LOADS: dict[str, Callable[[Cluster], None]] = {
             unfinished_requests,
         ),
         *(watches, http_pages, idle_http_connections, http_watches, redis_replies, all_frontends),
+        *(collections_as_values, concurrent_collection_commands),
     )
+} | {
+    f"{name}_{kind}": partial(largest_collection, kind, width)
+    for name, width in largest.WIDTHS.items()
+    for kind in largest.COMMANDS
 }
 
 
@@ -252,7 +320,7 @@ def main() -> int:
         with tempfile.TemporaryDirectory() as home, daemons_in(Path(home)) as daemons:
             try:
                 print(f"{load}: {run(daemons, load)}", flush=True)
-            except (AssertionError, OSError, HTTPException, PeernodeError) as error:
+            except (AssertionError, EOFError, OSError, HTTPException, PeernodeError) as error:
                 failures += 1
                 trouble = [line for it in daemons.all for line in TROUBLE.findall(it.log.read_text())]
                 print(f"{load}: FAILED: {error!r:.200}", *trouble[:4], sep="\n  ", flush=True)
