@@ -1,6 +1,6 @@
-"""The stage of all recipes: nodes of their own on this machine, programs beside them, and an end that leaves nothing.
+"""Helpers for the demos of all recipes: they start a local cluster and programs, and clean up afterwards.
 
-None of it is needed to use peernode. What is worth copying stands in the other files of each recipe.
+Applications need none of these helpers. The code to copy is in each recipe's own directory.
 """
 
 import os
@@ -23,7 +23,7 @@ ENDINGS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
 def end(number: int, _: object) -> None:
-    """Leave all blocks, and so clean up, when a signal comes; a second one does not disturb that."""
+    """Handle a signal by exiting, which runs all cleanup. Further signals do not interrupt the cleanup."""
     for ending in ENDINGS:
         signal.signal(ending, signal.SIG_IGN)
     sys.exit(128 + number)
@@ -32,12 +32,12 @@ def end(number: int, _: object) -> None:
 for ending in ENDINGS:
     signal.signal(ending, end)
 for name in [name for name in os.environ if name.startswith("PEERNODE_")]:
-    del os.environ[name]  # they speak of other nodes
+    del os.environ[name]  # These variables refer to the user's own nodes.
 
 
 @contextmanager
 def nodes(count: int) -> Iterator[Path]:
-    """Let n1 to n`count` run for the length of a block. Yields a folder for whatever else is needed."""
+    """Run the nodes n1 to n`count` during a `with` block. Yields a temporary directory."""
     with tempfile.TemporaryDirectory(prefix="recipe-") as home:
         os.environ["PEERNODE_HOME"] = home
         try:
@@ -48,7 +48,7 @@ def nodes(count: int) -> Iterator[Path]:
 
 
 def command(*arguments: str) -> str:
-    """What a command of peernode prints. It is always carried out to its end: ^C does not reach it."""
+    """Run a peernode command and return its output. Ctrl-C does not interrupt the command."""
     pipe = subprocess.PIPE
     with subprocess.Popen(
         [PEERNODE, *arguments], stdout=pipe, stderr=pipe, text=True, start_new_session=True
@@ -59,13 +59,13 @@ def command(*arguments: str) -> str:
 
 
 class Program:
-    """A program that runs, and what it prints."""
+    """A running program and its output."""
 
     def __init__(self, process: subprocess.Popen[bytes], output: Path) -> None:
         self.process, self.output = process, output
 
     def line(self, word: str = "") -> str:
-        """The first line with this word in it, as soon as it is printed."""
+        """Wait for the first line of output that contains this word, and return it."""
 
         def found() -> str:
             lines = self.output.read_text().splitlines(keepends=True)
@@ -74,7 +74,7 @@ class Program:
         return until(found, f"{self.process.args!r} prints a line with {word!r}").strip()
 
     def kill(self) -> None:
-        """kill -9, also of what it has started."""
+        """Send SIGKILL to the program and its children."""
         with suppress(ProcessLookupError):
             os.killpg(self.process.pid, signal.SIGKILL)
         self.process.wait()
@@ -82,7 +82,7 @@ class Program:
 
 @contextmanager
 def program(*arguments: object, **environment: object) -> Iterator[Program]:
-    """Run a program, in the folder of the recipe, for the length of a block."""
+    """Run a program in the recipe's directory during a `with` block."""
     with tempfile.NamedTemporaryFile() as output:
         process = subprocess.Popen(
             [str(argument) for argument in arguments],
@@ -96,7 +96,7 @@ def program(*arguments: object, **environment: object) -> Iterator[Program]:
         try:
             yield running
         except SystemExit as ending:
-            if isinstance(ending.code, str):  # a claim does not hold: see `check`
+            if isinstance(ending.code, str):  # A call of `check` has failed.
                 print(f"{process.args!r} has printed:", running.output.read_text(), sep="\n", file=sys.stderr)
             raise
         finally:
@@ -104,7 +104,7 @@ def program(*arguments: object, **environment: object) -> Iterator[Program]:
 
 
 def until(holds: Callable[[], T], claim: str) -> T:
-    """Wait until this is so, and return it. If it does not come true the recipe has failed."""
+    """Wait until the condition returns a true value, and return that value. The demo fails on a timeout."""
     until_s = time.monotonic() + PATIENCE_S
     while not (found := holds()):
         check(time.monotonic() < until_s, claim)
@@ -113,6 +113,6 @@ def until(holds: Callable[[], T], claim: str) -> T:
 
 
 def check(holds: bool, claim: str) -> None:
-    """End with exit code 1 if something that a recipe claims is not so."""
+    """Exit with code 1 if a claim of the recipe is false."""
     if not holds:
         sys.exit(f"this does not hold: {claim}")

@@ -1,4 +1,4 @@
-"""A cluster of all machines, a second one on two of them, and a tunnel into that."""
+"""A cluster of all machines, a second cluster on two of them, and a tunnel into the second."""
 
 import json
 from contextlib import suppress

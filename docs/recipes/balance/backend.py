@@ -1,4 +1,4 @@
-"""A small HTTP service: backend.py NAME DELAY_S answers with its name, after so many seconds. Prints its address."""
+"""A small HTTP service: backend.py NAME DELAY_S answers with its name, after DELAY_S seconds. Prints its address."""
 
 import sys
 import time
@@ -15,7 +15,7 @@ class Backend(BaseHTTPRequestHandler):
         self.wfile.write(name.encode())
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress the access log."""
 
 
 server = ThreadingHTTPServer(("127.0.0.1", 0), Backend)

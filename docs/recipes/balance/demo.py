@@ -1,4 +1,4 @@
-"""600 requests to three backends, of which one is slow. In the middle another one is killed."""
+"""600 requests to three backends, of which one is slow and another is killed halfway."""
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -21,10 +21,10 @@ with ExitStack() as stack:
     service = stack.enter_context(Service(list(urls.values())))
 
     def ask(number: int) -> tuple[bool, str]:
-        """Whether the request was sent after the kill, and who has answered it."""
+        """Return whether the request was sent after the kill, and which backend responded."""
         with gate:
             if number == REQUESTS // 2:
-                backends["doomed"].kill()  # other requests are under way
+                backends["doomed"].kill()  # Other requests are in flight.
             is_after = backends["doomed"].process.returncode is not None
         status, body = service.get("/")
         check(status == 200, "each request is answered well")

@@ -1,4 +1,4 @@
-"""Many requests on three nodes for a user of one database; then the user is renamed."""
+"""Three nodes read one user of a database many times, before and after the user is renamed."""
 
 import sqlite3
 import time
@@ -21,7 +21,7 @@ class CountedUsers(Users):
 
 
 def request_all(users: list[Users]) -> set[str]:
-    """What all requests get, with 8 threads on each node."""
+    """Send the requests from 8 threads on each node, and return the names that they got."""
     with ThreadPoolExecutor(8 * len(users)) as threads:
         return set(threads.map(lambda node: node.name(42), users * REQUESTS))
 

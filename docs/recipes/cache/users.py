@@ -1,4 +1,4 @@
-"""Users of a database, by way of the cache that each node has. Threads may share it."""
+"""Thread-safe access to the users in a database, through the local node's cache."""
 
 import sqlite3
 import threading
@@ -15,13 +15,13 @@ class Users:
     def name(self, user: int) -> str:
         try:
             return self.cached_name(user)
-        except peernode.PeernodeError:  # the daemon is being restarted
+        except peernode.PeernodeError:  # The daemon is restarting, so bypass the cache.
             return self.ask_database(user)
 
     def cached_name(self, user: int) -> str:
         cached = self.node.cache_get(f"user/{user}")
         if cached is None:
-            with self.asking[user % 64]:  # of all who miss it at once, one asks the database; the others wait
+            with self.asking[user % 64]:  # After a miss, one thread queries the database and the others wait.
                 cached = self.node.cache_get(f"user/{user}")
                 if cached is None:
                     return self.fetch(user)
@@ -31,14 +31,14 @@ class Users:
         heard = self.node.cache_stats()["invalidations"]
         name = self.ask_database(user)
         self.node.cache_put(f"user/{user}", name, ttl=60)
-        if self.node.cache_stats()["invalidations"] != heard:  # changed meanwhile, perhaps: keep no old name
+        if self.node.cache_stats()["invalidations"] != heard:  # The name may have changed since the query.
             self.node.cache_delete(f"user/{user}")
         return name
 
     def rename(self, user: int, name: str) -> None:
         with closing(sqlite3.connect(self.file)) as database, database:
             database.execute("UPDATE user SET name = ? WHERE id = ?", [name, user])
-        self.node.cache_invalidate(f"user/{user}")  # only now: who asks again must find the new name
+        self.node.cache_invalidate(f"user/{user}")  # After the commit, so that readers load the new name.
 
     def ask_database(self, user: int) -> str:
         with closing(sqlite3.connect(self.file)) as database:

@@ -1,4 +1,4 @@
-"""The shop on two nodes. A flag is switched; then the network between them fails; then it is back."""
+"""The shop on two nodes. A flag is changed before and during a network partition, which then heals."""
 
 import sys
 import time
@@ -11,7 +11,7 @@ WORKERS = 3
 
 
 def all_show(colour: str, *ports: str) -> bool:
-    """Whether each worker shows a page of this colour. Which worker answers is up to the kernel."""
+    """Return whether every worker serves a page of this colour. The kernel chooses the worker of each request."""
     for port in ports:
         seen = set[str]()
         while len(seen) < WORKERS:
@@ -24,7 +24,7 @@ def all_show(colour: str, *ports: str) -> bool:
 
 
 def switch(name: str, value: str) -> float:
-    """Switch the flag on one node; returns when that began."""
+    """Set the flag on one node, and return the time just before the write."""
     with peernode.connect_sync(node=name) as node:
         began_s = time.monotonic()
         node.put("flags/dark-mode", value)

@@ -8,15 +8,14 @@ import peernode
 
 WORKERS = 3
 
-node = peernode.connect_sync(
-    timeout_s=0.5
-)  # the daemon of this machine; each worker gets a connection of its own
+# Connect to the daemon on this machine. Each forked worker gets its own connection.
+node = peernode.connect_sync(timeout_s=0.5)
 last_known: dict[str, bool] = {}
 
 
 def is_on(flag: str) -> bool:
-    """Ask for each request anew: that takes a tenth of a millisecond, and no other machine."""
-    with suppress(peernode.PeernodeError):  # the daemon is being restarted: go on with what was known
+    """Read a flag from the local daemon. This takes about 0.1 ms, so call it on every request."""
+    with suppress(peernode.PeernodeError):  # While the daemon restarts, use the last known value.
         found = node.get(f"flags/{flag}")
         last_known[flag] = found is not None and found.value == b"on"
     return last_known.get(flag, False)
@@ -30,12 +29,12 @@ class Shop(BaseHTTPRequestHandler):
         self.wfile.write(page.encode())
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress the access log."""
 
 
 server = HTTPServer(("127.0.0.1", 0), Shop)
 print(server.server_port, flush=True)
-for _ in range(WORKERS - 1):  # gunicorn does the same: all workers accept on one socket
+for _ in range(WORKERS - 1):  # As in gunicorn, all workers accept connections on one socket.
     if os.fork() == 0:
         break
 server.serve_forever()

@@ -1,4 +1,4 @@
-"""A list is edited on both sides of a split, and then put together."""
+"""A list is edited on both sides of a network partition, and then merged."""
 
 import peernode
 from shopping import LISTS, add, read

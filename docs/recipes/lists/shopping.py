@@ -1,4 +1,4 @@
-"""A shopping list that a family edits on several machines, also without a network. Nothing that was added is lost."""
+"""A shopping list that is edited on several machines, even during a partition. No added item is lost."""
 
 import peernode
 
@@ -7,7 +7,7 @@ LISTS = "lists"
 
 
 def read(node: peernode.Client, name: str) -> tuple[set[str], str | None]:
-    """What is on a list, and the context for the next write. Where there are several versions, all of them."""
+    """Return the items of all concurrent versions of a list, and the context for the next write."""
     try:
         found = node.get(name, keyspace=LISTS)
     except peernode.Conflict as conflict:
@@ -17,7 +17,7 @@ def read(node: peernode.Client, name: str) -> tuple[set[str], str | None]:
 
 
 def add(node: peernode.Client, name: str, item: str) -> None:
-    """This also settles what `read` has put together. Whatever comes meanwhile stays, for the next one."""
+    """Add an item, and replace the versions that `read` merged. Versions that arrive in between are kept."""
     items, context = read(node, name)
     node.put(name, "\n".join(sorted(items | {item})), keyspace=LISTS, context=context)
 

@@ -1,4 +1,4 @@
-"""Three machines with the same lines in their crontab: at the same moment, and one of them late."""
+"""Three machines run the same crontab lines, first simultaneously and then with a delay."""
 
 import sys
 from contextlib import ExitStack

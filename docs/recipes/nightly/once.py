@@ -1,4 +1,4 @@
-"""once.py NAME CMD... runs CMD on one machine a day, however many have it in their crontab."""
+"""once.py NAME CMD... runs CMD once a day, on one of the machines that have it in their crontab."""
 
 import socket
 import subprocess
@@ -14,5 +14,5 @@ with peernode.connect_sync() as node:
     try:
         node.put(key, socket.gethostname(), keyspace="jobs", if_absent=True)
     except peernode.Conflict:
-        sys.exit()  # another machine does it, or has done it
+        sys.exit()  # Another machine is running the job, or has already run it.
 sys.exit(subprocess.call(command))

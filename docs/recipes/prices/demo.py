@@ -1,4 +1,4 @@
-"""A shop with three nodes reads and changes its prices while the node is killed that takes the writes."""
+"""A shop with three nodes reads and changes its prices while the primary is killed."""
 
 import time
 
@@ -15,7 +15,7 @@ with nodes(3) as home:
         primary = until(lambda: n1.primary("prices")["primary"], "there is a primary")
     names = ["n1", "n2", "n3"]
     sockets = {name: str(home / "dev" / name / "sock") for name in names}
-    for name in names:  # for two seconds a node may tell what was before
+    for name in names:  # A node may return the old price for up to two seconds.
         with peernode.connect_sync(node=name) as node:
             until(lambda node=node: node.get("nails", keyspace="prices"), "the price has come there")
 

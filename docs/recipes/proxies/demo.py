@@ -1,4 +1,4 @@
-"""Two haproxy, each with a folder of its own that `peernode files` keeps the same."""
+"""Two instances of haproxy, whose directories `peernode files` synchronizes."""
 
 import shutil
 import socket
@@ -28,7 +28,7 @@ SITE = """frontend shop
 
 
 def served(machine: Path) -> str:
-    """What the site says there, over TLS with the shared certificate; empty: nothing yet."""
+    """Fetch the site over TLS with the shared certificate. Returns an empty string if it is not served yet."""
     with suppress(OSError), socket.socket(socket.AF_UNIX) as plain:
         plain.connect(str(machine / "shop.sock"))
         trust = ssl.create_default_context(cafile=machine / "shared/shop.pem")

@@ -13,10 +13,10 @@ class Backend(BaseHTTPRequestHandler):
         self.wfile.write(sys.argv[1].encode())
 
     def log_message(self, *_: object) -> None:
-        """Say nothing."""
+        """Suppress the access log."""
 
 
-server = ThreadingHTTPServer(("127.0.0.1", 0), Backend)  # from here on it takes requests
+server = ThreadingHTTPServer(("127.0.0.1", 0), Backend)  # Listen before registering the address.
 key = f"backends/127.0.0.1:{server.server_port}"
 with peernode.connect_sync(reconnect_s=float("inf")) as node, node.register(key, sys.argv[1]):
     server.serve_forever()

@@ -18,7 +18,7 @@ from stage import PATIENCE_S, PEERNODE, Program, check, command, nodes, program,
 RATE = 200
 ALL = {"n1", "n2", "n3"}
 answers: list[tuple[float, str]] = []
-"""When each request was answered, and by whom: nobody, if it has failed."""
+"""The time of each response and the name of its backend, which is empty if the request failed."""
 
 
 def ask() -> str:
@@ -39,7 +39,7 @@ def ask_on() -> None:
 
 
 def answering() -> set[str]:
-    """Who has answered lately."""
+    """Return the backends that have responded recently."""
     return {name for _, name in answers[-RATE // 4 :]}
 
 

@@ -1,4 +1,4 @@
-"""Two box offices sell the same seat while they cannot hear each other."""
+"""Two box offices sell the same seat during a network partition."""
 
 import time
 
@@ -15,7 +15,7 @@ with nodes(2), peernode.connect_sync(node="n1") as north, peernode.connect_sync(
 
     command("cluster", "partition", "n1", "n2")
     check(sell(north, "B7", "Cem"), "one office goes on selling")
-    time.sleep(0.25)  # two clocks tell who was first, and they may differ by some milliseconds
+    time.sleep(0.25)  # The nodes' clocks order the sales, and may differ by a few milliseconds.
     check(sell(south, "B7", "Dora"), "so does the other")
     print("The network between n1 and n2 fails. Both sell B7: to Cem, and then to Dora.")
 

@@ -1,4 +1,4 @@
-"""Selling seats at several box offices: the first buyer keeps the seat, and whoever was second is found."""
+"""Sells seats at several box offices. The first buyer keeps a seat, and any later buyer is reported."""
 
 from collections.abc import Iterator
 
@@ -9,7 +9,7 @@ SEATS = "seats"
 
 
 def sell(node: peernode.Client, seat: str, customer: str) -> bool:
-    """Returns whether the seat was still free, as far as this office can know."""
+    """Sell a seat. Returns False if this office's node knows that it is already sold."""
     try:
         node.put(seat, customer, keyspace=SEATS)
     except peernode.Conflict:
@@ -18,7 +18,7 @@ def sell(node: peernode.Client, seat: str, customer: str) -> bool:
 
 
 def sold_twice(node: peernode.Client) -> Iterator[tuple[str, str]]:
-    """Customers whose seat somebody else had bought before. Each is named once."""
+    """Yield the seat and the customer of each duplicate sale, and resolve the conflict for the first buyer."""
     for seat in node.conflicts(keyspace=SEATS):
         first, *others = seat["siblings"]
         yield from ((seat["key"].decode(), (other["value"] or b"").decode()) for other in others)

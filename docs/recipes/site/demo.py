@@ -1,4 +1,4 @@
-"""Django's own administration on three machines. The one that serves dies while somebody works there."""
+"""Django's admin site on three machines. The one that serves it is killed while a user is adding data."""
 
 import shutil
 import socket
@@ -37,7 +37,7 @@ ports = {name: free_port() for name in ("n1", "n2", "n3")}
 
 
 def send(path: str, **form: str) -> str:
-    """Fill in a form where the site is served, as a proxy would find it. Returns that machine; empty: none."""
+    """Submit a form to whichever machine serves the site. Returns its name, or an empty string if none does."""
     for name, port in ports.items():
         url = f"http://127.0.0.1:{port}/admin/{path}"
         with suppress(OSError, HTTPException):

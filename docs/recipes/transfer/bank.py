@@ -1,4 +1,4 @@
-"""Money moves from one account to another one in another keyspace: wholly or not at all, and once."""
+"""Moves money between accounts in two keyspaces, atomically and exactly once."""
 
 import peernode
 
@@ -6,25 +6,25 @@ import peernode
 def transfer(node: peernode.Client, order: str, amount: int) -> None:
     """Move money from account 1 to account 2.
 
-    `order` is the name of this transfer. When nobody can say what became of it (the node has died, no answer came),
-    repeat it with the same name, on any node: what was done is not done again.
+    `order` identifies this transfer. If its outcome is unknown, for example because the node crashed, retry it with
+    the same `order` on any node. A transfer that was already committed is not applied again.
     """
     while True:
         try:
-            with node.transaction("giro") as t:  # leaving the block commits
+            with node.transaction("giro") as t:  # Leaving the block commits the transaction.
                 if t.get(f"order/{order}") is None:
                     t.put("account/1", str(int(t.get("account/1") or 0) - amount))
                     savings = int(t.get("account/2", keyspace="savings") or 0)
                     t.put("account/2", str(savings + amount), keyspace="savings")
                     t.put(f"order/{order}", str(amount))
             return
-        except peernode.Conflict as conflict:  # somebody was faster and has changed an account: read it again
+        except peernode.Conflict as conflict:  # Another transaction has changed an account, so retry.
             if not conflict.seen:
-                raise  # it is about the keyspace itself
+                raise  # The keyspace has conflicting definitions, which a retry cannot fix.
 
 
 def balances(node: peernode.Client) -> tuple[int, int]:
-    """Both accounts, as they are at one moment."""
+    """Return a consistent snapshot of both balances."""
     while True:
         try:
             with node.transaction("giro") as t:

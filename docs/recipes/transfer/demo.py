@@ -1,4 +1,4 @@
-"""Money moves through n1, until that is killed in the middle of a transaction. Then an event has two handlers."""
+"""Money moves through n1, which is killed during a transaction. Then two handlers receive an event."""
 
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +14,7 @@ unclear: list[str] = []
 
 
 def pay(_: int) -> None:
-    """Move money through n1, time and again, until it dies: then nobody knows what became of the last order."""
+    """Transfer money through n1 until it dies, which leaves the outcome of the last order unknown."""
     with peernode.connect_sync(node="n1") as n1:
         while True:
             order = str(uuid4())
@@ -33,7 +33,7 @@ def kill_while_money_moves() -> None:
         try:
             until(lambda: len(answered) >= enough, "money moves")
         finally:
-            command("cluster", "kill", "n1")  # which ends the threads, too
+            command("cluster", "kill", "n1")  # This also ends the threads.
 
 
 with nodes(3), peernode.connect_sync(node="n2") as n2:
@@ -41,7 +41,7 @@ with nodes(3), peernode.connect_sync(node="n2") as n2:
         n2.create_keyspace(keyspace, "coordinated")
     kill_while_money_moves()
     kills = 1
-    while not (in_doubt := n2.transactions()):  # it died before or after, not between the phases
+    while not (in_doubt := n2.transactions()):  # The kill did not fall between the two phases.
         check(sum(balances(n2)) == 0, "what one account loses the other one gets")
         check(kills < KILLS_MAX, f"one of {KILLS_MAX} kills hits a transaction between its phases")
         command("cluster", "up")

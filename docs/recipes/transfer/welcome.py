@@ -5,7 +5,7 @@ import asyncio
 import peernode
 
 
-def send_mail(event: peernode.Event) -> None:  # may be async
+def send_mail(event: peernode.Event) -> None:  # Handlers may also be async.
     print(f"mail to {event.data.decode()}, created on {event.origin}", flush=True)
 
 
@@ -17,7 +17,7 @@ async def main() -> None:
     async with peernode.connect() as node:
         node.on("user.created", send_letter)
         node.on("user.created", send_mail)
-        await node.info()  # any call waits until the handlers listen
+        await node.info()  # Any call waits until the handlers are subscribed.
         print("listening", flush=True)
         await asyncio.Event().wait()
 
