@@ -22,7 +22,7 @@ from peernode.protocol.replica.replica import TALLY_MARK
 from peernode.protocol.replica.store import DamagedRow
 from peernode.protocol.replica.tally import Tally
 
-from .schema import PLACEHOLDER_CHECKSUM, SEALED, entry_checksum, is_sealed, open_reader
+from .schema import PLACEHOLDER_CHECKSUM, SCHEMA, SEALED, entry_checksum, is_sealed, open_reader
 
 CACHE_KIB = 65_536
 STEPS_BETWEEN_LOOKS = 1_000_000
@@ -53,7 +53,8 @@ def check(path: Path, is_given_up: Callable[[], bool] = lambda: False) -> int:
             for row in connection.execute(f"SELECT checksum, {columns} FROM {table}"):
                 if not is_sealed(row):
                     raise DamagedRow(f"a row of the table {table} fails its checksum")
-        for checksum, *columns in connection.execute(UNUSUAL_MEMBERS):
+        (schema,) = connection.execute("PRAGMA user_version").fetchone()
+        for checksum, *columns in connection.execute(UNUSUAL_MEMBERS) if schema == SCHEMA else ():
             if checksum != entry_checksum(*columns):
                 raise DamagedRow("a row of a hash, set or sorted set fails its checksum")
         stored = connection.execute("SELECT value FROM mark WHERE name = ?", (TALLY_MARK,)).fetchone()

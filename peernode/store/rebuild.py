@@ -31,6 +31,7 @@ from .schema import (
     PLACEHOLDER_CHECKSUM,
     SEALED,
     entry_checksum,
+    entry_columns,
     is_sealed,
     open_new,
     open_reader,
@@ -106,6 +107,8 @@ def _copy_sealed(old: sqlite3.Connection, new: sqlite3.Connection, table: str, *
 
 
 def _keep(new: sqlite3.Connection, table: str, row: Row) -> None:
+    if table == "mark" and row[1] == "software":  # it names the version that wrote the new file's schema
+        return
     places = ", ".join("?" * len(row))
     new.execute(f"INSERT OR REPLACE INTO {table} (checksum, {SEALED[table]}) VALUES ({places})", row)
 
@@ -131,6 +134,7 @@ class Entries:
 
     def __init__(self, old: sqlite3.Connection, other: sqlite3.Connection, new: sqlite3.Connection) -> None:
         self._old, self._other, self._new = old, other, new
+        self._columns = entry_columns(old)
         self._origins = {
             number: origin for number, *origin in new.execute("SELECT id, node, lineage FROM origin")
         }
@@ -138,7 +142,9 @@ class Entries:
         """Rows that fail their checksums, by their numbers in the table."""
 
     def copy(self) -> None:
-        table = FromBothEnds(self._old, f"SELECT rowid, {ENTRY_COLUMNS} FROM entry NOT INDEXED", "rowid")
+        # Raises if a column is missing, which must not be taken for a table whose rows are all lost.
+        self._old.execute(f"SELECT {self._columns} FROM entry LIMIT 0")
+        table = FromBothEnds(self._old, f"SELECT rowid, {self._columns} FROM entry NOT INDEXED", "rowid")
         index = FromBothEnds(self._old, "SELECT rowid, keyspace, key FROM entry", "keyspace", "key")
         for row in table:
             self._take(row[0], row[1:])
@@ -163,7 +169,7 @@ class Entries:
         """The table has no intact row under this key. If it has one under another, it is the index that is wrong."""
         found = None
         with suppress(*UNREADABLE):
-            query = f"SELECT {ENTRY_COLUMNS} FROM entry WHERE rowid = ?"
+            query = f"SELECT {self._columns} FROM entry WHERE rowid = ?"
             found = self._other.execute(query, (number,)).fetchone()
         if found is None:
             self._keep_damaged((*slot, 0, 0, b"", 0, b""))

@@ -31,6 +31,8 @@ from ..version import VERSION
 PAGE_BYTES = 4096
 COPY_BYTES = 1 << 20
 NO_ROOM = (errno.ENOSPC, errno.EDQUOT)
+LACKS_SPACE = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_GETTEMPPATH)
+"""A new index is sorted in a temporary file (https://sqlite.org/tempfiles.html), and then written to the WAL."""
 
 OVER_MS = "max(hlc >> 16, expires)"
 IS_COUNTER = f"renews >= {COUNTER_RENEWS_MIN}"
@@ -209,11 +211,28 @@ def _migrate(connection: sqlite3.Connection, path: Path, say: Say) -> None:
         if (copy := path.with_name(f"{path.name}.v{SCHEMA}")).exists():
             hint += f"; or remove its -wal and -shm, and put {copy.name} in its place: it is from before the upgrade"
         raise WrongSchema(f"{written}; {reads}", hint)
-    software = VERSION
-    if found > 0:
-        copy = _keep_copy(connection, path, found)
-        software += f" (which has kept what was there as {copy.name})".replace("'", "")
-        say(f"schema {found} becomes {SCHEMA}; the file as it was is {copy}: delete it when all is well")
+    if found == 0:
+        _take_steps(connection, found, VERSION)
+        return
+    copy = _keep_copy(connection, path, found)
+    say(f"schema {found} becomes {SCHEMA}; the file as it was is {copy}: delete it when all is well")
+    try:
+        _take_steps(
+            connection, found, f"{VERSION} (which has kept what was there as {copy.name})".replace("'", "")
+        )
+    except sqlite3.OperationalError as error:
+        if error.sqlite_errorcode not in LACKS_SPACE:
+            raise
+        size = copy.stat().st_size
+        copy.unlink()  # the database is unchanged, and the previous version needs the space
+        raise WrongSchema(
+            f"there is no room to migrate {path}, which still has schema {found}: {error}",
+            f"free {(2 * size + MIGRATION_SPARE_BYTES) >> 20} MiB on its disk, and let SQLITE_TMPDIR name a writable "
+            "directory with free space; or start it with the version before",
+        ) from None
+
+
+def _take_steps(connection: sqlite3.Connection, found: int, software: str) -> None:
     sign = SIGN.format(software=software, schema=SCHEMA)
     connection.create_function("row_checksum", -1, row_checksum, deterministic=True)
     connection.executescript(f"BEGIN IMMEDIATE;{''.join(STEPS[found:])}{sign}COMMIT;")
@@ -222,15 +241,17 @@ def _migrate(connection: sqlite3.Connection, path: Path, say: Say) -> None:
 def _keep_copy(connection: sqlite3.Connection, path: Path, schema: int) -> Path:
     """Copy the database to a file beside it, and sync that. Raises WrongSchema when there is no room."""
     size, _ = sizes(connection)
+    copy = path.with_name(f"{path.name}.v{schema}")
+    aside = copy.with_name(f"{copy.name}.new")
+    aside.unlink(missing_ok=True)
     free = shutil.disk_usage(path.parent).free
-    if free < size + MIGRATION_SPARE_BYTES:
+    if copy.exists() and free < size + MIGRATION_SPARE_BYTES <= free + copy.stat().st_size:
+        copy.unlink()  # an interrupted migration has left it, and it is about to be replaced
+    elif free < size + MIGRATION_SPARE_BYTES:
         lacking = (
             f"{size >> 20} MiB for a copy of {path}, which has schema {schema}; {free >> 20} MiB are free"
         )
         raise WrongSchema(f"there is no room for {lacking}", "make room, or start it with the version before")
-    copy = path.with_name(f"{path.name}.v{schema}")
-    aside = copy.with_name(f"{copy.name}.new")
-    aside.unlink(missing_ok=True)
     try:
         with closing(sqlite3.connect(aside)) as target:
             target.execute("PRAGMA synchronous=FULL")
@@ -240,6 +261,12 @@ def _keep_copy(connection: sqlite3.Connection, path: Path, schema: int) -> Path:
         raise
     _put_in_place(aside, copy)
     return copy
+
+
+def entry_columns(connection: sqlite3.Connection) -> str:
+    """`ENTRY_COLUMNS` for reading a file that may have schema 5, because damage has stopped its migration."""
+    (found,) = connection.execute("PRAGMA user_version").fetchone()
+    return ENTRY_COLUMNS.replace("source", "x'' AS source") if found == 5 else ENTRY_COLUMNS
 
 
 def sizes(connection: sqlite3.Connection) -> tuple[int, int]:

@@ -24,6 +24,7 @@ TESTED = (
     "tests/e2e/test_python_clients.py",
     "tests/runtime/test_cli_options.py",
     "tests/runtime/test_key_filter.py",
+    "tests/runtime/test_member_rows.py",
     "tests/runtime/test_store.py",
 )
 TEST_TOOLS = {"hypothesis", "pytest", "pytest-timeout", "pytest-trio"}

@@ -160,6 +160,17 @@ def test_a_damaged_row_of_a_deleted_collection_is_swept(damaged: Site) -> None:
     assert not any(row.value for row in damaged.disk.scan(MEMBERS, PREFIX, None))
 
 
+def test_a_corrupt_index_does_not_make_the_sweeper_delete_members(path: Path) -> None:
+    """The index lists every row below the floor, as it would list one whose timestamp has a wrong bit."""
+    with closing(Database(path)) as database:
+        site, member_rows = Site(disk=database, run=2), database.member_rows
+        database.member_rows = lambda groups, after, _, *rest: member_rows(groups, after, END, *rest)
+        site.run(replace(add(b"x"), replace=True))
+        site.wait(5)
+        assert site.names() == [b"x"]
+        assert len([row for row in database.scan(MEMBERS, PREFIX, None) if row.value]) == 1
+
+
 def test_the_first_row_of_a_large_collection_is_found_without_reading_the_others(tmp_path: Path) -> None:
     """Each slice of an index begins such a query, so otherwise loading takes quadratic time."""
     with closing(Database(tmp_path / "store.sqlite")) as database:

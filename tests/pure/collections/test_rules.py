@@ -136,6 +136,17 @@ def test_conversion_keeps_order_and_ttl(a: Site) -> None:
     assert a.collections.state(SLOT, a.time_ms) == CollectionState(Kind.HASH, deadline_ms, is_packed=False)
 
 
+def test_a_conversion_that_meets_a_full_disk_leaves_the_packed_value(a: Site) -> None:
+    """Nothing is lost, the node has not switched, and the next write converts the value."""
+    a.run(overwrite(packed_hash(b"z", b"y")))
+    a.handle(remove(b"z"))
+    assert a.names() == [b"y"]
+    a.fail()
+    assert a.names() == [b"z", b"y"] and not a.collections.has_rows
+    a.run(add(b"x"))
+    assert a.names() == [b"z", b"y", b"x"]
+
+
 def test_conversion_does_not_turn_a_field_ttl_into_a_key_ttl(a: Site) -> None:
     """A packed value whose fields all expire carries the last expiry time as its own."""
     a.run(overwrite(packed_hash(b"x", ends_ms=a.time_ms + 500), a.time_ms + 500), add(b"y"))
