@@ -286,6 +286,8 @@ def usage(session: Session, arguments: list[bytes]) -> bytes:
 
 
 ONE_KEY = (2, 2, 1)
+TWO_KEYS = (1, 2, 1)
+RENAMED = ("g rename_from", "g rename_to")
 
 COMMANDS = (
     Command("del", -2, delete, (1, -1, 1), writes=True),
@@ -293,25 +295,9 @@ COMMANDS = (
     Command("exists", -2, exists, (1, -1, 1)),
     Command("touch", -2, exists, (1, -1, 1)),
     Command("type", 2, kind, (1, 1, 1)),
-    Command(
-        "rename",
-        3,
-        rename,
-        (1, 2, 1),
-        writes=True,
-        events=("g rename_from", "g rename_to"),
-        indexed=FIRST_KEY,
-    ),
-    Command(
-        "renamenx",
-        3,
-        renamenx,
-        (1, 2, 1),
-        writes=True,
-        events=("g rename_from", "g rename_to"),
-        indexed=FIRST_KEY,
-    ),
-    Command("copy", -3, copy, (1, 2, 1), writes=True, events=("g copy_to",), indexed=FIRST_KEY),
+    Command("rename", 3, rename, TWO_KEYS, writes=True, events=RENAMED, indexed=FIRST_KEY),
+    Command("renamenx", 3, renamenx, TWO_KEYS, writes=True, events=RENAMED, indexed=FIRST_KEY),
+    Command("copy", -3, copy, TWO_KEYS, writes=True, events=("g copy_to",), indexed=FIRST_KEY),
     Command("move", 3, move, (1, 1, 1), writes=True, events=("g move_from",), indexed=FIRST_KEY),
     Command("keys", 2, keys),
     Command("dbsize", 1, dbsize),
