@@ -101,7 +101,13 @@ class Sweeper:
         return is_complete and len(damaged) <= spare
 
     def _mirror(self, turn: Turn, slot: Slot, time_ms: int) -> None:
-        """Most headers are right. They are recognized without the cache, from which a scan would evict indexes."""
+        """Most headers are right. They are recognized without the cache, from which a scan would evict indexes.
+
+        A collection with staged rows is in use, and only the cache avoids reading past all of them at each visit.
+        """
+        if self._reader.staged(prefix_of(slot)):
+            self._writer.mirror(turn, slot)
+            return
         entry, bounds = self._reader.entry(slot), self._reader.bounds(slot, time_ms)
         kind = self._reader.visible_kind(prefix_of(slot), bounds.effective_floor, time_ms)
         if kind is None:

@@ -12,6 +12,7 @@ from peernode.protocol.limits import COMMAND_ROWS_MAX
 
 from .collection import Collection, check_row_count, replace
 from .command import ALL_KEYS, SOURCE_KEYS, Command, Later, Work
+from .database import MEMBERS_PER_WRITE
 from .listing import bulk_array, member_pairs, pop_count, random_names, scan_members
 from .numbers import MOST, double, double_text, integer
 from .ranges import By, Ranked, between, members_at, range_of
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
 KEY = (1, 1, 1)
 WORDS = frozenset((b"NX", b"XX", b"GT", b"LT", b"CH", b"INCR"))
 DAMAGED = "ERR the value of this key is damaged; delete it"
-REMOVED_AT_ONCE = 100
-"""Members in one slice of a range removal that is too large for one commit."""
 
 
 def sorted_set_at(session: Session, key: bytes) -> Collection:
@@ -186,7 +185,7 @@ def removing(name: str, by: By) -> Command:
     def run(session: Session, arguments: list[bytes]) -> bytes | Later:
         pick, members = between(by, *arguments[2:]), sorted_set_at(session, arguments[1])
         ranked = members.ranked
-        found = members_at(ranked, pick(ranked))
+        found = members_at(ranked, pick(ranked))[::-1]  # removing a rank shifts all higher ones in the index
         if len(found) > COMMAND_ROWS_MAX and not session.is_atomic:
             return session.gradually(remove_in_slices(session, arguments[1], found))
         members.write({member: None for _, member in found})
@@ -198,8 +197,8 @@ def removing(name: str, by: By) -> Command:
 def remove_in_slices(session: Session, key: bytes, found: Ranked) -> Work:
     """Remove members while other clients take turns. A member whose score changes meanwhile stays."""
     removed = 0
-    for start in range(0, len(found), REMOVED_AT_ONCE):
-        members, some = sorted_set_at(session, key), found[start : start + REMOVED_AT_ONCE]
+    for start in range(0, len(found), MEMBERS_PER_WRITE):
+        members, some = sorted_set_at(session, key), found[start : start + MEMBERS_PER_WRITE]
         unchanged = {name: None for score, name in some if score_of(members, name) == score}
         members.write(unchanged)
         removed += len(unchanged)

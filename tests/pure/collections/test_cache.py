@@ -13,7 +13,7 @@ from peernode.protocol.collections.layout import Kind, decode_member, row_kind
 from peernode.protocol.collections.reader import counts
 from peernode.protocol.effects import Entry, Stage
 from peernode.protocol.errors import Refused
-from peernode.protocol.inputs import Event
+from peernode.protocol.inputs import Event, Tick
 from peernode.protocol.keyspaces.names import DEFAULT_ID, MEMBERS
 from peernode.protocol.limits import ABSENT_VIEWS_MAX
 
@@ -148,6 +148,18 @@ def test_removals_in_one_commit_take_linear_time() -> None:
     site = Site(disk=disk)
     site.run(add(*names))
     site.run(*map(remove, names))
+    assert site.names() == [] and disk.rows_read < 5 * len(names)
+
+
+def test_removals_behind_a_slow_disk_take_linear_time() -> None:
+    """The sweeper visits the key again and again while none of the removals is durable."""
+    disk, names = CountingDisk(), numbered(600)
+    site = Site(disk=disk)
+    site.run(add(*names))
+    for start in range(0, len(names), 10):
+        site.node.parts.repair.add(SLOT)
+        site.now_s += 5
+        site.handle(remove(*names[start : start + 10]), Tick())
     assert site.names() == [] and disk.rows_read < 5 * len(names)
 
 
