@@ -377,6 +377,8 @@ MOMENTS_MAX = 1024
 WEIGHED_LATER_BYTES_MAX = 4096
 """The largest replaced value whose removal from the digests is deferred. Larger ones are removed immediately to free
 their memory, because one turn can replace thousands."""
+WEIGHED_LATER_MAX = 1000
+"""Staged entries whose addition to the digests is deferred: about 5 ms of hashing."""
 
 # Expiry and garbage collection
 

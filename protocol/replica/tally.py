@@ -22,7 +22,7 @@ import msgspec
 
 from ..effects import Entry
 from ..keyspaces.names import HIDDEN, MEMBERS
-from ..limits import CENSUS_BYTES_MAX, CENSUS_ROWS_MAX, ROW_BUCKETS, SWEPT_MAX
+from ..limits import CENSUS_BYTES_MAX, CENSUS_ROWS_MAX, ROW_BUCKETS, SWEPT_MAX, WEIGHED_LATER_MAX
 from ..progress import Progress
 from ..types import Slot
 from ..wire.fields import COUNTER_MAX
@@ -73,6 +73,11 @@ class Weight(msgspec.Struct, frozen=True, gc=False):
 def is_hidden(entry: Entry) -> bool:
     """Whether an entry is none of users: it is neither counted, listed nor told to those who watch."""
     return entry.is_lease or entry.keyspace in HIDDEN
+
+
+def is_renewing_tombstone(entry: Entry) -> bool:
+    """Whether an entry ends only one version of a key, like the tombstone of an expired or emptied collection."""
+    return entry.value is None and entry.renews > 0 and not (entry.expires_ms or is_hidden(entry))
 
 
 class Tally:
@@ -128,6 +133,12 @@ class Tally:
     def under_way(self) -> list[Weight]:
         self.catch_up()
         return [*chain.from_iterable(self._under_way)]
+
+    def add(self, entry: Entry) -> None:
+        """Note a staged entry. A large turn is weighed in batches, so that its end does not block for long."""
+        self.came.append(entry)
+        if len(self.came) >= WEIGHED_LATER_MAX:
+            self.catch_up()
 
     def seal(self) -> None:
         """End a turn that has a commit."""

@@ -20,7 +20,7 @@ from ..part import Part
 from ..replica.entry import row_bytes
 from ..replica.replica import Replica
 from ..replica.store import DamagedRow, Origin, Store
-from ..replica.tally import is_hidden
+from ..replica.tally import is_hidden, is_renewing_tombstone
 from ..turn import Turn
 from ..types import CommitNumber, NodeId
 from .counter import counter_of, generation_of
@@ -94,7 +94,7 @@ class Changes(Part):
         if self.watchers:
             _, heads = self.replica.fresh
             owners = RowOwners(self.renderer.committed, self.replica.tally.swept_ms, self.replica.vanished)
-            entries = shrunk + [it for it in owners.changes(self.replica.current) if not is_hidden(it)]
+            entries = shrunk + [it for it in owners.changes(self._unreported()) if not is_hidden(it)]
             if entries or heads:
                 self._add(turn, StoreChange(entries, heads, self.replica.tally.swept_ms))
 
@@ -135,6 +135,18 @@ class Changes(Part):
             self._changes.clear()
             self._bytes = 0
 
+    def _unreported(self) -> list[Entry]:
+        """The entries of the last commit, without tombstones that only confirm a reported expiry or delete."""
+        swept_ms, entries = self.replica.tally.swept_ms, []
+        ended = {(it.keyspace, it.key) for it in self.replica.vanished if has_ended(it, swept_ms)}
+        if not ended:
+            return self.replica.current
+        for entry in self.replica.current:
+            if (slot := (entry.keyspace, entry.key)) not in ended or not is_renewing_tombstone(entry):
+                entries.append(entry)
+            ended.discard(slot)  # a later tombstone may follow a new write
+        return entries
+
     def _lives(self, meant: Entry) -> bool:
         """Whether a counter whose rows were deleted elsewhere is not over here."""
         try:
@@ -158,3 +170,8 @@ class Changes(Part):
             self._bytes -= self._changes.popleft()[1]
             self.first += 1
         turn.do(NewChanges())
+
+
+def has_ended(entry: Entry, swept_ms: int) -> bool:
+    """Whether an entry is a plain tombstone, or has expired by this time."""
+    return entry.expires_ms <= swept_ms if entry.is_timed else entry.value is None and not entry.expires_ms

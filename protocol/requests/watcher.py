@@ -26,7 +26,8 @@ from ..limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SCAN_LOOKS_MAX
 from ..replica.entry import Rendered, row_bytes
 from ..replica.folds import is_fold
 from ..replica.store import DamagedRow, Origin
-from .changes import Changes, Living
+from ..replica.tally import is_renewing_tombstone
+from .changes import Changes, Living, has_ended
 from .counter import summed
 from .meant import MemberChange, RowOwners
 from .reading import read_page
@@ -237,13 +238,15 @@ class Watcher:
             and (listed is None or entry.key <= listed)
         )
 
-    def _is_current(self, entry: Entry) -> bool:
+    def _is_current(self, entry: Entry, swept_ms: int) -> bool:
         if entry.is_versioned or entry.is_counter or isinstance(entry, MemberChange):
             return True
         try:
             stored = self._store.get(entry.keyspace, entry.key)
         except DamagedRow:
             return True  # it was good when it was committed
+        if stored is not None and is_renewing_tombstone(stored) and has_ended(entry, swept_ms):
+            return True  # a tombstone that only confirms this is not among the changes
         return stored is None or stored.version == entry.version  # what ended it is among the changes
 
     def _follow(self, number: int) -> News:
@@ -254,7 +257,7 @@ class Watcher:
             change = self._changes.at(number)
             wanted = [entry for entry in change.entries if self._wants(entry)]
             if number < self._overlap:
-                wanted = [entry for entry in wanted if self._is_current(entry)]
+                wanted = [entry for entry in wanted if self._is_current(entry, change.swept_ms)]
             number += 1
             heads.update(change.heads)
             if any(map(is_fold, change.heads)):

@@ -14,7 +14,7 @@ from peernode.protocol.outcomes import Nothing, Written
 from peernode.protocol.replica.entry import version_text
 from peernode.protocol.replica.messages import Horizon
 
-from .rig import KEY, Site, add, in_turn, overwrite, remove
+from .rig import KEY, SLOT, Site, add, expire, in_turn, overwrite, remove
 
 NAMES = [b"%03d" % number for number in range(100)]
 """With values of 4,000 bytes, 65 of them fit into one value."""
@@ -92,6 +92,23 @@ def test_a_watch_reports_each_change_once():
     assert events(watcher) == [("put", [b"b"])]
     site.run(remove(b"b"))
     assert events(watcher) == [("delete", None)]
+
+
+def test_a_watch_reports_an_expiry_once():
+    """The tombstone that makes the expiry final is no change. Neither is that of another node, which replaces it."""
+    site, other = Site("a"), Site("b")
+    site.run(add(b"a"), expire(site.time_ms + 5000))
+    other.pull(site)
+    watchers = [watch(site), watch(other)]
+    assert [events(it) for it in watchers] == [[("put", [b"a"])]] * 2
+
+    site.wait(700)
+    other.wait(700)
+    other.pull(site)
+    site.pull(other)
+
+    assert site.disk.get(*SLOT) == other.disk.get(*SLOT) and not site.disk.get(*SLOT).expires_ms
+    assert [events(it) for it in watchers] == [[("expire", None)]] * 2
 
 
 @pytest.mark.parametrize("is_expired", [False, True])
