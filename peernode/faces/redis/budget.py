@@ -101,6 +101,7 @@ class Budget:
         try:
             return work()
         except Stopped:
+            self._runtime.send_keepalive()  # a large rollback is the longest stretch without one
             while len(self._undo) > undo_length:
                 self._undo.pop()()
             if roll_back is not None:

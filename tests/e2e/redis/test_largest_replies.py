@@ -1,6 +1,6 @@
 """Under a memory limit of 1 GiB, the largest reply to each command is served or refused.
 
-The other member must not suspect the node meanwhile.
+The node must keep sending to the other member meanwhile, so that it is not suspected.
 """
 
 from __future__ import annotations
@@ -13,10 +13,11 @@ import pytest
 from peernode.faces.redis.table import COMMANDS
 from peernode.limits import REPLY_BYTES_MAX
 
-from ..daemons import daemons_in
+from ..daemons import Daemon, daemons_in
 from ..patched import ONE_GIB, patched
 from .resp import Raw, encode
 from .servers import free_port
+from .silence import RECORDS_SILENCE, assert_never_silent
 
 LARGE = b"x" * 250_000
 REPEATS = 5000
@@ -35,24 +36,26 @@ TOO_LARGE = b"larger than 32 MiB"
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, object]]:
-    """The port of a node with 1 GiB, and another member."""
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[int, Daemon]]:
+    """A node with 1 GiB that is linked with another member, and its port."""
     with daemons_in(tmp_path_factory.mktemp("nodes")) as daemons:
         port = free_port()
-        a = daemons("a").start("--redis", f"127.0.0.1:{port}", prefix=patched(ONE_GIB))
-        yield port, daemons("b").start("--seed", a.address)
+        a = daemons("a").start("--redis", f"127.0.0.1:{port}", prefix=patched(ONE_GIB + RECORDS_SILENCE))
+        daemons("b").start("--seed", a.address)
+        daemons.meet()
+        yield port, a
 
 
 @pytest.fixture
 def client(nodes) -> Iterator[Raw]:
-    """A connection to the node. Afterwards the node must still answer, and must not have been suspected."""
-    port, other = nodes
+    """A connection to the node. Afterwards the node must still answer, and must not have been silent."""
+    port, node = nodes
     with Raw(port, 60) as connection:
         connection.ask(*DATA)
         yield connection
     with Raw(port, 60) as connection:
         assert connection("PING") == b"+PONG\r\n"
-    assert not [it for it in ("stalled", "suspect", "dead") if f"member.{it}" in other.log.read_text()]
+    assert_never_silent(node)
 
 
 def amplifying(key: str) -> Iterator[tuple[object, ...]]:

@@ -9,6 +9,7 @@ from ..daemons import Daemons
 from ..patched import patched
 from .resp import Raw, parts
 from .servers import free_port
+from .silence import RECORDS_SILENCE, assert_never_silent
 
 KILLED = b"-ERR Script killed by user with SCRIPT KILL..."
 ABORTED = b"-EXECABORT Transaction discarded because of: "
@@ -108,12 +109,13 @@ def test_the_time_limit_holds_within_one_command(daemons: Daemons) -> None:
         assert len(parts(client("KEYS", "*"))) == len(keys)
 
 
-@pytest.mark.parametrize("prefix", [(), patched(SLOW_MACHINE)], ids=["this machine", "a slow machine"])
-def test_a_script_deletes_10000_tagged_keys(daemons: Daemons, prefix: tuple[str, ...]) -> None:
+@pytest.mark.parametrize("machine", ["", SLOW_MACHINE], ids=["this machine", "a slow machine"])
+def test_a_script_deletes_10000_tagged_keys(daemons: Daemons, machine: str) -> None:
     """It finishes although it deletes them one by one, and the other member keeps hearing from the node."""
     port, keys = free_port(), [f"page:{number}" for number in range(10_000)]
-    a = daemons("a").start("--redis", f"127.0.0.1:{port}", prefix=prefix)
-    b = daemons("b").start("--seed", a.address)
+    a = daemons("a").start("--redis", f"127.0.0.1:{port}", prefix=patched(machine + RECORDS_SILENCE))
+    daemons("b").start("--seed", a.address)
+    daemons.meet()
     script = """
         local keys = redis.call('smembers', KEYS[1])
         for _, key in ipairs(keys) do redis.call('del', key) end
@@ -124,4 +126,4 @@ def test_a_script_deletes_10000_tagged_keys(daemons: Daemons, prefix: tuple[str,
         assert client("EVAL", script, 1, "tag") == b":10000\r\n"
         assert client("EVAL", "for i = 1, 1e9 do redis.call('set', i, i) end", 0).startswith(KILLED)
         assert client("KEYS", "*") == b"*0\r\n"
-    assert not [state for state in ("stalled", "suspect") if f"member.{state}" in b.log.read_text()]
+    assert_never_silent(a)
