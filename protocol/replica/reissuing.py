@@ -68,8 +68,7 @@ class Reissuing:
 
     def _with_sound_source(self, entry: Entry) -> Entry:
         """Replace a source whose number is in doubt: a peer may cover that number and never have had the write."""
-        dot = SourceIndex().unpack(entry.source, (self._origin,))
-        if dot is None or dot[1] <= self._head:
+        if all(seq <= self._head for _, seq in SourceIndex().unpack(entry.source, (self._origin,))):
             return entry
         return replace(entry, source=pack_source(self._replica.origin, self._replica.next_seq))
 

@@ -86,11 +86,13 @@ class Sites(Endings):
         self.advance(AGE_S + 1.5)
         require(host.disk.get(KEYSPACE, key) is None, f"{host.name} keeps a marker")
 
-    def give_behind_a_gap(self, host: Host, author: Host) -> None:
-        """The key has come there under a number, and those before it never will."""
+    def give_behind_a_gap(self, host: Host, author: Host, *, closes_gap: bool = False) -> None:
+        """The key has come there under a number, and those before it never will, unless `closes_gap`."""
         turn, origin = host.node.begin(self.instant(host)), (author.keys.node_id, 7)
         stamp = self._true_ms - 100 << COUNTER_BITS
         host.node.parts.replica.merge(turn, origin, [Entry(KEYSPACE, KEY, stamp, *origin, 5, b"v")])
+        if closes_gap:
+            host.node.parts.replica.advance(turn, origin, 5)
         for effect in host.node.finish(turn):
             self._perform(host, effect)
 
