@@ -21,7 +21,7 @@ from math import inf
 from peernode.protocol.errors import Refused
 from peernode.protocol.inputs import Delete, Put, Touch
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE
-from peernode.protocol.outcomes import Nothing
+from peernode.protocol.outcomes import Nothing, Written
 
 from .checks import require
 
@@ -41,6 +41,8 @@ class Operation:
     """The value that the node showed when it carried the request out, if the client knows it."""
     seen_counts: int = 0
     """The increments that the node showed then, one bit for each."""
+    refreshed: bytes | None = None
+    """The value in the answer to a touch. It can be newer than `seen`, because reads show only durable writes."""
     ended_s: float = inf
     is_certain: bool = False
     """Whether it was acknowledged, and no lost disk can have taken it back."""
@@ -69,6 +71,8 @@ class History:
         def answered(outcome: object) -> None:
             operation.ended_s, operation.has_failed = self._now(), isinstance(outcome, Nothing)
             operation.is_certain = not isinstance(outcome, Nothing | Refused)
+            if operation.kind == "touch" and isinstance(outcome, Written):
+                operation.refreshed = outcome.entry.value
 
         return answered
 
@@ -114,4 +118,4 @@ class History:
 
 def _lifetimes(write: Operation, operations: list[Operation]) -> list[Operation]:
     """Return the set, and all refreshes that may have given its value another expiry."""
-    return [write, *(it for it in operations if it.kind == "touch" and it.seen in (write.value, None))]
+    return [write, *(it for it in operations if it.kind == "touch" and it.refreshed in (write.value, None))]
