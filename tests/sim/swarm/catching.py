@@ -28,8 +28,10 @@ LIKELY = {
     "covered too early": 4,
     "hidden": 3,
     "last_cover": 9,
+    "lifting_persists": 19,
     "markers_compared": 9,
     "nothing_struck": 21,
+    "refresh_is_a_write": 2,
     "the_others_are_forgotten": 5,
 }
 """The seed that caught a mutant last, where that was a late one: it is tried first. `bin/test -rP` prints them."""

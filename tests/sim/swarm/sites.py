@@ -88,13 +88,20 @@ class Sites(Endings):
 
     def give_behind_a_gap(self, host: Host, author: Host, *, closes_gap: bool = False) -> None:
         """The key has come there under a number, and those before it never will, unless `closes_gap`."""
-        turn, origin = host.node.begin(self.instant(host)), (author.keys.node_id, 7)
-        stamp = self._true_ms - 100 << COUNTER_BITS
-        host.node.parts.replica.merge(turn, origin, [Entry(KEYSPACE, KEY, stamp, *origin, 5, b"v")])
-        if closes_gap:
-            host.node.parts.replica.advance(turn, origin, 5)
+        entry = Entry(KEYSPACE, KEY, self.stamp(-100), author.keys.node_id, 7, 5, b"v")
+        self.give(host, entry, covers=closes_gap)
+
+    def give(self, host: Host, entry: Entry, *, covers: bool = False) -> None:
+        """Deliver one entry, as a sync session does that is then interrupted. With `covers` the session completes."""
+        turn = host.node.begin(self.instant(host))
+        host.node.parts.replica.merge(turn, entry.origin, [entry])
+        if covers:
+            host.node.parts.replica.advance(turn, entry.origin, entry.seq)
         for effect in host.node.finish(turn):
             self._perform(host, effect)
+
+    def stamp(self, from_now_ms: int) -> int:
+        return self._true_ms + from_now_ms << COUNTER_BITS
 
     # Machines
 
