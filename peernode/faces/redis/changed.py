@@ -99,7 +99,10 @@ class Changed:
         if session is not None:
             self.tracking.wrote(session, slot, seqs)
         if is_gone and any(event[0] in "hsz" for event in events):
-            events.append(DELETED)
+            events = [
+                *(it for it in events if not it.endswith("store")),
+                DELETED,
+            ]  # an empty result only deletes
         self.events.wrote(slot, entry, seqs.start, events, is_new=not is_gone and self._is_new(database, key))
 
     def _is_new(self, database: Database, key: bytes) -> bool:

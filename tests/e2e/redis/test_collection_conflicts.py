@@ -117,3 +117,22 @@ def test_a_field_deadline_in_the_past_is_reported_as_a_removal(cluster, pair):
         events = [parts(listener.answer())[2].split()[1] for _ in range(5)]
     run(a, "CONFIG SET notify-keyspace-events g")
     assert events == [b"hset", b"hdel", b"hdel", b"del", b"set"]
+
+
+def test_storing_an_empty_result_is_reported_as_a_delete(cluster, pair):
+    """Redis publishes no `zunionstore` or `sdiffstore` for it."""
+    a, _ = pair
+    with Raw(cluster[1][0]) as listener:
+        listener.ask(
+            ("CONFIG", "SET", "notify-keyspace-events", "KA"), ("SUBSCRIBE", "__keyspace@0__:result")
+        )
+        for command in (
+            "SADD result 1",
+            "ZUNIONSTORE result 1 none",
+            "SADD result 1",
+            "SDIFFSTORE result none",
+        ):
+            run(a, command)
+        events = [parts(listener.answer())[2].split()[1] for _ in range(4)]
+    run(a, "CONFIG SET notify-keyspace-events g")
+    assert events == [b"sadd", b"del", b"sadd", b"del"]
