@@ -13,10 +13,9 @@ from typing import TYPE_CHECKING
 from peernode.protocol.collections.layout import is_header
 from peernode.protocol.effects import Entry
 from peernode.protocol.keyspaces.names import DEFAULT_KEYSPACE, SYSTEM_KEYSPACE, define
-from peernode.protocol.life import BEFORE_ALL, by_run
+from peernode.protocol.life import by_run
 from peernode.protocol.replica.coverage import NOTHING
 from peernode.protocol.replica.folds import KEY_BEGIN, Folds
-from peernode.protocol.replica.horizons import HORIZON_RECORD
 from peernode.protocol.replica.origins import RESERVED_MARK
 from peernode.protocol.replica.pending import Block
 from peernode.protocol.requests.counter import summed
@@ -198,27 +197,9 @@ class Watchers:
         for key in sorted(there.keys() | client.known.keys()):
             known, is_there = client.known.get(key), there.get(key)
             require(
-                known == is_there or self._is_changing(host, key) or self._is_disputed(key),
+                known == is_there or self._is_changing(host, key),
                 f"W1: {client.name} is wrong about {key!r} on {host.name}: {known}, not {is_there}",
             )
-
-    def _is_disputed(self, key: bytes) -> bool:
-        """Whether a new counter has lost against an older write on one node, and another has purged that write.
-
-        The nodes then differ until they compare their digests (docs/guide/keys.md).
-        """
-        disks = [(host.disk.get(KEYSPACE, key), host.disk) for host in self._swarm.hosts.values()]
-        counters = [
-            entry
-            for entry, disk in disks
-            if entry and entry.is_counter and entry.renewed == BEFORE_ALL and disk.records(HORIZON_RECORD)
-        ]
-        return any(
-            disk.coverage().get(counter.origin, NOTHING).has(counter.seq)
-            and (entry is None or (not entry.is_counter and entry.hlc < counter.hlc))
-            for counter in counters
-            for entry, disk in disks
-        )
 
     def _is_changing(self, host: Host, key: bytes) -> bool:
         """Whether the report of a change may still be on its way.
