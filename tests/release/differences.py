@@ -6,11 +6,11 @@ An entry is either no part of what was promised, or a wrong result that has been
 from . import SCHEMA_3
 
 LOSSES = {
-    "answers > commands > keyspace create: primary > primary: was string, is null (since 66f572b)": (
+    "answers > commands > keyspace create: primary > primary: was string, is null": (
         "the answer does not wait for the first lease; 66f572b also answers null if the lease is not stored yet"
     ),
 }
-"""Lines of `losses.py`, as a failing test shows them."""
+"""Lines of `losses.py`, as a failing test shows them, without the closing "(since COMMIT)"."""
 
 TESTS = {
     SCHEMA_3: {
