@@ -408,6 +408,10 @@ def decode(data: bytes, type: Any = Any) -> Any:
     return Decoder(type).decode(data)
 
 
+def to_builtins(value: Any, builtin_types: tuple[type, ...] = ()) -> Any:
+    return decode(encode(value))
+
+
 def convert(value: Any, type: Any) -> Any:
     return decode(encode(value), type)
 
