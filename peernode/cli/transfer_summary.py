@@ -9,6 +9,7 @@ from typing import TextIO
 
 from ..client import Item, NewItem
 from ..text.json_bytes import as_json
+from ..text.progress import size_text
 from .formats.directory import Skipped
 from .formats.jsonl import CollectionPart
 from .output import Output, printable
@@ -112,11 +113,3 @@ class TransferSummary:
 
     def exit_code(self, strict: bool) -> int:
         return 1 if self._failures or (strict and self._skips) else 0
-
-
-def size_text(size: int) -> str:
-    """Format a byte count in human-readable form, such as `1.5 MiB`."""
-    for unit, shift in (("GiB", 30), ("MiB", 20), ("KiB", 10)):
-        if size >> shift:
-            return f"{size / (1 << shift):.1f} {unit}"
-    return f"{size} bytes"
