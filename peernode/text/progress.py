@@ -105,7 +105,7 @@ class ProgressBar:
 
 
 def bar_line(label: str, bytes_done: int, bytes_total: int, bytes_per_s: int, columns: int) -> str:
-    """Return the line of a progress bar. It leaves the last column free, because a line that wraps cannot be erased."""
+    """Return the line of a progress bar. The last column stays free, since a wrapped line cannot be erased."""
     filled = BAR_COLUMNS * bytes_done // bytes_total
     figures = progress_text(bytes_done, bytes_total - bytes_done)
     rate = f", {size_text(bytes_per_s)}/s" if bytes_per_s else ""

@@ -20,7 +20,7 @@ def capable_terminal(monkeypatch):
 def shown_on_terminal(step_s, **options):
     """Return what a terminal receives during a transfer of 4 MiB, in which each MiB takes `step_s`."""
     master, slave = os.openpty()
-    with open(master, "rb") as screen, open(slave, "w") as stream:
+    with os.fdopen(master, "rb") as screen, os.fdopen(slave, "w") as stream:
         bar = ProgressBar("video.mp4", stream=stream, clock=count(step=step_s).__next__, **options)
         for done in range(5):
             bar.update(done * MIB, 4 * MIB)
