@@ -475,3 +475,16 @@ REDIS_BATCH_BYTES = 128 * 1024
 """A batch of forwarded Redis commands ends once the commands or their replies have this size."""
 REDIS_PRIMARY_WAIT_S = 3.0
 """How long a Redis command waits for a shard's primary to start acting, in addition to the time for a takeover."""
+
+BULK_BODY_BYTES_MAX = 1 << 20
+"""One request or response on a bulk connection."""
+BULK_REQUESTS_MAX = 32
+"""A node's unanswered requests on one bulk connection. Further requests wait."""
+BULK_LARGE_RESPONSES_MAX = 3
+"""Chunks or snapshot blocks that a node holds in memory for one peer while it reads and sends them."""
+BULK_WRITE_BYTES = 128 * 1024
+"""How much is encrypted for a bulk connection before the event loop serves links and clients again."""
+BULK_IDLE_S = 60.0
+"""A bulk connection that carries no data for this long is closed, and its unanswered requests fail."""
+CHUNK_RESERVE_BYTES = 256 << 20
+"""Free disk space that chunks leave for the database, at most a quarter of the disk."""

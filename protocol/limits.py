@@ -481,3 +481,6 @@ SHARD_PURGE_ROWS_MAX = 500
 """Entries of a dropped shard replica that one commit erases."""
 SHARD_RETRACTIONS_MAX = 64
 """Writers whose retracted future timestamps a shard replica remembers and passes on."""
+
+CHUNK_BYTES_MAX = 960 * 1024
+"""One chunk of a blob. It fits into one client request, and is a multiple of every SQLite page size."""

@@ -38,6 +38,7 @@ from .lifecycle.node_tickets import NodeTickets
 from .lifecycle.removal import MemberRemoval
 from .lifecycle.user_tickets import UserTickets
 from .lifecycle.users import AccessWriter
+from .links import bulk_dial
 from .links.verification import EnvelopeVerifier
 from .membership import forget_messages, record, ring_messages
 from .membership.access import cert_renewal, revocation
@@ -83,7 +84,15 @@ if TYPE_CHECKING:
 def build_registry() -> MessageRegistry:
     """Build the registry of all peer message types."""
     membership = (hello, record, forget_messages, cert_renewal, revocation, ring_messages)
-    data = (replication, gossiping, invalidation, commit_messages, event_messages, primary_messages)
+    data = (
+        replication,
+        gossiping,
+        invalidation,
+        commit_messages,
+        event_messages,
+        primary_messages,
+        bulk_dial,
+    )
     return MessageRegistry(
         route
         for module in (*membership, *data, shard_messages, forwarding_messages)
@@ -173,6 +182,7 @@ class Components(StoreComponents):
         self.gossip = Gossip(config, me, cluster.needs_relay, cluster.is_known_run)
         self.events = EventBus(config, me, cluster, RequestTracker(me, cluster))
         self.invalidations = Invalidations(cluster)
+        self.bulk_dials = bulk_dial.BulkDials(self.links)
         self.verifier = EnvelopeVerifier(
             config, self.keys, self.identity.run, self.registry, self.membership, self.gossip
         )
@@ -244,7 +254,7 @@ class Components(StoreComponents):
             self.access_writer,
             self.login_gate,
         )
-        broadcasts = (self.gossip, self.invalidations)
+        messaging = (self.gossip, self.invalidations, self.bulk_dials)
         requests = (
             self.keyspace_admin,
             *self._key_requests(),
@@ -268,7 +278,7 @@ class Components(StoreComponents):
             *self._derived_state(),
             *self._cleanup(),
             *access_control,
-            *broadcasts,
+            *messaging,
             *self._replication(),
             *requests,
             self.router,  # ends its turn after the replicas, so that it sees their new roles

@@ -197,7 +197,12 @@ def start_tasks(
     runtime.log.event("daemon.started", version=VERSION, address=setup.address)
     inbound = InboundHandler(runtime, serve_remote_client)
     listener = PeerListener(
-        inbound.accept_peer, inbound.accept_joiner, inbound.on_refused, runtime.log, files_reserved()
+        inbound.accept_peer,
+        inbound.accept_joiner,
+        runtime.bulk.accept,
+        inbound.on_refused,
+        runtime.log,
+        files_reserved(),
     )
     nursery.start_soon(listener.serve, setup.listener)
     nursery.start_soon(runtime.tick_forever)

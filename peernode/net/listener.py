@@ -1,4 +1,4 @@
-"""Accepts connections on the peer port. The first byte distinguishes members from joiners.
+"""Accepts connections on the peer port. The first byte distinguishes links, bulk connections and joiners.
 
 A connection is unauthenticated until its handshake completes, which must happen within `HANDSHAKE_S`. At most
 `UNAUTHENTICATED_MAX` such connections are open: a new one evicts the oldest, preferably one that has sent nothing.
@@ -18,6 +18,7 @@ from peernode.protocol.errors import CloseReason, ProtocolViolation
 from ..limits import ACCEPT_RETRY_S, BACKLOG_MAX, HANDSHAKE_S, UNAUTHENTICATED_MAX
 from ..log import Log
 from .address import STREAM_ERRORS, join_address
+from .bulk_connection import BULK_PREFIX
 from .join import JOIN_PREFIX
 from .tcp_info import reset_if_unacked
 
@@ -74,7 +75,7 @@ class PendingHandshake:
 class PeerListener:
     """Accepts connections on the peer port, and limits how many are unauthenticated.
 
-    `accept_peer` and `accept_joiner` perform the handshakes, and `on_refused` is called when one fails.
+    The `accept_*` functions perform the handshakes, and `on_refused` is called when one fails.
     `reserved_fds` is the number of file descriptors that the daemon keeps for itself. Unauthenticated connections
     get at most a quarter of them.
     """
@@ -83,12 +84,12 @@ class PeerListener:
         self,
         accept_peer: HandshakeHandler,
         accept_joiner: HandshakeHandler,
+        accept_bulk: HandshakeHandler,
         on_refused: Callable[[ProtocolViolation, str], None],
         log: Log,
         reserved_fds: int,
     ) -> None:
-        self._accept_peer = accept_peer
-        self._accept_joiner = accept_joiner
+        self._handlers = {TLS_HANDSHAKE: accept_peer, JOIN_PREFIX: accept_joiner, BULK_PREFIX: accept_bulk}
         self._on_refused = on_refused
         self._log = log
         self._pending_max = max(1, min(UNAUTHENTICATED_MAX, reserved_fds // 4))
@@ -150,15 +151,13 @@ class PeerListener:
     ) -> ServeConnection | None:
         try:
             first = await accepted.recv(1, socket.MSG_PEEK)
-            if first == JOIN_PREFIX:
+            if first in (JOIN_PREFIX, BULK_PREFIX):
                 await accepted.recv(1)
         except OSError:
             return None  # the connection is already closed
         pending.has_sent_data = True
-        if first == JOIN_PREFIX:
-            return await self._accept_joiner(accepted)
-        if first == TLS_HANDSHAKE:
-            return await self._accept_peer(accepted)
+        if first in self._handlers:
+            return await self._handlers[first](accepted)
         if first:
             raise ProtocolViolation(
                 CloseReason.MALFORMED,

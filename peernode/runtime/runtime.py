@@ -47,6 +47,7 @@ from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Durable, Input, LinkDown, LinkUp, PersistFailed, Received, Tick
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
+from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.access.cert_renewal import CertificatesInstalled, InstallCertificates
 from peernode.protocol.membership.detector.evidence import TcpAckState
 from peernode.protocol.node import Node
@@ -65,6 +66,7 @@ from ..net.tls import TlsContexts, credential_of
 from ..net.tls_stream import TlsStream
 from ..store.committer import CommitDurable, CommitFailed, CommitOutcome, Committer, StoreFailed
 from ..store.reader import StoreReader, TableReader
+from .bulk import BulkTransport
 from .certificate_install import install_certificates
 from .data_dir import DataDir
 from .data_loss_log import DataLossLog
@@ -165,6 +167,7 @@ class Runtime:
         self._link_quality = LinkQuality(trio.current_time)
         self.row_id, self.key_of_row = reader.row_id, reader.key_of_row
         self.traffic = TrafficCounters()
+        self.bulk = BulkTransport(self)
         self.stopped = trio.Event()
         self.should_restart = False
         self.first_sync = trio.Event()
@@ -204,6 +207,7 @@ class Runtime:
             Reply: self._reply,
             Stage: self._stage,
             Dial: lambda effect: self._nursery.start_soon(self.dialer.dial, effect),
+            DialBulk: self.bulk.on_dial_requested,
             Disconnect: self._disconnect,
             MemberChanged: self._member_changed,
             Synced: self._synced,
@@ -423,6 +427,7 @@ class Runtime:
 
     def _disconnect(self, effect: Disconnect) -> None:
         link = self.links.pop(effect.link, None)
+        self.bulk.on_link_down(effect.link)
         if link is not None:
             self.log.event(
                 "link.cut", link=str(effect.link), reason=effect.reason.value, detail=effect.detail
@@ -555,8 +560,11 @@ class Runtime:
         self.links[link_id] = link
         self.log.event("link.up", link=str(link_id), peer=node_text(peer)[:8])
         self.dispatch(LinkUp(link_id, handshake.established, dialled, seed, credential_of(stream)))
+        if link_id in self.links:
+            self.bulk.on_link_up(link_id, handshake.established, dialled)
         peer_close = await link.run(self._receive, self.abort_link)
         self.links.pop(link_id, None)
+        self.bulk.on_link_down(link_id)
         if peer_close is not None:
             self.log.event("link.down", link=str(link_id), why=peer_close.detail)
             self.dispatch(LinkDown(link_id, peer_close.detail, peer_close.reason, peer_close.proof))

@@ -70,6 +70,7 @@ from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.known_peers import Join, SeedsResolved
 from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
 from peernode.protocol.lifecycle.users import ChangeAccess
+from peernode.protocol.links.bulk_dial import RequestBulkDial
 from peernode.protocol.membership.access.cert_renewal import CertificatesInstalled
 from peernode.protocol.membership.access.invitations import CreateTicket, RedeemTicket, RevokeTicket
 from peernode.protocol.membership.record import Heartbeat
@@ -240,6 +241,7 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     Rebalance: st.builds(Rebalance, ref, st.just(UNKNOWN_SHARDED), st.booleans()),
     HandOffShards: st.builds(HandOffShards, ref, ref, st.booleans()),
     Vouch: st.builds(Vouch, ref),
+    RequestBulkDial: st.builds(RequestBulkDial, st.integers(0, 4)),
     Invalidate: st.builds(Invalidate, st.just(b"k*"), st.booleans()),
     Publish: st.builds(
         Publish, ref, st.sampled_from(["a", "", "peernode.a"]), st.binary(max_size=2), st.integers(0, 1)

@@ -1,0 +1,50 @@
+"""Tests of the files that store chunks."""
+
+from __future__ import annotations
+
+import errno
+import os
+
+import pytest
+
+from peernode.protocol.blobs.format import chunk_of
+from peernode.store.chunk_files import ChunkFiles, CorruptChunk, NoSpace
+
+DATA = b"content"
+HASH = chunk_of(DATA).hash
+
+
+def test_chunk_is_private_to_its_keyspace_and_owner(tmp_path):
+    """A chunk is found only in its own keyspace, other users cannot open it, and foreign files are not listed."""
+    files = ChunkFiles(tmp_path)
+    files.write(7, HASH, DATA)
+    files.sync_names(7, [HASH])
+    assert not any(path.stat().st_mode & 0o077 for path in tmp_path.rglob("*"))
+    files.path(7, HASH).with_suffix(".bak").touch()
+    assert (files.read(7, HASH), files.read(8, HASH)) == (DATA, None)
+    assert (files.keyspaces(), list(files.hashes(7))) == ([7], [HASH])
+
+
+@pytest.mark.parametrize("damaged", [b"", b"Content", DATA + b"\0"])
+def test_corrupt_chunk_is_never_returned(tmp_path, damaged):
+    """A truncated, altered or extended file raises an error until the chunk is written again."""
+    files = ChunkFiles(tmp_path)
+    files.write(7, HASH, DATA)
+    files.path(7, HASH).write_bytes(damaged)
+    with pytest.raises(CorruptChunk):
+        files.read(7, HASH)
+    files.write(7, HASH, DATA)
+    assert files.read(7, HASH) == DATA
+
+
+@pytest.mark.parametrize(("code", "raised"), [(errno.ENOSPC, NoSpace), (errno.EIO, OSError)])
+def test_failed_sync_leaves_no_file(tmp_path, monkeypatch, code, raised):
+    """A chunk whose sync has failed is discarded, because its content may exist only in the page cache."""
+
+    def fail(_):
+        raise OSError(code, os.strerror(code))
+
+    monkeypatch.setattr(os, "fsync", fail)
+    with pytest.raises(raised):
+        ChunkFiles(tmp_path).write(7, HASH, DATA)
+    assert not any(path.is_file() for path in tmp_path.rglob("*"))
