@@ -10,3 +10,7 @@ The client must not import the daemon's constant, so a test checks that the two 
 """
 PASSWORD_FILE_BYTES_MAX = 4096
 """The size of a password file. A larger file was named by mistake, and is not sent to the daemon."""
+CHUNK_BYTES_MAX = 960 * 1024
+"""The size of one chunk of a blob."""
+CHUNKS_IN_FLIGHT_MAX = 4
+"""The chunks that an upload or a read of a blob has pending. An upload buffers as many more while it offers them."""

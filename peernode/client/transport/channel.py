@@ -168,10 +168,13 @@ class Channel:
                 raise
             return msgid
 
-    def wait_response(self, msgid: int) -> Any:
-        """Wait for the response to request `msgid`. An error response is returned as a `PeernodeError`."""
+    def wait_response(self, msgid: int, extra_s: float = 0.0) -> Any:
+        """Wait for the response to request `msgid`, for up to `extra_s` longer than the timeout.
+
+        An error response is returned as a `PeernodeError`.
+        """
         with self.call_lock():
-            return self._wait_response(msgid)
+            return self._wait_response(msgid, extra_s)
 
     def discard(self, msgids: Iterable[int]) -> None:
         """Discard the responses to the requests `msgids`, including responses that arrive later."""
@@ -237,14 +240,14 @@ class Channel:
         if not isinstance(error, PeernodeError | TypeError) and not self._connection.rpc.is_idle:
             self._connection.close_with(interrupted_error(self.path))
 
-    def _wait_response(self, msgid: int) -> Any:
+    def _wait_response(self, msgid: int, extra_s: float = 0.0) -> Any:
         connection, responses = self._connection, self._connection.rpc.responses
         if not connection.rpc.is_pending(msgid):
             text = f"the connection to {self.path} on which this request was sent is closed"
             raise NoDaemon(text, hint="retry the request")
         try:
-            if not connection.wait(lambda: msgid in responses, time.monotonic() + self.timeout_s):
-                text = f"no answer from {self.path} within {self.timeout_s:g} s"
+            if not connection.wait(lambda: msgid in responses, time.monotonic() + self.timeout_s + extra_s):
+                text = f"no answer from {self.path} within {self.timeout_s + extra_s:g} s"
                 raise TimedOut(text, hint="the request may still be carried out", retryable=True)
         except BaseException:
             connection.close_with(interrupted_error(self.path))

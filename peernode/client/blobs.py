@@ -1,0 +1,307 @@
+"""Uploads and reads blobs: byte strings that are too large for a value.
+
+A blob is stored as chunks, and lives as long as a value in its keyspace starts with its reference:
+
+    blobs = Blobs(client, "photos")
+    with blobs.upload(path.stat().st_size) as upload, path.open("rb") as file:
+        while data := file.read(CHUNK_BYTES_MAX):
+            upload.add(data)
+        client.put("cat", upload.finish().packed, keyspace="photos")
+
+Requests are pipelined on the client's connection, so only a few chunks are in memory at a time.
+"""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from typing import Any, NamedTuple
+
+from .blob_format import (
+    BLOB_BYTES_MAX,
+    BLOB_CHUNKS_MAX,
+    REF_BYTES,
+    BlobRef,
+    Chunk,
+    chunk_of,
+    pack_chunk_list,
+    reference_of,
+    split_value,
+    unpack_chunk_list,
+)
+from .blocking import Client
+from .calls.requests import RpcRequest
+from .errors import NoDaemon, NotAllowed, PeernodeError, TimedOut
+from .limits import CHUNK_BYTES_MAX, CHUNKS_IN_FLIGHT_MAX
+
+__all__ = [
+    "BLOB_BYTES_MAX",
+    "BLOB_CHUNKS_MAX",
+    "CHUNK_BYTES_MAX",
+    "REF_BYTES",
+    "BlobRef",
+    "BlobState",
+    "Blobs",
+    "Chunk",
+    "MissingChunks",
+    "Upload",
+    "chunk_of",
+    "reference_of",
+    "split_value",
+]
+
+STALL_S = 30.0
+"""The default time without progress after which a transfer fails."""
+POLL_S = 0.25
+"""The longest time for which one request waits for other members, and thus the interval of progress reports."""
+
+Progress = Callable[[int, int], object]
+"""Receives the bytes done and the bytes remaining. It may raise an exception to cancel the transfer."""
+
+
+class BlobState(NamedTuple):
+    """How much of a blob the daemon holds. `error` says why fetching the rest is stuck, or is empty."""
+
+    size: int
+    bytes_held: int
+    is_complete: bool
+    error: str
+
+
+class MissingChunks(PeernodeError):
+    """The daemon lacks chunks that were passed to `Upload.add_known`."""
+
+    code = "unavailable"
+
+
+class Blobs:
+    """The blobs of one keyspace on one node.
+
+    A value must be written on the node that took the upload, so `client` should not be a pool of several nodes.
+    A transfer that makes no progress for `stall_s` raises a retryable error.
+    """
+
+    def __init__(self, client: Client, keyspace: str | None = None, *, stall_s: float = STALL_S) -> None:
+        self._calls = _BlobCalls(client, keyspace, stall_s)
+
+    def unsupported_reason(self) -> str:
+        """Return why this client cannot store blobs in the keyspace at present, or "" if it can."""
+        try:
+            return str(self._calls.call("blob.check")["reason"])
+        except NotAllowed as error:
+            return error.message
+        except PeernodeError as error:
+            if error.code != "unknown_method":
+                raise
+            return "the daemon runs a release without blobs"
+
+    @contextmanager
+    def upload(self, size: int, *, acks: int | None = None) -> Iterator[Upload]:
+        """Start an upload of about `size` bytes, or raise if they do not fit on the daemon's disk.
+
+        Write the value that names the blob inside the block, because the chunks may be collected afterwards.
+        `acks` is the default for `Upload.finish`, and lets other members fetch chunks during the upload.
+        """
+        with self._calls.handle("blob.begin", size=size, acks=acks) as handle:
+            upload = Upload(self._calls, handle, acks)
+            try:
+                yield upload
+            finally:
+                upload.discard_pending()
+
+    def pinned(self, ref: BlobRef | None = None) -> AbstractContextManager[object]:
+        """Keep the daemon from collecting a blob, or all blobs, until the block ends or the connection is lost."""
+        return self._calls.handle("blob.pin", ref=ref and ref.packed)
+
+    def state(self, ref: BlobRef, wait_s: float = 0) -> BlobState:
+        """Return how much of a blob the daemon holds, after waiting up to `wait_s` for it to be complete."""
+        deadline_s = time.monotonic() + wait_s
+        while True:
+            wait_ms = _wait_ms(deadline_s - time.monotonic())
+            response = self._calls.call("blob.state", ref=ref.packed, wait_ms=wait_ms)
+            state = BlobState(*(response[name] for name in BlobState._fields))
+            if state.is_complete or time.monotonic() >= deadline_s:
+                return state
+
+    def chunks(self, ref: BlobRef) -> list[Chunk]:
+        """Return the chunk list of a blob, waiting for the daemon to fetch it if necessary."""
+        params = {"ref": ref.packed, "wait_ms": _wait_ms(self._calls.stall_s)}
+        return unpack_chunk_list(self._when_fetched(ref, "blob.list", params)["chunks"])
+
+    def read(self, ref: BlobRef, chunks: Iterable[Chunk] | None = None) -> Generator[bytes, None, None]:
+        """Yield the content of a blob's chunks, or only of the given ones. The daemon verifies each.
+
+        The read follows a transfer that is still in progress. Close the generator if you do not exhaust it.
+        """
+        pending: deque[tuple[int, dict[str, object]]] = deque()
+        common = {"ref": ref.packed, "wait_ms": _wait_ms(self._calls.stall_s)}
+
+        def next_chunk() -> bytes:
+            msgid, params = pending.popleft()
+            return bytes(self._when_fetched(ref, "blob.get", params, msgid)["data"])
+
+        with self.pinned(ref):
+            try:
+                for chunk in self.chunks(ref) if chunks is None else chunks:
+                    params = {**common, "hash": chunk.hash, "size": chunk.size}
+                    pending.append((self._calls.send("blob.get", **params), params))
+                    if len(pending) >= CHUNKS_IN_FLIGHT_MAX:
+                        yield next_chunk()
+                while pending:
+                    yield next_chunk()
+            finally:
+                self._calls.discard(msgid for msgid, _ in pending)
+
+    def _when_fetched(self, ref: BlobRef, method: str, params: dict[str, object], msgid: int = 0) -> Any:
+        """Return the result of a read, repeating it while the blob is arriving. `msgid` is an attempt already sent."""
+        stall = _StallTimer(self._calls.stall_s)
+        while True:
+            sent_s = time.monotonic()
+            try:
+                return self._calls.result(msgid or self._calls.send(method, **params))
+            except PeernodeError as error:
+                is_late = error.code in ("unavailable", "overloaded") and error.retryable
+                if not is_late or stall.is_stalled(self.state(ref).bytes_held):
+                    raise
+            if not msgid:
+                time.sleep(max(0.0, sent_s + POLL_S - time.monotonic()))
+            msgid = 0
+
+
+class Upload:
+    """A blob that is being uploaded: see `Blobs.upload`. `chunks` lists what has been added so far."""
+
+    def __init__(self, calls: _BlobCalls, handle: int, acks: int | None) -> None:
+        self._calls, self._handle, self._acks = calls, handle, acks
+        self.chunks: list[Chunk] = []
+        self.bytes_sent = 0
+        self._offered: set[Chunk] = set()
+        self._offers: deque[tuple[int, bytes]] = deque()
+        self._puts: deque[int] = deque()
+
+    def add(self, data: bytes | bytearray | memoryview) -> Chunk:
+        """Append a chunk, and send it unless the daemon has it. An error may surface only in a later call."""
+        content = bytes(data)
+        chunk = chunk_of(content)
+        self.add_known(chunk)
+        if chunk not in self._offered:
+            self._offered.add(chunk)
+            self._offers.append((self._offer([chunk]), content))
+            if len(self._offers) > CHUNKS_IN_FLIGHT_MAX:
+                self._send_if_missing(*self._offers.popleft())
+        return chunk
+
+    def add_known(self, chunk: Chunk) -> None:
+        """Append a chunk that the daemon already has. If it does not, `finish` raises `MissingChunks`."""
+        if not 0 < chunk.size <= CHUNK_BYTES_MAX:
+            text = f"a chunk must have between 1 and {CHUNK_BYTES_MAX} bytes, not {chunk.size}"
+            raise PeernodeError(text, code="too_large" if chunk.size > 0 else "invalid")
+        if len(self.chunks) >= BLOB_CHUNKS_MAX:
+            text = f"a blob may have at most {BLOB_CHUNKS_MAX} chunks"
+            raise PeernodeError(text, code="too_large", hint="use larger chunks, or several blobs")
+        self.chunks.append(chunk)
+
+    def missing(self, chunks: Sequence[Chunk]) -> list[Chunk]:
+        """Return those of `chunks` that the daemon lacks. It keeps the others for `add_known`."""
+        return unpack_chunk_list(self._calls.result(self._offer(chunks))["missing"]) if chunks else []
+
+    def finish(self, acks: int | None = None, progress: Progress | None = None) -> BlobRef:
+        """Return the blob's reference once the daemon and `acks` other members have it on disk.
+
+        In a coordinated keyspace, this also waits for a majority of the voters. `progress` follows the copies.
+        """
+        while self._offers:
+            self._send_if_missing(*self._offers.popleft())
+        while self._puts:
+            self._calls.result(self._puts.popleft())
+        if missing := self.missing(list(set(self.chunks) - self._offered)):
+            text = f"the daemon lacks {len(missing)} of the chunks that were added without their content"
+            raise MissingChunks(text, hint="upload the blob again with its content", retryable=True)
+        self._calls.call("blob.seal", handle=self._handle, chunks=pack_chunk_list(self.chunks))
+        self._replicate(self._acks if acks is None else acks, progress)
+        return reference_of(self.chunks)
+
+    def discard_pending(self) -> None:
+        """Ignore the responses that are still outstanding. The end of the `upload` block calls this."""
+        self._calls.discard([*self._puts, *(msgid for msgid, _ in self._offers)])
+
+    def _offer(self, chunks: Iterable[Chunk]) -> int:
+        return self._calls.send("blob.offer", handle=self._handle, chunks=pack_chunk_list(chunks))
+
+    def _send_if_missing(self, offer_msgid: int, content: bytes) -> None:
+        if self._calls.result(offer_msgid)["missing"]:
+            if len(self._puts) >= CHUNKS_IN_FLIGHT_MAX:
+                self._calls.result(self._puts.popleft())
+            self._puts.append(self._calls.send("blob.put", handle=self._handle, data=content))
+            self.bytes_sent += len(content)
+
+    def _replicate(self, acks: int | None, progress: Progress | None) -> None:
+        stall = _StallTimer(self._calls.stall_s)
+        while True:
+            state = self._calls.call(
+                "blob.replicate", handle=self._handle, acks=acks, wait_ms=_wait_ms(POLL_S)
+            )
+            if progress is not None:
+                progress(state["bytes_done"], state["bytes_remaining"])
+            if state["is_done"]:
+                return
+            if stall.is_stalled(state["bytes_done"]):
+                raise PeernodeError(
+                    f"the blob has {state['copies']} of the {state['copies_needed']} copies that it needs, "
+                    f"and copying has made no progress for {self._calls.stall_s:g} s",
+                    code="unavailable",
+                    hint="to check the other members, run: peernode health",
+                    retryable=True,
+                )
+
+
+class _BlobCalls:
+    """Sends `blob.*` requests for one keyspace. A response may take `stall_s` longer than the client's timeout."""
+
+    def __init__(self, client: Client, keyspace: str | None, stall_s: float) -> None:
+        self._channel = client._channels.call_channel()
+        self._keyspace, self.stall_s = keyspace, stall_s
+
+    def call(self, method: str, **params: object) -> Any:
+        return self.result(self.send(method, **params))
+
+    def send(self, method: str, **params: object) -> int:
+        return self._channel.send(RpcRequest(method, {"keyspace": self._keyspace, **params}))
+
+    def result(self, msgid: int) -> Any:
+        response = self._channel.wait_response(msgid, self.stall_s)
+        if isinstance(response, PeernodeError):
+            raise response
+        return response
+
+    def discard(self, msgids: Iterable[int]) -> None:
+        self._channel.discard(msgids)
+
+    @contextmanager
+    def handle(self, method: str, **params: object) -> Iterator[int]:
+        """Open an upload or a pin, and close it afterwards. The daemon closes it if the connection is lost."""
+        handle = self.call(method, **params)["handle"]
+        try:
+            yield handle
+        finally:
+            with suppress(NoDaemon, TimedOut):
+                if not self._channel.is_lost():
+                    self._channel.call_raw(RpcRequest("blob.close", {"handle": handle}))
+
+
+class _StallTimer:
+    """Detects that a count of bytes has not changed for `stall_s`."""
+
+    def __init__(self, stall_s: float) -> None:
+        self._stall_s, self._count, self._changed_s = stall_s, 0, time.monotonic()
+
+    def is_stalled(self, count: int) -> bool:
+        if count != self._count:
+            self._count, self._changed_s = count, time.monotonic()
+        return time.monotonic() - self._changed_s >= self._stall_s
+
+
+def _wait_ms(limit_s: float) -> int:
+    return round(max(0.0, min(limit_s, POLL_S)) * 1000)
