@@ -35,7 +35,7 @@ class Identity(TypedDict):
 
 
 def login(api: Api, params: AuthLogin, respond: Responder[Identity], sink: NotificationSink) -> None:
-    """Give the connection the rights of the user with this password. A failed login changes nothing."""
+    """Give the connection the rights of the user with this password. If that fails, an earlier login remains."""
     access, connection = ACCESS.get(api), sink.connection
     if connection is None:
         respond(NO_CONNECTION)

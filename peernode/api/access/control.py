@@ -40,6 +40,11 @@ SURROUNDED_PASSWORD = replace(
     message="the password is wrong: it has extra text around it, such as quotes, a name or a line break",
     hint="send or save only the 56 characters that begin with pnp1",
 )
+LOGIN_FAILED = replace(
+    WRONG_CREDENTIAL,
+    message="the login of this connection has failed",
+    hint="log in with a valid password, or open a new connection",
+)
 LOGIN_REQUIRED = replace(
     WRONG_CREDENTIAL,
     message="this node serves only clients that log in as a user (--require-user)",

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.errors import RequestError
 
-from ...api.access.control import ACCESS, ClientOrigin, Login
+from ...api.access.control import ACCESS, LOGIN_FAILED, ClientOrigin, Login
 from ...api.subscriptions import NotificationSink, is_large
 from ...limits import (
     CLIENT_BYTES_MAX,
@@ -35,7 +35,7 @@ from ...limits import (
 )
 from ...method_table import METHOD_TABLE
 from ...system.epoll import HANG_UP, READ, WRITE, has_hung_up
-from ..dispatch import call
+from ..dispatch import ANONYMOUS_METHODS, call
 from .connection_registry import ClientRegistry
 from .rpc import (
     NOTIFICATION,
@@ -104,6 +104,7 @@ class SocketConnection:
         self._ticket_login = login
         self._is_admitted = is_owner or not self._loop.api.node.config.requires_user
         """Whether the client has logged in or need not do so."""
+        self._has_failed_login = False
         self._in_flight = 0
         self._held_bytes = 0
         """The total size of this connection's in-flight requests and unsent output."""
@@ -301,7 +302,15 @@ class SocketConnection:
                 self._held_bytes += size
                 name = method if type(method) is str else as_text(method)
                 respond = partial(self._respond, request_id, size, name)
+                if self._has_failed_login and name not in ANONYMOUS_METHODS:
+                    respond(LOGIN_FAILED)
+                    return
                 call(self._loop.api, name, params, respond, self._sink, self._is_owner)
+                if (
+                    name == "auth.login"
+                ):  # requests behind a failed login must not get the rights of `default`
+                    self._is_admitted = self._sink.login is not None
+                    self._has_failed_login = not self._is_admitted
                 return
         match message:
             case [2, str() | bytes() as method, _]:
