@@ -38,13 +38,14 @@ class Alarm:
     def __init__(self, may_interrupt: Callable[[FrameType], bool]) -> None:
         self._may_interrupt, self._random = may_interrupt, Random(1)
         self._raised: BaseException | None = None
+        self._is_armed = False
         self.count = 0
         signal.signal(signal.SIGALRM, self._on_signal)
 
     @contextmanager
     def within(self, span_s: float) -> Iterator[None]:
         """Schedule an interruption within `span_s`. Assert that the block neither swallows nor replaces it."""
-        self._raised = None
+        self._raised, self._is_armed = None, True
         try:
             signal.setitimer(signal.ITIMER_REAL, 1e-6 + span_s * self._random.random() ** 3)
             yield
@@ -53,9 +54,14 @@ class Alarm:
         else:
             signal.setitimer(signal.ITIMER_REAL, 0)
             assert self._raised is None, f"{self._raised!r} was swallowed"
+        finally:
+            self._is_armed = (
+                False  # a signal that another thread received can be handled after the timer is off
+            )
 
     def _on_signal(self, _: int, frame: FrameType | None) -> None:
-        if frame is not None and self._may_interrupt(frame):
+        if self._is_armed and frame is not None and self._may_interrupt(frame):
+            self._is_armed = False
             self.count += 1
             self._raised = self._random.choice(RAISED)()
             raise self._raised
