@@ -20,6 +20,7 @@ import trio
 
 from peernode.api.api import Api
 from peernode.api.data import lock
+from peernode.api.subscriptions import NotificationSink
 from peernode.limits import LOCK_TTL_MS_MAX
 from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.cluster_secret import ClusterSecret
@@ -89,7 +90,10 @@ class Deployment:
 
         HOST.set(host.ip)
         lock.acquire(
-            Api(host.runtime, "", "", (host.ip, PORT)), lock.LockAcquire(name, LOCK_TTL_MS_MAX), respond
+            Api(host.runtime, "", "", (host.ip, PORT)),
+            lock.LockAcquire(name, LOCK_TTL_MS_MAX),
+            respond,
+            NotificationSink(lambda *_: True),
         )
         with trio.move_on_after(3):
             await responded.wait()

@@ -68,10 +68,11 @@ class StructMeta(type):
             if isinstance(default, list | dict | set):
                 namespace[attribute] = field(default_factory=default.copy)
         struct_class = super().__new__(cls, name, bases, namespace)
+        is_kw_only = options.pop("kw_only", False)  # subclasses do not inherit this option
         options = {**getattr(struct_class, "options", {}), **options}
-        struct_class = dataclass(order=options.get("order", False), unsafe_hash=options.get("frozen", False))(
-            struct_class
-        )
+        struct_class = dataclass(
+            kw_only=is_kw_only, order=options.get("order", False), unsafe_hash=options.get("frozen", False)
+        )(struct_class)
         struct_class.options = options
         struct_class.__struct_fields__ = tuple(field.name for field in fields(struct_class))
         return struct_class
@@ -390,9 +391,13 @@ def struct_reader(kind: StructMeta) -> Read:
     hints = get_type_hints(kind, include_extras=True)
     readers = {name: reader_of(hints[name]) for name in kind.__struct_fields__}
     required = sum(field.default is field.default_factory is MISSING for field in fields(kind))
+    has_kw_only = any(field.kw_only for field in fields(kind))
     if kind.options.get("array_like"):
         return array_reader(
-            list(readers.values()), required, lambda values: kind(*values), kind.options.get("tag")
+            list(readers.values()),
+            required,
+            lambda values: kind(**dict(zip(readers, values, strict=False))) if has_kw_only else kind(*values),
+            kind.options.get("tag"),
         )
 
     def read(source: Source) -> Any:
