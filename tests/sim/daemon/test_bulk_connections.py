@@ -61,7 +61,7 @@ async def many_cancelled_requests(_, a, b):
 
 
 async def no_response(_, a, b):
-    b.runtime.bulk.serve("wait", lambda *_: trio.sleep_forever())
+    b.runtime.bulk.serve("wait", lambda *_: trio.Event().wait())
     with trio.fail_after(BULK_IDLE_S + 1), pytest.raises(BulkError):
         await request(a, b, "wait")
 
