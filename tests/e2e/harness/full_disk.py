@@ -13,10 +13,10 @@ from peernode.client import Client, PeernodeError
 
 
 @contextmanager
-def small_disk(directory: Path) -> Iterator[None]:
-    """Mount a 2 MiB file system at the new `directory` during the block. Skip the test if mounting fails."""
+def small_disk(directory: Path, size_mib: int = 2) -> Iterator[None]:
+    """Mount a small file system at the new `directory` during the block. Skip the test if mounting fails."""
     directory.mkdir(parents=True)
-    options = ["-t", "tmpfs", "-o", "size=2m,mode=0700", "tmpfs", str(directory)]
+    options = ["-t", "tmpfs", "-o", f"size={size_mib}m,mode=0700", "tmpfs", str(directory)]
     mounted = subprocess.run(["mount", *options], capture_output=True, text=True, check=False)
     if mounted.returncode != 0:
         pytest.skip(f"a small file system cannot be mounted: {mounted.stderr.strip()}")

@@ -1,0 +1,1 @@
+"""A benchmark of `peernode files` with large files, against Syncthing."""
