@@ -68,7 +68,7 @@ class Status(TypedDict):
     shard_keys: int
     """The number of keys in those replicas. `keys` and `digest` do not cover sharded keyspaces."""
     markers: int | None
-    """The number of tombstones (of deleted and expired keys), or None if not yet counted since startup."""
+    """The number of tombstones (of deleted and expired keys), or None if they are still being counted."""
     rolls: int
     """The number of manifests (lists of all entries) sent since startup to members that had missed deletes whose
     tombstones were already purged.

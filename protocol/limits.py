@@ -379,13 +379,21 @@ waiting chunks share one transaction, so those pages are written less often."""
 SNAPSHOT_REPLACED_MAX = 100_000
 """Keys that may be overwritten while one sync session reads its snapshot. Beyond this, the session restarts."""
 SCRUB_ROWS_MAX = 1000
-"""Entries that one step of the scrub reads. The scrub recomputes the digests after a start. A step takes about 10 ms,
-and runs four times a second."""
+"""Entries that one step of the scrub reads. The scrub verifies the digests after a start, and once a day. A step
+takes about 10 ms, and at full pace runs four times a second."""
+SCRUB_FULL_PACE_ENTRIES_MAX = 100_000
+"""Keys and tombstones in the largest store that is always scrubbed at full pace."""
+SCRUB_PAUSE_S = 2.0
+"""The pause between scrub steps in a larger store, while its digests are known and nothing suggests damage."""
 SCRUB_BYTES_MAX = 2 << 20
 """Bytes that one step of the scrub reads, so that large values do not make a step longer."""
 ROW_BUCKETS = 1024
 """Buckets of keys whose hashes two divergent nodes compare, 4 KiB in all. If one key in a million differs, about a
 thousand rows are sent."""
+ROW_GROUPS = 32
+"""Groups of buckets whose hashes each commit stores, 128 bytes in all. A repair compares these while a scrub runs."""
+CHANGED_KEY_COUNTS_MAX = 32
+"""Key counts of keyspaces that each commit stores. If more have changed, all counts are written to a separate row."""
 DIGEST_HISTORY_MAX = 1024
 """Recent version vectors for which a node remembers its digest. This covers one second of a busy node."""
 SHARD_DIGEST_HISTORY_MAX = 128

@@ -139,6 +139,12 @@ class Node:
         for component in self._rollback_listeners:
             component.on_rollback(savepoint.turn, discarded)
 
+    def hurry_scrubs(self) -> None:
+        """Finish the running scrubs of all stores at full pace, because the database shows signs of damage."""
+        self.components.replica.digests.hurry_scrub()
+        for shard in self.components.shard_replicas.replicas.values():
+            shard.components.replica.digests.hurry_scrub()
+
     def keepalive(self) -> Effect:
         """Return a message that shows all peers that this node is running. It may be sent in the middle of a turn.
 

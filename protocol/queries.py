@@ -385,7 +385,7 @@ class Queries:
     def tombstones(self) -> int | None:
         """The number of deleted or expired entries in the store, or None if it has not been counted yet."""
         digests = self._data.replica.digests
-        return digests.durable.entries - digests.durable.keys if digests.is_scrubbed else None
+        return digests.durable.entries - digests.durable.keys if digests.is_counted else None
 
     @property
     def next_seq(self) -> int:

@@ -134,7 +134,7 @@ async def serve(
     try:
         checks = IntegrityChecker(setup.data_dir.database, environment)
         checks.check_at_startup()
-        reader.on_corruption = lambda: checks.request(force=False)
+        reader.on_corruption = checks.on_corrupt_row
         if writer.commits_lost:
             DataLossLog(setup.data_dir, log).record(
                 commits_lost(writer.commits_lost), environment.now().wall_ms
@@ -161,6 +161,7 @@ async def serve(
                 nursery=nursery,
             )
             runtime.faults, runtime.integrity_checker = setup.faults, checks
+            checks.watch_for_damage(node.hurry_scrubs)
             nursery.start_soon(checks.run)
             runtime.committer = (setup.new_committer or start_thread)(
                 writer, runtime.on_commit_outcome, nursery

@@ -41,16 +41,29 @@ class IntegrityChecker:
         self._requested = trio.Event()
         self._missing_keys, self._cached_until_s = 0, -inf
         self._is_stopped = False
+        self._has_seen_damage = False
+        self._damage_listener: Callable[[], None] = lambda: None
+
+    def watch_for_damage(self, listener: Callable[[], None]) -> None:
+        """Call `listener` whenever keys are missing or a row is corrupt, and now if that has already happened."""
+        self._damage_listener = listener
+        if self._has_seen_damage:
+            listener()
+
+    def on_corrupt_row(self) -> None:
+        """Request a check, because a read has found a row that fails its checksum."""
+        self._report_damage()
+        self.request(force=False)
 
     def check_at_startup(self) -> None:
         """Check a small database now, before it is read, or schedule a background check of a large one.
 
         Raises `CorruptRow` or `DatabaseError` if the immediate check fails.
         """
-        if self._database.stat().st_size <= CHECK_AT_START_BYTES_MAX:
-            check(self._database)
-        else:
+        if self._database.stat().st_size > CHECK_AT_START_BYTES_MAX:
             self.request(force=True)
+        elif check(self._database):
+            self._report_damage()
 
     def request(self, on_result: Callable[[IntegrityResult], None] | None = None, *, force: bool) -> None:
         """Request a new integrity check, and call `on_result` with its result.
@@ -91,4 +104,10 @@ class IntegrityChecker:
             return error
         now_s = self._environment.now().mono_s
         self._cached_until_s = now_s + CHECK_REUSE_FACTOR * (now_s - started_s)
+        if self._missing_keys:
+            self._report_damage()
         return self._missing_keys
+
+    def _report_damage(self) -> None:
+        self._has_seen_damage = True
+        self._damage_listener()

@@ -29,7 +29,8 @@ from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.kv.idempotency import REQUEST_RECORD
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncState
 from peernode.protocol.recovery.write_gate import LOCATION_META_KEY, STORE_ID_META_KEY
-from peernode.protocol.replica.replica import HLC_META_KEY
+from peernode.protocol.replica.digests import require_recount
+from peernode.protocol.replica.replica import DIGESTS_META_KEY, HLC_META_KEY
 from peernode.protocol.replica.store import CorruptRow
 from peernode.protocol.shards.supervisor import LAST_REPLICA_META_KEY
 
@@ -152,8 +153,10 @@ def _copy_checksummed(
     for replica, *row in rows:
         checksum, *content = row[checksum_at:]
         if isinstance(row[0], int) and has_valid_checksum((checksum, *content), replica):
+            if replica in stores and (table, content[0]) == ("mark", DIGESTS_META_KEY):
+                _set_meta(new, replica, DIGESTS_META_KEY, require_recount(content[1]))
             # The new file has recorded its own peernode version.
-            if replica in stores and (table, content[0]) != ("mark", "software"):
+            elif replica in stores and (table, content[0]) != ("mark", "software"):
                 _insert(new, replica, table, columns, tuple(row))
         elif content[0] != REQUEST_RECORD:
             # If only the replica number is corrupt, the checksum reveals the original one.

@@ -30,7 +30,7 @@ from ..core.component import Component, MessageHandler
 from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
 from ..replica.digest_history import VECTOR_DIGEST_BYTES, VECTOR_DIGEST_MODULUS
-from ..replica.digests import short_hash
+from ..replica.digests import GROUP_HASHES_SINCE, short_hash
 from ..replica.messages import TOMBSTONES_SINCE, Pull
 from ..replica.replica import Replica
 from ..types import LinkId, NodeId, Payload, node_text
@@ -115,6 +115,8 @@ class DivergenceDetector(Component):
         node = link.peer
         vector, theirs = self._peer_digests.get(node, NO_DIGESTS)
         self._peer_digests[node] = (heartbeat.vector, heartbeat.rows)
+        if not self._can_repair:
+            self._replica.digests.hurry_scrub()
         if not theirs or not self._is_ready or self._cluster.members_below(TOMBSTONES_SINCE):
             return
         ours = self._replica.digest_history.row_digest_at(
@@ -147,13 +149,17 @@ class DivergenceDetector(Component):
     def _is_ready(self) -> bool:
         """Whether this node's digests can be compared with a peer's.
 
-        The scrub must have hashed all entries, and no sync session may be pending, since it could bring the entries
-        that differ. A witness is never ready, because it holds fewer entries by design.
+        No sync session may be pending, since it could bring the entries that differ. A witness is never ready,
+        because it holds fewer entries by design.
         """
-        return (
-            not self._config.is_witness
-            and self._replica.digests.scrub.is_complete
-            and not self._sync.is_catching_up
+        return not self._config.is_witness and self._can_repair and not self._sync.is_catching_up
+
+    @property
+    def _can_repair(self) -> bool:
+        """Whether this node knows the hashes of its buckets, or those of their groups if all members accept them."""
+        digests = self._replica.digests
+        return digests.scrub.is_complete or (
+            digests.has_row_digest and not self._cluster.members_below(GROUP_HASHES_SINCE)
         )
 
     def _on_match(self, turn: Turn, node: NodeId) -> None:
@@ -178,6 +184,7 @@ class DivergenceDetector(Component):
         return streak.count >= MISMATCHES_MIN and now_s >= streak.since_s + self._config.divergence_s
 
     def _start_repair(self, turn: Turn, link: LinkId, node: NodeId) -> None:
+        self._replica.digests.hurry_scrub()
         now_s = turn.now.mono_s
         divergence = self._divergences.setdefault(node, Divergence(repaired_s=now_s))
         if divergence.repaired_s is not None:

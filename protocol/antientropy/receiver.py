@@ -584,7 +584,7 @@ class SyncReceiver(Component):
             session.start_vector = self._write_gate.seq_reuse.heads_for(node, session.start_vector)
         pull = session.first_request(queued, self._versions.max_seqs_of(node), self._resume)
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit
-            hashes = self._replica.digests.scrub.bucket_hashes()
+            hashes = self._replica.digests.repair_hashes()
             turn.send_after_commit((queued.link,), replace(pull, bucket_hashes=hashes))
         else:
             turn.send((queued.link,), pull)

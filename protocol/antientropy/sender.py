@@ -177,7 +177,7 @@ class SyncSender(Component):
     def _start_session(self, link: LinkId, pull: Pull) -> None:
         if pull.bucket_hashes:
             self.stop(link)
-            differing = self._replica.digests.scrub.differing_buckets(pull.bucket_hashes)
+            differing = self._replica.digests.differing_buckets(pull.bucket_hashes)
             self._sessions[link] = SendSession(pull.session, BucketScan(differing))
             return
         receiver_heads = as_vector(pull.vector)

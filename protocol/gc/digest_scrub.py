@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from ..clock import ClusterTime
 from ..core.component import Component
-from ..core.effects import MetaRow, StoreAltered
+from ..core.effects import StoreAltered
 from ..core.turn import Turn
-from ..replica.replica import DIGESTS_META_KEY, Replica
+from ..limits import SCRUB_FULL_PACE_ENTRIES_MAX, SCRUB_PAUSE_S
+from ..replica.digests import ZERO_TOTALS
+from ..replica.replica import Replica
 from ..replica.store import Store
 
 CLOCK_NOISE_MS = 1000
@@ -31,7 +33,11 @@ class Scrubber(Component):
     def __init__(self, replica: Replica, store: Store, time: ClusterTime, tombstone_age_s: float) -> None:
         self._replica, self._digests, self._store, self._time = replica, replica.digests, store, time
         self._step_ms = int(1000 * min(ROW_DIGEST_STEP_S, tombstone_age_s / 2))
-        self._digests.as_of_ms = self._last_step_ms
+        if self._digests.has_row_digest:
+            self._reset_digest_history()
+        else:
+            self._digests.as_of_ms = self._last_step_ms
+        self._pause_until_s = 0.0
         self._next_scrub_s = 0.0
         """When the next scrub is due."""
 
@@ -41,7 +47,10 @@ class Scrubber(Component):
         if digests.scrub.is_complete:
             if turn.now.mono_s < self._next_scrub_s:
                 return
-            digests.restart_scrub()
+            digests.restart_scrub(is_urgent=False)
+        if turn.now.mono_s < self._pause_until_s and self._may_pause:
+            return
+        self._pause_until_s, had_row_digest = turn.now.mono_s + SCRUB_PAUSE_S, digests.has_row_digest
         discrepancy = digests.scrub_step(
             self._store, self._replica.staged_entries(), self._replica.staging.dropped
         )
@@ -49,13 +58,14 @@ class Scrubber(Component):
             return
         self._next_scrub_s = turn.now.mono_s + SCRUB_INTERVAL_S
         self._reset_digest_history()
+        if discrepancy != ZERO_TOTALS or not had_row_digest:
+            self._replica.stage_digests(turn)
         if discrepancy.keys or discrepancy.content_digest:
             note = (
                 "the data on disk differs from what was written; "
                 "this node will fetch the entries that its peers hold"
             )
             turn.log("store.altered", keys=f"{discrepancy.keys:+}", note=note)
-            turn.stage(MetaRow(DIGESTS_META_KEY, digests.encode()))
             turn.emit(StoreAltered(discrepancy.keys))
 
     def tick(self, turn: Turn) -> None:
@@ -77,13 +87,20 @@ class Scrubber(Component):
             if self._last_step_ms < digests.as_of_ms:
                 digests.as_of_ms = self._last_step_ms
                 if self._replica.horizons.gc_keyspaces:
-                    digests.restart_scrub()
+                    digests.invalidate_row_digest()
         if digests.as_of_ms < self._last_step_ms:
             digests.advance_row_digest(
                 self._store, min([self._last_step_ms, *(it.row_expiry_ms - 1 for it in in_flight)])
             )
             if self._replica.horizons.gc_keyspaces:
                 self._reset_digest_history()
+
+    @property
+    def _may_pause(self) -> bool:
+        """Whether the scrub is a routine check of a large store, for which nothing waits."""
+        digests = self._digests
+        is_large = digests.durable.entries > SCRUB_FULL_PACE_ENTRIES_MAX
+        return is_large and digests.has_row_digest and not digests.scrub.is_urgent
 
     @property
     def _last_step_ms(self) -> int:

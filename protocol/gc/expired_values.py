@@ -112,6 +112,8 @@ class ExpiredValuePurger(Component):
         self._replica.values_purged_ms = max(until_ms, self._replica.values_purged_ms)
         self._replica.values_purged_max_ms = max(until_ms, self._replica.values_purged_max_ms)
         if count:
+            # The stored digests may still include these values, and a restart could no longer subtract them.
+            self._replica.stage_digests(turn)
             turn.stage(MetaRow(VALUES_PURGED_META_KEY, self._replica.values_purged_ms.to_bytes(8, "big")))
             self._awaited_commit.wait_for(turn.commit_number)
             self._staged_s = turn.now.mono_s

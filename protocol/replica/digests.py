@@ -2,23 +2,27 @@
 
 The *content digest* is the sum of the item hashes of all live entries, modulo 2**128. Operators compare it. Of the
 internal entries it includes only collection rows. An entry is included if it expires after `swept_ms`, the time up
-to which expired entries have been subtracted. The digest and the key count are stored together with that time, so
-they are correct immediately after a restart.
+to which expired entries have been subtracted.
 
 The *row digest* is the sum of the row hashes of all entries, live or not. Nodes compare it (see
 antientropy/divergence.py). In a keyspace with tombstone GC, each node purges at its own pace, so the digest
 includes only the entries that are live at `as_of_ms`, a time that advances in whole minutes.
 
-The row digest is not stored. After each start a `ScrubPass` recomputes it by reading the whole store in small
-steps. It therefore reflects the actual content of the disk, not what was written. If the two differ, the stored
-totals are corrected.
+Each commit stores the digests and counts together with both times, so they are known immediately after a restart.
+Storing the row digest of every bucket would add pages to each commit, so only the sums of `ROW_GROUPS` *groups* of
+buckets are stored.
+
+The stored values describe what was written. A `ScrubPass` reads the whole store in small steps to find out what the
+disk actually holds, and to compute the buckets. If the two differ, the stored values are corrected.
 """
 
 from __future__ import annotations
 
+import struct
 from collections import Counter, deque
-from collections.abc import Collection, Iterable
-from itertools import chain
+from collections.abc import Collection, Iterable, Sequence
+from itertools import chain, filterfalse, takewhile
+from operator import add, itemgetter
 from zlib import crc32
 
 import msgspec
@@ -26,7 +30,15 @@ import msgspec
 from ..core.effects import Entry
 from ..keepalive_hook import ProgressReporter
 from ..keyspaces.definitions import INTERNAL_KEYSPACES, MEMBERS_KEYSPACE
-from ..limits import DEFERRED_HASHES_MAX, ROW_BUCKETS, SCRUB_BYTES_MAX, SCRUB_ROWS_MAX, SWEPT_MAX
+from ..limits import (
+    CHANGED_KEY_COUNTS_MAX,
+    DEFERRED_HASHES_MAX,
+    ROW_BUCKETS,
+    ROW_GROUPS,
+    SCRUB_BYTES_MAX,
+    SCRUB_ROWS_MAX,
+    SWEPT_MAX,
+)
 from ..types import FullKey
 from ..wire.fields import COUNTER_MAX
 from .entry import DIGEST_MODULUS, NEVER_MS, hashes_of, row_bytes
@@ -38,6 +50,35 @@ KeyCategory = tuple[int, bool]
 """(keyspace, whether the key has a TTL): the categories by which keys are counted."""
 SHORT_HASH_BYTES = 4
 """The number of bytes of a row digest that are sent to peers."""
+SHORT_HASH_MASK = (1 << 8 * SHORT_HASH_BYTES) - 1
+GROUP_HASHES = struct.Struct(f">{ROW_GROUPS}I")
+"""The encoding of the short hashes of all groups."""
+GROUP_HASHES_SINCE = 6
+"""The first protocol version in which a repair may compare groups instead of buckets."""
+KEY_COUNTS_META_KEY = "key_counts"
+
+
+class StoredDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The metadata row that each commit writes. Before schema 6, it had only the first three fields."""
+
+    content_digest: bytes = b""
+    keys: int = 0
+    swept_ms: int = 0
+    entries: int | None = None
+    """None if the store has not been counted. The remaining fields are then meaningless."""
+    changed_key_counts: dict[KeyCategory, int] = {}
+    """The key counts that override those in the row `KEY_COUNTS_META_KEY`."""
+    gc_fingerprint: int | None = None
+    """Identifies the keyspaces with tombstone GC that the row digest assumes. None if the row digest is unknown."""
+    as_of_ms: int = 0
+    row_digest: bytes = b""
+    group_hashes: bytes = bytes(GROUP_HASHES.size)
+
+
+def require_recount(stored: bytes) -> bytes:
+    """Reduce encoded `StoredDigests` to the fields that reveal a loss, for a store whose rows may have changed."""
+    row = msgspec.msgpack.decode(stored, type=StoredDigests)
+    return _encode((row.content_digest, row.keys, row.swept_ms))
 
 
 class DigestTotals(msgspec.Struct, frozen=True):
@@ -71,7 +112,9 @@ class DigestDelta(msgspec.Struct, frozen=True, gc=False):
     Until the change is durable, the expiry sweep must not pass the expiry of any of these entries.
     """
 
-    change: DigestTotals = ZERO_TOTALS
+    change: DigestTotals
+    key_counts: dict[KeyCategory, int]
+    groups: dict[int, int]
     content_expiry_ms: int = NEVER_MS
     """The earliest expiry among the changed entries that are part of the content digest."""
     row_expiry_ms: int = NEVER_MS
@@ -95,7 +138,7 @@ class StoreDigests:
     """Maintains the digests and key counts of the store.
 
     `durable` has the totals of the committed rows, and `staged` also includes rows that are not durable yet.
-    `gc_keyspaces` are the keyspaces with tombstone GC enabled. Call `restart_scrub` when one is added.
+    `gc_keyspaces` are the keyspaces with tombstone GC enabled. Call `invalidate_row_digest` when one is added.
     """
 
     def __init__(
@@ -105,11 +148,20 @@ class StoreDigests:
         progress: ProgressReporter | None = None,
     ) -> None:
         self._progress = progress or ProgressReporter()
-        digest, keys, self.swept_ms = (
-            msgspec.msgpack.decode(stored, type=tuple[bytes, int, int]) if stored else (b"", 0, 0)
+        row = msgspec.msgpack.decode(stored, type=StoredDigests) if stored else StoredDigests()
+        self.swept_ms, self.as_of_ms = row.swept_ms, row.as_of_ms
+        content_digest, row_digest = (
+            int.from_bytes(it, "big") for it in (row.content_digest, row.row_digest)
         )
-        self.durable = DigestTotals(int.from_bytes(digest, "big"), keys)
-        """The totals of the committed rows. `row_digest` and `entries` are correct only after the first scrub."""
+        self.durable = DigestTotals(content_digest, row.keys, row_digest, row.entries or 0)
+        """The totals of the committed rows. See `is_counted` and `has_row_digest`."""
+        self.is_counted = row.entries is not None
+        """Whether the number of entries and the key counts are known."""
+        self._is_new = not stored
+        self._subtotals = Subtotals(row)
+        self._gc_fingerprint = row.gc_fingerprint
+        self._outdated_commits = 0
+        """How many of the commits in flight were hashed before the row digest was last invalidated."""
         self.added: list[Entry] = []
         self.removed: list[Entry] = []
         """The entries that staged writes replace or drop.
@@ -120,15 +172,25 @@ class StoreDigests:
         self._in_flight: deque[list[DigestDelta]] = deque([[]])
         """The digest changes of each commit in flight. The last list belongs to the current turn."""
         self._scrub = ScrubPass()
-        self.is_scrubbed = False
-        """Whether a scrub has completed since startup."""
-        self._key_counts: Counter[KeyCategory] | None = None
         self.expired_count = 0
         """The number of keys that have been subtracted from the totals because they expired."""
         self._gc_keyspaces = gc_keyspaces
-        self.as_of_ms = 0
         self._next_expiry_ms = 0
         """No entry in the content digest expires before this time, so a sweep need not query the store until then."""
+
+    def load(self, store: Store) -> None:
+        """Read the key counts, and decide which stored values apply. Call once `gc_keyspaces` is complete."""
+        self._subtotals.load_key_counts(store.get_meta(KEY_COUNTS_META_KEY))
+        if self._is_new and next(iter(store.entries_after(FIRST_FULL_KEY)), None) is None:
+            self.is_counted, self._gc_fingerprint = True, _fingerprint(())
+        self.is_counted &= self._subtotals.key_counts.total() == self.durable.keys
+        if not self.is_counted or self._gc_fingerprint != _fingerprint(self._gc_keyspaces):
+            self._gc_fingerprint = None
+
+    @property
+    def has_row_digest(self) -> bool:
+        """Whether the row digest and its groups are known. If not, the running scrub computes them."""
+        return self._gc_fingerprint is not None
 
     @property
     def staged(self) -> DigestTotals:
@@ -142,9 +204,9 @@ class StoreDigests:
 
     @property
     def key_counts(self) -> Counter[KeyCategory] | None:
-        """The number of keys per `KeyCategory`, including staged ones. None until a scrub completes."""
+        """The number of keys per `KeyCategory`, including staged ones. None unless `is_counted`."""
         self.hash_pending()
-        return self._key_counts
+        return self._subtotals.key_counts if self.is_counted else None
 
     @property
     def in_flight(self) -> list[DigestDelta]:
@@ -161,6 +223,21 @@ class StoreDigests:
             self._progress.report()
             self.hash_pending()
 
+    def add_sums(self, keyspace: int, count: int, bucket_sums: list[int], entries: Iterable[Entry]) -> None:
+        """Add `count` staged keys that are new, live and without expiry, given the sums of their hashes per bucket.
+
+        `entries` yields the same keys in key order. It is read only as far as a running scrub has scanned.
+        """
+        scrub, total = self._scrub, sum(bucket_sums)
+        if scrub.is_complete:
+            scrub.buckets = list(map(add, scrub.buckets, bucket_sums))
+        else:
+            self._add_to_scrub(takewhile(scrub.has_scanned, entries), ())
+        change, groups = DigestTotals(total, count, total, count), dict(enumerate(fold(bucket_sums)))
+        delta = DigestDelta(change, {(keyspace, False): count}, groups)
+        self._stage(delta)
+        self._in_flight[-1].append(delta)
+
     def end_turn(self) -> None:
         """Close the list of digest changes for this turn's commit. Call only if the turn has a commit."""
         self.hash_pending()
@@ -168,14 +245,19 @@ class StoreDigests:
 
     def commit(self) -> None:
         """Apply the oldest commit in flight, which has become durable, to the `durable` totals."""
+        if self._outdated_commits:
+            self._outdated_commits -= 1
         for delta in self._in_flight.popleft():
             self.durable += delta.change
             self._next_expiry_ms = min(self._next_expiry_ms, delta.content_expiry_ms)
 
     def roll_back(self) -> None:
         """Discard all staged changes after a failed commit, and restart the scrub."""
+        self._subtotals.roll_back(chain.from_iterable(self._in_flight))
         self.added, self.removed, self._in_flight = [], [], deque([[]])
-        self._staged, self._key_counts = self.durable, None
+        self._staged = self.durable
+        if self._outdated_commits:
+            self._gc_fingerprint, self._outdated_commits = None, 0
         self.restart_scrub()
 
     def expire(self, store: Store, time_ms: int) -> None:
@@ -204,8 +286,30 @@ class StoreDigests:
         expired = store.expired_entries(self.as_of_ms, time_ms) if self._gc_keyspaces else ()
         self.as_of_ms = self._reevaluate(expired, SCRUB_ROWS_MAX, self.swept_ms, time_ms) or time_ms
 
-    def restart_scrub(self) -> None:
+    def invalidate_row_digest(self) -> None:
+        """Recompute the row digest, because the rule for which entries it includes has changed."""
+        self._gc_fingerprint = None
+        self._outdated_commits = len(self._in_flight) if any(self._in_flight) else 0
+        self.restart_scrub()
+
+    def restart_scrub(self, *, is_urgent: bool = True) -> None:
         self._scrub = ScrubPass()
+        self._scrub.is_urgent = is_urgent
+
+    def hurry_scrub(self) -> None:
+        """Finish the running scrub, if there is one, at full pace."""
+        self._scrub.is_urgent = True
+
+    def repair_hashes(self) -> bytes:
+        """Return the short hashes of all buckets, concatenated, or those of all groups while a scrub runs."""
+        return self._scrub.bucket_hashes() if self.scrub.is_complete else self._subtotals.group_hashes()
+
+    def differing_buckets(self, hashes: bytes) -> set[int]:
+        """Return the buckets that may differ from those of a peer, given the peer's `repair_hashes`."""
+        ours, theirs = _split_hashes(self.repair_hashes()), _split_hashes(hashes)
+        if len(ours) != len(theirs):
+            ours, theirs = fold(ours), fold(theirs)
+        return {it for it in range(ROW_BUCKETS) if ours[it % len(ours)] != theirs[it % len(ours)]}
 
     def scrub_step(
         self, store: Store, staged: Iterable[Entry], dropped: Iterable[FullKey]
@@ -222,21 +326,36 @@ class StoreDigests:
         discrepancy = scrub.totals - self._staged
         self._staged += discrepancy
         self.durable += discrepancy
-        self.is_scrubbed, self._key_counts = True, scrub.key_counts
+        self._subtotals.correct(scrub)
+        self.is_counted, self._gc_fingerprint = True, _fingerprint(self._gc_keyspaces)
         return discrepancy
 
     def encode(self) -> bytes:
         """Encode the totals including all staged entries, to be stored in the same commit as those."""
         staged = self.staged
-        return msgspec.msgpack.encode((staged.content_digest.to_bytes(16, "big"), staged.keys, self.swept_ms))
+        return _encode(
+            StoredDigests(
+                staged.content_digest.to_bytes(16, "big"),
+                staged.keys,
+                self.swept_ms,
+                staged.entries if self.is_counted else None,
+                self._subtotals.changed_key_counts,
+                self._gc_fingerprint,
+                self.as_of_ms,
+                staged.row_digest.to_bytes(16, "big"),
+                self._subtotals.group_hashes(),
+            )
+        )
+
+    def flush_key_counts(self) -> bytes | None:
+        """Return a new value for the row `KEY_COUNTS_META_KEY` if one is due. Store it with the next `encode`."""
+        return self._subtotals.flush_key_counts()
 
     def hash_pending(self) -> None:
         """Hash the entries queued in `added` and `removed`, and update the staged totals."""
         if self.added or self.removed:
-            delta = self._apply_changes(self.added, self.removed)
+            self._in_flight[-1] += self._apply_changes(self.added, self.removed)
             self.added, self.removed = [], []
-            self._staged += delta.change
-            self._in_flight[-1].append(delta)
 
     def _reevaluate(self, expiring: Iterable[Entry], count_max: int, swept_ms: int, as_of_ms: int) -> int:
         """Recompute the share of stored entries in the digests for new values of the reference times.
@@ -261,49 +380,56 @@ class StoreDigests:
         return until_ms
 
     def _reevaluate_batch(self, entries: list[Entry], swept_ms: int, as_of_ms: int) -> None:
-        change, times = self._apply_changes((), entries).change, (self.swept_ms, self.as_of_ms)
+        deltas, times = self._apply_changes((), entries), (self.swept_ms, self.as_of_ms)
         self.swept_ms, self.as_of_ms = swept_ms, as_of_ms
-        change += self._apply_changes(entries, ()).change
+        deltas += self._apply_changes(entries, ())
         self.swept_ms, self.as_of_ms = times
-        self.durable += change
-        self._staged += change
+        for delta in deltas:
+            self.durable += delta.change
 
-    def _apply_changes(self, added: Collection[Entry], removed: Collection[Entry]) -> DigestDelta:
-        """Return the digest change for added and removed entries, and update buckets and key counts.
+    def _apply_changes(self, added: Collection[Entry], removed: Collection[Entry]) -> list[DigestDelta]:
+        """Apply added and removed entries to the staged totals and the subtotals, and return the changes.
 
         A running scrub is updated only for the keys that it has already scanned.
         """
-        scrub, with_progress = self._scrub, self._progress.track
+        scrub, track = self._scrub, self._progress.track
         if scrub.is_complete:
-            return self._compute_delta(
-                with_progress(added), with_progress(removed), scrub.buckets, scrub.key_counts
-            )
-        self._add_to_scrub(
-            filter(scrub.has_scanned, with_progress(added)), filter(scrub.has_scanned, with_progress(removed))
-        )
-        key_counts = Counter[KeyCategory]() if self._key_counts is None else self._key_counts
-        return self._compute_delta(
-            with_progress(added), with_progress(removed), [0] * ROW_BUCKETS, key_counts
-        )
+            deltas = [self._compute_delta(track(added), track(removed), scrub.buckets)]
+        else:
+            deltas = []
+            scanned = [[*filter(scrub.has_scanned, it)] for it in (added, removed)]
+            if any(scanned):
+                deltas.append(self._add_to_scrub(*map(track, scanned)))
+                added, removed = ([*filterfalse(scrub.has_scanned, it)] for it in (added, removed))
+            if added or removed:
+                deltas.append(self._compute_delta(track(added), track(removed), None))
+        for delta in deltas:
+            self._stage(delta)
+        return deltas
 
-    def _add_to_scrub(self, added: Iterable[Entry], removed: Iterable[Entry]) -> None:
+    def _stage(self, delta: DigestDelta) -> None:
+        self._staged += delta.change
+        self._subtotals.apply(delta)
+
+    def _add_to_scrub(self, added: Iterable[Entry], removed: Iterable[Entry]) -> DigestDelta:
         scrub = self._scrub
-        scrub.totals += self._compute_delta(added, removed, scrub.buckets, scrub.key_counts).change
+        delta = self._compute_delta(added, removed, scrub.buckets)
+        scrub.totals += delta.change
+        scrub.key_counts.update(delta.key_counts)
+        return delta
 
     def _compute_delta(
-        self,
-        added: Iterable[Entry],
-        removed: Iterable[Entry],
-        buckets: list[int],
-        key_counts: Counter[KeyCategory],
+        self, added: Iterable[Entry], removed: Iterable[Entry], buckets: list[int] | None
     ) -> DigestDelta:
         """Hash added and removed entries, and return the resulting change to the digests.
 
-        Also updates `buckets` and `key_counts` in place. Every row passes through this loop, so `is_internal`, the
-        liveness test and `bucket_of` are inlined.
+        Also updates `buckets` in place. Every row passes through this loop, so `is_internal`, the liveness test and
+        `bucket_of` are inlined.
         """
+        key_counts: dict[KeyCategory, int] = {}
+        groups: dict[int, int] = {}
         swept_ms, as_of_ms, gc_keyspaces = self.swept_ms, self.as_of_ms, self._gc_keyspaces
-        content_digest = keys = row_digest = entries = 0
+        content_digest = keys = entries = 0
         content_expiry_ms = row_expiry_ms = NEVER_MS
         for sign, batch in ((1, added), (-1, removed)):
             for entry in batch:
@@ -323,17 +449,70 @@ class StoreDigests:
                     content_digest += sign * item_hash
                     if is_key:
                         keys += sign
-                        key_counts[keyspace, expiry_ms > 0 and entry.has_expiry] += sign
+                        category = keyspace, expiry_ms > 0 and entry.has_expiry
+                        key_counts[category] = key_counts.get(category, 0) + sign
                     if 0 < expiry_ms < content_expiry_ms:
                         content_expiry_ms = expiry_ms
                 if in_row_digest:
-                    row_digest += (row_hash := sign * row_hash)
-                    buckets[crc32(entry.key) % ROW_BUCKETS] += row_hash
+                    row_hash *= sign
+                    bucket = crc32(entry.key) % ROW_BUCKETS
+                    group = bucket % ROW_GROUPS
+                    groups[group] = groups.get(group, 0) + row_hash
+                    if buckets is not None:
+                        buckets[bucket] += row_hash
                     if as_of_ms < expiry_ms < row_expiry_ms:
                         row_expiry_ms = expiry_ms
-        return DigestDelta(
-            DigestTotals(content_digest, keys, row_digest, entries), content_expiry_ms, row_expiry_ms
-        )
+        change = DigestTotals(content_digest, keys, sum(groups.values()), entries)
+        return DigestDelta(change, key_counts, groups, content_expiry_ms, row_expiry_ms)
+
+
+class Subtotals:
+    """The number of keys per category and the short hash of each group of buckets, including staged entries.
+
+    A commit must not cost more with the number of keyspaces, so it stores only `changed_key_counts`. When those
+    become too many, all counts are written to a row of their own.
+    """
+
+    def __init__(self, row: StoredDigests) -> None:
+        self.changed_key_counts = row.changed_key_counts
+        self.key_counts = Counter(row.changed_key_counts)
+        """Keeps the counts that have dropped to zero, because they may have to override a stored count."""
+        self._groups: list[int] = list(GROUP_HASHES.unpack(row.group_hashes))
+
+    def load_key_counts(self, stored: bytes | None) -> None:
+        if stored:
+            flushed = msgspec.msgpack.decode(stored, type=dict[KeyCategory, int])
+            self.key_counts = Counter(flushed | self.changed_key_counts)
+
+    def flush_key_counts(self) -> bytes | None:
+        if len(self.changed_key_counts) <= CHANGED_KEY_COUNTS_MAX:
+            return None
+        self.changed_key_counts = {}
+        return _encode(dict(filter(itemgetter(1), self.key_counts.items())))
+
+    def group_hashes(self) -> bytes:
+        return GROUP_HASHES.pack(*self._groups)
+
+    def apply(self, delta: DigestDelta, sign: int = 1) -> None:
+        counts, groups = self.key_counts, self._groups
+        for category, change in delta.key_counts.items():
+            if change:
+                counts[category] = self.changed_key_counts[category] = counts[category] + sign * change
+        for group, change in delta.groups.items():
+            groups[group] = groups[group] + sign * change & SHORT_HASH_MASK
+
+    def roll_back(self, deltas: Iterable[DigestDelta]) -> None:
+        """Undo the changes of failed commits. Those may have included a flush, so every count is stored again."""
+        for delta in deltas:
+            self.apply(delta, -1)
+        self.changed_key_counts = dict(self.key_counts)
+
+    def correct(self, scrub: ScrubPass) -> None:
+        """Adopt the values that a complete scrub has found."""
+        self._groups = fold(scrub.buckets)
+        for category in [*self.key_counts, *scrub.key_counts]:
+            if self.key_counts[category] != (count := scrub.key_counts[category]):
+                self.key_counts[category] = self.changed_key_counts[category] = count
 
 
 class ScrubPass:
@@ -346,7 +525,7 @@ class ScrubPass:
         self.totals = ZERO_TOTALS
         """The totals of the entries scanned so far.
 
-        Once the pass is complete and these have been checked, only `key_counts` and `buckets` are kept up to date.
+        Once the pass is complete and these have been checked, only `buckets` is kept up to date.
         """
         self.key_counts: Counter[KeyCategory] = Counter()
         self.buckets = [0] * ROW_BUCKETS
@@ -354,6 +533,8 @@ class ScrubPass:
         self._cursor = FIRST_FULL_KEY
         """The last (keyspace, key) that has been scanned."""
         self.is_complete = False
+        self.is_urgent = False
+        """Whether the pass runs at full pace even in a large store whose digests are known."""
 
     def has_scanned(self, entry: Entry) -> bool:
         return (entry.keyspace, entry.key) <= self._cursor
@@ -383,15 +564,6 @@ class ScrubPass:
         """Return the truncated row digests of all hash buckets, concatenated."""
         return b"".join(map(short_hash, self.buckets))
 
-    def differing_buckets(self, hashes: bytes) -> set[int]:
-        """Return the hash buckets whose row digest differs from that in a peer's `hashes`."""
-        size = SHORT_HASH_BYTES
-        return {
-            bucket
-            for bucket, digest in enumerate(self.buckets)
-            if short_hash(digest) != hashes[bucket * size : (bucket + 1) * size]
-        }
-
 
 def bucket_of(key: bytes) -> int:
     return crc32(key) % ROW_BUCKETS
@@ -399,4 +571,21 @@ def bucket_of(key: bytes) -> int:
 
 def short_hash(digest: int) -> bytes:
     """Return a row digest truncated to the length that is sent to peers."""
-    return (digest % (1 << 8 * SHORT_HASH_BYTES)).to_bytes(SHORT_HASH_BYTES, "big")
+    return (digest & SHORT_HASH_MASK).to_bytes(SHORT_HASH_BYTES, "big")
+
+
+def fold(buckets: Sequence[int]) -> list[int]:
+    """Return the short hash of each group, given the row digests or short hashes of the buckets."""
+    return [sum(buckets[group::ROW_GROUPS]) & SHORT_HASH_MASK for group in range(ROW_GROUPS)]
+
+
+def _split_hashes(hashes: bytes) -> list[int]:
+    size = SHORT_HASH_BYTES
+    return [int.from_bytes(hashes[start : start + size], "big") for start in range(0, len(hashes), size)]
+
+
+def _fingerprint(keyspaces: Collection[int]) -> int:
+    return crc32(_encode(sorted(keyspaces)))
+
+
+_encode = msgspec.msgpack.Encoder().encode

@@ -56,8 +56,8 @@ class Pull(Payload, frozen=True):
     - `resume_vector`: how far an interrupted session got. Its vector checkpoints are valid only up to `position`.
     - `refetch_above`: if not 0, requests all entries with later timestamps, covered or not. Such a session does not
       advance the requester's version vector (see recovery/clock_repair.py).
-    - `bucket_hashes`: the requester's digest of each hash bucket of keys. If given, only buckets that differ are
-      requested (see antientropy/divergence.py).
+    - `bucket_hashes`: the requester's digest of each hash bucket of keys, or of each group of buckets. If given,
+      only buckets that differ are requested (see antientropy/divergence.py).
     """
 
     later_fields = 2

@@ -142,7 +142,7 @@ class InvariantChecker:
     def altered(self, host: Host, full_key: FullKey) -> None:
         """Record that a row on a host's disk was lost or altered without the node's knowledge."""
         self._altered.add((host.name, full_key))
-        self.may_differ = True
+        self.may_differ = host.disk.is_damaged = True
 
     def after_turn(self, host: Host, deadline_s: float, now: float, *, ticked: bool) -> None:
         """Check a node after it has handled a batch of inputs.

@@ -99,6 +99,8 @@ class Disk:
         self._by_origin: dict[Origin, set[tuple[int, FullKey]]] = {}
         """The (seq, key) pairs of each origin. After a disk rollback, two entries may share a sequence number."""
         self._coverage: dict[Origin, Coverage] = {}
+        self.is_damaged = False
+        """Whether a row was lost or altered without the node's knowledge."""
         self._marks: dict[str, bytes] = {}
         self._records: dict[str, dict[bytes, bytes]] = {}
         self._replicas: dict[int, ReplicaRow] = {}
@@ -115,7 +117,7 @@ class Disk:
                 case Entry():
                     self._put(row)
                 case DroppedRow(keyspace, key) if (keyspace, key) in self.entries:
-                    self.lose((keyspace, key))
+                    self._remove((keyspace, key))
                 case HeadRow(node, lineage, head, beyond, gone):
                     self._coverage[node, lineage] = Coverage(head, beyond, gone)
                 case MetaRow(name, value):
@@ -142,12 +144,16 @@ class Disk:
     def _purge(self, replica: int, rows_max: int) -> None:
         shard = self.shard(replica)
         for full_key in shard._full_keys[:rows_max]:
-            shard.lose(full_key)
+            shard._remove(full_key)
         if not shard.entries:
             del self.shards[replica], self._replicas[replica]
 
     def lose(self, full_key: FullKey) -> None:
         """Remove a row silently, without updating the stored version vector or digests."""
+        self.is_damaged = True
+        self._remove(full_key)
+
+    def _remove(self, full_key: FullKey) -> None:
         old = self.entries.pop(full_key)
         del self._full_keys[bisect_left(self._full_keys, full_key)]
         self._by_origin[old.origin].discard((old.seq, full_key))
@@ -155,7 +161,7 @@ class Disk:
     def _put(self, entry: Entry) -> None:
         full_key = (entry.keyspace, entry.key)
         if full_key in self.entries:
-            self.lose(full_key)
+            self._remove(full_key)
         self.entries[full_key] = entry
         insort(self._full_keys, full_key)
         self._by_origin.setdefault(entry.origin, set()).add((entry.seq, full_key))

@@ -62,6 +62,7 @@ from .checks import InvariantChecker, Violation, require
 from .fakes import Authority, FakeKeys
 from .hosts import Host, Pipe, Plan, plan_of
 from .membership_checks import MembershipViews
+from .stored_digests import check_stored_digests
 from .workloads.events import Subscribers
 from .workloads.watchers import Watchers
 
@@ -279,6 +280,7 @@ class Swarm:
         self.trace("crash", host.name, power)
         for stage in list(host.staged)[: self.rng.randint(0, len(host.staged))]:
             self.store(host, stage)
+        check_stored_digests(host.name, host.disk)
         host.node = None
         host.has_power, host.is_paused = power, False
         host.inbox.clear()
@@ -513,6 +515,7 @@ class Swarm:
         group = [host.staged.popleft() for _ in range(self.rng.randint(1, len(host.staged)))]
         if host.full:
             host.staged.clear()
+            check_stored_digests(host.name, host.disk)
             self.handle(host, PersistFailed("disk full"))
             return
         for stage in group:

@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from peernode.protocol.core.effects import Entry
+from peernode.protocol.gc.digest_scrub import Scrubber
 from peernode.protocol.inputs import Delete, Put
 from peernode.protocol.types import FullKey
 
@@ -105,3 +106,21 @@ def test_divergence_is_detected_and_repaired(
         host.node is not None and all(host.node.components.divergence.divergent_peers.values())
         for host in hosts
     )
+
+
+def test_stored_digests_suffice_for_a_repair(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Restarted nodes whose stored digests differ repair the difference without waiting for their scrubs."""
+    swarm = Swarm(1, Plan(nodes=2))
+    before = populate(swarm)
+    _, damaged = hosts = tuple(swarm.hosts.values())
+    for host in hosts:
+        swarm.crash(host)
+    damaged.disk.lose(full_key := full_key_of(before, b"plain"))
+    swarm.checks.altered(damaged, full_key)
+    swarm.boot(damaged)
+    swarm.advance(1.0)
+    swarm.crash(damaged)
+    monkeypatch.setattr(Scrubber, "scrub_step", lambda *_: None)
+    for host in hosts:
+        swarm.boot(host)
+    swarm.until(lambda: full_key in damaged.disk.entries, DETECTION_S + REPAIR_S, "the key is not repaired")

@@ -162,6 +162,30 @@ class CountsTheExpired(Node):
         digests.expire = move_on  # type: ignore[method-assign]
 
 
+class PurgesWithoutItsDigests(Node):
+    """Mutant that stores its digests with writes, but not with the purge of expired values."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        stage_digests = self.components.replica.stage_digests
+
+        def with_writes_only(turn: Turn, *, can_wait: bool = False) -> None:
+            if can_wait:
+                stage_digests(turn, can_wait=True)
+
+        self.components.replica.stage_digests = with_writes_only  # type: ignore[method-assign]
+
+
+class StoresStaleGroups(Node):
+    """Mutant whose commits store the group hashes that it has started with."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        subtotals = self.components.replica.digests._subtotals
+        hashes = subtotals.group_hashes()
+        subtotals.group_hashes = lambda: hashes  # type: ignore[method-assign]
+
+
 class PullsNothing(Node):
     """Mutant that never starts a sync session."""
 
@@ -312,6 +336,8 @@ MUTANTS: list[Mutant] = [
     (NeverDials, "L1", plan_of),
     (LowersHeads, "D2", plan_of),
     (CountsTheExpired, "T1", plan_of),
+    (PurgesWithoutItsDigests, "T1", plan_of),
+    (StoresStaleGroups, "T1", plan_of),
     (PullsNothing, "S5", plan_of),
     (ComparesNothing, "S5", corruption_plan),
     (AlarmsAtOnce, "C1", plan_of),

@@ -16,6 +16,7 @@ def damage(disk: Disk, full_key: FullKey, *, is_traceable: bool = True) -> None:
     disk.__class__ = DamagedDisk
     assert isinstance(disk, DamagedDisk)
     disk.corrupt_key, disk.is_traceable = full_key, is_traceable
+    disk.is_damaged = True
 
 
 class DamagedDisk(Disk):
@@ -24,8 +25,8 @@ class DamagedDisk(Disk):
     corrupt_key: FullKey | None
     is_traceable: bool
 
-    def lose(self, full_key: FullKey) -> None:
-        super().lose(full_key)
+    def _remove(self, full_key: FullKey) -> None:
+        super()._remove(full_key)
         if full_key == self.corrupt_key:
             self.corrupt_key = None
 

@@ -48,6 +48,7 @@ from peernode.protocol.wire.hello import EstablishedLink
 from ...unit.fixtures.node import EPOCH_MS, payloads
 from ..cluster.checks import require
 from ..cluster.fakes import Authority, Disk, FakeKeys
+from ..cluster.stored_digests import check_stored_digests
 
 STEP_S = 0.5
 ROUND_S = 0.001
@@ -127,6 +128,7 @@ class Network:
         self.note("crash", machine)
         for _ in range(self.rng.randint(0, len(machine.staged))):
             self._store(machine)
+        check_stored_digests(machine.config.name, machine.disk)
         for other in self.machines:
             self.unlink(machine, other)
         machine.node, machine.inbox, machine.staged = None, [], deque()
@@ -235,6 +237,7 @@ class Network:
         if machine.fails_commit and machine.fails_commit(machine.staged[0]):
             self.note("failed commit", machine)
             machine.staged.clear()
+            check_stored_digests(machine.config.name, machine.disk)
             self.handle(machine, PersistFailed("disk full"))
             return
         size = 1 if machine.fails_commit or self.rng.random() < self.jitter else len(machine.staged)

@@ -38,3 +38,14 @@ def test_store_is_queried_only_when_a_key_expires() -> None:
         None,
         2,
     )  # one query updates the digests, the other purges the value
+
+
+def test_restart_after_a_purge_does_not_count_the_key() -> None:
+    """The stored count excludes a key whose value was purged. Otherwise the next scrub would report it as lost."""
+    node = Rig().start()
+    node.wait(120)
+    node.handle(Put(None, DEFAULT_KEYSPACE, b"key", b"value", ttl_ms=1000))
+    node.commit()
+    node.wait(3)
+    assert [it.value for it in node.disk.entries.values()] == [None]
+    assert Rig(disk=node.disk).node.queries.content.keys == 0
