@@ -215,12 +215,26 @@ DIRECTORY_PATHS_MAX = 100_000
 second."""
 FILES_SCRUBBED_PER_S = 20
 """Files that a running `peernode files` reads per second, to find changes that it was not notified of."""
+CHUNKS_SCRUBBED_PER_S = 2
+"""Chunks of large files that a running `peernode files` reads per second, to find changes that it was not notified
+of."""
+SYNCED_FILE_DEFAULT_BYTES = 4 << 30
+"""The size of a synchronized file, unless `--max-file-size` is given."""
+SYNCED_FILE_BYTES_MAX = 12 << 30
+"""The highest value of `--max-file-size`. The list of a file's chunks must fit into one chunk."""
+FILE_TRANSFERS_MAX = 3
+"""Large files that `peernode files` transfers at a time in each direction. Each takes a thread, a connection to the
+daemon and the memory of a few chunks."""
+FILE_SPACE_RESERVE_BYTES = 4 << 20
+"""Free space that a large file must leave in a synchronized directory, so that small files can still be written."""
+FILE_UNSYNCED_BYTES_MAX = 32 << 20
+"""Data that is written to a large file between two syncs. A larger backlog would delay other writers on the disk."""
 EARLIER_CONTENTS_KEPT = 32
 """Earlier contents of a synchronized file that a bridge recognizes in a restored directory. It recognizes older ones
 only by their modification time."""
 BRIDGED_BYTES_MAX = 232 * 1024
-"""The size of a synchronized file or SQL row. With its name and its ancestors, it must fit into one value of a
-keyspace that keeps siblings."""
+"""The size of a synchronized SQL row, or of a file that is not divided into chunks. With its name and its ancestors,
+it must fit into one value of a keyspace that keeps siblings."""
 ANCESTORS_KEPT = 8
 """Earlier versions that a version of a file or row names. If an even older version arrives again, it counts as a
 conflict."""

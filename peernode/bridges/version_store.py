@@ -5,6 +5,7 @@ siblings.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 from ..client import Client, Conflict, NotFound, PeernodeError
@@ -23,10 +24,19 @@ class VersionWrite(NamedTuple):
 class VersionStore:
     """A bridge's access to the file or row versions in one keyspace.
 
-    Any client can write to the keyspace, so reads omit versions whose body fails `is_valid`.
+    Any client can write to the keyspace, so reads omit versions whose body fails `is_valid`. `pack` and `unpack`
+    convert between versions and stored values.
     """
 
-    def __init__(self, node: Client, keyspace: str, is_valid: Callable[[Any], bool]) -> None:
+    def __init__(
+        self,
+        node: Client,
+        keyspace: str,
+        is_valid: Callable[[Any], bool],
+        pack: Callable[[ItemVersion], bytes] = attrgetter("packed"),
+        unpack: Callable[[bytes], ItemVersion | None] = unpack_version,
+    ) -> None:
+        self._pack, self._unpack = pack, unpack
         self._node, self._keyspace, self._is_valid = node, keyspace, is_valid
 
     def read(self, keys: Iterable[bytes]) -> dict[bytes, StoredVersions]:
@@ -42,7 +52,7 @@ class VersionStore:
         A key with too many siblings is not written, and is missing from the result.
         """
         contexts: dict[bytes, str] = {}
-        for items in batches(puts):
+        for items in batches(puts, self._pack):
             contexts |= self._write(items)
         return contexts
 
@@ -72,18 +82,20 @@ class VersionStore:
         else:
             values, context = [response["value"]], response["version"]
         return StoredVersions(
-            tuple(it for it in map(unpack_version, values) if it and self._is_valid(it.body)), context
+            tuple(it for it in map(self._unpack, values) if it and self._is_valid(it.body)), context
         )
 
     def _fetch_sibling(self, key: bytes, version: str) -> bytes:
         return bytes(self._node.call("kv.get", key=key, keyspace=self._keyspace, sibling=version)["value"])
 
 
-def batches(puts: Iterable[VersionWrite]) -> Iterator[list[dict[str, Any]]]:
+def batches(
+    puts: Iterable[VersionWrite], pack: Callable[[ItemVersion], bytes]
+) -> Iterator[list[dict[str, Any]]]:
     items: list[dict[str, Any]] = []
     size = 0
     for key, version, context in puts:
-        items.append({"key": key, "value": version.packed, "context": context})
+        items.append({"key": key, "value": pack(version), "context": context})
         size += len(key) + len(items[-1]["value"]) + len(context)
         if size >= BRIDGE_BATCH_BYTES_MAX or len(items) >= BRIDGE_BATCH_KEYS_MAX:
             yield items

@@ -21,7 +21,8 @@ from ..replica_freshness import reaches_majority
 
 OUT_OF_SYNC_FIELDS = ("pending", "scanning", "paused", "left_out_count", "problems")
 """The fields of a report that show that its directory may differ from the versions that its bridge has recorded."""
-INTERNAL_FIELDS = ("place", "total", "scanning", "responds")
+PROGRESS_FIELDS = ("bytes_done", "bytes_remaining")
+INTERNAL_FIELDS = ("place", "total", "scanning", "responds", "max_file_size")
 RESPONSE_TIMEOUT_S = 3.0
 REQUESTS_MAX = 64
 NO_RESPONSE_MESSAGE = (
@@ -45,6 +46,7 @@ def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
             if not has_majority:
                 report["problems"] = [*report.get("problems", ()), NO_MAJORITY_MESSAGE]
             fields = {name: value for name, value in report.items() if name not in INTERNAL_FIELDS}
+            fields |= {name: fields.get(name, 0) for name in PROGRESS_FIELDS}
             directories.append(
                 {"folder": report["place"], "saved_in": None, "problems": [], **fields, "equal": is_equal}
             )
@@ -100,7 +102,9 @@ class FilesStatusResponder:
         yield
         if requests:
             fields = {
-                name: value for name, value in report().items() if name in ("total", *OUT_OF_SYNC_FIELDS)
+                name: value
+                for name, value in report().items()
+                if name in ("total", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
             }
             data = json.dumps(fields | {"node": self._bridge.name, "place": self._bridge.location})
             for request in requests:

@@ -20,19 +20,24 @@ from functools import lru_cache
 from itertools import chain
 from pathlib import Path
 
-from ...limits import BRIDGED_BYTES_MAX
-from .ignore_rules import TEMP_PREFIX
+from ...limits import BRIDGED_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
+from ...text.progress import size_text
+from .ignore_rules import IGNORE_FILE, TEMP_PREFIX
 from .path_versions import (
     ABSENT,
     DIRECTORY,
     FILE,
     LINK,
     PATH_BYTES_MAX,
+    LargeContent,
     PathState,
     StatSignature,
     conflict_paths,
+    is_large_file,
     may_escape,
+    parents_of,
 )
+from .staged_file import StagedFile
 from .symlinks import UnportableLink, portable_target
 
 MISSING_PATH_ERRNOS = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
@@ -46,14 +51,25 @@ class UnsupportedPath(OSError):
     """A path cannot be synchronized. The message gives the reason."""
 
 
+class UnreadContent(UnsupportedPath):
+    """A large file has not been read since it last changed. `signature` is its current stat signature."""
+
+    def __init__(self, signature: StatSignature) -> None:
+        super().__init__("the file has not been read yet")
+        self.signature = signature
+
+
 class SyncedDirectory:
     """File access within the synchronized directory. Methods raise OSError.
 
-    `node` is the local node's name, which is used in the names of conflict copies.
+    `node` is the local node's name, which is used in the names of conflict copies. No method reads or writes the
+    content of a large file, because that would block the caller for too long. Other threads may use `open_file` and
+    `open_nearest_parent` to do so.
     """
 
-    def __init__(self, root: Path, node: str) -> None:
-        self.root, self._node = root, node
+    def __init__(self, root: Path, node: str, file_bytes_max: int = SYNCED_FILE_DEFAULT_BYTES) -> None:
+        self.root, self._node, self.file_bytes_max = root, node, file_bytes_max
+        self._large_contents: dict[bytes, tuple[StatSignature, LargeContent]] = {}
         self._unsynced: set[bytes] = set()
 
     def signature(self, path: bytes) -> StatSignature:
@@ -70,7 +86,10 @@ class SyncedDirectory:
         return any(map(stat.S_ISDIR, self.signature(path)[:1]))
 
     def read(self, path: bytes) -> PathState:
-        """Return the content and metadata of `path`. A missing path has the kind `ABSENT`."""
+        """Return the content and metadata of `path`. A missing path has the kind `ABSENT`.
+
+        Raises UnreadContent for a large file, unless it is unchanged since `remember` or `write`.
+        """
         if len(path) > PATH_BYTES_MAX:
             raise UnsupportedPath(f"the path is longer than {PATH_BYTES_MAX} bytes")
         try:
@@ -78,8 +97,39 @@ class SyncedDirectory:
                 return self._read_at(parent, name, path)
         except OSError as error:
             if error.errno in MISSING_PATH_ERRNOS:
+                self._large_contents.pop(path, None)
                 return PathState()
             raise
+
+    def remember(self, path: bytes, signature: StatSignature, content: LargeContent) -> None:
+        """Record the content that the large file at `path` has for as long as it has `signature`."""
+        self._large_contents[path] = signature, content
+
+    def check_size(self, path: bytes, size: int) -> None:
+        """Raise UnsupportedPath if a file of `size` bytes is too large to be synchronized at `path`."""
+        if size > self.file_bytes_max:
+            raise UnsupportedPath(f"{too_large_reason(self.file_bytes_max)}; see --max-file-size")
+        if size > BRIDGED_BYTES_MAX and path.rpartition(b"/")[2] == IGNORE_FILE:
+            raise UnsupportedPath(f"{too_large_reason(BRIDGED_BYTES_MAX)} for an ignore file")
+
+    @contextmanager
+    def open_file(self, path: bytes) -> Iterator[int]:
+        """Open a file for reading."""
+        with self._open_parent(path) as (parent, name), open_fd(name, OPEN_FILE_FLAGS, parent) as file:
+            yield file
+
+    @contextmanager
+    def open_nearest_parent(self, path: bytes) -> Iterator[int]:
+        """Open the deepest existing directory above `path`."""
+        nearest = next(it for it in parents_of(path) if not it or self.is_directory(it))
+        with self._open_parent(nearest and nearest + b"/") as (parent, _):
+            yield parent
+
+    def rename(self, path: bytes, new_path: bytes) -> None:
+        """Rename a file durably within its directory. `new_path` must not exist."""
+        with self._open_parent(path) as (parent, name):
+            rename_at(parent, name, new_path.rpartition(b"/")[2], NO_REPLACE)
+            os.fsync(parent)
 
     def has_only(self, path: bytes, matches: Callable[[bytes, bool], bool]) -> bool:
         """Whether a directory is not empty, and `matches(path, is_directory)` is true of all its entries."""
@@ -96,12 +146,16 @@ class SyncedDirectory:
             return is_open_for_writing(parent, name)
         return False
 
-    def write(self, path: bytes, body: PathState, before: PathState) -> PathState:
+    def write(
+        self, path: bytes, body: PathState, before: PathState, staged: StagedFile | None = None
+    ) -> PathState:
         """Create, replace or delete `path` so that it matches `body`. Return a summary of the result.
 
         `before` is the `PathState.summary` that the path is expected to have. A file with other content is not
-        discarded.
+        discarded. `staged` holds the content if `body` is a large file.
         """
+        if body.kind == FILE:
+            self.check_size(path, len(body.content))
         if body.kind == LINK and may_escape(path, body.content):
             raise UnsupportedPath(
                 "the cluster has a symbolic link at this path whose target is not a "
@@ -116,16 +170,21 @@ class SyncedDirectory:
             temp_name, exists = TEMP_PREFIX + os.urandom(8).hex().encode(), before.kind in (FILE, LINK)
             if body.kind in (FILE, LINK):
                 try:
-                    summary = create_at(parent, temp_name, body)
+                    summary = create_at(parent, temp_name, body, staged)
+                    created = signature_of(os.fstat(staged.fd)) if staged else ()
+                    self._forget_if_changed(path)
                     rename_at(parent, temp_name, name, EXCHANGE if exists else NO_REPLACE)
                 except OSError:
                     with suppress(FileNotFoundError):
                         os.unlink(temp_name, dir_fd=parent)
                     raise
             elif exists:
+                self._forget_if_changed(path)
                 os.rename(name, temp_name, src_dir_fd=parent, dst_dir_fd=parent)
             if exists:
                 self._discard_replaced(parent, temp_name, path, before)
+            if body.large_content and is_renamed(created, installed := self.signature(path)):
+                self.remember(path, installed, body.large_content)
             if body.kind == DIRECTORY:
                 if before.kind != DIRECTORY:
                     os.mkdir(name, 0o700, dir_fd=parent)
@@ -145,13 +204,26 @@ class SyncedDirectory:
 
     def _read_at(self, parent: int, name: bytes, path: bytes) -> PathState:
         """Read the entry `name` as the content of `path`. A link gets the target that the cluster stores for it."""
-        body = read_at(parent, name)
+        status = os.lstat(name, dir_fd=parent)
+        if stat.S_ISREG(status.st_mode):
+            self.check_size(path, status.st_size)
+        if is_large_file(signature := signature_of(status)):
+            known, content = self._large_contents.get(path, ((), b""))
+            if not (is_renamed(known, signature) if name.startswith(TEMP_PREFIX) else known == signature):
+                raise UnreadContent(signature)
+            return state_from_stat(FILE, content, status)
+        body = read_at(parent, name, status)
         if body.kind != LINK:
             return body
         try:
             return body._replace(content=portable_target(os.fsencode(self.root), path, body.content))
         except UnportableLink as error:
             raise UnsupportedPath(str(error)) from None
+
+    def _forget_if_changed(self, path: bytes) -> None:
+        """Check a large file's inode change time for the last time, before a rename overwrites it."""
+        if path in self._large_contents and self._large_contents[path][0] != self.signature(path):
+            del self._large_contents[path]
 
     def _discard_replaced(self, parent: int, temp_name: bytes, path: bytes, expected: PathState) -> None:
         """Delete a file that was just swapped out, unless it has changed or is open for writing.
@@ -195,30 +267,46 @@ def signature_of(status: os.stat_result) -> StatSignature:
     )
 
 
-def read_at(parent: int, name: bytes) -> PathState:
-    status = os.lstat(name, dir_fd=parent)
+def is_renamed(before: StatSignature, after: StatSignature) -> bool:
+    """Return whether two signatures of a file differ at most in the inode change time, which a rename sets."""
+    return before[:-1] == after[:-1]
+
+
+def too_large_reason(limit_bytes: int) -> str:
+    return f"the file is larger than the limit of {size_text(limit_bytes).replace('.0 ', ' ')}"
+
+
+def read_at(parent: int, name: bytes, status: os.stat_result) -> PathState:
     if stat.S_ISLNK(status.st_mode):
         return PathState(LINK, os.readlink(name, dir_fd=parent))
     if stat.S_ISDIR(status.st_mode):
         return state_from_stat(DIRECTORY, b"", status)
     if not stat.S_ISREG(status.st_mode):
         raise UnsupportedPath("devices, sockets and pipes are not supported")
-    if status.st_size > BRIDGED_BYTES_MAX:
-        raise UnsupportedPath(f"the file is larger than the limit of {BRIDGED_BYTES_MAX >> 10} KiB")
     with os.fdopen(os.open(name, OPEN_FILE_FLAGS, dir_fd=parent), "rb") as file:
         return state_from_stat(FILE, file.read(status.st_size + 1) or b"", status)
 
 
-def create_at(parent: int, name: bytes, body: PathState) -> PathState:
+def create_at(parent: int, name: bytes, body: PathState, staged: StagedFile | None = None) -> PathState:
+    """Create a file or link durably, and return its summary. `staged` holds the content of a large file."""
+    if body.large_content:
+        assert staged is not None
+        staged.link(parent, name)
+        return finish_file(staged.fd, body)
     if body.kind == LINK:
         os.symlink(body.content, name, dir_fd=parent)
         return body.summary
     with os.fdopen(os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=parent), "wb") as file:
         file.write(body.content)
         file.flush()
-        summary = set_owner_and_mode(file.fileno(), body)
-        os.utime(file.fileno(), ns=(body.modified_ns, body.modified_ns))
-        os.fsync(file.fileno())
+        return finish_file(file.fileno(), body)
+
+
+def finish_file(file: int, body: PathState) -> PathState:
+    """Apply the metadata in `body` to a newly written file, sync it, and return its summary."""
+    summary = set_owner_and_mode(file, body)
+    os.utime(file, ns=(body.modified_ns, body.modified_ns))
+    os.fsync(file)
     return summary
 
 

@@ -12,11 +12,14 @@ import errno
 import os
 import time
 from collections.abc import Callable, Iterable
+from itertools import chain
 
+from ...client import PeernodeError
 from ..version_store import VersionStore, VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
-from .directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, UnsupportedPath
+from .directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, UnreadContent, UnsupportedPath
 from .ignore_rules import IGNORE_FILE, IgnoreRules
+from .large_files import CHANGED_REASON, LargeFiles, TransferPending
 from .path_versions import (
     ABSENT,
     DIRECTORY,
@@ -36,6 +39,7 @@ from .path_versions import (
     times_of,
 )
 from .saved_copies import SavedFiles
+from .staged_file import StagedFile
 from .state_db import StateDb
 from .watcher import walk
 
@@ -56,27 +60,37 @@ class MergePlan:
     """The planned actions for one batch of paths.
 
     `puts` go to the keyspace and `writes` to the directory. The path records in `before` are saved before either
-    happens, and those in `sent` after their put has succeeded.
+    happens, and those in `sent` after their put has succeeded. The daemon may refuse puts that name blobs, so
+    `large_puts` keeps them apart for each merged path. `staged` has the content of the large files in `writes`.
     """
 
     def __init__(self) -> None:
         self.puts: list[VersionWrite] = []
+        self.large_puts: dict[bytes, list[VersionWrite]] = {}
+        self.staged: dict[bytes, StagedFile] = {}
         self.writes: dict[bytes, tuple[ItemVersion, str]] = {}
         self.before: dict[bytes, PathRecord] = {}
         self.sent: dict[bytes, PathRecord] = {}
+
+    def add_puts(self, path: bytes, puts: list[VersionWrite]) -> None:
+        if any(body_of(it.version).large_content for it in puts):
+            self.large_puts[path] = puts
+        else:
+            self.puts += puts
 
     def has_put(self, path: bytes) -> bool:
         """Return whether the plan already writes this key to the keyspace.
 
         A key is written at most once per batch. Any remaining work is found when the watch reports that write.
         """
-        return any(it.key == path for it in self.puts)
+        return any(it.key == path for it in chain(self.puts, *self.large_puts.values()))
 
 
 class PathMerger:
     """Sends local file changes to the keyspace, and applies remote changes to the directory.
 
     `blocked` maps each path that could not be merged to the reason. `keys_with_prefix` lists keys of the keyspace.
+    `waiting` has the paths of the last batch that must be merged again when their transfers are done.
     """
 
     def __init__(
@@ -88,7 +102,10 @@ class PathMerger:
         bridge_id: str,
         keys_with_prefix: Callable[[bytes], list[bytes]],
         saved: SavedFiles,
+        large: LargeFiles,
     ) -> None:
+        self._large = large
+        self.waiting: set[bytes] = set()
         self._directory, self._state_db, self._store, self._node = directory, state_db, store, node
         self._keys_with_prefix, self._saved = keys_with_prefix, saved
         self.blocked: dict[bytes, str] = {}
@@ -105,29 +122,33 @@ class PathMerger:
         A path is skipped if its stat signature no longer matches the one in `signatures`.
         """
         plan, were_blocked = MergePlan(), signatures.keys() & self.blocked.keys()
+        self.waiting.clear()
         for path, stored in self._store.read(signatures).items():
-            self.blocked.pop(path, None)
+            last_reason = self.blocked.pop(path, None)
             kind = body_of(resolve_siblings(stored)[0]).kind if stored.versions else ABSENT
             if plan.has_put(path) or (not signatures[path] and is_ignored(path, kind == DIRECTORY)):
                 continue
             try:
-                on_disk = self._directory.read(path)
-                if self._directory.signature(path) == signatures[path]:
+                on_disk = self._read(path, signatures[path])
+                if on_disk is not None:
                     self._plan(plan, path, on_disk, signatures[path], stored)
+            except TransferPending:
+                self.waiting.add(path)
+                if last_reason is not None:
+                    self.blocked[path] = last_reason
             except OSError as error:
                 self.blocked[path] = error.strerror or str(error)
         self._state_db.update(plan.before.items())
         self._revive_parents(path for path, it in plan.sent.items() if it.local.kind != ABSENT)
-        contexts = self._store.write(plan.puts)
-        self._state_db.update(
-            (path, it._replace(context=contexts[path])) for path, it in plan.sent.items() if path in contexts
-        )
-        self.blocked |= {
-            it.key: "the file has too many concurrent versions" for it in plan.puts if it.key not in contexts
-        }
+        self._send(plan, plan.puts)
+        for path, puts in plan.large_puts.items():
+            try:
+                self._send(plan, puts)
+            except PeernodeError as error:
+                self.blocked[path] = error.message
         if plan.writes.keys() - were_blocked:  # retries of failed writes must not trigger a reload
             before_writing()
-        return bool(plan.writes) and self._write(plan.writes, were_blocked, is_ignored)
+        return bool(plan.writes) and self._write(plan, were_blocked, is_ignored)
 
     def is_unfinished(self, path: bytes, before: ItemVersion | None) -> bool:
         """Return whether a path that was just merged may need another merge.
@@ -139,6 +160,26 @@ class PathMerger:
         stored = self._store.read([path])[path]
         return bool(stored.versions) and stored.context != self._state_db.get(path).context
 
+    def _read(self, path: bytes, signature: StatSignature) -> PathState | None:
+        """Return the state of a path, or None if it no longer has `signature`. May raise TransferPending."""
+        try:
+            on_disk = self._directory.read(path)
+        except UnreadContent as unread:
+            if unread.signature != signature:
+                return None
+            self._large.upload(path, signature)  # it will probably be sent, so one pass hashes and uploads it
+            return self._read(path, signature)
+        return on_disk if self._directory.signature(path) == signature else None
+
+    def _send(self, plan: MergePlan, puts: list[VersionWrite]) -> None:
+        contexts = self._store.write(puts)
+        self._state_db.update(
+            (path, it._replace(context=contexts[path])) for path, it in plan.sent.items() if path in contexts
+        )
+        self.blocked |= {
+            it.key: "the file has too many concurrent versions" for it in puts if it.key not in contexts
+        }
+
     def _plan(
         self,
         plan: MergePlan,
@@ -147,7 +188,11 @@ class PathMerger:
         signature: StatSignature,
         stored: StoredVersions,
     ) -> None:
-        """Add the next action for one path to `plan`: send it, resolve its conflict, or update it locally."""
+        """Add the next action for one path to `plan`: send it, resolve its conflict, or update it locally.
+
+        If this raises TransferPending or OSError, the plan is unchanged, so the next attempt starts from the same
+        record.
+        """
         summary = on_disk.summary
         recovered = self._state_db.get(path).recovered(summary, stored)
         winner, losers = resolve_siblings(stored) if stored.versions else (None, [])
@@ -155,10 +200,12 @@ class PathMerger:
         is_edit = resolution in (PathResolution.EDIT, PathResolution.BACKDATED_EDIT)
         record = recovered._replace(distrust=Distrust.NONE) if is_edit else PathRecord()
         if resolution is PathResolution.BACKDATED_EDIT and winner and body_of(winner).kind in (FILE, LINK):
-            self._saved.save_replaced(path, body_of(winner))
+            self._save_replaced(path, body_of(winner))
         if resolution is PathResolution.OBSOLETE and winner and body_of(winner).kind == ABSENT:
-            if on_disk.kind in (FILE, LINK):
-                self._save_before_delete(path, on_disk, body_of(winner))
+            if on_disk.kind in (FILE, LINK) and self._save_before_delete(
+                path, on_disk, signature, body_of(winner)
+            ):
+                on_disk, summary, signature = PathState(), PathState(), ()
             record = PathRecord(local=summary)
         version, context = None, record.context
         if summary != record.local:
@@ -176,26 +223,46 @@ class PathMerger:
                 context = stored.context_after(record.version, context)
         elif record.version and stored.has_lost(record.version.change, record.version.past):
             version, context = stored.resend(record.version._replace(body=record.body_to_send(on_disk)))
-        record = plan.before[path] = record._replace(signature=signature)
+        record = record._replace(signature=signature)
         if version and winner and resolution is PathResolution.OVERRIDE:
             version = version._replace(at_ms=max(round(time.time() * 1000), winner.at_ms + 1))
             record = recovered  # if sending fails, the retry must reach the same resolution
-        if version is not None:
+        if version is None:
+            plan.before[path] = (
+                self._plan_receive(plan, path, record, stored, winner, losers) if winner else record
+            )
+        elif on_disk.large_content and self._large.upload(path, signature) != on_disk.content:
+            raise UnsupportedPath(CHANGED_REASON)
+        else:
             plan.before[path] = record._replace(signature=None, outgoing=version._replace(body=summary))
             plan.sent[path] = PathRecord(summarized(version), "", summary, signature)
-            plan.puts.append(VersionWrite(path, version, context))
-        elif winner and len(stored.versions) > 1:
-            plan.puts += [
-                *self._conflict_copies(path, losers, plan),
-                VersionWrite(path, winner, stored.context),
-            ]
-        elif winner and record.version and body_of(winner).summary == body_of(record.version):
-            plan.before[path] = record._replace(version=summarized(winner), context=stored.context)
-        elif winner and body_of(winner).kind == ABSENT == on_disk.kind:
-            plan.before[path] = PathRecord(summarized(winner), stored.context)
-        elif winner:
-            plan.before[path] = record._replace(signature=None, incoming=summarized(winner))
-            plan.writes[path] = winner, stored.context
+            plan.add_puts(path, [VersionWrite(path, version, context)])
+
+    def _plan_receive(
+        self,
+        plan: MergePlan,
+        path: bytes,
+        record: PathRecord,
+        stored: StoredVersions,
+        winner: ItemVersion,
+        losers: list[ItemVersion],
+    ) -> PathRecord:
+        """Plan the merge of a path that has nothing to send. Return the record to save beforehand."""
+        body = body_of(winner)
+        if len(stored.versions) > 1:
+            puts = [*self._conflict_copies(path, losers, plan), VersionWrite(path, winner, stored.context)]
+            if contents := [content for it in puts if (content := body_of(it.version).large_content)]:
+                self._large.await_chunks(path, contents)
+            plan.add_puts(path, puts)
+            return record
+        if record.version and body.summary == body_of(record.version):
+            return record._replace(version=summarized(winner), context=stored.context)
+        if body.kind == ABSENT == record.local.kind:
+            return PathRecord(summarized(winner), stored.context)
+        if body.large_content:
+            plan.staged[path] = self._large.download(path, body.large_content)
+        plan.writes[path] = winner, stored.context
+        return record._replace(signature=None, incoming=summarized(winner))
 
     def _classify(
         self, path: bytes, record: PathRecord, on_disk: PathState, signature: StatSignature
@@ -212,19 +279,35 @@ class PathMerger:
         modified_ns = times_of(signature)[0] if on_disk.kind == LINK and signature else on_disk.modified_ns
         return record.classify(summary, modified_ns, had_content=self._state_db.had_content(path, summary))
 
-    def _save_before_delete(self, path: bytes, on_disk: PathState, delete: PathState) -> None:
+    def _save_replaced(self, path: bytes, body: PathState) -> None:
+        if not body.large_content:
+            self._saved.save_replaced(path, body)
+        elif staged := self._large.copy_to_save(path, body.large_content, self._saved.open_directory):
+            self._saved.save_replaced(path, body, staged)
+
+    def _save_before_delete(
+        self, path: bytes, on_disk: PathState, signature: StatSignature, delete: PathState
+    ) -> bool:
         """Preserve a local file that is about to be removed because the cluster has deleted its path.
 
         Content that a user has deleted must not be replicated again, so it is saved outside the directory. Any
-        other content becomes a conflict copy.
+        other content becomes a conflict copy. Returns whether the file has been renamed for that, and is thus gone.
         """
+        content = on_disk.large_content
         if delete.modified_ns in (0, on_disk.summary.fingerprint) or self._state_db.had_content(
             path, on_disk.summary
         ):
-            self._saved.save_deleted(path, on_disk)
+            if not content:
+                self._saved.save_deleted(path, on_disk)
+            elif staged := self._large.copy_to_save(path, content, self._saved.open_directory, signature):
+                self._saved.save_deleted(path, on_disk, staged)
+            return False
+        free = (it for it in conflict_paths(path, self._node) if not self._directory.signature(it))
+        if content:
+            self._directory.rename(path, next(free))
         else:
-            free = (it for it in conflict_paths(path, self._node) if not self._directory.signature(it))
             self._directory.write(next(free), on_disk, PathState())
+        return bool(content)
 
     def _new_version(
         self, record: PathRecord, on_disk: PathState, *, is_preexisting: bool = False
@@ -261,7 +344,7 @@ class PathMerger:
 
     def _write(
         self,
-        writes: dict[bytes, tuple[ItemVersion, str]],
+        plan: MergePlan,
         were_blocked: set[bytes],
         is_ignored: Callable[[bytes, bool], bool],
     ) -> bool:
@@ -271,9 +354,9 @@ class PathMerger:
             return is_ignored(path, is_directory) or done.get(path, self._state_db.get(path)).is_leftover
 
         for path in write_order(
-            {path: body_of(version).kind == ABSENT for path, (version, _) in writes.items()}
+            {path: body_of(version).kind == ABSENT for path, (version, _) in plan.writes.items()}
         ):
-            version, context = writes[path]
+            version, context = plan.writes[path]
             try:
                 body, summary = body_of(version), self._state_db.get(path).local
                 if body.kind == ABSENT and path.endswith(b"/" + IGNORE_FILE):
@@ -283,7 +366,7 @@ class PathMerger:
                     and summary.kind == DIRECTORY
                     and self._directory.has_only(path, is_local)
                 ):
-                    summary = self._directory.write(path, body, summary)
+                    summary = self._directory.write(path, body, summary, plan.staged.get(path))
                 done[path] = PathRecord(summarized(version), context, summary, None)
             except OSError as error:
                 if error.errno == errno.ENOTEMPTY and self._state_db.get(path).version is None:

@@ -22,13 +22,15 @@ from typing import Any
 from ...client import Changes, PeernodeError
 from ...limits import BRIDGE_BATCH_KEYS_MAX, DIRECTORY_PATHS_MAX, REPORTED_NAMES_MAX
 from ...system import daemon_registry
+from ...text.progress import ProgressBar
 from ..child_command import check_command
 from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge, exclusive_lock, invalid_error
 from ..replica_freshness import is_catching_up
-from ..version_store import VersionStore
 from .convergence_check import FilesStatusResponder
 from .directory_io import SyncedDirectory
 from .ignore_rules import IGNORE_FILE, IgnoreRules, ignored_by_version_0_2
+from .large_files import LargeFiles
+from .large_format import file_version_store
 from .merge import PathMerger, write_order
 from .missing_files import find_obstacle, has_lost_all_files, is_ignore_file, pause_message
 from .mount_monitor import RESUME_FILE, VolumeMonitor, birth_time_ns
@@ -40,7 +42,6 @@ from .path_versions import (
     StatSignature,
     display_path,
     is_safe_path,
-    is_valid_body,
     is_within,
 )
 from .reload_command import Reloader
@@ -61,11 +62,13 @@ RETRY_DELAY_RANGE_S = 1.0, 30.0
 """The initial and maximum backoff for retrying a path that could not be read or written."""
 
 
-def mirror(bridge: Bridge, command: list[str], *, has_explicit_keyspace: bool) -> int:
+def mirror(
+    bridge: Bridge, command: list[str], *, has_explicit_keyspace: bool, file_bytes_max: int, bar: ProgressBar
+) -> int:
     """Synchronize the directory until the bridge is stopped. Return the exit code.
 
     If the user passed --keyspace (`has_explicit_keyspace`), another directory on this node may share the keyspace.
-    Raises PeernodeError.
+    Files larger than `file_bytes_max` are skipped. `bar` shows the progress of transfers. Raises PeernodeError.
     """
     root, home = Path(bridge.location), daemon_registry.home().resolve()
     check_command(command)
@@ -80,22 +83,22 @@ def mirror(bridge: Bridge, command: list[str], *, has_explicit_keyspace: bool) -
             root.mkdir(exist_ok=True)
             state_db.set_meta("is_new", True)
         directory, saved = (
-            SyncedDirectory(root, bridge.name),
+            SyncedDirectory(root, bridge.name, file_bytes_max),
             SavedFiles(state_path.with_suffix(".saved"), bridge.log),
         )
         with (
             closing(Reloader(command, state_db, bridge)) as reloader,
             closing(VolumeMonitor(directory, state_db)) as volumes,
         ):
-            DirectoryMirror(bridge, directory, state_db, reloader, volumes, saved).run()
+            DirectoryMirror(bridge, directory, state_db, reloader, volumes, saved).run(bar)
     return bridge.exit_code
 
 
 class DirectoryMirror:
     """The event loop that synchronizes one directory with a keyspace.
 
-    Two background threads queue inotify events and keyspace changes. All merging happens in the thread that calls
-    `run`.
+    Two background threads queue inotify events and keyspace changes, and others transfer large files. All merging
+    happens in the thread that calls `run`.
     """
 
     def __init__(
@@ -108,9 +111,10 @@ class DirectoryMirror:
         saved: SavedFiles,
     ) -> None:
         self._bridge, self._directory, self._state_db, self._reloader = bridge, directory, state_db, reloader
-        store = VersionStore(bridge.node, bridge.keyspace, is_valid_body)
+        store = file_version_store(bridge.node, bridge.keyspace)
+        self._large = LargeFiles(bridge, directory, state_db)
         self._merger = PathMerger(
-            directory, state_db, store, bridge.name, bridge.id, self._keys_with_prefix, saved
+            directory, state_db, store, bridge.name, bridge.id, self._keys_with_prefix, saved, self._large
         )
         self._volumes, self._saved = volumes, saved
         self._restores = RestoreDetector(directory, state_db, bridge.log, self._recheck)
@@ -125,7 +129,7 @@ class DirectoryMirror:
         self._stored_keys: set[bytes] = set()
         """All keys that the watch on the keyspace has reported."""
         self._due: dict[bytes, float] = {}
-        """For each path that must be examined, the monotonic time at which it is due."""
+        """For each path that must be examined, the monotonic time at which it is due: infinity during a transfer."""
         self._debouncing: dict[bytes, tuple[StatSignature, float]] = {}
         """For each locally changed path, its latest stat signature and when that was first seen."""
         self._last_scan_s = self._earliest_scan_s = -math.inf
@@ -135,7 +139,7 @@ class DirectoryMirror:
         self._pause_reason = ""
         self._retries: dict[bytes, tuple[str, float]] = {}
 
-    def run(self) -> None:
+    def run(self, bar: ProgressBar) -> None:
         bridge, changes, responder = self._bridge, None, None
         while not bridge.is_stopped:
             with bridge.tolerating(OSError, sqlite3.OperationalError):
@@ -154,11 +158,12 @@ class DirectoryMirror:
                     self._pause_reason
                     or f"synchronizing {bridge.location} with the keyspace {bridge.keyspace!r}"
                 )
+                if bar.is_enabled:
+                    done, remaining = self._large.progress()
+                    bar.update(done, done + remaining)
+                is_changing = bridge.is_report_deferred or self._large.is_busy
                 bridge.wait(
-                    min(
-                        next_s - time.monotonic(),
-                        REPORT_INTERVAL_S if bridge.is_report_deferred else REPORT_REFRESH_S,
-                    )
+                    min(next_s - time.monotonic(), REPORT_INTERVAL_S if is_changing else REPORT_REFRESH_S)
                 )
 
     def _start_watch(self) -> Changes:
@@ -201,6 +206,7 @@ class DirectoryMirror:
     def _process_due(self) -> float:
         """Examine and merge the paths that are due. Return the monotonic time at which more work is due."""
         if not self._check_root():
+            self._recheck(self._large.release_all())
             return time.monotonic() + 1
         self._collect_changes()
         now_s = time.monotonic()
@@ -214,6 +220,7 @@ class DirectoryMirror:
             return now_s
         ready = self._defer_for_ignore_files(ready, now_s)
         self._restores.detect(signatures, ready, now_s)
+        self._defer_rename_sources(ready, now_s)
         order = write_order(
             {
                 path: not signature
@@ -244,15 +251,28 @@ class DirectoryMirror:
         self._due |= dict.fromkeys(deferred, now_s + DEBOUNCE_S)
         return {path: signature for path, signature in ready.items() if path not in deferred}
 
+    def _defer_rename_sources(self, ready: dict[bytes, StatSignature], now_s: float) -> None:
+        """Remove the old names of large files from `ready`, until the new names have been sent."""
+        if () in ready.values():
+            changed = {path: it for path, (it, _) in self._debouncing.items()}
+            for path in self._large.rename_sources(changed) & ready.keys():
+                del ready[path]
+                self._due[path] = now_s + QUIET_S
+                self._restores.release(path)
+
     def _merge(self, signatures: dict[bytes, StatSignature]) -> None:
         before = {path: self._state_db.get(path).version for path in signatures}
         if self._merger.merge(signatures, self._ignore_rules.is_ignored, self._reloader.schedule):
             self._reloader.schedule()
         for path in signatures:
+            self._restores.release(path)
+            if path in self._merger.waiting:
+                self._due[path] = math.inf
+                continue
+            self._large.release(path)
             self._reloader.observe(path, before[path])
             del self._due[path]
             self._debouncing.pop(path, None)
-            self._restores.release(path)
             if path in self._missed_by_inotify:
                 self._missed_by_inotify.remove(path)
                 self._report_missed(path, "has changed without a notification from the file system")
@@ -285,6 +305,7 @@ class DirectoryMirror:
             self._stored_keys.add(path)
             if version is None or version != self._state_db.get(path).context:
                 self._due[path] = now_s
+        self._recheck(self._large.take_done())
         while changed_paths:
             self._due[path := changed_paths.pop()] = now_s
             self._missed_by_inotify.discard(path)
@@ -386,7 +407,8 @@ class DirectoryMirror:
         for path in (*differing, *unseen):
             if is_periodic and self._is_in_sync(path) and self._state_db.get(path).signature is not None:
                 self._missed_by_inotify.add(path)
-            self._due.setdefault(path, now_s)
+            if self._due.get(path, math.inf) == math.inf:
+                self._due[path] = now_s
         if self._watcher.inotify_error and self._last_scan_s == -math.inf:
             self._bridge.log(
                 f"{self._watcher.inotify_error}; scanning the directory every {FALLBACK_SCAN_INTERVAL_S:g} s"
@@ -431,11 +453,13 @@ class DirectoryMirror:
             self._restores.release(path)
         elif self._debouncing.get(path, (None, 0))[0] != signature:
             self._debouncing[path] = signature, now_s
+            self._large.release(path)
             self._restores.observe(path, signature, now_s)
         return signature
 
     def _unschedule(self, path: bytes) -> None:
         del self._due[path]
+        self._large.release(path)
         self._debouncing.pop(path, None)
         self._merger.blocked.pop(path, None)
         self._missed_by_inotify.discard(path)
@@ -502,13 +526,18 @@ class DirectoryMirror:
 
     def _report(self) -> dict[str, Any]:
         state_db, watcher = self._state_db, self._watcher
-        blocked = self._merger.blocked | watcher.unreadable
+        failed = {path: it for path, it in self._merger.blocked.items() if not self._large.is_advancing(path)}
+        blocked = failed | watcher.unreadable
+        bytes_done, bytes_remaining = self._large.progress()
         left_out = blocked | self._volumes.blocked
         pending = len(self._due.keys() - blocked.keys())
         return {
             "files": state_db.file_count,
             "total": state_db.checksum,
             "pending": pending,
+            "bytes_done": bytes_done,
+            "bytes_remaining": bytes_remaining,
+            "max_file_size": self._directory.file_bytes_max,
             "scanning": watcher.needs_full_scan,
             "responds": True,
             "paused": self._pause_reason or None,
@@ -520,14 +549,12 @@ class DirectoryMirror:
                 for path in sorted(left_out)[:REPORTED_NAMES_MAX]
             ],
             "saved_in": str(self._saved.path) if self._saved.path.exists() else None,
-            "problems": self._problems(),
+            "problems": self._problems(failed),
         }
 
-    def _problems(self) -> list[str]:
+    def _problems(self, failed: dict[bytes, str]) -> list[str]:
         """Return the problem messages for the status report. A path is included after its second failure."""
-        blocked = {
-            path: reason for path, reason in self._merger.blocked.items() if self._retries.get(path, ("",))[0]
-        }
+        blocked = {path: reason for path, reason in failed.items() if self._retries.get(path, ("",))[0]}
         blocked |= self._watcher.unreadable
         problems = [*filter(None, [self._pause_reason]), *self._volumes.blocked.values()]
         if blocked:

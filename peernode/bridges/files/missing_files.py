@@ -7,7 +7,7 @@ import stat
 from itertools import islice
 from pathlib import Path
 
-from .directory_io import SyncedDirectory
+from .directory_io import SyncedDirectory, UnreadContent
 from .ignore_rules import IGNORE_FILE, IgnoreRules
 from .path_versions import (
     ABSENT,
@@ -30,6 +30,8 @@ def find_obstacle(synced: SyncedDirectory, state_db: StateDb, path: bytes, signa
             try:
                 if synced.read(directory).kind != ABSENT:
                     break
+            except UnreadContent:
+                break
             except OSError as error:
                 return (
                     f"the directory {display_path(directory)} was replaced ({error.strerror or error}); "

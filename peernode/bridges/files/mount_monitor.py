@@ -16,8 +16,8 @@ from collections.abc import Callable
 from contextlib import suppress
 from zlib import crc32
 
-from .directory_io import SyncedDirectory
-from .path_versions import ABSENT, display_path, is_within, parents_of
+from .directory_io import SyncedDirectory, UnreadContent
+from .path_versions import ABSENT, PathState, display_path, is_within, parents_of, size_of
 from .state_db import StateDb
 
 RESUME_FILE = b".peernode-resume"
@@ -122,10 +122,16 @@ class VolumeMonitor:
         }
         with suppress(OSError):
             return (is_mounted or len(recorded_states) > 1) and all(
-                self._directory.read(path).summary.has_same_content(local)
-                for path, local in recorded_states.items()
+                self._has_content(path, local) for path, local in recorded_states.items()
             )
         return False
+
+    def _has_content(self, path: bytes, summary: PathState) -> bool:
+        """Compare a path with `summary`. For a large file the size suffices: other content becomes a conflict."""
+        try:
+            return self._directory.read(path).summary.has_same_content(summary)
+        except UnreadContent as unread:
+            return summary.large_size == size_of(unread.signature)
 
     def _describe(self, path: bytes, *, is_mounted: bool) -> str:
         cause, remedy = (

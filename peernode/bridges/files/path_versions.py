@@ -6,6 +6,7 @@ This module does no I/O. Paths are bytes, relative to the synchronized directory
 from __future__ import annotations
 
 import re
+import stat
 import time
 from collections.abc import Container, Iterator
 from enum import Enum, IntEnum, auto
@@ -14,7 +15,9 @@ from itertools import count, zip_longest
 from typing import Any, NamedTuple
 from zlib import crc32
 
+from ...client.blobs import REF_BYTES, BlobRef, split_value
 from ...client.limits import KEY_BYTES_MAX
+from ...limits import BRIDGED_BYTES_MAX
 from ..versions import ItemVersion, StoredVersions, nearest_ancestors
 
 ABSENT, FILE, LINK, DIRECTORY = "", "file", "link", "folder"
@@ -25,6 +28,18 @@ CONFLICT_SUFFIX = re.compile(rb"(\.conflict-[^./]+)+$")
 
 StatSignature = tuple[int, ...]
 """The stat fields that reveal a change to a path. Empty if the path does not exist."""
+
+
+class LargeContent(bytes):
+    """Stands for the content of a file that does not fit in a value. The bytes are the reference of its blob."""
+
+    __slots__ = ()
+
+    @property
+    def reference(self) -> BlobRef:
+        reference, _ = split_value(self)
+        assert reference is not None
+        return reference
 
 
 class PathState(NamedTuple):
@@ -42,8 +57,20 @@ class PathState(NamedTuple):
     modified_ns: int = 0
 
     @property
+    def large_content(self) -> LargeContent | None:
+        """The content if this is a large file, and otherwise None. Do not use it on a `summary`."""
+        return self.content if isinstance(self.content, LargeContent) else None
+
+    @property
+    def large_size(self) -> int:
+        """The size of a large file, or 0 for any other path. Use it on a `summary`, which keeps the reference."""
+        return LargeContent(self.content).reference.size if len(self.content) == REF_BYTES else 0
+
+    @property
     def summary(self) -> PathState:
         """A compact copy for change detection, with the content hashed and the modification time cleared."""
+        if self.large_content:
+            return self._replace(content=bytes(self.content), modified_ns=0)
         return self._replace(
             content=self.content and blake2b(self.content, digest_size=16).digest(), modified_ns=0
         )
@@ -205,6 +232,16 @@ class PathRecord(NamedTuple):
 def times_of(signature: StatSignature) -> tuple[int, int]:
     """Return the modification time and inode change time from the stat signature of a file or link."""
     return signature[-2], signature[-1]
+
+
+def size_of(signature: StatSignature) -> int:
+    """Return the size in bytes from the stat signature of a file or link."""
+    return signature[-3]
+
+
+def is_large_file(signature: StatSignature) -> bool:
+    """Return whether a stat signature is that of a regular file that does not fit in a value."""
+    return bool(signature) and stat.S_ISREG(signature[0]) and size_of(signature) > BRIDGED_BYTES_MAX
 
 
 def body_of(version: ItemVersion) -> PathState:

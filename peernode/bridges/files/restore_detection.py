@@ -24,7 +24,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
 
-from .directory_io import SyncedDirectory, signature_of
+from .directory_io import SyncedDirectory, UnreadContent, signature_of
 from .mount_monitor import birth_time_ns
 from .path_versions import (
     ABSENT,
@@ -36,6 +36,7 @@ from .path_versions import (
     display_path,
     is_within,
     parents_of,
+    size_of,
     times_of,
 )
 from .state_db import StateDb
@@ -206,7 +207,10 @@ class RestoreDetector:
             return None if record.local.kind == ABSENT else PathChange.MISSING
         if record.version is None:
             return None if is_directory else PathChange.NEW_CONTENT
-        summary = self._synced_dir.read(path).summary
+        try:
+            summary = self._synced_dir.read(path).summary
+        except UnreadContent:
+            return None if record.incoming else self._classify_unread(path, signature, record)
         if record.incoming and summary.has_same_content(body_of(record.incoming)):
             return None
         if is_directory:
@@ -227,6 +231,34 @@ class RestoreDetector:
             if had_content or not self._state_db.had_content(path):
                 return PathChange.UNDELETED
         return PathChange.REVERTED if had_content else PathChange.NEW_CONTENT
+
+    def _classify_unread(
+        self, path: bytes, signature: StatSignature, record: PathRecord
+    ) -> PathChange | None:
+        """Classify a large file by its size and time, because the other evidence would expire while it is read.
+
+        The merge compares the actual content before it acts on a resulting `Distrust`.
+        """
+        size, modified_ns = size_of(signature), times_of(signature)[0]
+        has_same_size, had_size = size == record.local.large_size, self._state_db.had_size(path, size)
+        if has_same_size and record.signature:
+            recorded_ns = times_of(record.signature)[0]
+            if modified_ns in (recorded_ns, recorded_ns - recorded_ns % 10**9):  # tar rounds down to seconds
+                has_same_mode = (
+                    signature[0] == record.signature[0] and signature[2:4] == record.signature[2:4]
+                )
+                if not has_same_mode:
+                    return PathChange.METADATA
+                if modified_ns == recorded_ns or not had_size:
+                    return PathChange.COPIED
+        if record.is_newer_than(modified_ns, had_content=had_size):
+            if record.local.kind != ABSENT:
+                return PathChange.OUTDATED
+            if had_size or not self._state_db.had_content(path):
+                return PathChange.UNDELETED
+        if had_size:
+            return PathChange.REVERTED
+        return None if has_same_size else PathChange.NEW_CONTENT
 
     def _record_replaced(
         self, path: bytes, signature: StatSignature, record: PathRecord, now_s: float
@@ -287,9 +319,11 @@ class RestoreDetector:
         outdated = self._paths_with(PathChange.OUTDATED)
         for path in list(outdated):
             with suppress(OSError):  # the merge reports the error
-                # Inode numbers are reused, so the content must match too.
+                # Inode numbers are reused, so the content must match too, unless it is too large to read here.
                 source = sources.get(self._observed[path].signature[1:-1])
-                if source and source.has_same_content(self._synced_dir.read(path).summary):
+                if source and (
+                    source.large_size or source.has_same_content(self._synced_dir.read(path).summary)
+                ):
                     outdated.remove(path)
         return outdated
 

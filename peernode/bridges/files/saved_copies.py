@@ -9,10 +9,13 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 from .directory_io import OPEN_DIRECTORY_FLAGS, create_at, open_fd
+from .ignore_rules import TEMP_PREFIX
 from .path_versions import PathState, display_path
+from .staged_file import StagedFile
 
 
 class SavedFiles:
@@ -20,21 +23,30 @@ class SavedFiles:
 
     def __init__(self, path: Path, log: Callable[[str], None]) -> None:
         self.path, self._log = path, log
+        for leftover in path.glob(
+            f"{TEMP_PREFIX.decode()}*"
+        ):  # a bridge was killed while it saved a large file
+            leftover.unlink()
 
-    def save_deleted(self, path: bytes, body: PathState) -> None:
+    def open_directory(self) -> AbstractContextManager[int]:
+        """Open the directory, so that a large file can be staged in it. Raises OSError."""
+        self.path.mkdir(0o700, exist_ok=True)
+        return open_fd(os.fsencode(self.path), OPEN_DIRECTORY_FLAGS, None)
+
+    def save_deleted(self, path: bytes, body: PathState, staged: StagedFile | None = None) -> None:
         self._log(
             f"{display_path(path)} was deleted in the cluster, "
-            f"so this old copy was moved to {self._store(path, body)}; "
+            f"so this old copy was moved to {self._store(path, body, staged)}; "
             "to undelete it on all machines, copy it back with cp"
         )
 
-    def save_replaced(self, path: bytes, body: PathState) -> None:
+    def save_replaced(self, path: bytes, body: PathState, staged: StagedFile | None = None) -> None:
         self._log(
             f"{display_path(path)} has new content without a newer modification time; "
-            f"the previous content is in {self._store(path, body)}"
+            f"the previous content is in {self._store(path, body, staged)}"
         )
 
-    def _store(self, path: bytes, body: PathState) -> Path:
+    def _store(self, path: bytes, body: PathState, staged: StagedFile | None = None) -> Path:
         """Store a file or link durably. Raises OSError."""
         target = self.path / time.strftime("%Y%m%dT%H%M") / os.fsdecode(path)
         self.path.mkdir(0o700, exist_ok=True)
@@ -42,6 +54,6 @@ class SavedFiles:
         while os.path.lexists(target):
             target = target.with_name(f"{target.name}+")
         with open_fd(os.fsencode(target.parent), OPEN_DIRECTORY_FLAGS, None) as parent:
-            create_at(parent, os.fsencode(target.name), body)
+            create_at(parent, os.fsencode(target.name), body, staged)
             os.fsync(parent)
         return target

@@ -63,7 +63,10 @@ class StateDb:
                 if (before := self.get(path).local).kind != ABSENT and not before.has_same_content(
                     record.local
                 ):
-                    digests = list(dict.fromkeys([digest_of(before), *self._earlier_digests(path)]))
+                    digests = [digest_of(before)]
+                    if before.large_size:
+                        digests.append(before.large_size.to_bytes(DIGEST_BYTES))
+                    digests = list(dict.fromkeys([*digests, *self._earlier_digests(path)]))
                     packed = b"".join(digests[:EARLIER_CONTENTS_KEPT])
                     self._connection.execute("INSERT OR REPLACE INTO earlier VALUES (?, ?)", (path, packed))
         for path, record in paths:
@@ -76,6 +79,10 @@ class StateDb:
         """
         earlier = self._earlier_digests(path)
         return bool(earlier) if summary is None else digest_of(summary) in earlier
+
+    def had_size(self, path: bytes, size: int) -> bool:
+        """Return whether `path` once was a large file of `size` bytes, which was then replaced or deleted."""
+        return size.to_bytes(DIGEST_BYTES) in self._earlier_digests(path)
 
     def set_volume(self, path: bytes, identity: str) -> None:
         """Record what is mounted at a path. An empty identity means that nothing is."""

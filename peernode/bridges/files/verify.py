@@ -10,34 +10,45 @@ import os
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
+from itertools import islice
 
 from ...client import Client
-from ...limits import BRIDGE_BATCH_KEYS_MAX, FILES_SCRUBBED_PER_S
+from ...client.blobs import Blobs, Chunk, chunk_of, reference_of
+from ...limits import BRIDGE_BATCH_KEYS_MAX, CHUNKS_SCRUBBED_PER_S, FILES_SCRUBBED_PER_S
+from ...text.progress import ProgressBar
 from ..version_store import VersionStore
 from ..versions import StoredVersions
-from .directory_io import SyncedDirectory
+from .directory_io import SyncedDirectory, UnreadContent, UnsupportedPath
 from .ignore_rules import IgnoreRules
+from .large_files import CHANGED_REASON, unsupported_reason
+from .large_format import file_version_store, read_chunks
 from .path_versions import (
     ABSENT,
     DIRECTORY,
+    LargeContent,
     PathState,
+    StatSignature,
     body_of,
+    display_path,
     is_safe_path,
-    is_valid_body,
     resolve_siblings,
+    size_of,
 )
 from .state_db import StateDb
 from .watcher import walk
 
+VERIFY_STEP_CHUNKS = 32
 PASS_INTERVAL_S = 10.0
 """The pause between two passes of the scrubber over all paths."""
 
 
-def compare(node: Client, keyspace: str, directory: SyncedDirectory) -> tuple[int, dict[bytes, str]]:
+def compare(
+    node: Client, keyspace: str, directory: SyncedDirectory, bar: ProgressBar
+) -> tuple[int, dict[bytes, str]]:
     """Compare a directory with a keyspace. Return the path count and a description of each difference."""
     ignore_rules, store, unreadable = (
         IgnoreRules(directory.root),
-        VersionStore(node, keyspace, is_valid_body),
+        file_version_store(node, keyspace),
         dict[bytes, str](),
     )
     local = {
@@ -45,7 +56,7 @@ def compare(node: Client, keyspace: str, directory: SyncedDirectory) -> tuple[in
     }
     paths = sorted(local.union(filter(is_safe_path, keys_of(node, keyspace))))
     differences = {path or b".": f"cannot be read: {reason}" for path, reason in unreadable.items()}
-    compared = 0
+    compared, blobs = 0, Blobs(node, keyspace)
 
     def is_local(path: bytes, is_directory: bool) -> bool:
         """Whether a path is ignored, or is a directory that only ignored files keep from being removed."""
@@ -62,14 +73,59 @@ def compare(node: Client, keyspace: str, directory: SyncedDirectory) -> tuple[in
                 continue
             compared += 1
             try:
-                reason = difference(on_disk := directory.read(path), expected)
+                on_disk = read_fully(directory, path, bar)
+                reason = difference(on_disk, expected)
+                if reason and on_disk.large_content and (unsupported := unsupported_reason(blobs)):
+                    reason = f"cannot be synchronized: {unsupported}"
                 if stored.versions and expected.kind == ABSENT and is_local(path, on_disk.kind == DIRECTORY):
                     continue
             except OSError as error:
                 reason = f"cannot be synchronized: {error.strerror or error}"
+            if not reason and (content := expected.large_content):
+                reason = "is not completely stored by this node" * (
+                    not blobs.state(content.reference).is_complete
+                )
             if reason or (reason := "has concurrent versions in the cluster" * has_losers(stored)):
                 differences[path] = reason
     return compared, differences
+
+
+def read_fully(directory: SyncedDirectory, path: bytes, bar: ProgressBar) -> PathState:
+    """Return the state of a path, however long it takes to read. Raises OSError."""
+    try:
+        return directory.read(path)
+    except UnreadContent as unread:
+        hasher = FileHasher(directory, path, unread.signature)
+    with bar:
+        bar.label = display_path(path)
+        while not hasher.step(VERIFY_STEP_CHUNKS):
+            bar.update(hasher.offset, size_of(hasher.signature))
+    return directory.read(path)
+
+
+class FileHasher:
+    """Reads a large file in steps, and then tells the directory its content.
+
+    The file is closed between steps, so that it can be unmounted, and its space returns if it is deleted.
+    """
+
+    def __init__(self, directory: SyncedDirectory, path: bytes, signature: StatSignature) -> None:
+        self._directory, self.path, self.signature = directory, path, signature
+        self._chunks: list[Chunk] = []
+        self.offset = 0
+
+    def step(self, count: int) -> bool:
+        """Hash up to `count` chunks, and return whether the file is done. Raises OSError, also if it has changed."""
+        with self._directory.open_file(self.path) as file:
+            chunks = [chunk_of(it) for it in islice(read_chunks(file, self.offset), count)]
+        if not chunks or self._directory.signature(self.path) != self.signature:
+            raise UnsupportedPath(CHANGED_REASON)
+        self._chunks += chunks
+        self.offset += sum(it.size for it in chunks)
+        if self.offset < size_of(self.signature):
+            return False
+        self._directory.remember(self.path, self.signature, LargeContent(reference_of(self._chunks).packed))
+        return True
 
 
 def keys_of(node: Client, keyspace: str) -> Iterator[bytes]:
@@ -107,26 +163,42 @@ class FileScrubber:
     """Finds changes that produced no notification, such as writes through a memory mapping.
 
     Each second it compares a few of the bridge's path records with both the directory and the keyspace. `next_s` is
-    the monotonic time at which `step` next has work.
+    the monotonic time at which `step` next has work. Large files are read in a separate, slower pass, whose results
+    the comparison then sees.
     """
 
     def __init__(self, directory: SyncedDirectory, state_db: StateDb, store: VersionStore) -> None:
         self._directory, self._state_db, self._store = directory, state_db, store
         self._remaining: list[bytes] = []
+        self._hashers: list[FileHasher] = []
         self.next_s = time.monotonic() + 1
 
     def step(self, now_s: float, is_in_sync: Callable[[bytes], bool]) -> list[tuple[bytes, str]]:
         """Check the next few paths for which `is_in_sync` is true. Return (path, description) per mismatch."""
         if now_s < self.next_s:
             return []
+        self._hash_large_file()
         self._remaining = self._remaining or [
             path for path, it in self._state_db.records.items() if it.local.kind != ABSENT
         ]
         paths = list(filter(is_in_sync, self._remaining[-FILES_SCRUBBED_PER_S:]))
         del self._remaining[-FILES_SCRUBBED_PER_S:]
-        self.next_s = now_s + (1 if self._remaining else PASS_INTERVAL_S)
+        self.next_s = now_s + (1 if self._remaining or self._hashers else PASS_INTERVAL_S)
         results = [(path, self._difference(path, stored)) for path, stored in self._store.read(paths).items()]
         return [(path, reason) for path, reason in results if reason and is_in_sync(path)]
+
+    def _hash_large_file(self) -> None:
+        if not self._hashers and not self._remaining:
+            self._hashers = [
+                FileHasher(self._directory, path, it.signature)
+                for path, it in self._state_db.records.items()
+                if it.signature and it.local.large_size
+            ]
+        if self._hashers:
+            hasher = self._hashers.pop()
+            with suppress(OSError):  # the full scan finds a file that has changed
+                if not hasher.step(CHUNKS_SCRUBBED_PER_S):
+                    self._hashers.append(hasher)
 
     def _difference(self, path: bytes, stored: StoredVersions) -> str:
         """Describe how the file or the keyspace differs from the record of `path`, or return "".

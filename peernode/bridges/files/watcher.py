@@ -19,6 +19,7 @@ from inotify_simple import INotify, flags
 from .directory_io import MISSING_PATH_ERRNOS, signature_of
 from .ignore_rules import TEMP_PREFIX, IgnoreRules
 from .path_versions import StatSignature
+from .staged_file import STAGED_PREFIX
 
 ENTRY_EVENTS = flags.CREATE | flags.DELETE | flags.MOVED_FROM | flags.MOVED_TO
 RESCAN_EVENTS = flags.Q_OVERFLOW | flags.UNMOUNT | flags.DELETE_SELF | flags.MOVE_SELF
@@ -58,7 +59,10 @@ class FileWatcher:
         for path, signature in walk(
             self._root, ignore_rules, unreadable, lambda prefix: watched.add(self._watch(prefix))
         ):
-            if path.rpartition(b"/")[2].startswith(TEMP_PREFIX):
+            name = path.rpartition(b"/")[2]
+            if name.startswith(STAGED_PREFIX):
+                continue
+            if name.startswith(TEMP_PREFIX):
                 # A bridge was killed while it wrote this file.
                 with suppress(OSError):
                     os.unlink(self._root + b"/" + path)  # noqa: PTH108
@@ -74,7 +78,9 @@ class FileWatcher:
         if self._inotify is None:
             return -1
         try:
-            watch: int = self._inotify.add_watch(self._root + b"/" + prefix, WATCHED_EVENTS | flags.ONLYDIR)
+            watch: int = self._inotify.add_watch(
+                self._root + b"/" + prefix, WATCHED_EVENTS | flags.ONLYDIR | flags.EXCL_UNLINK
+            )
         except OSError as error:
             if error.errno == errno.ENOSPC:
                 self.inotify_error = "the inotify watch limit is reached (raise fs.inotify.max_user_watches)"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 from typing import Any
 
@@ -13,12 +14,33 @@ from ...bridges.files.mirror import mirror
 from ...bridges.files.verify import compare
 from ...bridges.main_loop import Bridge, invalid_error, read_reports
 from ...bridges.replica_freshness import staleness_reasons
-from ..global_options import GLOBAL_OPTIONS, CommandGroup, Context, WrapperCommand, client_command
+from ...limits import SYNCED_FILE_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
+from ...text.progress import ProgressBar, progress_text
+from ..global_options import GLOBAL_OPTIONS, CommandGroup, Context, NumberType, WrapperCommand, client_command
 from ..log_timestamps import with_timestamps
 from ..output import one_line
 from .doctor import EXIT_DEGRADED
 
 KEYSPACE = "files"
+SIZE = re.compile(r"(\d{1,20}(?:\.\d+)?)\s*(?:([kmgt])(i?b?)|b|bytes)?")
+
+
+class FileSize(NumberType):
+    """The click type for a file size such as `500MB` or `1.5GiB`. As in coreutils, `M` means `MiB`."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, context: click.Context | None) -> int:
+        match = SIZE.fullmatch(str(value).strip().strip("'\"").lower())
+        if match is None:
+            self.fail(f"{value!r} is not a size; use a value such as 500KiB, 100MB or 1.5GiB", param, context)
+        number, prefix, suffix = match.groups()
+        size = int(float(number) * (1000 if suffix == "b" else 1024) ** " kmgt".index(prefix or " "))
+        if not 0 < size <= SYNCED_FILE_BYTES_MAX:
+            self.fail(
+                f"{value!r} is out of range; use 1 byte to {SYNCED_FILE_BYTES_MAX >> 30}GiB", param, context
+            )
+        return size
 
 
 @client_command("keep", WrapperCommand)
@@ -29,7 +51,15 @@ KEYSPACE = "files"
     metavar="NAME",
     help="Keyspace that stores the files. Use a separate one for each shared directory. Default: files.",
 )
-def keep(context: Context, command: list[str], folder: Path, keyspace: str | None) -> int:
+@click.option(
+    "--max-file-size",
+    type=FileSize(),
+    metavar="SIZE",
+    help="Neither send nor write files larger than this, such as 100MiB. Default: 4GiB.",
+)
+def keep(
+    context: Context, command: list[str], folder: Path, keyspace: str | None, max_file_size: int | None
+) -> int:
     """Synchronize DIR between all nodes that run this command.
 
     The command runs until interrupted. `peernode files DIR` is short for `peernode files keep DIR`.
@@ -38,7 +68,7 @@ def keep(context: Context, command: list[str], folder: Path, keyspace: str | Non
     file as NAME.conflict-NODE. CMD runs after changes from other nodes have been applied.
 
     These are not synchronized: .git, temporary files of editors, paths listed in DIR/.peernodeignore, symbolic
-    links that point outside DIR, and files larger than 232 KiB.
+    links that point outside DIR, and files larger than --max-file-size.
 
     \b
     peernode files /etc/nginx/sites -- nginx -s reload
@@ -50,11 +80,21 @@ def keep(context: Context, command: list[str], folder: Path, keyspace: str | Non
             "create the directory first; or did you mean: peernode files status",
         )
     context = with_timestamps(context)
-    with context.connect_persistent() as node:
-        bridge = Bridge(
-            node, "files", str(folder.resolve()), keyspace or KEYSPACE, context.output.notice, folder
+    bar = ProgressBar(str(folder), quiet=context.output.is_json or context.output.quiet)
+
+    def log(message: str) -> None:
+        bar.clear()
+        context.output.notice(message)
+
+    with bar, context.connect_persistent() as node:
+        bridge = Bridge(node, "files", str(folder.resolve()), keyspace or KEYSPACE, log, folder)
+        return mirror(
+            bridge,
+            command,
+            has_explicit_keyspace=keyspace is not None,
+            file_bytes_max=max_file_size or SYNCED_FILE_DEFAULT_BYTES,
+            bar=bar,
         )
-        return mirror(bridge, command, has_explicit_keyspace=keyspace is not None)
 
 
 @client_command("status")
@@ -62,7 +102,7 @@ def keep(context: Context, command: list[str], folder: Path, keyspace: str | Non
 def status(context: Context, keyspace: str | None) -> None:
     """Show the state of each synchronized directory in the cluster.
 
-    The output says whether the copies are equal, and lists conflicts and skipped paths.
+    The output says whether the copies are equal, and lists conflicts, skipped paths and the progress of transfers.
 
     \b
     peernode files status
@@ -108,14 +148,17 @@ def verify(context: Context, folder: Path, keyspace: str | None) -> int:
     with context.connect() as node:
         name = node.status()["name"]
         running = (it for it in read_reports(node, "files") if (it["node"], it["place"]) == (name, str(root)))
-        keyspace = keyspace or next((it["keyspace"] for it in running), KEYSPACE)
+        report = next(running, {})
+        keyspace = keyspace or report.get("keyspace", KEYSPACE)
         if node.keyspace(keyspace)["policy"] != "manual":
             raise invalid_error(
                 f"no directory is synchronized through the keyspace {keyspace!r}",
                 "pass the directory's keyspace with --keyspace",
             )
         caveats = staleness_reasons(node)
-        compared, reasons = compare(node, keyspace, SyncedDirectory(root, name))
+        directory = SyncedDirectory(root, name, report.get("max_file_size", SYNCED_FILE_BYTES_MAX))
+        bar = ProgressBar(quiet=context.output.is_json or context.output.quiet)
+        compared, reasons = compare(node, keyspace, directory, bar)
     differences = [
         {"path": path.decode(errors="backslashreplace"), "why": reason}
         for path, reason in sorted(reasons.items())
@@ -135,7 +178,13 @@ def verify(context: Context, folder: Path, keyspace: str | None) -> int:
 
 def status_notes(directory: dict[str, Any]) -> list[str]:
     node, more = directory["node"], directory["left_out_count"] - len(directory["left_out"])
+    progress = progress_text(directory["bytes_done"], directory["bytes_remaining"])
     return [
+        *(
+            [f"transferring on {node}: {directory['folder']}: {progress}"]
+            if directory["bytes_remaining"]
+            else []
+        ),
         *([f"{node}: {directory['paused']}"] if directory["paused"] else []),
         *([f"{node}: {NO_RESPONSE_MESSAGE}"] if NO_RESPONSE_MESSAGE in directory["problems"] else []),
         *([NO_MAJORITY_MESSAGE] if NO_MAJORITY_MESSAGE in directory["problems"] else []),

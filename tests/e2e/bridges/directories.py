@@ -43,17 +43,22 @@ def write(root: Path, files: dict[str, str]) -> None:
 class DirectoryPair:
     """The directory `sites`, synchronized between n1 and n2.
 
-    Administrative actions happen on n2, whose bridge process is `bridge`.
+    Administrative actions happen on n2, whose bridge process is `bridge`. It gets `words` as further arguments.
     """
 
     def __init__(
-        self, bridges: Bridges, files: dict[str, str], view: Callable[[Path], Path] = Path, **options: Any
+        self,
+        bridges: Bridges,
+        files: dict[str, str],
+        view: Callable[[Path], Path] = Path,
+        words: tuple[str, ...] = (),
+        **options: Any,
     ) -> None:
         self.bridges, self.node = bridges, bridges.cluster.clients("n1")[0]
         self.one, self.two = (bridges.directory / node / "sites" for node in ("n1", "n2"))
         write(self.one, files)
         bridges.start("n1", "files", self.one)
-        self.bridge = bridges.start("n2", "files", self.two, **options)
+        self.bridge = bridges.start("n2", "files", self.two, *words, **options)
         self.two = view(self.two)
         self.wait_for_files(files)
 

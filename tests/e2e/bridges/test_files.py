@@ -162,7 +162,12 @@ def test_unsupported_paths_are_reported_and_stay_local(bridges):
     (one / ".peernodeignore").write_bytes("\ufeff*.log\r\ncache/\r\n".encode())
     wait_until_equal(one, two)
     (one / "cache").mkdir(), (one / "cache/x").touch(), (one / "x.log").touch(), os.mkfifo(one / "pipe")
-    (one / "large").write_bytes(bytes(300_000)), (one / "out").symlink_to("../secret")
+    (
+        (one / "large~").touch(),
+        os.truncate(one / "large~", (4 << 30) + 1),
+        (one / "large~").rename(one / "large"),
+    )
+    (one / "out").symlink_to("../secret")
     odd = os.fsdecode(b"caf\xe9 \n\x1b")
     (node,) = bridges.cluster.clients("n3")
     for key, body in {

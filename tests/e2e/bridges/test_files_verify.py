@@ -26,7 +26,7 @@ def test_the_status_is_not_equal_while_a_change_is_not_replicated(bridges):
 
     In each case, the versions that the bridges have recorded are equal.
     """
-    pair = DirectoryPair(bridges, FILES)
+    pair = DirectoryPair(bridges, FILES, words=("--max-file-size", "250KiB"))
     with (pair.two / "a").open("ab", buffering=0) as file:
         file.write(b", still open")
         assert [it["equal"] for it in pair.status()] == [False, False]
@@ -38,9 +38,11 @@ def test_the_status_is_not_equal_while_a_change_is_not_replicated(bridges):
     assert [it["equal"] for it in status] == [False, False]
     (problem,) = wait_until(lambda: pair.status()[1]["problems"], TIMEOUT_S)
     assert (
-        "a is not synchronized (the file is larger than the limit of 232 KiB)" in problem
+        "a is not synchronized (the file is larger than the limit of 250 KiB; see --max-file-size)" in problem
         and ".peernodeignore" in problem
     )
+    (pair.one / "incoming").write_bytes(bytes(300_000))
+    wait_for_value(lambda: [it["path"] for it in pair.status()[1]["left_out"]], ["a", "incoming"])
 
 
 def test_directory_kept_for_ignored_files_is_not_a_difference(bridges):
@@ -109,7 +111,7 @@ def test_verify_names_each_difference(bridges):
             "a": "has different content than the cluster's copy",
             "b": "has mode 600 on this machine, and 644 in the cluster",
             "extra": "exists only here, in the local directory",
-            "large": "cannot be synchronized: the file is larger than the limit of 232 KiB",
+            "large": "exists only here, in the local directory",
             "sub/d": "is missing here, in the local directory",
         },
     )
@@ -166,7 +168,7 @@ def test_the_status_invariant_catches_a_status_that_ignores_skipped_files(bridge
     """
     schedule = Schedule(bridges, Random(0))
     for node, root in schedule.roots.items():
-        bridges.start(node, "files", root)
+        bridges.start(node, "files", root, "--max-file-size", "250KiB")
     schedule.settle()
     monkeypatch.setattr("peernode.bridges.files.convergence_check.OUT_OF_SYNC_FIELDS", ())
     (schedule.roots["n2"] / "large").write_bytes(bytes(300_000))

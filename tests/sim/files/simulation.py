@@ -49,7 +49,14 @@ class Machine:
         self._directory = SyncedDirectory(self.root, name)
         replica.after_write = self._directory.sync = simulation.maybe_crash
         self._merger = merge.PathMerger(
-            self._directory, self.memory, replica, name, name, lambda _: [], SavedFiles(home / "saved", print)
+            self._directory,
+            self.memory,
+            replica,
+            name,
+            name,
+            lambda _: [],
+            SavedFiles(home / "saved", print),
+            large=None,
         )
 
     @property

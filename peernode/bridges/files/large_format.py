@@ -1,0 +1,94 @@
+"""How a large file is divided into chunks, and how its version is encoded as a value.
+
+A file is identified by the reference of its blob, so every bridge must choose the same chunk boundaries: the
+constants in this module are part of the format. The boundaries depend on the content, so an insertion changes only
+nearby chunks. A rolling hash would be too slow in Python, so they are found by searching for an anchor.
+
+A value that names a blob starts with its reference. A bridge of version 0.2 overwrites a value that it cannot decode,
+so the reference doubles as the start of a MessagePack array. That bridge sees a version with a long change id, whose
+body is a link to an absolute path. It refuses to create the link, reports the path as skipped, and preserves the
+value when it resolves a conflict.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from zlib import crc32
+
+from ...client import Client
+from ...client.blobs import REF_BYTES, split_value
+from ..version_store import VersionStore
+from ..versions import ID_BYTES, ItemVersion, unpack_version
+from .path_versions import FILE, LINK, LargeContent, body_of, is_valid_body
+
+SMALLEST_CHUNK_BYTES, LARGEST_CHUNK_BYTES = 512 << 10, 960 << 10
+ANCHOR = b"\x9e\xb7"
+"""Marks a boundary. In compressed data, it occurs every 64 KiB on average. Most text lacks it."""
+SEPARATORS, SEPARATORS_EXAMINED = (b"\n", b",", b" "), 4096
+CONTEXT_BYTES, CONTEXT_MODULUS = 64, 1021
+"""Without an anchor, a chunk ends at a separator if the modulus divides the CRC of the preceding bytes."""
+
+HEADER_BYTES = 3
+"""The length of the MessagePack headers of the array and of its first element, with which a reference starts."""
+LONG_ID_BYTES = REF_BYTES - HEADER_BYTES + ID_BYTES
+LINK_PREFIX = b"/peernode-large-file/"
+
+
+def read_chunks(file: int, offset: int = 0) -> Iterator[bytes]:
+    """Yield the chunks of an open file from `offset`, which must be a chunk boundary. Each byte is read once."""
+    window = b""
+    while True:
+        while data := os.pread(file, LARGEST_CHUNK_BYTES - len(window), offset):
+            window, offset = window + data, offset + len(data)
+        if not window:
+            return
+        end = chunk_end(window)
+        yield window[:end]
+        window = window[end:]
+
+
+def chunk_end(window: bytes) -> int:
+    """Return the length of the first chunk, given the next `LARGEST_CHUNK_BYTES` of a file, or all that remain."""
+    if len(window) < LARGEST_CHUNK_BYTES:
+        return len(window)
+    if (at := window.find(ANCHOR, SMALLEST_CHUNK_BYTES)) >= 0:
+        return at
+    for separator in SEPARATORS:
+        at = SMALLEST_CHUNK_BYTES
+        for _ in range(SEPARATORS_EXAMINED):
+            if (at := window.find(separator, at + 1)) < 0:
+                break
+            if crc32(window[at - CONTEXT_BYTES : at]) % CONTEXT_MODULUS == 0:
+                return at
+    return len(window)
+
+
+def file_version_store(node: Client, keyspace: str) -> VersionStore:
+    """Return a store that reads and writes the versions of both small and large files."""
+    return VersionStore(node, keyspace, is_valid_body, pack_file_version, unpack_file_version)
+
+
+def pack_file_version(version: ItemVersion) -> bytes:
+    """Encode a version. The value of a large file starts with the reference of its content."""
+    body = body_of(version)
+    if not body.large_content:
+        return version.packed
+    # The target includes the reference, because a bridge drops a conflicting version with equal content.
+    link = body._replace(kind=LINK, content=LINK_PREFIX + body.content)
+    value = version._replace(change=body.content[HEADER_BYTES:] + version.change, body=link).packed
+    assert value.startswith(body.content)
+    return value
+
+
+def unpack_file_version(value: bytes) -> ItemVersion | None:
+    """Decode a stored value. Return None if it is not a valid version of a path."""
+    version = unpack_version(value)
+    if version is None or not is_valid_body(version.body):
+        return None
+    past = tuple(it[-ID_BYTES:] if len(it) == LONG_ID_BYTES else it for it in version.past)
+    reference, _ = split_value(value)
+    if reference is None:
+        return version._replace(past=past)
+    body = body_of(version)._replace(kind=FILE, content=LargeContent(reference.packed))
+    return version._replace(change=version.change[-ID_BYTES:], past=past, body=body)

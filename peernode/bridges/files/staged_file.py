@@ -1,0 +1,73 @@
+"""A large file that is being written, and that gets its name only when it is complete."""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterable
+from contextlib import suppress
+
+from ...limits import FILE_SPACE_RESERVE_BYTES, FILE_UNSYNCED_BYTES_MAX
+from ...text.progress import size_text
+from .ignore_rules import TEMP_PREFIX
+
+STAGED_PREFIX = TEMP_PREFIX + b"%b-" % os.urandom(4).hex().encode()
+"""Starts the names of this process's staged files. A scan removes all other temporary files."""
+OPEN_FILES = "/proc/self/fd"
+
+
+class StagedFile:
+    """A new file on the file system of the open `directory`. Methods raise OSError.
+
+    Where `O_TMPFILE` is supported, the file has no name, so that no program sees it and a crash leaves nothing
+    behind. Elsewhere it has a temporary name.
+    """
+
+    def __init__(self, directory: int) -> None:
+        self._name = b""
+        try:
+            self.fd = open_unnamed(directory)
+        except OSError:
+            self._name = STAGED_PREFIX + os.urandom(8).hex().encode()
+            self.fd = os.open(self._name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600, dir_fd=directory)
+        self._directory = os.dup(directory)
+
+    def fill(self, size: int, chunks: Iterable[bytes]) -> None:
+        """Write `size` bytes durably. Fail as soon as it is clear that they would fill the disk."""
+        self._check_space(size, size)
+        written = synced = 0
+        with os.fdopen(self.fd, "wb", closefd=False) as file:
+            for chunk in chunks:
+                self._check_space(size - written, size)
+                written += file.write(chunk)
+                if written - synced >= FILE_UNSYNCED_BYTES_MAX:
+                    os.fsync(self.fd)
+                    synced = written
+        os.fsync(self.fd)
+
+    def link(self, parent: int, name: bytes) -> None:
+        """Give the file an unused name in the open directory `parent`."""
+        if self._name:
+            os.rename(self._name, name, src_dir_fd=self._directory, dst_dir_fd=parent)
+        else:
+            os.link(f"{OPEN_FILES}/{self.fd}", name, dst_dir_fd=parent)
+
+    def close(self) -> None:
+        """Close the file. It is discarded unless `link` was called."""
+        os.close(self.fd)
+        if self._name:
+            with suppress(OSError):  # it has been renamed, or the next process removes it
+                os.unlink(self._name, dir_fd=self._directory)
+        os.close(self._directory)
+
+    def _check_space(self, remaining: int, size: int) -> None:
+        disk = os.fstatvfs(self.fd)
+        if disk.f_blocks and disk.f_bavail * disk.f_frsize < remaining + FILE_SPACE_RESERVE_BYTES:
+            raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} for a file of {size_text(size)}")
+
+
+def open_unnamed(directory: int) -> int:
+    """Create a file without a name. Raises OSError if that is not supported, or if it could not be linked later."""
+    if not hasattr(os, "O_TMPFILE") or not os.access(OPEN_FILES, os.X_OK):
+        raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
+    return os.open(".", os.O_WRONLY | os.O_TMPFILE, 0o600, dir_fd=directory)

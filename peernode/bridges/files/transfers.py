@@ -1,0 +1,196 @@
+"""Moves the content of large files between the directory and the local daemon, in background threads.
+
+A transfer changes neither the keyspace nor a synchronized path. It prepares an upload or a staged file, and holds it
+until the main loop has used it. The number of threads therefore bounds memory, open files and open uploads.
+"""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing
+from queue import Queue
+
+from ...client import Client, PeernodeError
+from ...client.blobs import Blobs
+from ...limits import FILE_TRANSFERS_MAX
+from .directory_io import SyncedDirectory, signature_of
+from .large_format import read_chunks
+from .path_versions import LargeContent, StatSignature, size_of
+from .staged_file import StagedFile
+
+POLL_RANGE_S = 0.02, 0.5
+"""How long a transfer waits for missing chunks before the next one has its turn. A long queue shortens the wait."""
+
+DirectoryOpener = Callable[[], AbstractContextManager[int]]
+
+
+class Superseded(Exception):
+    """A transfer is no longer needed, or its file has changed."""
+
+
+class Transfer:
+    """Background work for one path. Two transfers with the same `goal` have the same result.
+
+    The worker thread writes the attributes, and the main thread reads the result once `is_done` is true. The main
+    thread sets `released` to cancel the transfer or to free its result.
+    """
+
+    def __init__(self, path: bytes, size: int, *goal: object) -> None:
+        self.path, self.size, self.goal = path, size, (type(self), *goal)
+        self.bytes_done = 0
+        self.has_begun = self.is_done = False
+        self.error: OSError | PeernodeError | Superseded | None = None
+        self.released = threading.Event()
+
+    def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
+        """Do the work, and put what must stay open in `held`. Return False if chunks are missing after `wait_s`."""
+        raise NotImplementedError
+
+    def _counted(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        count = 0
+        for chunk in chunks:
+            if self.released.is_set():
+                raise Superseded
+            yield chunk
+            count += len(chunk)
+            self.has_begun, self.bytes_done = True, max(self.bytes_done, count)
+
+    def _read_unchanged(self, directory: SyncedDirectory, signature: StatSignature) -> Iterator[bytes]:
+        """Yield the chunks of the local file. Raises Superseded if it does not have `signature` throughout."""
+        with directory.open_file(self.path) as file:
+            for chunk in self._counted(read_chunks(file)):
+                if signature_of(os.fstat(file)) != signature:
+                    break
+                yield chunk
+            if signature_of(os.fstat(file)) != signature:
+                raise Superseded
+
+
+class Upload(Transfer):
+    """Reads a local file, gives the daemon the chunks that it lacks, and so determines the file's `content`."""
+
+    content: LargeContent
+
+    def __init__(self, path: bytes, directory: SyncedDirectory, signature: StatSignature) -> None:
+        super().__init__(path, size_of(signature), signature)
+        self._directory, self.signature = directory, signature
+
+    def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
+        upload = held.enter_context(blobs.upload(self.size))
+        for chunk in self._read_unchanged(self._directory, self.signature):
+            upload.add(chunk)
+        self.content = LargeContent(upload.finish().packed)
+        return True
+
+
+class Arrival(Transfer):
+    """Waits until the daemon has all chunks of `contents`, since only then does it accept values that name them."""
+
+    def __init__(self, path: bytes, contents: list[LargeContent]) -> None:
+        super().__init__(path, sum(it.reference.size for it in contents), contents)
+        self._contents = contents
+
+    def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
+        states = [blobs.state(it.reference, wait_s=wait_s) for it in self._contents]
+        self.bytes_done = sum(it.bytes_held for it in states)
+        for state in states:
+            if state.error and not state.is_complete:
+                raise PeernodeError(state.error, retryable=True)
+        return all(it.is_complete for it in states)
+
+
+class Download(Transfer):
+    """Writes a blob to the file `staged`. While no chunks arrive, it leaves its thread to other transfers."""
+
+    staged: StagedFile
+
+    def __init__(
+        self, path: bytes, content: LargeContent, open_directory: DirectoryOpener, *goal: object
+    ) -> None:
+        super().__init__(path, content.reference.size, content, *goal)
+        self._reference, self._open_directory = content.reference, open_directory
+
+    def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
+        state = blobs.state(self._reference, wait_s=wait_s)
+        is_arriving, self.bytes_done = 0 < self.bytes_done < state.bytes_held, state.bytes_held
+        if not state.is_complete and not is_arriving:
+            if state.error:
+                raise PeernodeError(state.error, retryable=True)
+            return False
+        self.staged = stage(held, self._open_directory)
+        with closing(blobs.read(self._reference)) as chunks:
+            self.staged.fill(self.size, self._counted(chunks))
+        return True
+
+
+class LocalCopy(Transfer):
+    """Copies a local file to the file `staged`, which may be on another file system."""
+
+    staged: StagedFile
+
+    def __init__(
+        self,
+        path: bytes,
+        directory: SyncedDirectory,
+        signature: StatSignature,
+        open_directory: DirectoryOpener,
+    ) -> None:
+        super().__init__(path, size_of(signature), signature)
+        self._directory, self._signature, self._open_directory = directory, signature, open_directory
+
+    def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
+        self.staged = stage(held, self._open_directory)
+        self.staged.fill(self.size, self._read_unchanged(self._directory, self._signature))
+        return True
+
+
+def stage(held: ExitStack, open_directory: DirectoryOpener) -> StagedFile:
+    with open_directory() as directory:
+        return held.enter_context(closing(StagedFile(directory)))
+
+
+class TransferPool:
+    """Runs transfers in order, in threads that are started on demand and have their own connections to the daemon.
+
+    `on_done` is called in the worker thread. The threads do not delay the exit of the process.
+    """
+
+    def __init__(self, node: Client, keyspace: str, on_done: Callable[[Transfer], None]) -> None:
+        self._node, self._keyspace, self._on_done = node, keyspace, on_done
+        self._queue: Queue[Transfer] = Queue()
+        self._threads: list[threading.Thread] = []
+
+    def submit(self, transfer: Transfer) -> None:
+        """Queue a transfer. Raises PeernodeError if a new thread cannot connect to the daemon."""
+        if len(self._threads) < FILE_TRANSFERS_MAX:
+            node = Client(self._node.path, timeout_s=self._node.timeout_s)
+            self._threads.append(threading.Thread(target=self._work, args=(node,), daemon=True))
+            self._threads[-1].start()
+        self._queue.put(transfer)
+
+    def check(self) -> None:
+        """Fail if a bug has ended a thread, because its transfer would remain pending for ever."""
+        assert all(it.is_alive() for it in self._threads), "a transfer thread has crashed"
+
+    def _work(self, node: Client) -> None:
+        while True:
+            transfer = self._queue.get()
+            if transfer.released.is_set():
+                continue
+            wait_s = max(POLL_RANGE_S[0], POLL_RANGE_S[1] / (1 + self._queue.qsize()))
+            try:
+                with ExitStack() as held:
+                    if transfer.run(Blobs(node, self._keyspace), held, wait_s):
+                        self._finish(transfer)
+                        transfer.released.wait()
+                    else:
+                        self._queue.put(transfer)
+            except (OSError, PeernodeError, Superseded) as error:
+                transfer.error = error.with_traceback(None)  # the frames hold chunks and open files
+                self._finish(transfer)
+
+    def _finish(self, transfer: Transfer) -> None:
+        transfer.is_done = True
+        self._on_done(transfer)
