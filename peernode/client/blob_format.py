@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from .limits import CHUNK_BYTES_MAX
 
-REF_MAGIC = b"\xc1peernode/blob1\xff"
+REF_MAGIC = b"\x95\xc4\x3dpeernodeblob1"
 
 _REF = Struct(">16s32sQ")
 _LIST_ITEM = Struct(">32sI")

@@ -17,8 +17,9 @@ from ..limits import CHUNK_BYTES_MAX
 BLOBS_SINCE = 6
 """The protocol version that introduced blobs and bulk connections."""
 
-REF_MAGIC = b"\xc1peernode/blob1\xff"
-"""The first bytes of a reference. Neither UTF-8 text nor MessagePack can start with the byte 0xC1."""
+REF_MAGIC = b"\x95\xc4\x3dpeernodeblob1"
+"""The first bytes of a reference. UTF-8 text cannot start with them. The first three are MessagePack headers, so that
+older file bridges preserve such values: see peernode/bridges/files/large_format.py."""
 
 _REF = Struct(">16s32sQ")
 _LIST_ITEM = Struct(">32sI")
