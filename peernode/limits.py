@@ -266,6 +266,12 @@ BRIDGE_SILENT_S = 30.0
 KEPT_FILE_BYTES_MAX = 2 << 30
 """The size of a SQLite file under `sql keep`. Every member stores all its pages, and the bridge reads all of them
 when it starts."""
+KEPT_FILE_FREE_BYTES_MIN = 64 << 20
+"""The disk space that a standby of `sql keep` leaves free when it receives a large change."""
+BASE_IMAGE_FILE_BYTES_MIN = 16 << 20
+"""The size from which `sql keep` stores a file as a blob. It stops doing so below half of this size."""
+BASE_IMAGE_CHANGE_BYTES_MIN = 2 << 20
+"""The size from which a change to such a file may be sent as chunks of the blob, instead of through the page log."""
 PAGES_COMMIT_BYTES_MAX = 160 * 1024
 """Packed pages in one commit of `sql keep`, not counting the last page. With a last page of 64 KiB they still fit
 into one value."""

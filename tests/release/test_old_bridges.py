@@ -39,11 +39,11 @@ class Machine:
         self.log = daemon.home / f"{daemon.name}-bridge.log"
         self.bridge: subprocess.Popen[bytes] | None = None
 
-    def start_bridge(self, *arguments: object) -> None:
+    def start_bridge(self, *arguments: object, program: tuple[str, ...] = ("-P", "-m", "peernode")) -> None:
         """Start the bridge; without arguments, with those of its last start."""
         if arguments:
             self._arguments = [*map(str, arguments)]
-        command = [sys.executable, "-P", "-m", "peernode", "--node", self.daemon.name, *self._arguments]
+        command = [sys.executable, *program, "--node", self.daemon.name, *self._arguments]
         with released(self._code) if self._code else nullcontext(), self.log.open("a") as log:
             self.bridge = subprocess.Popen(command, stdout=log, stderr=log, env=environment(self.daemon.home))
 
@@ -295,6 +295,34 @@ def test_sql_keep_fails_over_between_a_released_bridge_and_todays(machines):
         await_contents(items_in, [one, two], expected)
     assert pages == a.versions("app", b"page/")
     assert saved_files(a) + saved_files(b) == []
+
+
+def test_sql_keep_uses_a_base_image_only_after_the_last_upgrade(machines, tmp_path_factory):
+    """A released standby receives large changes. Later, a released bridge refuses the image and keeps its file."""
+    a, b = machines
+    small_bases = ("-m", "tests.e2e.bridges.mutants", "small_bases")
+    one, two, expected = a.directory / "app.db", b.directory / "app.db", {}
+    execute(one, ITEMS, "CREATE TABLE large AS SELECT randomblob(400000) AS it")
+    change(one, expected, edited="first")
+    a.upgrade()
+    a.start_bridge("sql", "keep", one, "--keyspace", "app", "--ttl", "1m", program=small_bases)
+    b.start_bridge("sql", "keep", two, "--keyspace", "app")
+    await_contents(items_in, [two], expected)
+    b.stop_bridge()
+    b.upgrade()
+    before = dict(expected)
+    change(one, expected, edited="on a base image")
+    with b.daemon.connect() as node:
+        wait_until(
+            lambda: b"generation" in node.get("head", keyspace="app").value, DEADLINE_S, "a base image"
+        )
+
+    with released(released_code(SCHEMA_5, tmp_path_factory)):
+        b.start_bridge()
+    assert (b.bridge.wait(DEADLINE_S), items_in(two)) == (2, before)
+    b.start_bridge(program=small_bases)
+    await_contents(items_in, [two], expected)
+    assert saved_files(b) == []
 
 
 # sql sync

@@ -14,6 +14,7 @@ from ...client import Client, PeernodeError
 from ..main_loop import read_reports
 from .page_checksums import FileHead
 from .page_store import PageStore
+from .transfer import Transfer
 
 TOPIC = "bridges.keep.status"
 RESPONSE_TIMEOUT_S = 3.0
@@ -91,4 +92,14 @@ def status_of(report: Report, head: FileHead | None, all_reports: list[Report]) 
         "equal": is_equal,
         "checked": head is not None and None not in totals,
         "problems": report.get("problems", []),
+        **progress_of(report, head, writers),
     }
+
+
+def progress_of(report: Report, head: FileHead | None, writers: list[Report]) -> Report:
+    """Return the progress fields of a status. A standby that has no copy yet has the whole file remaining."""
+    if transfer := report.get("transfer"):
+        return {name: transfer[name] for name in Transfer._fields}
+    size = head.page_bytes * max([head.pages, *(it["pages"] for it in writers)]) if head else 0
+    remaining = 0 if report["pages"] else size
+    return {"activity": "waiting" if remaining else None, "bytes_done": 0, "bytes_remaining": remaining}

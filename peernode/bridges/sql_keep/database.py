@@ -10,9 +10,12 @@ from __future__ import annotations
 import os
 import sqlite3
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from array import array
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from itertools import chain
 from itertools import count as count_from
 from pathlib import Path
 
@@ -30,8 +33,11 @@ from .page_checksums import (
     page_checksum,
     with_header,
 )
+from .page_collections import PageMap, PageSet
+from .page_patch import PagePatch
 from .raw_file_writer import create
 from .tamper_detection import SUFFIXES, FileTampered, TruncationTripwire, is_same_file, lstat_or_none
+from .transfer import REPORTED_PAGES, ProgressListener, Transfer, ignore_progress, with_progress
 from .wal import DatabaseBusy, WalFiles, WalIndexHeader
 
 BUSY_TIMEOUT_S = 2.0
@@ -54,13 +60,16 @@ class SqliteFile:
     """
 
     def __init__(self, path: Path) -> None:
-        self.path, self.checksums, self.changed = path, PageChecksums(), set[int]()
+        self.path, self.checksums, self.changed = path, PageChecksums(), PageSet()
+        self.on_progress: ProgressListener = ignore_progress
+        self.page_count = 0
+        """The size of the database in pages. Unlike `checksums`, it is known while the pages are being read."""
         self.first_page = b""
         self._connection: sqlite3.Connection | None = None
         self._file, self._signature = -1, (0, 0)
         self._wal: WalFiles | None = None
         self._last_index: WalIndexHeader | None = None
-        self._frames: dict[int, int] = {}
+        self._frames = PageMap()
         """For each page number, the index of its latest WAL frame as of `_last_index`."""
         self._tripwire: TruncationTripwire | None = None
         self.is_overwritten = False
@@ -70,6 +79,8 @@ class SqliteFile:
         self._recent: dict[int, None] = {}
         """The most recently changed pages. An older backup is most likely to differ in these."""
         self._audited = 0
+        self._created: tuple[int, int] | None = None
+        """The size and modification time with which `create` left the file, until it is first opened."""
 
     def close(self) -> None:
         if self._wal is not None and self.is_replaced:
@@ -208,7 +219,7 @@ class SqliteFile:
                     raise OSError(f"SQLite cannot enable WAL mode for {self.path}")
         if self.first_page[FLAGS_OFFSET : FLAGS_OFFSET + 2] == page_checksums.ROLLBACK_MODE:
             # SQLite has found a WAL, and has left the header unchanged.
-            self._commit({}, lambda _: b"", len(self.checksums), False, is_new_schema=False)
+            self._commit(PageMap(), lambda _: b"", len(self.checksums), False, is_new_schema=False)
 
     def set_read_only(self, is_read_only: bool = True) -> None:
         """Set or clear the header flag that makes SQLite refuse all writes to the file.
@@ -221,7 +232,9 @@ class SqliteFile:
             until_s = time.monotonic() + BUSY_TIMEOUT_S
             while True:
                 try:
-                    self._commit({}, lambda _: b"", len(self.checksums), is_read_only, is_new_schema=False)
+                    self._commit(
+                        PageMap(), lambda _: b"", len(self.checksums), is_read_only, is_new_schema=False
+                    )
                     return
                 except DatabaseBusy:
                     if time.monotonic() > until_s:
@@ -229,16 +242,14 @@ class SqliteFile:
                     time.sleep(0.001)
                     self.refresh()
 
-    def apply_pages(
-        self, checksums: Mapping[int, int], read: PageReader, count: int, is_new_schema: bool
-    ) -> None:
+    def apply_pages(self, checksums: PageMap, read: PageReader, count: int, is_new_schema: bool) -> None:
         """Replace the pages listed in `checksums` in one transaction, and leave the file read-only.
 
         `read` supplies their content, and `count` is the new size of the database in pages.
         """
         self._commit(checksums, read, count, True, is_new_schema)
 
-    def create(self, read: PageReader, count: int, mode: int, owner: FileOwner | None) -> None:
+    def create(self, patch: PagePatch, count: int, mode: int, owner: FileOwner | None) -> None:
         """Write a read-only database of `count` pages in place of a missing or empty file."""
 
         def prepare(file: int) -> None:
@@ -247,9 +258,20 @@ class SqliteFile:
                 assign_owner(file, owner)
 
         self.close()
-        first_page = with_header(read(1), page_checksums.READ_ONLY_MODE, count, 1, 1)
-        create(self.path, self._temporary, lambda it: first_page if it == 1 else read(it), count, prepare)
-        self.refresh()
+        first_page = with_header(patch.read(1), page_checksums.READ_ONLY_MODE, count, 1, 1)
+        status = patch.install(self.path, first_page, count, prepare)
+        if status is None:
+            create(
+                self.path, self._temporary, self._copy_reader(first_page, patch.read, count), count, prepare
+            )
+        else:
+            self.checksums.update(patch.checksums, count)
+            self._created = status.st_size, status.st_mtime_ns
+        try:
+            self.refresh()
+        finally:
+            if not self.first_page:  # the checksums must not describe a file that could not be opened
+                self.close()
 
     def save_copy(self, read: PageReader, count: int) -> Path:
         """Write `count` pages from `read` to a new database, `FILE.lost-TIME`, and return its path."""
@@ -258,12 +280,12 @@ class SqliteFile:
             with_header(read(1), page_checksums.ROLLBACK_MODE, count, 1, 1),
         )
         prepare = partial(copy_owner, self.status)
-        create(name, self._temporary, lambda it: first_page if it == 1 else read(it), count, prepare)
+        create(name, self._temporary, self._copy_reader(first_page, read, count), count, prepare)
         return name
 
-    def wal_pages(self) -> set[int]:
+    def wal_pages(self) -> PageSet:
         """Return the numbers of the pages that the WAL holds."""
-        return {it.page for it in self._wal.committed()[1]} if self._wal else set()
+        return PageSet(self._wal.committed()[1].pages if self._wal else ())
 
     def unpublished(self) -> tuple[Callable[[int], bytes | None], int] | None:
         """Return a reader for the WAL's pages and the database's page count, to salvage unreplicated commits.
@@ -273,12 +295,12 @@ class SqliteFile:
         """
         assert self._wal is not None
         wal, seen = self._wal, self._last_index
-        salt, frames = wal.committed()
-        if not self.changed and (not frames or (seen and (seen.salt, seen.frames) == (salt, len(frames)))):
+        salt, (pages, pages_after) = wal.committed()
+        if not self.changed and (not pages or (seen and (seen.salt, seen.frames) == (salt, len(pages)))):
             return None
-        latest = {it.page: at for at, it in enumerate(frames)}
-        count = frames[-1].pages_after if frames else len(self.checksums)
-        return lambda number: wal.page(latest[number]) if number in latest else None, count
+        latest = PageMap(zip(pages, count_from()))
+        count = pages_after[-1] if pages else len(self.checksums)
+        return lambda number: None if (at := latest.get(number)) is None else wal.page(at), count
 
     def read_file_page(self, number: int) -> bytes:
         """Read a page directly from the main database file, ignoring any newer version in the WAL."""
@@ -309,6 +331,17 @@ class SqliteFile:
     def _temporary(self) -> Path:
         return Path(f"{self.path}-saving")
 
+    def _copy_reader(self, first_page: bytes, read: PageReader, count: int) -> PageReader:
+        """Return a reader for writing a new file in page order, which substitutes page 1 and reports progress."""
+        size = len(first_page)
+
+        def read_copied(number: int) -> bytes:
+            if not number % REPORTED_PAGES:
+                self.on_progress(Transfer("writing", number * size, (count - number) * size))
+            return first_page if number == 1 else read(number)
+
+        return read_copied
+
     def _disconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
@@ -318,6 +351,7 @@ class SqliteFile:
                 it.close()
         self._connection = self._wal = self._tripwire = self._last_index = None
         self.checksums, self.first_page, self.is_overwritten = PageChecksums(), b"", False
+        self.page_count, self._created, self._frames = 0, None, PageMap()
         self.changed.clear()
 
     def _connect(self) -> sqlite3.Connection:
@@ -346,12 +380,15 @@ class SqliteFile:
                 raise DatabaseBusy("SQLite is rebuilding the WAL index")
             known_frames = before.frames if before and before.salt == now.salt and written is not None else 0
             begin = max(known_frames, checkpointed)
-            added = {it.page: at for at, it in enumerate(wal.frames(now.salt, begin, now.frames), begin)}
-            self._frames = self._frames if known_frames else {}
-            self._frames |= added
+            added = wal.frames(now.salt, begin, now.frames).pages
+            self._frames = self._frames if known_frames else PageMap()
+            self._frames.update(zip(added, count_from(begin)))
+            if signature == self._created and not now.frames:
+                written = PageSet()
+        self._created = None
 
         def read(number: int) -> bytes:
-            if wal and (at := self._frames.get(number, -1)) >= checkpointed:
+            if wal and (at := self._frames.get(number)) is not None and at >= checkpointed:
                 return wal.page(at)
             return os.pread(self._file, size, (number - 1) * size).ljust(size, b"\0")
 
@@ -360,7 +397,8 @@ class SqliteFile:
                 before.salt,
                 self._checkpointed,
             ) or wal.checkpoint_goal > checkpointed
-            for number in self._sample() if is_checkpoint else range(1, len(self.checksums) + 1):
+            suspects = self._sample() if is_checkpoint else range(1, len(self.checksums) + 1)
+            for number in self._reading(suspects, size):
                 if number not in written and number <= (now.pages or number):
                     self.verified(number, read(number))
         first_page, count = (read(1), os.fstat(self._file).st_size // size) if header else (b"", 0)
@@ -368,35 +406,36 @@ class SqliteFile:
             first_page, VALID_FOR_OFFSET
         ) and header_word(first_page, PAGE_COUNT_OFFSET):
             count = min(header_word(first_page, PAGE_COUNT_OFFSET), max(count, now.pages if now else 0))
-        numbers = (
-            range(1, count + 1)
-            if written is None
-            else written.union(range(len(self.checksums) + 1, count + 1))
-        )
-        checksums = {
-            number: new
-            for number in numbers
+        self.page_count = count
+        if written is not None:
+            written.update(range(len(self.checksums) + 1, count + 1))
+        checksums = PageMap(
+            (number, new)
+            for number in self._reading(range(1, count + 1) if written is None else written, size)
             if number <= count and (new := page_checksum(number, read(number))) != self.checksums.get(number)
-        }
+        )
         self.check()  # last, so that all frames that were read precede any tampering
         self._record_pages(first_page, checksums, count)
         self.changed.update(checksums)
         self._last_index, self._checkpointed, self._signature = now, checkpointed, signature
         return read
 
-    def _record_pages(self, first_page: bytes, checksums: Mapping[int, int], count: int) -> None:
-        self.first_page = first_page
-        self.checksums.update(checksums, count)
-        self._recent = dict.fromkeys([*self._recent, *checksums][-SAMPLE_PAGES:])
+    def _reading(self, numbers: PageSet | range, page_bytes: int) -> Iterable[int]:
+        return with_progress(numbers, len(numbers), page_bytes, "reading", self.on_progress)
 
-    def _sample(self) -> Iterable[int]:
+    def _record_pages(self, first_page: bytes, checksums: PageMap, count: int) -> None:
+        self.first_page, self.page_count = first_page, count
+        self.checksums.update(checksums, count)
+        self._recent = dict.fromkeys(deque(chain(self._recent, checksums), SAMPLE_PAGES))
+
+    def _sample(self) -> PageSet:
         count = len(self.checksums)
         spread = range(1, count + 1, max(1, count // SAMPLE_PAGES))
-        return {*spread, *(it for it in (*self._recent, count) if 0 < it <= count)}
+        return PageSet(it for it in (*spread, *self._recent, count) if 0 < it <= count)
 
     def _commit(
         self,
-        checksums: Mapping[int, int],
+        checksums: PageMap,
         read: PageReader,
         count: int,
         is_read_only: bool,
@@ -420,11 +459,12 @@ class SqliteFile:
         with self._wal.write_lock() as end:
             if end != self._last_index or self._signature != self._current_signature():
                 raise DatabaseBusy("another process has just written to the database")
-            numbers = [it for it in sorted(checksums) if 1 < it <= count]
-            self._last_index = self._wal.commit(end, ((it, read(it)) for it in numbers), first_page, count)
+            numbers = array("I", (it for it in checksums if 1 < it <= count))
+            written = with_progress(numbers, len(numbers), self.page_bytes, "writing", self.on_progress)
+            self._last_index = self._wal.commit(end, ((it, read(it)) for it in written), first_page, count)
         self._record_pages(first_page, checksums, count)
-        self._frames = self._frames if end.frames else {}
-        self._frames |= {number: at for at, number in enumerate([*numbers, 1], end.frames)}
+        self._frames = self._frames if end.frames else PageMap()
+        self._frames.update(zip(chain(numbers, [1]), count_from(end.frames)))
         self._checkpoint()
 
     def _checkpoint(self) -> None:

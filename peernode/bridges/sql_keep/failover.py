@@ -13,7 +13,7 @@ import subprocess
 import threading
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from typing import Any
 from ...client import Conflict, Lease, PeernodeError
 from ...client.lease_renewer import auto_renew
 from ...limits import KEPT_FILE_BYTES_MAX
+from ...text.progress import ProgressBar
 from ..child_command import (
     LEASE_GRACE_S,
     CommandWatchdog,
@@ -29,13 +30,15 @@ from ..child_command import (
     shell_exit_code,
     watchdog_for,
 )
-from ..main_loop import Bridge, exclusive_lock, invalid_error, read_reports
+from ..main_loop import REPORT_REFRESH_S, Bridge, exclusive_lock, invalid_error, read_reports
 from .checksum_query import SqlStatusResponder
 from .database import SqliteFile
 from .page_checksums import FileHead
+from .page_patch import incoming_path
 from .page_store import HEAD_KEY, PageStore
 from .standby import LocalCopy, lock_path, sidecar_path
 from .tamper_detection import FileTampered, QuietPeriod, lstat_or_none
+from .transfer import Transfer, show_progress
 from .writer import PageShipper
 
 TRANSIENT_ERRORS = (OSError, sqlite3.OperationalError)
@@ -49,6 +52,10 @@ FIRST_FILE_WAIT_S = 5.0
 """How long a node without a database file waits for a node that has one, before starting its command without a
 file.
 """
+TRANSFER_REPORTED_AFTER_S = 0.25
+"""An operation that ends sooner is not reported as a transfer, and `sql status` waits for its result."""
+IN_TRANSFER = -1
+"""The file checksum in the reports of a bridge that is busy with a transfer. It equals that of no version."""
 EXPIRED = "the writer's lease has expired, because the writer lock was not renewed in time"
 LEASE_LOSS_WINDOW_S = 600.0
 """A lease that expires twice within this time is probably too short."""
@@ -57,7 +64,13 @@ REPLACEMENTS_MAX, REPLACEMENTS_WINDOW_S = 5, 60.0
 
 
 def keep(
-    bridge: Bridge, command: list[str], ttl_s: float, stop_timeout_s: float, *, may_discard: bool
+    bridge: Bridge,
+    command: list[str],
+    ttl_s: float,
+    stop_timeout_s: float,
+    bar: ProgressBar,
+    *,
+    may_discard: bool,
 ) -> int:
     """Replicate the bridge's SQLite file until the bridge is stopped or `command` exits.
 
@@ -66,9 +79,10 @@ def keep(
     path = Path(bridge.location)
     check_preconditions(path, command)
     with exclusive_lock(lock_path(path), str(path)):
+        incoming_path(path).unlink(missing_ok=True)
         page_store = PageStore(bridge.node, bridge.keyspace)
         local = LocalCopy(bridge, SqliteFile(path), page_store, may_discard)
-        return SqliteFailover(bridge, local, page_store, command, ttl_s, stop_timeout_s).run()
+        return SqliteFailover(bridge, local, page_store, command, ttl_s, stop_timeout_s, bar).run()
 
 
 def check_preconditions(path: Path, command: list[str]) -> None:
@@ -114,6 +128,7 @@ class SqliteFailover:
         command: list[str],
         ttl_s: float,
         stop_timeout_s: float,
+        bar: ProgressBar,
     ) -> None:
         self._bridge, self._node, self._page_store = bridge, bridge.node, page_store
         self._local, self._file, self._command, self._ttl_s = local, local.file, command, ttl_s
@@ -129,7 +144,11 @@ class SqliteFailover:
         self._responder: SqlStatusResponder | None = None
         self._losses_s: deque[float] = deque(maxlen=100)
         self._replacements_s: deque[float] = deque(maxlen=REPLACEMENTS_MAX)
-        local.while_fetching = lambda: self._publish_status("copy")
+        self._bar, self._role = bar, "copy"
+        self._busy_since_s: float | None = None
+        self._writer_lease: Lease | None = None
+        """The lease under which pages are being published. Its expiry cancels the transfer."""
+        self._file.on_progress = self._report_progress
 
     def run(self) -> int:
         """Run until the bridge is stopped or the user's command exits. Return the exit code."""
@@ -283,6 +302,7 @@ class SqliteFailover:
         except FileTampered:
             self._replacements_s.append(time.monotonic())
         finally:
+            self._role = "copy"
             if self._local.is_source and not self._bridge.is_stopped and self._exit_code is None:
                 self._has_lost_lease = True
                 self._file.set_read_only()
@@ -310,7 +330,11 @@ class SqliteFailover:
         if is_last:
             self._shipper.compact_backlog()
         self._local.audit()
-        is_busy = self._shipper.step()
+        self._writer_lease = lease
+        try:
+            is_busy = self._shipper.step()
+        finally:
+            self._writer_lease = None
         self._local.at_ms = self._shipper.head.at_ms
         return is_busy
 
@@ -321,6 +345,13 @@ class SqliteFailover:
         state = f"{self._bridge.name} writes {self._name} (fencing token {lease.fence}){runs}"
         self._bridge.log_state(state)
         self._warn_if_single_voter()
+        self._role = "writes"
+
+        def may_maintain() -> bool:
+            self._check_may_write(lease, watchdog)
+            self._publish_status("writes")
+            return not self._bridge.is_stopped and (child is None or child.poll() is None)
+
         while not self._bridge.is_stopped:
             code = None if child is None else child.poll()
             self._check_may_write(lease, watchdog)
@@ -334,7 +365,7 @@ class SqliteFailover:
                         "any other journal_mode, and locking_mode=EXCLUSIVE, from the application's settings"
                     )
                 return
-            if self._publish(lease):
+            if self._publish(lease, may_maintain):
                 self._bridge.log_state(state)
 
     def _check_may_write(self, lease: Lease, watchdog: CommandWatchdog) -> None:
@@ -342,14 +373,19 @@ class SqliteFailover:
             raise Conflict(EXPIRED)
         self._file.check()
 
-    def _publish(self, lease: Lease) -> bool:
-        """Publish new transactions, or wait briefly if there are none. Return False after a temporary error."""
+    def _publish(self, lease: Lease, may_maintain: Callable[[], bool] | None = None) -> bool:
+        """Publish new transactions, or wait briefly if there are none. Return False after a temporary error.
+
+        With `may_maintain`, also maintain the base image, for as long as that function returns True.
+        """
         self._node.timeout_s, timeout_s = max(POLL_S, self._ttl_s), self._node.timeout_s
         is_done = False
         try:
             with self._bridge.tolerating(*TRANSIENT_ERRORS):
                 is_busy = self._step(lease)
                 self._publish_status("writes")
+                if self._shipper is not None and may_maintain is not None:
+                    self._shipper.maintain(may_maintain)
                 if not is_busy:
                     self._bridge.wait(POLL_S)
                 is_done = True
@@ -442,9 +478,28 @@ class SqliteFailover:
 
     def _publish_status(self, role: str) -> None:
         """Publish the report of this bridge, and answer `sql status`."""
+        self._busy_since_s = None
+        self._bar.finish()
+        self._respond(lambda: self._report(role), lambda: self._current_report(role))
+
+    def _report_progress(self, transfer: Transfer) -> None:
+        """Show and report the progress of a long operation, without reading the file that it is using."""
+        if self._writer_lease is not None and self._writer_lease.left_s <= 0:
+            raise Conflict(EXPIRED)
+        show_progress(self._bar, self._name, transfer)
+        self._busy_since_s = self._busy_since_s or time.monotonic()
+        if time.monotonic() > self._busy_since_s + TRANSFER_REPORTED_AFTER_S:
+            progress = {"place": self._bridge.location, "total": IN_TRANSFER, "transfer": transfer._asdict()}
+            report = self._report(self._role) | progress
+            try:
+                self._respond(lambda: report, lambda: report)
+            except PeernodeError:  # work on the local file must not depend on the daemon
+                self._busy_since_s = time.monotonic() + REPORT_REFRESH_S
+
+    def _respond(self, stored: Callable[[], dict[str, Any]], current: Callable[[], dict[str, Any]]) -> None:
         self._responder = self._responder or SqlStatusResponder(self._node)
-        self._bridge.report(lambda: self._report(role))
-        self._responder.respond(lambda: self._current_report(role))
+        self._bridge.report(stored)
+        self._responder.respond(current)
 
     def _current_report(self, role: str) -> dict[str, Any]:
         """Reread the file and return a status report. Its checksum, `total`, is None if reading fails."""
@@ -457,5 +512,10 @@ class SqliteFailover:
 
     def _report(self, role: str) -> dict[str, Any]:
         checksums, problems = self._file.checksums, [*self._local.problems.values(), *self._lease_problem()]
-        fields = {"role": role, "pages": len(checksums), "total": checksums.total, "at_ms": self._local.at_ms}
-        return fields | {"answers": True, "problems": problems}
+        fields = {
+            "role": role,
+            "pages": self._file.page_count,
+            "total": checksums.total,
+            "at_ms": self._local.at_ms,
+        }
+        return fields | {"answers": True, "problems": problems, "transfer": None}

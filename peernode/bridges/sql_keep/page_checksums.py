@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import struct
 from array import array
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from functools import reduce
 from hashlib import blake2b
 from operator import xor
 from typing import NamedTuple
 
 from ...limits import WRITER_TERMS_KEPT
+from .page_collections import PageMap
 
 MAGIC = b"SQLite format 3\0"
 WORD = struct.Struct(">I")
@@ -46,8 +47,9 @@ class FileSnapshot(NamedTuple):
 class FileHead(NamedTuple):
     """The head record, which describes the cluster's current version of a SQLite file.
 
-    That version consists of the stored pages, overlaid with the log chunks from `start` up to `end`. `fence` is the
-    writer's fencing token, and `total` the file checksum. The field names are part of the stored format.
+    That version consists of the base image if there is one, overlaid with the stored pages and then with the log
+    chunks from `start` up to `end`. `fence` is the writer's fencing token, and `total` the file checksum. The field
+    names are part of the stored format.
     """
 
     fence: int
@@ -69,6 +71,12 @@ class FileHead(NamedTuple):
     """The checksum of the initial file. Other machines may have been provisioned with an identical copy."""
     reigns: tuple[FileSnapshot, ...] = ()
     """The last snapshot that each previous writer published."""
+    generation: int = 0
+    """A number that identifies the base image, or 0 if there is none. This and the following fields are stored only
+    with a base image. Version 0.2 rejects unknown fields, so it never ignores one."""
+    base_pages: int = 0
+    overlay_writes: int = 0
+    """How many pages compaction has stored on top of the base image, counting repeated writes."""
 
     @property
     def snapshot(self) -> FileSnapshot:
@@ -113,19 +121,30 @@ class PageChecksums:
         return len(self._checksums)
 
     def get(self, number: int) -> int | None:
-        return self._checksums[number - 1] if number <= len(self) else None
+        return self._checksums[number - 1] if number <= len(self._checksums) else None
 
-    def total_with(self, checksums: Mapping[int, int], count: int) -> int | None:
+    def of_range(self, numbers: range) -> array[int]:
+        """Return the checksums of consecutive pages, as far as the file has them."""
+        return self._checksums[numbers.start - 1 : numbers.stop - 1]
+
+    def total_of(self, numbers: range) -> int:
+        return reduce(xor, self.of_range(numbers), 0)
+
+    def total_with(self, checksums: PageMap, count: int) -> int | None:
         """Return the file checksum that applying `checksums` and resizing to `count` pages would give.
 
         Returns None if the file would grow by a page that is not in `checksums`.
         """
-        if any(number not in checksums for number in range(len(self) + 1, count + 1)):
-            return None
-        changes = (new ^ (self.get(number) or 0) for number, new in checksums.items() if number <= count)
-        return reduce(xor, changes, reduce(xor, self._checksums[count:], self.total))
+        old, kept = self._checksums, min(len(self), count)
+        total, added = reduce(xor, old[count:], self.total), 0
+        for number, new in checksums.items():
+            if number <= kept:
+                total ^= new ^ old[number - 1]
+            elif number <= count:
+                total, added = total ^ new, added + 1
+        return total if kept + added == count else None
 
-    def update(self, checksums: Mapping[int, int], count: int) -> None:
+    def update(self, checksums: PageMap, count: int) -> None:
         total = self.total_with(checksums, count)
         assert total is not None
         del self._checksums[count:]

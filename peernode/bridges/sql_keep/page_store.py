@@ -5,111 +5,39 @@
 The design mirrors SQLite's WAL. Changes are appended to the log and take effect when the head includes them; old
 chunks are later compacted into the page keys. The keyspace therefore holds a consistent file whenever a writer
 crashes. Every commit is conditional on the head, which fences off a writer that has been replaced.
+
+A large file has a base image instead of `page/N`. The key `base` names its blob, and changes in one commit with the
+head. The log is then compacted into `overlay/GENERATION/N`, so a new image makes all those keys obsolete at once.
 """
 
 from __future__ import annotations
 
-import tempfile
 import zlib
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from pathlib import Path
-from typing import Any, NamedTuple, Self
+from itertools import islice
+from typing import Any
 
 import msgpack
 
 from ...client import Changes, Client, Item
+from ...client.blobs import STALL_S, Blobs
 from ...limits import PAGE_LOG_BYTES_KEPT, PAGE_LOG_CHUNKS_KEPT, PAGES_COMMIT_BYTES_MAX, PAGES_COMMIT_KEYS_MAX
 from ..main_loop import invalid_error
+from .base_image import BaseImage, chunk_ranges, unpack_base
 from .file_permissions import FileOwner
-from .page_checksums import FileHead, FileSnapshot, PageChecksums, PageReader, page_checksum
+from .page_checksums import FileHead, FileSnapshot, PageReader
+from .page_patch import PageChunk
 
 HEAD_KEY, PAGE_PREFIX, LOG_PREFIX = b"head", b"page/", b"log/"
+BASE_KEY, OVERLAY_PREFIX = b"base", b"overlay/"
 OWNER_KEY = b"owner"
 """The key that stores the owner of the writer's file.
 
 It is separate from the head record, in which version 0.2 rejects unknown fields.
 """
-IN_MEMORY_BYTES = 8 << 20
 COMPACTION_CHUNKS_MAX = 25
 """The maximum number of log chunks compacted in one step. New changes are not published during a step."""
-
-PageChunk = dict[int, bytes]
-"""Compressed pages by page number."""
-
-
-class FetchedPage(NamedTuple):
-    """The checksum of a fetched page and its position in the spool file.
-
-    `size` is 0 if the local file already has the same page, which is then not spooled.
-    """
-
-    checksum: int
-    offset: int = 0
-    size: int = 0
-
-
-class PagePatch:
-    """The fetched pages in which the cluster's database differs from the local file.
-
-    `local` has the local page checksums. Large patches spill to a temporary file in `directory`.
-    """
-
-    def __init__(self, local: PageChecksums, directory: Path) -> None:
-        self._local = local
-        self._spool = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES, dir=str(directory))  # noqa: SIM115
-        self._stored: dict[int, FetchedPage] = {}
-        self._logged: dict[int, FetchedPage] = {}
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self._spool.close()
-
-    @property
-    def checksums(self) -> dict[int, int]:
-        return {number: it.checksum for number, it in (self._stored | self._logged).items() if it.size}
-
-    def matches(self, head: FileHead) -> bool:
-        """Return whether applying this patch would give the local file the checksum recorded in `head`."""
-        return self._local.total_with(self.checksums, head.pages) == head.total
-
-    def has_all(self, head: FileHead) -> bool:
-        """Return whether the cluster has supplied every page, including those that the local file already has."""
-        return all(it in self._stored or it in self._logged for it in range(1, head.pages + 1))
-
-    def read(self, number: int) -> bytes:
-        fetched = self._logged.get(number) or self._stored[number]
-        self._spool.seek(fetched.offset)
-        return zlib.decompress(self._spool.read(fetched.size))
-
-    def load_log(self, chunks: Iterable[PageChunk]) -> None:
-        self._logged = {
-            number: self._spool_page(number, compressed) for it in chunks for number, compressed in it.items()
-        }
-
-    def load_pages(self, changes: Changes) -> bool:
-        """Add a batch of pages from a watch on the page keys. Return whether the watch has caught up."""
-        for _ in range(PAGES_COMMIT_KEYS_MAX):
-            if (change := changes.hear(0 if changes.is_complete else 1)) is None:
-                return changes.is_complete
-            if (
-                change.value is not None
-                and (digits := change.key.removeprefix(PAGE_PREFIX)).isdigit()
-                and int(digits)
-            ):
-                self._stored[int(digits)] = self._spool_page(int(digits), change.value)
-        return False
-
-    def _spool_page(self, number: int, compressed: bytes) -> FetchedPage:
-        try:
-            new = page_checksum(number, zlib.decompress(compressed))
-        except zlib.error:  # the file checksum will not match
-            return FetchedPage(0, 0, 1)
-        if new == self._local.get(number):
-            return FetchedPage(new)
-        return FetchedPage(new, self._spool.seek(0, 2), self._spool.write(compressed))
 
 
 class PageStore:
@@ -136,6 +64,17 @@ class PageStore:
             )
             raise invalid_error(text, "choose another keyspace with --keyspace") from None
 
+    def base(self, head: FileHead) -> BaseImage | None:
+        """Return the base image of `head`, or None if it has none or the local replica has another one."""
+        item = self._node.get(BASE_KEY, keyspace=self._keyspace) if head.generation else None
+        base = unpack_base(item.value) if item else None
+        if base is None or base.generation != head.generation:
+            return None
+        return base if len(base.totals) == len(chunk_ranges(head.base_pages, head.page_bytes)) else None
+
+    def blobs(self, stall_s: float = STALL_S) -> Blobs:
+        return Blobs(self._node, self._keyspace, stall_s=stall_s)
+
     def owner(self, *, quorum: bool = False) -> FileOwner | None:
         """Return the owner of the writer's file, or None if no writer has published it."""
         item = self._node.get(OWNER_KEY, keyspace=self._keyspace, level="quorum" if quorum else None)
@@ -151,25 +90,24 @@ class PageStore:
     def watch(self, prefix: bytes) -> Changes:
         return self._node.watch(prefix, keyspace=self._keyspace)
 
-    def read_log(self, start: int, end: int, *, quorum: bool = False) -> Iterator[PageChunk]:
-        """Yield the log chunks numbered from `start` up to but excluding `end`, skipping any that are missing."""
+    def read_log(
+        self, start: int, end: int, *, quorum: bool = False, on_chunk: Callable[[int], object] | None = None
+    ) -> Iterator[PageChunk]:
+        """Yield the log chunks numbered from `start` up to but excluding `end`, skipping any that are missing.
+
+        `on_chunk` receives the number of chunks that have been read so far.
+        """
         keys = (key_of(LOG_PREFIX, number) for number in range(start, end))
         items: Iterable[Item | None] = (
             (self._node.get(key, keyspace=self._keyspace, level="quorum") for key in keys)
             if quorum
             else self._node.get_many(keys, keyspace=self._keyspace)
         )
-        for item in filter(None, items):
+        for done, item in enumerate(filter(None, items)):
+            if on_chunk and done:
+                on_chunk(done)
             with suppress(ValueError):  # the file checksum will not match
                 yield msgpack.unpackb(item.value, strict_map_key=False)
-
-    def fetch(self, patch: PagePatch, pages: Changes, head: FileHead) -> bool:
-        """Add the log chunks of `head` to a patch that has the base pages. Return whether it matches `head`.
-
-        Chunks may be compacted into pages meanwhile, so the watch `pages` is read once more after the log.
-        """
-        patch.load_log(self.read_log(head.start, head.end))
-        return patch.load_pages(pages) and patch.matches(head)
 
     def commit(
         self, head: FileHead | None, after: FileHead | None, writes: dict[bytes, bytes | None]
@@ -199,8 +137,23 @@ class PageStore:
             return head
         after = head._replace(stored_pages=max(head.pages, head.stored_pages - PAGES_COMMIT_KEYS_MAX))
         truncated = range(after.stored_pages + 1, head.stored_pages + 1)
-        self.commit(head, after, {key_of(PAGE_PREFIX, number): None for number in truncated})
+        self.commit(head, after, {key_of(page_prefix(head.generation), number): None for number in truncated})
         return after
+
+    def obsolete_keys(self, head: FileHead) -> Iterator[bytes]:
+        """Yield the keys that changes of the base image up to `head` have left behind."""
+        first_used = {
+            LOG_PREFIX: key_of(LOG_PREFIX, head.start),
+            OVERLAY_PREFIX: page_prefix(
+                head.generation
+            ),  # without a base image, this follows all overlay keys
+            PAGE_PREFIX: PAGE_PREFIX + (b"\xff" if head.generation else b""),
+        }
+        for prefix, bound in first_used.items():
+            for item in self._node.scan(prefix, keyspace=self._keyspace, damaged=[]):
+                if item.key >= bound:
+                    break
+                yield item.key
 
     def _compact_log(self, head: FileHead) -> FileHead:
         compacted: PageChunk = {}
@@ -213,10 +166,13 @@ class PageStore:
             start += 1
         stored = max([head.stored_pages, *compacted])
         after = head._replace(start=start, log_bytes=head.log_bytes - size, stored_pages=stored)
+        if head.generation:
+            after = after._replace(overlay_writes=head.overlay_writes + len(compacted))
         self.commit(
             head,
             after,
-            as_pages(compacted) | {key_of(LOG_PREFIX, it): None for it in range(head.start, start)},
+            as_pages(compacted, head.generation)
+            | {key_of(LOG_PREFIX, it): None for it in range(head.start, start)},
         )
         return after
 
@@ -227,7 +183,7 @@ def log_size_ratio(head: FileHead) -> float:
     return max(head.log_bytes / target_bytes, (head.end - head.start) / PAGE_LOG_CHUNKS_KEPT)
 
 
-def chunks_of(numbers: list[int], read: PageReader) -> Iterator[tuple[PageChunk, bool]]:
+def chunks_of(numbers: Iterable[int], read: PageReader) -> Iterator[tuple[PageChunk, bool]]:
     """Compress the given pages into chunks that each fit in one commit.
 
     Yields (chunk, is_last) at least once, even if there are no pages.
@@ -251,8 +207,13 @@ def size_of(chunk: PageChunk) -> int:
     return sum(map(len, chunk.values()))
 
 
-def as_pages(chunk: PageChunk) -> dict[bytes, bytes | None]:
-    return {key_of(PAGE_PREFIX, number): compressed for number, compressed in chunk.items()}
+def page_prefix(generation: int) -> bytes:
+    """Return the prefix of the page keys that belong to a base image, or to no base image if `generation` is 0."""
+    return key_of(OVERLAY_PREFIX, generation) + b"/" if generation else PAGE_PREFIX
+
+
+def as_pages(chunk: PageChunk, generation: int = 0) -> dict[bytes, bytes | None]:
+    return {key_of(page_prefix(generation), number): compressed for number, compressed in chunk.items()}
 
 
 def as_log(number: int, chunk: PageChunk) -> dict[bytes, bytes | None]:
@@ -264,7 +225,8 @@ def key_of(prefix: bytes, number: int) -> bytes:
 
 
 def packed_head(head: FileHead) -> bytes:
-    return bytes(msgpack.packb(head._asdict()))
+    count = len(head) if head.generation else head._fields.index("generation")
+    return bytes(msgpack.packb(dict(islice(head._asdict().items(), count))))
 
 
 def write_of(key: bytes, value: bytes | None) -> dict[str, Any]:

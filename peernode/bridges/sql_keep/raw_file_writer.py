@@ -30,14 +30,25 @@ def create(
                 file.writelines(map(read, range(1, count + 1)))
                 file.flush()
                 os.fsync(file.fileno())
-            if lstat_or_none(path) is None:
-                remove_logs(path)
-                temporary.rename(path)
-                sync_directory(path.parent)
+            if install(temporary, path):
                 return
         finally:
             temporary.unlink(missing_ok=True)
     fill(path, read, count)
+
+
+def install(complete: Path, path: Path) -> bool:
+    """Rename a synced database to `path`, unless a file exists there. Return whether it was renamed.
+
+    An existing file may be open, and its readers would then share a WAL with those of the new one
+    (sqlite.org/howtocorrupt.html, 2.5).
+    """
+    if lstat_or_none(path) is not None:
+        return False
+    remove_logs(path)
+    complete.rename(path)
+    sync_directory(path.parent)
+    return True
 
 
 def fill(path: Path, read: PageReader, count: int) -> None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import sqlite3
 import time
-from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
@@ -18,8 +17,12 @@ from ...client import PeernodeError
 from ..main_loop import Bridge, invalid_error
 from .database import SqliteFile, rename
 from .page_checksums import FileHead, FileSnapshot, PageChecksums, PageReader
-from .page_store import PAGE_PREFIX, PagePatch, PageStore
+from .page_collections import PageSet
+from .page_fetcher import PageFetcher
+from .page_patch import PagePatch
+from .page_store import PageStore
 from .tamper_detection import FileTampered, QuietPeriod
+from .transfer import Transfer, TransferCancelled
 
 AUDIT_INTERVAL_S = 1.0
 """How often a few pages are compared with their checksums, and the owner of the file is checked."""
@@ -73,7 +76,6 @@ class LocalCopy:
         """Where the cluster's version was saved, until the local changes that replace it are published."""
         self.problems: dict[str, str] = {}
         """Messages about current problems for the status report, by topic."""
-        self.while_fetching: Callable[[], None] = lambda: None
         self._audited_s = time.monotonic()
 
     def refresh(self) -> None:
@@ -163,12 +165,10 @@ class LocalCopy:
         if file.is_overwritten and head is not None and head.is_whole:
             with (
                 suppress(PeernodeError) if self._bridge.is_stopped else nullcontext(),
-                PagePatch(PageChecksums(), file.path.parent) as patch,
-                self._page_store.watch(PAGE_PREFIX) as changes,
+                PagePatch(PageChecksums(), file.path) as patch,
+                PageFetcher(self._page_store, patch, file.on_progress) as fetcher,
             ):
-                while not patch.load_pages(changes):
-                    self.while_fetching()
-                if self._page_store.fetch(patch, changes, head):
+                if fetcher.fetch(head):
                     return save(lambda it: patch.read(it) if it <= head.pages else file.read_file_page(it))
         return save(file.read_file_page)
 
@@ -233,7 +233,7 @@ class LocalCopy:
         if not keeps_local and not has_same_wal:
             file.set_read_only()
             file.refresh()
-        with PagePatch(file.checksums, file.path.parent) as patch:
+        with PagePatch(file.checksums, file.path) as patch:
             is_logged = (
                 ancestor is not None and ancestor.end >= head.start and self._replay(patch, ancestor, head)
             )
@@ -261,7 +261,7 @@ class LocalCopy:
                     self._schema != (matched.fence, matched.schema),
                 )
             else:
-                file.create(patch.read, matched.pages, head.mode, self._page_store.owner())
+                file.create(patch, matched.pages, head.mode, self._page_store.owner())
         self._mark_caught_up(matched)
         return matched.snapshot == head.snapshot
 
@@ -271,13 +271,19 @@ class LocalCopy:
         That WAL has not been reset since `head` was published, so it must contain every page that SQLite has
         changed since then.
         """
-        if not self.file.wal_pages() >= {it for it in patch.checksums if it <= head.pages}:
+        in_wal = self.file.wal_pages()
+        if not all(it in in_wal for it in patch.checksums if it <= head.pages):
             self.is_source, self.published_head, self.file.is_overwritten = True, head, True
             self.file.check()
 
     def _replay(self, patch: PagePatch, ancestor: FileSnapshot, head: FileHead) -> bool:
+        def report(done: int) -> None:
+            mean_bytes = head.log_bytes // (head.end - head.start)
+            remaining = head.end - ancestor.end - done
+            self.file.on_progress(Transfer("receiving", done * mean_bytes, remaining * mean_bytes))
+
         for quorum in (False, True):
-            patch.load_log(self._page_store.read_log(ancestor.end, head.end, quorum=quorum))
+            patch.load_log(self._page_store.read_log(ancestor.end, head.end, quorum=quorum, on_chunk=report))
             if patch.matches(head):
                 return True
         return False
@@ -287,32 +293,44 @@ class LocalCopy:
 
         Returns that head record, or None if the bridge was stopped.
         """
-        warn_at_s = None
-        with self._page_store.watch(PAGE_PREFIX) as changes:
-            while not self._bridge.is_stopped:
-                self.while_fetching()
-                if not patch.load_pages(changes):
-                    continue
-                head = self._page_store.head()
-                is_recent = (
-                    head is not None
-                    and head.is_whole
-                    and (head.fence, head.end) >= (min_head.fence, min_head.end)
-                )
-                if head is not None and is_recent and self._page_store.fetch(patch, changes, head):
-                    self.problems.pop("pages", None)
-                    return head
+        warn_at_s: float | None = None
+        remaining = 0
+
+        def report(transfer: Transfer) -> None:
+            nonlocal remaining, warn_at_s
+            if self._bridge.is_stopped:
+                raise TransferCancelled
+            if transfer.bytes_remaining < remaining:
+                warn_at_s = None
+                self.problems.pop("pages", None)
+            remaining = transfer.bytes_remaining
+            self.file.on_progress(transfer)
+
+        with suppress(TransferCancelled), PageFetcher(self._page_store, patch, report) as fetcher:
+            while (head := fetcher.fetch()) is None or (head.fence, head.end) < (
+                min_head.fence,
+                min_head.end,
+            ):
                 warn_at_s = warn_at_s or time.monotonic() + MISMATCH_WARNING_S
                 if time.monotonic() > warn_at_s:
-                    self.problems["pages"] = (
-                        f"the pages in the keyspace {self._bridge.keyspace!r} are not all here on this node, "
-                        "so this standby is "
-                        "not updated; check `peernode sync`, and if keys were deleted, use a new --keyspace on all "
-                        "nodes, on the writer first"
-                    )
-                    self._bridge.log_state(f"waiting: {self.problems['pages']}")
+                    self._warn_of_missing_pages(fetcher.base_error)
                 self._bridge.wait(0.1)
+            self.problems.pop("pages", None)
+            return head
         return None
+
+    def _warn_of_missing_pages(self, base_error: str) -> None:
+        remedy = (
+            f"{base_error}; check `peernode sync status`"
+            if base_error
+            else "check `peernode sync`, and if keys were deleted, use a new --keyspace on all nodes, "
+            "on the writer first"
+        )
+        self.problems["pages"] = (
+            f"the pages in the keyspace {self._bridge.keyspace!r} are not all here on this node, "
+            f"so this standby is not updated; {remedy}"
+        )
+        self._bridge.log_state(f"waiting: {self.problems['pages']}")
 
     def _keep_local_changes(self, patch: PagePatch, head: FileHead) -> bool:
         """Keep changes made to the last writer's file while no bridge was running. Return whether they were kept.
@@ -332,7 +350,8 @@ class LocalCopy:
             f"used only if this node is the next writer. The cluster's version is saved in {saved}"
         )
         self.superseded_path = saved
-        self.file.changed = {*cluster_checksums, *range(head.pages + 1, len(self.file.checksums) + 1)}
+        self.file.changed = PageSet(cluster_checksums)
+        self.file.changed.update(range(head.pages + 1, len(self.file.checksums) + 1))
         self.is_source = True
         return True
 

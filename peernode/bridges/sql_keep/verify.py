@@ -6,15 +6,20 @@ import os
 import sqlite3
 import time
 from contextlib import closing, suppress
+from itertools import islice
 from pathlib import Path
 
 from ...client import Client
 from ..main_loop import invalid_error
 from .database import SqliteFile
-from .page_checksums import FileHead, PageChecksums
-from .page_store import PAGE_PREFIX, PagePatch, PageStore
+from .page_checksums import FileHead
+from .page_collections import PageSet
+from .page_fetcher import PageFetcher
+from .page_patch import PagePatch
+from .page_store import PageStore
 from .standby import keyspace_of, lock_path
 from .tamper_detection import FileTampered
+from .transfer import ProgressListener
 
 CATCH_UP_S = 2.0
 """How long a file that is being written may take to match one of the cluster's versions."""
@@ -24,7 +29,7 @@ POLL_S = 0.02
 PAGES_NAMED_MAX = 10
 
 
-def differences(node: Client, path: Path, *, repair: bool) -> list[str]:
+def differences(node: Client, path: Path, listener: ProgressListener, *, repair: bool) -> list[str]:
     """Return a sentence for each way in which the file differs from the cluster's version. Raises PeernodeError.
 
     A repair is left to the running bridge, which reads every page when the time of its file changes.
@@ -33,22 +38,23 @@ def differences(node: Client, path: Path, *, repair: bool) -> list[str]:
     if keyspace is None:
         raise invalid_error(f"{path} is not replicated in this cluster", "check --node and --cluster")
     page_store = PageStore(node, keyspace)
-    messages = compare(page_store, path)
+    messages = compare(page_store, path, listener)
     if messages and repair:
         with suppress(FileNotFoundError):
             os.utime(path)
         until_s = time.monotonic() + REPAIR_S
         while messages and is_running(path) and time.monotonic() < until_s:
             time.sleep(CATCH_UP_S / 4)
-            messages = compare(page_store, path)
+            messages = compare(page_store, path, listener)
     if messages and not is_running(path):
         messages.append("`sql keep` is not running for this file; start it to bring the file up to date")
     return messages
 
 
-def compare(page_store: PageStore, path: Path) -> list[str]:
+def compare(page_store: PageStore, path: Path, listener: ProgressListener) -> list[str]:
     try:
         with closing(SqliteFile(path)) as file:
+            file.on_progress = listener
             return compare_open(page_store, file)
     except PermissionError as error:
         raise invalid_error(
@@ -78,7 +84,7 @@ def compare_open(page_store: PageStore, file: SqliteFile) -> list[str]:
         if local & remote or time.monotonic() > until_s:
             break
         time.sleep(POLL_S)
-    fetched = fetch(page_store, file.checksums, file.path.parent)
+    fetched = fetch(page_store, file)
     if fetched is None:
         return [
             "the pages on this node do not match the checksum of the cluster's version; check `peernode sync`"
@@ -86,8 +92,8 @@ def compare_open(page_store: PageStore, file: SqliteFile) -> list[str]:
     head, numbers = fetched
     if local & remote or file.checksums.total == head.total:
         return []
-    numbers = sorted({*numbers, *range(head.pages + 1, len(file.checksums) + 1)})
-    named = ", ".join(map(str, numbers[:PAGES_NAMED_MAX])) + (
+    numbers.update(range(head.pages + 1, len(file.checksums) + 1))
+    named = ", ".join(map(str, islice(numbers, PAGES_NAMED_MAX))) + (
         ", ..." if len(numbers) > PAGES_NAMED_MAX else ""
     )
     return [
@@ -95,25 +101,21 @@ def compare_open(page_store: PageStore, file: SqliteFile) -> list[str]:
     ]
 
 
-def fetch(page_store: PageStore, local: PageChecksums, directory: Path) -> tuple[FileHead, list[int]] | None:
+def fetch(page_store: PageStore, file: SqliteFile) -> tuple[FileHead, PageSet] | None:
     """Read all pages from the keyspace. Return their head record and the page numbers that differ locally.
 
     Returns None if the pages are incomplete or do not match the head record.
     """
     until_s = None
-    with PagePatch(local, directory) as patch, page_store.watch(PAGE_PREFIX) as changes:
+    with (
+        PagePatch(file.checksums, file.path, is_dry_run=True) as patch,
+        PageFetcher(page_store, patch, file.on_progress) as fetcher,
+    ):
         while until_s is None or time.monotonic() < until_s:
-            if patch.load_pages(changes):
-                head = page_store.head()
-                if (
-                    head is not None
-                    and head.is_whole
-                    and page_store.fetch(patch, changes, head)
-                    and patch.has_all(head)
-                ):
-                    return head, [it for it in patch.checksums if it <= head.pages]
-                until_s = until_s or time.monotonic() + CATCH_UP_S
-                time.sleep(POLL_S)
+            if (head := fetcher.fetch()) is not None and patch.has_all(head):
+                return head, PageSet(it for it in patch.checksums if it <= head.pages)
+            until_s = until_s or time.monotonic() + CATCH_UP_S
+            time.sleep(POLL_S)
     return None
 
 

@@ -13,10 +13,12 @@ import struct
 from array import array
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from itertools import chain, islice
 from pathlib import Path
 from typing import NamedTuple
 
 from .file_permissions import copy_owner
+from .page_collections import PageSet
 from .tamper_detection import is_same_file
 
 HEADER = struct.Struct(">IIII8s")
@@ -34,6 +36,10 @@ FIRST_READ_MARK, WRITE_LOCK, CHECKPOINT_GOAL, INDEX_HEADER_BYTES = 104, 120, 128
 BLOCK_BYTES, BLOCK_FRAMES, BLOCK_SLOTS, HASH_FACTOR = 32768, 4096, 8192, 383
 """The index consists of blocks. Each has the page numbers of its frames, followed by a hash table of them."""
 READ_ATTEMPTS_MAX = 100
+BATCH_BYTES = 1 << 20
+"""About this many bytes of frames are checksummed and written at once."""
+PARALLEL_FRAMES_MIN = 8
+"""With fewer frames than this, `running_checksums` is faster one frame at a time."""
 
 
 class DatabaseBusy(OSError):
@@ -56,10 +62,16 @@ class WalIndexHeader(NamedTuple):
     salt: bytes
 
 
-class WalFrame(NamedTuple):
-    page: int
-    pages_after: int
-    """The size of the database if this frame ends a transaction, and otherwise 0."""
+class WalFrames(NamedTuple):
+    """The headers of consecutive frames, with one array for each field."""
+
+    pages: array[int]
+    pages_after: array[int]
+    """The size of the database if the frame ends a transaction, and otherwise 0."""
+
+    @property
+    def commits(self) -> int:
+        return len(self.pages_after) - self.pages_after.count(0)
 
 
 class WalFiles:
@@ -97,12 +109,12 @@ class WalFiles:
         copy_owner(database, self._log)
         copy_owner(database, self._index)
 
-    def committed(self) -> tuple[bytes, list[WalFrame]]:
+    def committed(self) -> tuple[bytes, WalFrames]:
         """Return the salt and the frames of all complete transactions, without relying on the index."""
         salt = os.pread(self._log, HEADER.size, 0)[16:]
-        frames = self.frames(salt, 0) if salt else []
-        while frames and not frames[-1].pages_after:
-            frames.pop()
+        frames = self.frames(salt, 0)
+        while frames.pages and not frames.pages_after[-1]:
+            del frames.pages[-1], frames.pages_after[-1]
         return salt, frames
 
     def read_index(self) -> tuple[WalIndexHeader, int]:
@@ -117,36 +129,37 @@ class WalFiles:
                 return WalIndexHeader(*INDEX.unpack_from(first)), struct.unpack_from("=I", first, 2 * size)[0]
         raise DatabaseBusy("the WAL index keeps changing while it is being read")
 
-    def frames(self, salt: bytes, after: int, until: int = 1 << 32) -> list[WalFrame]:
+    def frames(self, salt: bytes, after: int, until: int = 1 << 32) -> WalFrames:
         """Return the frame headers with indexes in `range(after, until)`, stopping at one with another salt."""
-        frames: list[WalFrame] = []
+        frames = WalFrames(array("I"), array("I"))
         for frame_index in range(after, until):
             header = os.pread(self._log, FRAME.size, self._offset(frame_index))
-            if header[8:] != salt:
+            if len(header) < FRAME.size or header[8:] != salt:
                 break
             page, pages_after, _ = FRAME.unpack(header)
-            frames.append(WalFrame(page, pages_after))
+            frames.pages.append(page)
+            frames.pages_after.append(pages_after)
         return frames
 
     def page(self, frame_index: int) -> bytes:
         """Return the page content of the WAL frame with this zero-based index."""
         return os.pread(self._log, self._page_bytes, self._offset(frame_index) + FRAME_BYTES)
 
-    def pages_written(self, before: WalIndexHeader, now: WalIndexHeader) -> set[int] | None:
+    def pages_written(self, before: WalIndexHeader, now: WalIndexHeader) -> PageSet | None:
         """Return the pages written between two states of the WAL, or None if some can no longer be determined.
 
         After a reset, the WAL is overwritten from the start, so the old tail usually survives. The commit counter
         shows whether all transactions were found.
         """
         if now.salt == before.salt:
-            frames = self.frames(now.salt, before.frames, now.frames)
+            parts = [self.frames(now.salt, before.frames, now.frames)]
         else:
             old = self.frames(before.salt, before.frames)
-            frames = old + self.frames(now.salt, 0, now.frames)
+            parts = [old, self.frames(now.salt, 0, now.frames)]
             if old != self.frames(before.salt, before.frames):
                 return None
-        is_complete = sum(it.pages_after > 0 for it in frames) == (now.commits - before.commits) % (1 << 32)
-        return {it.page for it in frames} if is_complete else None
+        is_complete = sum(it.commits for it in parts) == (now.commits - before.commits) % (1 << 32)
+        return PageSet(chain.from_iterable(it.pages for it in parts)) if is_complete else None
 
     @contextmanager
     def write_lock(self) -> Iterator[WalIndexHeader]:
@@ -175,18 +188,19 @@ class WalFiles:
             header = HEADER.pack(MAGIC, FORMAT, self._page_bytes, 0, salt)
             checksums = checksum(header, (0, 0), order)
             write_all(self._log, header + CHECKSUM.pack(*checksums), 0)
-
-        def append(number: int, page: bytes, pages_after: int) -> None:
-            nonlocal checksums, frame_index
-            header = FRAME.pack(number, pages_after, salt)
-            checksums = checksum(header[:8] + page, checksums, order)
-            write_all(self._log, header + CHECKSUM.pack(*checksums) + page, self._offset(frame_index))
-            numbers.append(number)
-            frame_index += 1
-
-        for number, page in pages:
-            append(number, page, 0)
-        append(1, first_page, count)
+        frames = chain(((number, 0, page) for number, page in pages), [(1, count, first_page)])
+        while batch := list(islice(frames, BATCH_BYTES // self._page_bytes)):
+            contents = [
+                FRAME.pack(number, pages_after, salt)[:8] + page for number, pages_after, page in batch
+            ]
+            running = running_checksums(contents, checksums, order)
+            packed = (
+                content[:8] + salt + CHECKSUM.pack(*sums) + content[8:]
+                for content, sums in zip(contents, running, strict=True)
+            )
+            write_all(self._log, b"".join(packed), self._offset(frame_index))
+            numbers.extend(number for number, _, _ in batch)
+            checksums, frame_index = running[-1], frame_index + len(batch)
         os.fsync(self._log)
         self._index_frames(end.frames, numbers)
         if not end.frames:
@@ -232,6 +246,32 @@ def write_all(file: int, content: bytes, offset: int) -> None:
     while content:  # on a full disk, the first write is short and the second raises the error
         written = os.pwrite(file, content, offset)
         content, offset = content[written:], offset + written
+
+
+def running_checksums(contents: list[bytes], before: tuple[int, int], order: str) -> list[tuple[int, int]]:
+    """Return the WAL checksum after each of `contents`, which have equal lengths.
+
+    The checksum is linear in its initial value. The contents are therefore summed from zero side by side, each in 64
+    bits of one long integer, and the share of the initial value is added afterwards.
+    """
+    if order != "<" or len(contents) < PARALLEL_FRAMES_MIN:
+        return [before := checksum(it, before, order) for it in contents]
+    words, stride = array("Q", b"".join(contents)), len(contents[0]) // 8
+    mask = int.from_bytes(b"\xff\xff\xff\xff\0\0\0\0" * len(contents), "little")
+    ones = twos = 0
+    for position in range(stride):
+        column = int.from_bytes(words[position::stride].tobytes(), "little")
+        ones = (ones + (column & mask) + twos) & mask
+        twos = (twos + (column >> 32 & mask) + ones) & mask
+    of_one, of_two = (checksum(bytes(8 * stride), unit, order) for unit in ((1, 0), (0, 1)))
+    (one, two), results = before, []
+    for first, second in struct.iter_unpack("<II", (ones | twos << 32).to_bytes(8 * len(contents), "little")):
+        one, two = (
+            (first + one * of_one[0] + two * of_two[0]) & 0xFFFFFFFF,
+            (second + one * of_one[1] + two * of_two[1]) & 0xFFFFFFFF,
+        )
+        results.append((one, two))
+    return results
 
 
 def checksum(content: bytes, before: tuple[int, int], order: str) -> tuple[int, int]:

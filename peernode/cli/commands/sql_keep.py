@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from math import inf
 from pathlib import Path
 from typing import Any
@@ -10,7 +11,9 @@ import click
 
 from ...bridges.main_loop import Bridge
 from ...bridges.sql_keep.failover import keep as keep_file
+from ...bridges.sql_keep.transfer import show_progress
 from ...bridges.sql_keep.verify import differences
+from ...text.progress import ProgressBar, progress_text
 from ..global_options import Context, Duration, WrapperCommand, client_command
 from ..log_timestamps import with_timestamps
 from .doctor import EXIT_DEGRADED
@@ -75,11 +78,15 @@ def keep(
             "must be at least 1s, because a shorter lease would keep expiring", param_hint="--ttl"
         )
     context = with_timestamps(context)
-    with context.connect_persistent() as node:
-        bridge = Bridge(
-            node, "keep", str(file.resolve()), keyspace or f"sql/{file.name}", context.output.notice, file
-        )
-        return keep_file(bridge, command, ttl / 1000, stop_timeout / 1000, may_discard=discard)
+    bar = ProgressBar(quiet=context.output.quiet)
+
+    def log(text: str) -> None:
+        bar.clear()
+        context.output.notice(text)
+
+    with bar, context.connect_persistent() as node:
+        bridge = Bridge(node, "keep", str(file.resolve()), keyspace or f"sql/{file.name}", log, file)
+        return keep_file(bridge, command, ttl / 1000, stop_timeout / 1000, bar, may_discard=discard)
 
 
 def verify_replica(context: Context, path: Path, *, repair: bool) -> int:
@@ -87,8 +94,8 @@ def verify_replica(context: Context, path: Path, *, repair: bool) -> int:
 
     The JSON output has the same fields as for a `sql sync` database.
     """
-    with context.connect() as node:
-        reasons = differences(node, path, repair=repair)
+    with context.connect() as node, ProgressBar(quiet=context.output.quiet) as bar:
+        reasons = differences(node, path, partial(show_progress, bar, path.name), repair=repair)
     if context.output.is_json:
         rows = [{"table": "", "key": [], "status": "differs", "why": it} for it in reasons]
         context.output.document({"equal": not reasons, "differences": rows})
@@ -100,7 +107,11 @@ def verify_replica(context: Context, path: Path, *, repair: bool) -> int:
 
 
 def show_keep_status(context: Context, reports: list[dict[str, Any]]) -> None:
-    context.output.table(("FILE", "NODE", "ROLE", "AGE", "PAGES", "EQUAL"), [*map(keep_status_row, reports)])
+    header, rows = ["FILE", "NODE", "ROLE", "AGE", "PAGES", "EQUAL"], [*map(keep_status_row, reports)]
+    if any(it["activity"] for it in reports):
+        header.append("TRANSFER")
+        rows = [(*row, transfer_text(report)) for row, report in zip(rows, reports, strict=True)]
+    context.output.table(header, rows)
     for report in reports:
         for problem in report["problems"]:
             context.output.notice(f"{report['file']} on {report['node']}: {problem}")
@@ -118,3 +129,9 @@ def keep_status_row(report: dict[str, Any]) -> tuple[object, ...]:
     else:
         equal = "follows" if (report["age_ms"] or inf) < FOLLOWING_LAG_MS_MAX else "no"
     return Path(report["file"]).name, report["node"], report["role"], age, report["pages"], equal
+
+
+def transfer_text(report: dict[str, Any]) -> str:
+    if not report["activity"]:
+        return "-"
+    return f"{report['activity']}: {progress_text(report['bytes_done'], report['bytes_remaining'])}"

@@ -207,11 +207,13 @@ def test_sql_keep_runs_as_a_restricted_user(daemon: Daemon, owner: Client, tmp_p
     password = add_user(owner, "keep", "admin --keyspace db", "write --locks sql/db", *BRIDGE_GRANTS)
     with closing(sqlite3.connect(tmp_path / "app.db")) as database:
         database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (x); INSERT INTO t VALUES (1)")
+        database.executescript("INSERT INTO t VALUES (zeroblob(17000000))")  # large enough for a base image
     with (
         started(daemon, password, "sql", "keep", tmp_path / "app.db", "--keyspace", "db"),
         peernode.connect_sync(password=password, timeout_s=DEADLINE_S) as user,
     ):
         wait_until(lambda: [(it["role"], it["equal"]) for it in statuses(user)] == [("writes", True)])
+        assert user.get("base", keyspace="db", level="quorum")
     assert not denials(daemon, "keep")
 
 

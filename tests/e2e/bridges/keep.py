@@ -268,6 +268,7 @@ class Reader:
 def play(bridges: Bridges, seed: int) -> str:
     rng, paths = Random(seed), [bridges.directory / node / "app.db" for node in NODES]
     write(paths[0], f"PRAGMA page_size={rng.choice((1024, 4096, 65536))}; {bank.SCHEMA}")
+    changes = ("crashes", "small_bases") if seed % 2 else ("crashes",)
     readers = [Reader(path) for path in paths]
     administrator = Administrator(bridges, rng, dict(zip(NODES, readers, strict=True)))
 
@@ -285,9 +286,7 @@ def play(bridges: Bridges, seed: int) -> str:
             with chaos_enabled():
                 for node, path in zip(NODES, paths, strict=True):
                     run = (sys.executable, bank.__file__, path)
-                    bridges.start(
-                        node, "sql", "keep", path, "--ttl", f"{LEASE_S}s", run=run, changes=("crashes",)
-                    )
+                    bridges.start(node, "sql", "keep", path, "--ttl", f"{LEASE_S}s", run=run, changes=changes)
                 wait_until(
                     lambda: bridges.restart_killed() or rows(paths[1], "SELECT 1 FROM account"),
                     TIMEOUT_S,

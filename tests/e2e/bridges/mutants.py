@@ -19,8 +19,18 @@ from typing import Any
 from peernode.bridges.files import merge as merge_module
 from peernode.bridges.files import mirror, verify
 from peernode.bridges.files.mirror import DirectoryMirror
-from peernode.bridges.sql_keep import failover, page_store, standby, wal
+from peernode.bridges.sql_keep import (
+    base_image,
+    base_policy,
+    failover,
+    page_patch,
+    page_store,
+    standby,
+    wal,
+    writer,
+)
 from peernode.bridges.sql_keep.database import SqliteFile
+from peernode.bridges.sql_keep.transfer import Transfer
 from peernode.bridges.sql_sync import backend, merge, sqlite, syncer
 from peernode.bridges.sql_sync.syncer import DatabaseSyncer
 from peernode.bridges.version_store import VersionStore
@@ -149,6 +159,26 @@ def never_audits_pages() -> None:
     standby.AUDIT_INTERVAL_S = 1e9
 
 
+def small_bases() -> None:
+    """Make `sql keep` use base images for small files, and compact its log and maintain the image often."""
+    base_policy.BASE_IMAGE_FILE_BYTES_MIN, base_policy.BASE_IMAGE_CHANGE_BYTES_MIN = 256 << 10, 128 << 10
+    base_image.CHUNK_BYTES, page_store.PAGE_LOG_CHUNKS_KEPT = 64 << 10, 8
+    writer.MAINTENANCE_INTERVAL_S = writer.MAINTENANCE_RETRY_S = 0.2
+
+
+def holds_transfers() -> None:
+    """Hold a transfer of `sql keep` halfway while the flag file `hold-ACTIVITY` exists. Reporting goes on."""
+
+    def hold(report: Callable[..., None], it: failover.SqliteFailover, transfer: Transfer) -> None:
+        flag = Path(os.environ["PEERNODE_HOME"], f"hold-{transfer.activity}")
+        report(it, transfer)
+        while transfer.bytes_done >= transfer.bytes_remaining > 0 and flag.exists():
+            it._bridge.wait(0.02)
+            report(it, transfer)
+
+    wrap_attribute(failover.SqliteFailover, "_report_progress", hold)
+
+
 def no_wal_commits() -> None:
     wrap_attribute(wal.WalFiles, "commit", lambda *_: sys.exit("a transaction was written to the WAL"))
 
@@ -158,7 +188,7 @@ def no_check_of_the_head() -> None:
 
 
 def no_total() -> None:
-    wrap_attribute(page_store.PagePatch, "matches", lambda *_: True)
+    wrap_attribute(page_patch.PagePatch, "matches", lambda *_: True)
 
 
 def no_saved_file() -> None:

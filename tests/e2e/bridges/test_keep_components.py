@@ -1,12 +1,16 @@
 """Unit tests of the `sql keep` components that need no cluster."""
 
 import sqlite3
+import tracemalloc
 from contextlib import closing
+from random import Random
 
 import pytest
 
 from peernode.bridges import child_command
 from peernode.bridges.sql_keep.database import SqliteFile
+from peernode.bridges.sql_keep.page_collections import PageMap, PageSet
+from peernode.bridges.sql_keep.wal import checksum, running_checksums
 
 from .keep import rows, write
 
@@ -49,7 +53,7 @@ def test_sqlite_finds_frames_in_every_block_of_the_wal_index(tmp_path):
             write(source, f"UPDATE t SET a = randomblob({size})")
             with one.snapshot() as read:
                 two.apply_pages(
-                    {it: one.checksums.get(it) for it in one.changed},
+                    PageMap((it, one.checksums.get(it)) for it in one.changed if it <= len(one.checksums)),
                     read,
                     len(one.checksums),
                     is_new_schema=False,
@@ -60,3 +64,42 @@ def test_sqlite_finds_frames_in_every_block_of_the_wal_index(tmp_path):
         reader.execute("PRAGMA shrink_memory")
         assert reader.execute("SELECT a FROM t").fetchall() == [(0,)]
         assert rows(standby, "PRAGMA integrity_check") == [("ok",)]
+
+
+def test_parallel_wal_checksums_equal_the_sequential_ones():
+    """Summing frames side by side gives SQLite's checksum, also where every addition overflows."""
+    rng = Random(0)
+    contents = [*(rng.randbytes(520) for _ in range(20)), *[b"\xff" * 520] * 3, bytes(520)]
+    sums = start = (0xFFFFFFFF, 12345)
+    assert running_checksums(contents, start, "<") == [sums := checksum(it, sums, "<") for it in contents]
+
+
+def test_page_collections_behave_like_a_set_and_a_dict():
+    """Both collections agree with the built-in ones across block boundaries, and iterate in order."""
+    rng = Random(0)
+    items = [(rng.randrange(1, 900), rng.choice((0, 2**64 - 1, 7))) for _ in range(900)]
+    mapping, expected = PageMap(items), dict(items)
+    assert (list(mapping.items()), len(mapping)) == (sorted(expected.items()), len(expected))
+    assert [*map(mapping.get, range(2000))] == [*map(expected.get, range(2000))]
+    numbers = PageSet(mapping)
+    numbers.difference_update(range(0, 2000, 3))
+    for last in (2000, 512, 511, 300, 0):
+        numbers.truncate(last)
+        assert list(numbers) == sorted(it for it in expected if it % 3 and it <= last)
+    assert not numbers
+
+
+def test_a_large_transaction_needs_no_python_object_per_page(tmp_path):
+    """Finding the pages of a transaction takes less memory per page than one entry in a dict."""
+    path = tmp_path / "app.db"
+    write(path, "PRAGMA page_size=512; CREATE TABLE t (a); PRAGMA journal_mode=WAL")
+    with closing(SqliteFile(path)) as file:
+        file.refresh()
+        write(path, "PRAGMA wal_autocheckpoint=0; INSERT INTO t VALUES (zeroblob(4000000))")
+        tracemalloc.start()
+        try:
+            file.refresh()
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert peak < 64 * len(file.changed)

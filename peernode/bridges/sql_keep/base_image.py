@@ -1,0 +1,52 @@
+"""The base image of a large SQLite file: its pages in order, stored as a blob of page-aligned chunks.
+
+The record of an image has a checksum for each chunk, which is the XOR of its page checksums. Every bridge knows the
+page checksums of its file, so it finds the chunks that differ without reading the file or the blob.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgpack
+
+from ...client.blobs import BlobRef, split_value
+from .page_checksums import PageChecksums
+
+CHUNK_BYTES = 15 << 16
+"""The size of all chunks but the last, a multiple of every page size. It is part of the stored format."""
+
+
+class BaseImage(NamedTuple):
+    """The record that names a base image. `generation` equals that of the head records which build on it."""
+
+    ref: BlobRef
+    generation: int
+    totals: list[int]
+
+    @property
+    def packed(self) -> bytes:
+        return self.ref.packed + bytes(msgpack.packb([self.generation, self.totals]))
+
+
+def unpack_base(value: bytes) -> BaseImage | None:
+    """Decode the record of a base image, or return None if `value` is something else."""
+    ref, payload = split_value(value)
+    try:
+        generation, totals = msgpack.unpackb(payload)
+        return BaseImage(ref, generation, list(totals)) if ref else None
+    except (ValueError, TypeError):
+        return None
+
+
+def chunk_ranges(count: int, page_bytes: int) -> list[range]:
+    """Return the page numbers in each chunk of an image of `count` pages."""
+    step = CHUNK_BYTES // page_bytes
+    return [range(first, min(first + step, count + 1)) for first in range(1, count + 1, step)]
+
+
+def unshared_bytes(base: BaseImage | None, checksums: PageChecksums, page_bytes: int) -> int:
+    """Return the size of the chunks that a new image of a file would not share with `base`."""
+    shared = set(base.totals if base else ())
+    ranges = chunk_ranges(len(checksums), page_bytes)
+    return page_bytes * sum(len(it) for it in ranges if checksums.total_of(it) not in shared)

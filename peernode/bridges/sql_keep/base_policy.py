@@ -1,0 +1,66 @@
+"""Decides when the writer stores a new base image, and when it returns to storing every page as a key."""
+
+from __future__ import annotations
+
+from ...limits import BASE_IMAGE_CHANGE_BYTES_MIN, BASE_IMAGE_FILE_BYTES_MIN
+from ..main_loop import Bridge, read_reports
+from .base_image import unshared_bytes
+from .database import SqliteFile
+from .page_checksums import FileHead
+from .page_store import PageStore
+
+LOG_COST_RATIO = 24
+"""About how many bytes of a blob can be replicated for the CPU time of one byte in the page log."""
+OVERLAY_DIVISOR = 8
+"""A base image is renewed after compaction has written its page count divided by this number on top of it."""
+
+
+class BasePolicy:
+    """Chooses the layout for the writer's file. Methods ask the daemon only if the sizes leave a choice."""
+
+    def __init__(self, bridge: Bridge, file: SqliteFile, page_store: PageStore) -> None:
+        self._bridge, self._file, self._page_store = bridge, file, page_store
+
+    def suits_changes(self, head: FileHead) -> bool:
+        """Return whether the file's unpublished changes should be published as a new base image."""
+        checksums, page_bytes = self._file.checksums, self._file.page_bytes
+        changed_bytes = len(self._file.changed) * page_bytes
+        if (
+            len(checksums) * page_bytes < BASE_IMAGE_FILE_BYTES_MIN
+            or changed_bytes < BASE_IMAGE_CHANGE_BYTES_MIN
+        ):
+            return False
+        image_bytes = unshared_bytes(self._page_store.base(head), checksums, page_bytes)
+        return image_bytes <= LOG_COST_RATIO * changed_bytes and self._is_possible()
+
+    def should_renew(self, head: FileHead) -> bool:
+        """Return whether a large file has no base image, or one that is outdated or much larger than the file."""
+        if head.generation:
+            is_due = (
+                head.overlay_writes * OVERLAY_DIVISOR > head.base_pages or head.base_pages > 2 * head.pages
+            )
+        else:
+            is_due = head.pages * head.page_bytes >= BASE_IMAGE_FILE_BYTES_MIN
+        return is_due and self._is_possible()
+
+    def should_drop(self, head: FileHead) -> bool:
+        """Return whether the base image has to go, because the file is small now or a member cannot store blobs."""
+        is_small = 2 * head.pages * head.page_bytes < BASE_IMAGE_FILE_BYTES_MIN
+        return bool(head.generation and (is_small or self._page_store.blobs().unsupported_reason()))
+
+    def _is_possible(self) -> bool:
+        reports = (
+            it for it in read_reports(self._bridge.node, "keep") if it["keyspace"] == self._bridge.keyspace
+        )
+        return (
+            all("transfer" in it for it in reports)  # a bridge of version 0.2 would stop at a base image
+            and not self._page_store.blobs().unsupported_reason()
+            and not self._depends_on_witness()
+        )
+
+    def _depends_on_witness(self) -> bool:
+        """Return whether the live voters are a majority only with a witness, which stores keys but no blobs."""
+        node = self._bridge.node
+        voters = {it["name"] for it in node.keyspace(self._bridge.keyspace)["voters"]}
+        live = [it for it in node.members() if it["name"] in voters and it["state"] == "alive"]
+        return 2 * sum("witness" not in it["roles"] for it in live) <= len(voters) < 2 * len(live)

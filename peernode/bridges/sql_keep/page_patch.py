@@ -1,0 +1,194 @@
+"""Collects the pages in which the cluster's version differs from the local file, before any of them is applied.
+
+The pages come in three layers: the base image, the stored pages and the page log. Later layers take precedence.
+Content is spooled to disk, and only checksums and positions stay in memory.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import tempfile
+import zlib
+from array import array
+from collections.abc import Callable, Iterable
+from functools import reduce
+from operator import xor
+from pathlib import Path
+from typing import Self
+
+from ...limits import KEPT_FILE_FREE_BYTES_MIN
+from ...text.progress import size_text
+from .page_checksums import FileHead, PageChecksums, page_checksum
+from .page_collections import PageMap
+from .raw_file_writer import install
+from .wal import write_all
+
+IN_MEMORY_BYTES = 8 << 20
+SIZE_LIMIT = 1 << 24
+"""A position in the spool is stored as its offset times this number, plus the size of the compressed page."""
+
+PageChunk = dict[int, bytes]
+"""Compressed pages by page number."""
+
+
+def incoming_path(database: Path) -> Path:
+    return Path(f"{database}-incoming")
+
+
+class PagePatch:
+    """The fetched pages of the cluster's version of `database`, whose own page checksums are `local`.
+
+    With `is_dry_run`, the patch has only checksums, writes nothing, and takes no base chunk for granted.
+    """
+
+    def __init__(self, local: PageChecksums, database: Path, *, is_dry_run: bool = False) -> None:
+        self._local, self._is_dry_run = local, is_dry_run
+        self._spool = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES, dir=str(database.parent))  # noqa: SIM115
+        self._image = ImageFile(incoming_path(database))
+        self._base, self._page_bytes = array("Q"), 0
+        """The page checksums of the base image. Each loaded page is in `_image`, or equals the local one."""
+        self._stored, self._logged = SpooledPages(), SpooledPages()
+        self._differing: PageMap | None = None
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._image.close()
+        self._spool.close()
+
+    @property
+    def checksums(self) -> PageMap:
+        """The checksums of the fetched pages that differ from the local ones."""
+        if self._differing is None:
+            merged = PageMap(enumerate(self._base, 1))
+            merged.update(self._stored.checksums.items())
+            merged.update(self._logged.checksums.items())
+            differing = (it for it in merged.items() if it[1] != self._local.get(it[0]))
+            self._differing = PageMap(differing) if self._local else merged
+        return self._differing
+
+    def matches(self, head: FileHead) -> bool:
+        """Return whether applying this patch would give the local file the checksum recorded in `head`."""
+        return self._local.total_with(self.checksums, head.pages) == head.total
+
+    def has_all(self, head: FileHead) -> bool:
+        """Return whether the cluster has supplied every page, including those that the local file already has."""
+        numbers = range(len(self._base) + 1, head.pages + 1)
+        return all(it in self._stored.checksums or it in self._logged.checksums for it in numbers)
+
+    def read(self, number: int) -> bytes:
+        """Return one of the pages in `checksums`."""
+        position = self._logged.positions.get(number) or self._stored.positions.get(number)
+        if position is None:
+            return os.pread(self._image.descriptor, self._page_bytes, (number - 1) * self._page_bytes)
+        self._spool.seek(position // SIZE_LIMIT)
+        return zlib.decompress(self._spool.read(position % SIZE_LIMIT))
+
+    def start_generation(self, head: FileHead) -> None:
+        """Prepare for the layers of `head`. Chunks that its base image shares with the previous one stay loaded."""
+        self._stored, self._logged, self._differing = SpooledPages(), SpooledPages(), None
+        self._spool.truncate(0)
+        self._page_bytes = head.page_bytes
+        del self._base[head.base_pages :]
+        self._base.frombytes(bytes(self._base.itemsize * (head.base_pages - len(self._base))))
+
+    def reuse_chunk(self, numbers: range, total: int) -> bool:
+        """Return whether the base chunk with the checksum `total` is loaded, or can be taken from the local file."""
+        span = slice(numbers.start - 1, numbers.stop - 1)
+        if reduce(xor, self._base[span]) == total:
+            return True
+        if self._is_dry_run or self._local.total_of(numbers) != total:
+            return False
+        self._base[span], self._differing = self._local.of_range(numbers), None
+        return True
+
+    def check_space(self, size: int) -> None:
+        """Raise OSError if `size` more bytes of the base image would nearly fill a disk that the daemon may share."""
+        if self._local:  # the pages also go to the WAL, and from there to the file
+            size = 2 * size + max(0, len(self._base) - len(self._local)) * self._page_bytes
+        needed, directory = size + KEPT_FILE_FREE_BYTES_MIN, self._image.path.parent
+        if not self._is_dry_run and shutil.disk_usage(directory).free < needed:
+            raise OSError(f"updating the copy needs {size_text(needed)} of free space in {directory}")
+
+    def load_chunk(self, numbers: range, content: bytes) -> None:
+        size, first = self._page_bytes, numbers.start - 1
+        if not self._is_dry_run:
+            self._image.write(content, first * size)
+        checksums = [page_checksum(it, content[at * size : (at + 1) * size]) for at, it in enumerate(numbers)]
+        self._base[first : numbers.stop - 1], self._differing = array("Q", checksums), None
+
+    def load_page(self, number: int, compressed: bytes) -> None:
+        self._spool_page(self._stored, number, compressed)
+
+    def load_log(self, chunks: Iterable[PageChunk]) -> None:
+        self._logged, self._differing = SpooledPages(), None
+        for chunk in chunks:
+            for number, compressed in chunk.items():
+                self._spool_page(self._logged, number, compressed)
+
+    def install(
+        self, path: Path, first_page: bytes, count: int, prepare: Callable[[int], object]
+    ) -> os.stat_result | None:
+        """Complete the spooled base image as a database of `count` pages, and rename it to `path`.
+
+        `prepare` receives its descriptor. Returns the status of the new file, or None if there is no base image or
+        if `path` exists.
+        """
+        if not self._base or self._local or path.exists():
+            return None
+        file, size = self._image.descriptor, self._page_bytes
+        for layer in (self._stored, self._logged):
+            for number in layer.positions:
+                write_all(file, self.read(number), (number - 1) * size)
+        write_all(file, first_page, 0)
+        os.ftruncate(file, count * size)
+        prepare(file)
+        os.fsync(file)
+        status = os.fstat(file)
+        if not install(self._image.path, path):
+            return None
+        self._image.close()  # closing it later would release the locks that SQLite takes on the file
+        return status
+
+    def _spool_page(self, layer: SpooledPages, number: int, compressed: bytes) -> None:
+        try:
+            checksum = page_checksum(number, zlib.decompress(compressed))
+        except zlib.error:  # the file checksum will not match
+            checksum = 0
+        self._differing = None
+        layer.checksums.update([(number, checksum)])
+        if checksum != self._local.get(number) and not self._is_dry_run:
+            layer.positions.update(
+                [(number, self._spool.seek(0, 2) * SIZE_LIMIT + self._spool.write(compressed))]
+            )
+
+
+class SpooledPages:
+    """The checksums of one layer of a patch, and the spool positions of those pages that differ locally."""
+
+    def __init__(self) -> None:
+        self.checksums, self.positions = PageMap(), PageMap()
+
+
+class ImageFile:
+    """A sparse temporary file with base chunks at their final offsets. The first write creates it."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.descriptor = path, -1
+
+    def write(self, content: bytes, offset: int) -> None:
+        if self.descriptor < 0:
+            self.path.unlink(missing_ok=True)
+            self.descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        write_all(self.descriptor, content, offset)
+        if hasattr(os, "posix_fadvise"):
+            # This starts the writeback. One sync of the whole file would delay the daemon's commits.
+            os.posix_fadvise(self.descriptor, offset, len(content), os.POSIX_FADV_DONTNEED)
+
+    def close(self) -> None:
+        if self.descriptor >= 0:
+            os.close(self.descriptor)
+            self.descriptor = -1
+            self.path.unlink(missing_ok=True)

@@ -1,0 +1,144 @@
+"""Tests of `sql keep` with files that have a base image. Most of them lower the size from which a file gets one."""
+
+import json
+import sqlite3
+from contextlib import closing
+
+from peernode.bridges.sql_keep.page_store import PageStore
+from peernode.limits import BASE_IMAGE_FILE_BYTES_MIN
+
+from ...waiting import wait_until
+from .keep import flag_file, rows, saved, statuses, write
+from .running import NODES, TIMEOUT_S, repeating, wait_for_value
+
+ROW_BYTES = 4000
+
+
+def insert(count):
+    numbers = f"WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < {count})"
+    return f"{numbers} INSERT INTO t (n, pad) SELECT 0, randomblob({ROW_BYTES}) FROM n"
+
+
+def create(bridges, count):
+    """Create a database with `count` rows of one page each on n1. Return the paths on all nodes."""
+    paths = [bridges.directory / node / "app.db" for node in NODES]
+    write(paths[0], f"CREATE TABLE t (id integer PRIMARY KEY, n, pad); {insert(count)}")
+    return paths
+
+
+def start(bridges, path, *changes):
+    return bridges.start(path.parent.name, "sql", "keep", path, "--ttl", "1m", changes=changes)
+
+
+def wait_for_equal(bridges, one, other):
+    name = other.parent.name
+    wait_until(
+        lambda: statuses(bridges, name, TIMEOUT_S).get(name, {}).get("equal"), TIMEOUT_S, f"equal {other}"
+    )
+    is_equal = rows(one, "SELECT * FROM t") == rows(other, "SELECT * FROM t")
+    assert is_equal
+    assert rows(other, "PRAGMA integrity_check") == [("ok",)]
+
+
+def wait_for_progress(bridges, name, activity):
+    """Return the status of a bridge once it holds the transfer `activity` halfway."""
+
+    def halfway():
+        it = statuses(bridges, name, TIMEOUT_S).get(name, {})
+        return it.get("activity") == activity and it["bytes_done"] >= it["bytes_remaining"] > 0 and it
+
+    return wait_until(halfway, TIMEOUT_S, f"{activity} on {name}")
+
+
+def key_kinds(node, bridges):
+    return {it.key.partition(b"/")[0].decode() for it in node.scan(keyspace=bridges.keyspace)} - {
+        "head",
+        "owner",
+    }
+
+
+def test_a_first_copy_reports_progress_and_appears_only_when_complete(bridges):
+    """Both ends report progress. A standby that is killed halfway takes over only with the whole file."""
+    one, two, _ = create(bridges, BASE_IMAGE_FILE_BYTES_MIN // ROW_BYTES)
+    with flag_file("hold-receiving"):
+        with flag_file("hold-storing"):
+            writer, standby = (start(bridges, it, "holds_transfers") for it in (one, two))
+            assert not wait_for_progress(bridges, "n1", "storing")["equal"]
+            write(one, "UPDATE t SET n = 1 WHERE id IN (1, 4000)")
+        status = wait_for_progress(bridges, "n2", "receiving")
+        assert (status["bytes_done"] + status["bytes_remaining"], status["equal"]) == (
+            one.stat().st_size,
+            False,
+        )
+        assert "receiving: " in bridges.command("sql", "status").stdout
+        assert writer.stop() == 0
+        standby.kill()
+        assert (two.exists(), "n2 writes" in standby.output) == (False, False)
+    standby.start()
+    standby.wait_for_output("n2 writes")
+    wait_for_equal(bridges, one, two)
+    assert not two.with_name("app.db-incoming").exists()
+    with bridges.cluster.connect("n2", timeout_s=TIMEOUT_S) as node:
+        wait_for_value(lambda: key_kinds(node, bridges), {"base", "log"})
+
+    assert bridges.command("sql", "verify", one).returncode == 0
+    write(one, "UPDATE t SET n = 1 WHERE id = 2000")
+    (difference,) = json.loads(bridges.command("sql", "verify", one, "--json").stdout)["differences"]
+    assert difference["why"].startswith("1 of ")
+
+
+def test_large_transactions_share_chunks_and_reach_open_readers(bridges):
+    """A bulk load and a VACUUM bypass the log. A reader keeps its snapshot, and a small file gets page keys again."""
+    one, two, _ = create(bridges, 500)
+    with bridges.cluster.connect("n1", timeout_s=TIMEOUT_S) as node, closing(sqlite3.connect(two)) as reader:
+        store = PageStore(node, bridges.keyspace)
+
+        def chunks():
+            return set(store.blobs().chunks(wait_until(lambda: store.base(store.head(quorum=True))).ref))
+
+        for path in (one, two):
+            start(bridges, path, "small_bases")
+        wait_for_equal(bridges, one, two)
+        before = chunks()
+        reader.execute("BEGIN")
+        assert reader.execute("SELECT count(*) FROM t").fetchall() == [(500,)]
+        write(one, insert(200))
+        wait_for_equal(bridges, one, two)
+        assert 0 < len(before - chunks()) <= 2 < len(before)
+        reader.execute("PRAGMA shrink_memory")
+        assert reader.execute("SELECT count(*) FROM t").fetchall() == [(500,)]
+        reader.rollback()
+
+        write(one, "DELETE FROM t WHERE id = 1; VACUUM")
+        wait_for_equal(bridges, one, two)
+        assert reader.execute("SELECT count(*) FROM t").fetchall() == [(699,)]
+        wait_for_value(lambda: key_kinds(node, bridges), {"base"})
+
+        write(one, "DELETE FROM t WHERE id > 5; VACUUM")
+        wait_for_value(lambda: key_kinds(node, bridges) - {"log"}, {"page"})
+        wait_for_equal(bridges, one, two)
+    assert bridges.command("sql", "verify", two).returncode == 0
+    assert saved(bridges.directory) == []
+
+
+def test_base_images_are_built_while_the_application_writes(bridges):
+    """Page keys give way to an image, which is then renewed. A stale standby and a new one get the right file."""
+    one, two, three = create(bridges, 200)
+    first, standby = start(bridges, one), start(bridges, two, "small_bases")
+    wait_for_equal(bridges, one, two)
+    assert (standby.stop(), first.stop()) == (0, 0)
+    start(bridges, one, "small_bases").wait_for_output("n1 writes")
+    with bridges.cluster.connect("n1", timeout_s=TIMEOUT_S) as node:
+        store, generations = PageStore(node, bridges.keyspace), {0}
+        update = (
+            "UPDATE t SET n = n + 1 WHERE id IN (SELECT id FROM t WHERE id % 8 = 0 ORDER BY random() LIMIT 4)"
+        )
+        with repeating(lambda: write(one, update), pause_s=0.01):
+            wait_until(lambda: generations.add(store.head().generation) or len(generations) > 2, TIMEOUT_S)
+        wait_until(lambda: "page" not in key_kinds(node, bridges), TIMEOUT_S)
+    wait_for_equal(bridges, one, one)
+    standby.start()
+    start(bridges, three, "small_bases", "no_wal_commits")
+    for path in (two, three):
+        wait_for_equal(bridges, one, path)
+    assert saved(bridges.directory) == []
