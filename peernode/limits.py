@@ -225,6 +225,9 @@ SYNCED_FILE_BYTES_MAX = 12 << 30
 FILE_TRANSFERS_MAX = 3
 """Large files that `peernode files` transfers at a time in each direction. Each takes a thread, a connection to the
 daemon and the memory of a few chunks."""
+SHORT_TRANSFER_BYTES_MAX = 2 << 20
+"""Files up to this size have another `FILE_TRANSFERS_MAX` transfers of their own, so that they do not wait for larger
+ones."""
 FILE_SPACE_RESERVE_BYTES = 4 << 20
 """Free space that a large file must leave in a synchronized directory, so that small files can still be written."""
 FILE_UNSYNCED_BYTES_MAX = 32 << 20

@@ -16,8 +16,11 @@ from zlib import crc32
 
 from ...client import Client, PeernodeError
 from ...client.answers import Event
+from ...limits import REPORTED_NAMES_MAX
 from ..main_loop import Bridge, read_reports
 from ..replica_freshness import reaches_majority
+from .ignore_rules import IGNORE_FILE
+from .path_versions import display_path
 
 OUT_OF_SYNC_FIELDS = ("pending", "scanning", "paused", "left_out_count", "problems")
 """The fields of a report that show that its directory may differ from the versions that its bridge has recorded."""
@@ -81,6 +84,31 @@ def refresh_reports(node: Client, keyspace: str, group: list[Report]) -> list[Re
     for report in silent.values():
         report["problems"] = [NO_RESPONSE_MESSAGE]
     return group
+
+
+def path_fields(conflicts: set[bytes], left_out: dict[bytes, str]) -> Report:
+    """Return the fields of a report that count and list conflict copies and skipped paths."""
+    return {
+        "conflict_count": len(conflicts),
+        "conflicts": [display_path(path) for path in sorted(conflicts)[:REPORTED_NAMES_MAX]],
+        "left_out_count": len(left_out),
+        "left_out": [
+            {"path": display_path(path), "why": left_out[path]}
+            for path in sorted(left_out)[:REPORTED_NAMES_MAX]
+        ],
+    }
+
+
+def skipped_problem(reasons: dict[bytes, str]) -> str:
+    """Return the problem message for paths that cannot be synchronized, or "" if there are none."""
+    if not reasons:
+        return ""
+    first, others = min(reasons), len(reasons) - 1
+    more = f", and neither are {others} more paths (see peernode files status)" if others else ""
+    return (
+        f"{display_path(first)} is not synchronized ({reasons[first]}){more}; "
+        f"remove the cause, or list the path in {IGNORE_FILE.decode()}"
+    )
 
 
 def topic_of(keyspace: str) -> str:

@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import math
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterator
 from functools import partial
 from typing import TypeVar
 
 from ...client import PeernodeError
 from ...client.blobs import Blobs
-from ...limits import BRIDGED_BYTES_MAX
+from ...limits import BRIDGED_BYTES_MAX, SHORT_TRANSFER_BYTES_MAX
 from ..main_loop import Bridge
 from .directory_io import SyncedDirectory, UnsupportedPath, too_large_reason
 from .path_versions import LargeContent, StatSignature, is_large_file, parents_of, size_of
@@ -52,8 +52,10 @@ class LargeFiles:
 
     def __init__(self, bridge: Bridge, directory: SyncedDirectory, state_db: StateDb) -> None:
         self._bridge, self._directory, self._state_db = bridge, directory, state_db
-        self._uploads = TransferPool(bridge.node, bridge.keyspace, self._on_done)
-        self._downloads = TransferPool(bridge.node, bridge.keyspace, self._on_done)
+        self._pools: dict[tuple[bool, bool], TransferPool] = defaultdict(
+            partial(TransferPool, bridge.node, bridge.keyspace, self._on_done)
+        )
+        """Separate pools for uploads and other transfers, and for short and long ones."""
         self._transfers: dict[bytes, Transfer] = {}
         self._done: deque[Transfer] = deque()
         self._saved: dict[bytes, LargeContent] = {}
@@ -79,8 +81,8 @@ class LargeFiles:
 
     def take_done(self) -> Iterator[bytes]:
         """Yield the paths whose transfers have ended since the last call."""
-        self._uploads.check()
-        self._downloads.check()
+        for pool in self._pools.values():
+            pool.check()
         while self._done:
             if not (transfer := self._done.popleft()).released.is_set():
                 yield transfer.path
@@ -88,7 +90,8 @@ class LargeFiles:
     def upload(self, path: bytes, signature: StatSignature) -> LargeContent:
         """Return the content of a local file, once the daemon holds it."""
         self._check_supported()
-        content = self._result(Upload(path, self._directory, signature)).content
+        growth_bytes = max(0, size_of(signature) - self._state_db.get(path).local.large_size)
+        content = self._result(Upload(path, self._directory, signature, growth_bytes)).content
         self._directory.remember(path, signature, content)
         return content
 
@@ -163,7 +166,7 @@ class LargeFiles:
     def _result(self, wanted: TransferT) -> TransferT:
         current = self._transfers.get(wanted.path)
         if not isinstance(current, type(wanted)) or current.goal != wanted.goal:
-            (self._uploads if isinstance(wanted, Upload) else self._downloads).submit(wanted)
+            self._pools[isinstance(wanted, Upload), wanted.size <= SHORT_TRANSFER_BYTES_MAX].submit(wanted)
             self._transfers[wanted.path] = wanted
             if current is not None:
                 current.released.set()

@@ -18,6 +18,7 @@ from zlib import crc32
 
 from ...client import Client
 from ...client.blobs import REF_BYTES, split_value
+from ...limits import BRIDGED_BYTES_MAX
 from ..version_store import VersionStore
 from ..versions import ID_BYTES, ItemVersion, unpack_version
 from .path_versions import FILE, LINK, LargeContent, body_of, is_valid_body
@@ -90,5 +91,7 @@ def unpack_file_version(value: bytes) -> ItemVersion | None:
     reference, _ = split_value(value)
     if reference is None:
         return version._replace(past=past)
+    if reference.size <= BRIDGED_BYTES_MAX:  # the written file would not be recognized as this version
+        return None
     body = body_of(version)._replace(kind=FILE, content=LargeContent(reference.packed))
     return version._replace(change=version.change[-ID_BYTES:], past=past, body=body)

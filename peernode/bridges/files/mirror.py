@@ -20,13 +20,13 @@ from pathlib import Path
 from typing import Any
 
 from ...client import Changes, PeernodeError
-from ...limits import BRIDGE_BATCH_KEYS_MAX, DIRECTORY_PATHS_MAX, REPORTED_NAMES_MAX
+from ...limits import BRIDGE_BATCH_KEYS_MAX, DIRECTORY_PATHS_MAX
 from ...system import daemon_registry
 from ...text.progress import ProgressBar
 from ..child_command import check_command
 from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge, exclusive_lock, invalid_error
 from ..replica_freshness import is_catching_up
-from .convergence_check import FilesStatusResponder
+from .convergence_check import FilesStatusResponder, path_fields, skipped_problem
 from .directory_io import SyncedDirectory
 from .ignore_rules import IGNORE_FILE, IgnoreRules, ignored_by_version_0_2
 from .large_files import LargeFiles
@@ -529,7 +529,6 @@ class DirectoryMirror:
         failed = {path: it for path, it in self._merger.blocked.items() if not self._large.is_advancing(path)}
         blocked = failed | watcher.unreadable
         bytes_done, bytes_remaining = self._large.progress()
-        left_out = blocked | self._volumes.blocked
         pending = len(self._due.keys() - blocked.keys())
         return {
             "files": state_db.file_count,
@@ -541,13 +540,7 @@ class DirectoryMirror:
             "scanning": watcher.needs_full_scan,
             "responds": True,
             "paused": self._pause_reason or None,
-            "conflict_count": len(state_db.conflicts),
-            "conflicts": [display_path(path) for path in sorted(state_db.conflicts)[:REPORTED_NAMES_MAX]],
-            "left_out_count": len(left_out),
-            "left_out": [
-                {"path": display_path(path), "why": left_out[path]}
-                for path in sorted(left_out)[:REPORTED_NAMES_MAX]
-            ],
+            **path_fields(state_db.conflicts, blocked | self._volumes.blocked),
             "saved_in": str(self._saved.path) if self._saved.path.exists() else None,
             "problems": self._problems(failed),
         }
@@ -556,16 +549,5 @@ class DirectoryMirror:
         """Return the problem messages for the status report. A path is included after its second failure."""
         blocked = {path: reason for path, reason in failed.items() if self._retries.get(path, ("",))[0]}
         blocked |= self._watcher.unreadable
-        problems = [*filter(None, [self._pause_reason]), *self._volumes.blocked.values()]
-        if blocked:
-            first = min(blocked)
-            more = (
-                f", and neither are {len(blocked) - 1} more paths (see peernode files status)"
-                if len(blocked) > 1
-                else ""
-            )
-            problems.append(
-                f"{display_path(first)} is not synchronized ({blocked[first]}){more}; "
-                f"remove the cause, or list the path in {os.fsdecode(IGNORE_FILE)}"
-            )
-        return problems
+        problems = self._pause_reason, *self._volumes.blocked.values(), skipped_problem(blocked)
+        return list(filter(None, problems))

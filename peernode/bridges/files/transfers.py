@@ -69,17 +69,22 @@ class Transfer:
 
 
 class Upload(Transfer):
-    """Reads a local file, gives the daemon the chunks that it lacks, and so determines the file's `content`."""
+    """Reads a local file, gives the daemon the chunks that it lacks, and so determines the file's `content`.
+
+    It fails at once if the daemon has no space for `growth_bytes`, the amount by which the file has grown.
+    """
 
     content: LargeContent
 
-    def __init__(self, path: bytes, directory: SyncedDirectory, signature: StatSignature) -> None:
+    def __init__(
+        self, path: bytes, directory: SyncedDirectory, signature: StatSignature, growth_bytes: int
+    ) -> None:
         super().__init__(path, size_of(signature), signature)
-        self._directory, self.signature = directory, signature
+        self._directory, self._signature, self._growth_bytes = directory, signature, growth_bytes
 
     def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
-        upload = held.enter_context(blobs.upload(self.size))
-        for chunk in self._read_unchanged(self._directory, self.signature):
+        upload = held.enter_context(blobs.upload(self._growth_bytes))
+        for chunk in self._read_unchanged(self._directory, self._signature):
             upload.add(chunk)
         self.content = LargeContent(upload.finish().packed)
         return True

@@ -59,7 +59,7 @@ def test_chunk_boundaries_never_change(tmp_path):
 
 def test_value_names_the_blob_and_is_a_refused_link_to_older_bridges():
     """The plain decoder preserves a large version, and a small file that contains a reference stays small."""
-    content = content_of(b"data")
+    content = content_of(bytes(300_000))
     version = ItemVersion(b"12345678", (b"87654321",), 5, "a", PathState(FILE, content, 0o644))
     value = large_format.pack_file_version(version)
     assert split_value(value)[0] == content.reference and large_format.unpack_file_version(value) == version
