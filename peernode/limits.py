@@ -509,5 +509,53 @@ BULK_WRITE_BYTES = 128 * 1024
 """How much is encrypted for a bulk connection before the event loop serves links and clients again."""
 BULK_IDLE_S = 60.0
 """A bulk connection that carries no data for this long is closed, and its unanswered requests fail."""
+BLOB_THREADS_MAX = 8
+"""Threads that hash, read, write and sync chunks at the same time."""
+BLOB_FETCHES_MAX = 4
+"""Blobs that a node fetches at the same time in the background."""
+BLOB_URGENT_FETCHES_MAX = 16
+"""Blobs that a node fetches at the same time, including those for which a read or a write waits."""
+BLOB_RETRY_MIN_S = 0.05
+"""The first delay before the members are asked again for missing chunks."""
+BLOB_RETRY_MAX_S = 5.0
+"""The longest such delay, plus `BLOB_RETRY_MIN_S` for each other blob that waits, which bounds the total rate."""
+BLOB_STALLED_S = 3.0
+"""A blob whose chunks no member has supplied for this long is reported as stuck."""
+BLOB_UPLOADS_MAX = 1024
+"""Open uploads on one node."""
+BLOB_PROMISES_MAX = 16_384
+"""Blobs that a node keeps for the unfinished writes of other members."""
+BLOB_SPARE_HOLDERS = 2
+"""Members that a writer asks to hold a blob beyond those that it needs, so that a slow one delays nothing."""
+BLOB_PREFETCH_CHUNKS = 16
+"""Chunks of an unfinished upload that a member is asked to fetch in one request."""
+BLOB_SLOW_REQUESTS_MAX = 8
+"""Requests to one member that wait for its transfers. They must leave room for the requests that fetch chunks."""
+BLOB_KEEP_WAIT_S = 0.25
+"""How long a member waits for a promised blob to arrive before it reports its progress to the writer."""
+BLOB_LINK_WAIT_S = 2.0
+"""How long a request about a blob waits for a link to a particular member."""
+BLOB_HANDOFF_S = 2.0
+"""How long `leave` or a change of voters waits for other members to hold all blobs before it is refused."""
+BLOB_POLL_S = 1.0
+"""How often a node with blobs checks for promises to release and chunks to collect."""
+BLOB_FILES_PER_JOB = 64
+"""Chunk lists that a collection reads, or chunks that it deletes, in one step."""
+BLOB_COLLECT_REST = 4
+"""The pause after a collection of chunks, as a multiple of its duration."""
+BLOB_AUDIT_S = 30.0
+"""How often a node checks that the files of its blobs still exist."""
+BLOB_AUDIT_REST = 500
+"""The least interval between such checks, as a multiple of their duration."""
+BLOB_AUDIT_CHUNKS = 4096
+"""Files that such a check examines in one step."""
+BLOB_SCRUB_S = 86_400.0
+"""How often a node reads all chunks to verify their hashes."""
+BLOB_SCRUB_REST = 20
+"""The pause after verifying a chunk in the background, as a multiple of the time that it took."""
+CHUNK_WINDOW = 4
+"""Chunks of one blob that are requested or being stored at the same time."""
+CHUNK_DOWNLOADS_MAX = 8
+"""Chunks of all blobs that are requested or being stored at the same time."""
 CHUNK_RESERVE_BYTES = 256 << 20
 """Free disk space that chunks leave for the database, at most a quarter of the disk."""

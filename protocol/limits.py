@@ -492,3 +492,11 @@ SHARD_RETRACTIONS_MAX = 64
 
 CHUNK_BYTES_MAX = 960 * 1024
 """One chunk of a blob. It fits into one client request, and is a multiple of every SQLite page size."""
+BLOB_BATCH_MAX = 256
+"""Chunks or blobs that one request to another member lists."""
+BLOB_COLLECT_DELAY_S = 5.0
+"""How long a blob stays after its last entry is gone, so that renaming a file does not transfer it again."""
+BLOB_RESUME_S = 30.0
+"""How long the chunks of an interrupted upload stay, so that another upload can resume it."""
+BLOB_LIST_WAIT_S = 120.0
+"""How long collection waits for the chunk list of a new blob, which may share the chunks of the one it replaces."""

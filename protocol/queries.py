@@ -73,6 +73,7 @@ class Queries:
         self._components, self.config = components, components.config
         self.identity = components.identity
         """The node's current run (one start of the process) and its previous run."""
+        self.blobs = components.blobs
         self.registry = components.registry
         """The registry of peer message types, used to decode messages."""
         self.close_counts = components.close_counts

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from . import gossip as gossiping
 from . import invalidation
+from .blobs.rules import BlobRules
 from .clock import ClusterTime, timestamp_ms
 from .commit import messages as commit_messages
 from .commit.request_handlers import Transactions
@@ -176,6 +177,7 @@ class Components(StoreComponents):
         shared = (self.config, self.identity, self.replica, self.keyspaces, self.write_gate, self.membership)
         self.transactions = Transactions(*shared, self.clock, self.store, self._rng, self._route_to_primary)
         self.primaries = Primaries(*shared, self.transactions)
+        self.blobs = BlobRules(self, self.membership, self.transactions)
 
     def _build_messaging(self) -> None:
         config, me, cluster = self.config, self._me, self.cluster
@@ -254,7 +256,7 @@ class Components(StoreComponents):
             self.access_writer,
             self.login_gate,
         )
-        messaging = (self.gossip, self.invalidations, self.bulk_dials)
+        messaging = (self.gossip, self.invalidations, self.bulk_dials, self.blobs)
         requests = (
             self.keyspace_admin,
             *self._key_requests(),

@@ -229,6 +229,7 @@ def start_tasks(
     runtime.dispatch(Start(setup.seeds, setup.has_lost_store, setup.data_dir.known_peers(), is_from_secret))
     if setup.secret_id or is_from_secret:
         nursery.start_soon(resolve_seeds, runtime, setup.seeds)
+    nursery.start_soon(runtime.blobs.run)
     nursery.start_soon(persist_known_peers, runtime, setup.data_dir)
     if setup.on_moved is not None:
         nursery.start_soon(follow_own_address, runtime, setup.address, setup.seeds, setup.on_moved)

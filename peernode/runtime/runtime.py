@@ -66,6 +66,7 @@ from ..net.tls import TlsContexts, credential_of
 from ..net.tls_stream import TlsStream
 from ..store.committer import CommitDurable, CommitFailed, CommitOutcome, Committer, StoreFailed
 from ..store.reader import StoreReader, TableReader
+from .blobs.service import BlobService
 from .bulk import BulkTransport
 from .certificate_install import install_certificates
 from .data_dir import DataDir
@@ -168,6 +169,7 @@ class Runtime:
         self.row_id, self.key_of_row = reader.row_id, reader.key_of_row
         self.traffic = TrafficCounters()
         self.bulk = BulkTransport(self)
+        self.blobs = BlobService(self, reader.connection)
         self.stopped = trio.Event()
         self.should_restart = False
         self.first_sync = trio.Event()
@@ -366,6 +368,7 @@ class Runtime:
                     stages
                 )
                 self.write_trace.on_durable(stages)
+                self.blobs.on_durable(stages)
                 for listener in self.on_durable:
                     listener(stages)
                 self.dispatch(Durable(stages[-1].commit_number))
@@ -458,6 +461,7 @@ class Runtime:
         digests are being corrected now: if the daemon exited before the integrity check finished, no trace would
         remain.
         """
+        self.blobs.on_entries_lost()
         lost_keys = -altered.keys - sum(keyspace != MEMBERS_KEYSPACE for keyspace, _ in self.corrupt_keys)
         loss = f"{lost_keys} keys are gone from the disk"
         # Members of collections are in the digest, but are not counted.
@@ -562,6 +566,7 @@ class Runtime:
         self.dispatch(LinkUp(link_id, handshake.established, dialled, seed, credential_of(stream)))
         if link_id in self.links:
             self.bulk.on_link_up(link_id, handshake.established, dialled)
+            self.blobs.on_link_up()
         peer_close = await link.run(self._receive, self.abort_link)
         self.links.pop(link_id, None)
         self.bulk.on_link_down(link_id)

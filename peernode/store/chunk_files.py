@@ -101,13 +101,13 @@ class ChunkFiles:
 
     def keyspaces(self) -> list[int]:
         """Return the ids of the keyspaces that have a directory."""
-        return sorted(map(int, _names_in(self.root, "[0-9]+")))
+        return sorted(map(int, names_in(self.root, "[0-9]+")))
 
     def hashes(self, keyspace: int) -> Iterator[bytes]:
         """Yield the hashes of a keyspace's stored chunks. Files with other names are ignored."""
         directory = self.root / str(keyspace)
-        for prefix in _names_in(directory, "[0-9a-f]{2}"):
-            yield from map(bytes.fromhex, _names_in(directory / prefix, prefix + "[0-9a-f]{62}"))
+        for prefix in names_in(directory, "[0-9a-f]{2}"):
+            yield from map(bytes.fromhex, names_in(directory / prefix, prefix + "[0-9a-f]{62}"))
 
     def remove_temporary_files(self) -> None:
         """Remove the files of writes that a crash interrupted. Call this before the first write."""
@@ -130,7 +130,7 @@ class ChunkFiles:
             raise
 
 
-def _names_in(directory: Path, pattern: str) -> list[str]:
+def names_in(directory: Path, pattern: str) -> list[str]:
     try:
         with os.scandir(directory) as entries:
             return [entry.name for entry in entries if re.fullmatch(pattern, entry.name)]

@@ -382,6 +382,10 @@ class StoreReader(TableReader):
         self.on_corruption: Callable[[], None] = lambda: None
         """Called for each newly found corrupt row of any store, since the real cause may be a corrupt index."""
 
+    @property
+    def connection(self) -> sqlite3.Connection:
+        return self._connection
+
     def all_corrupt_keys(self) -> set[FullKey]:
         """Return the `corrupt_keys` of the root store and of all shard replicas."""
         return self.corrupt_keys.union(*(it.corrupt_keys for it in self._shared.shards.values()))

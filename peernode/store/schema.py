@@ -22,9 +22,10 @@ from zlib import crc32
 
 import msgspec
 
+from peernode.protocol.blobs.format import REF_MAGIC
 from peernode.protocol.collections.layout import GROUP_BYTES, POSITION_BYTES
 from peernode.protocol.expiry_encoding import COUNTER_REFRESHES_MIN, DELETED_MS, TIME_MS_MAX, VERSIONED_RANGE
-from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
+from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 
 from ..limits import MIGRATION_SPARE_BYTES, WAL_BYTES_MAX
 from ..version import VERSION
@@ -57,6 +58,16 @@ IS_MEMBER_ROW = f"keyspace + 0 = {MEMBERS_KEYSPACE} AND value IS NOT NULL"
 Without `+ 0`, the plan of every query with `keyspace = ?` would depend on its parameter, and SQLite would recompile
 it for each execution (https://sqlite.org/c3ref/prepare.html).
 """
+
+PLACEHOLDER_CHECKSUM = -1
+"""Marks a row that stands for an entry that a rebuild could not read. No entry has this checksum."""
+
+_MAGIC, _ABOVE_MAGIC = f"x'{REF_MAGIC.hex()}'", f"x'{int.from_bytes(REF_MAGIC) + 1:x}'"
+MAY_NAME_BLOB = (
+    f"(value BETWEEN {_MAGIC} AND {_ABOVE_MAGIC} OR checksum = {PLACEHOLDER_CHECKSUM} "
+    f"OR (keyspace + 0 = {SIBLINGS_KEYSPACE} AND instr(value, {_MAGIC}) > 0))"
+)
+"""The SQL condition for rows that may name a blob, including those whose value is lost."""
 
 MIGRATIONS = (
     """
@@ -103,6 +114,7 @@ CREATE INDEX entry_marker ON entry (keyspace, {DEAD_SINCE_MS}) WHERE {IS_TOMBSTO
     f"""
 CREATE INDEX entry_present ON entry (keyspace, key, expires) WHERE {IS_PRESENT};
 CREATE INDEX entry_member ON entry ({ROW_GROUP}, {ROW_POSITION}, expires) WHERE {IS_MEMBER_ROW};
+CREATE INDEX entry_blob ON entry (keyspace, key) WHERE {MAY_NAME_BLOB};
 ALTER TABLE entry ADD COLUMN source BLOB NOT NULL DEFAULT x'';
 CREATE TABLE replica (number INTEGER PRIMARY KEY, keyspace INTEGER NOT NULL, shard INTEGER NOT NULL,
                       dropped INTEGER NOT NULL, checksum INTEGER NOT NULL);
@@ -134,8 +146,6 @@ The metadata table `mark` has the columns `name` and `value` in every version.
 SCHEMA = len(MIGRATIONS)
 
 ENTRY_COLUMNS = "keyspace, key, origin, seq, hlc, expires, checksum, value, renews, source"
-PLACEHOLDER_CHECKSUM = -1
-"""Marks a row that stands for an entry that a rebuild could not read. No entry has this checksum."""
 CHECKSUMMED_COLUMNS = {
     "origin": "node, lineage, head, beyond, gone",
     "mark": "name, value",

@@ -60,7 +60,11 @@ def reference_in(value: bytes | None) -> BlobRef | None:
     """Return the reference with which a client's value starts, or None if the value names no blob."""
     if value is None or len(value) < REF_BYTES or not value.startswith(REF_MAGIC):
         return None
-    return BlobRef(*_REF.unpack_from(value)[1:])
+    return unpack_reference(value)
+
+
+def unpack_reference(packed: bytes) -> BlobRef:
+    return BlobRef(*_REF.unpack_from(packed)[1:])
 
 
 def pack_chunk_list(chunks: Iterable[Chunk]) -> bytes:

@@ -25,6 +25,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
+from ..blobs.catalog import BlobCatalog
 from ..clock import AHEAD_MAX_MS, COUNTER_BITS, HybridClock, timestamp_ms
 from ..config import Config
 from ..core.turn import Turn
@@ -110,6 +111,8 @@ class LocalVoter:
         self._outbox, self._timers = outbox, timers
         self._recover, self._rank = recover, rank
         self.records = TxnRecords(clock, outbox, rank)
+        self.blobs: BlobCatalog | None = None
+        """The blobs of this node, or None on a witness, which votes without them."""
         self.locks = LockTable()
         self._queue: dict[WaiterId, QueuedStep] = {}
         self._waiters: dict[TxnId, list[WaiterId]] = {}
@@ -180,7 +183,9 @@ class LocalVoter:
             self._outbox.send(queued.sender, LockWait(header.txid, index))
             return
         self._queue.pop((header.txid, index), None)
-        if no_vote is None:
+        if no_vote is None and self._lacks_blob(step, index):
+            self._outbox.send(queued.sender, Abstain(header.txid, index))
+        elif no_vote is None:
             self._prepare(turn, step, index)
             self._outbox.send_when_durable(queued.sender, Vote(header.txid, index, True))
         else:
@@ -192,6 +197,11 @@ class LocalVoter:
             )
             if no_vote.reason == "repeated" and no_vote.blocker is not None:
                 self._send_outcome_if_known(queued.sender, no_vote.blocker)
+
+    def _lacks_blob(self, step: Prepare, index: int) -> bool:
+        """Return whether a value names a blob that is incomplete here. A YES vote vouches for the whole value."""
+        keyspace, blobs = step.header.voter_groups[index][0], self.blobs
+        return blobs is not None and any(blobs.lacks_blob_of(keyspace, op.value) for op in step.ops[index])
 
     def _check_prepare(self, turn: Turn, step: Prepare, index: int) -> NoVote | None:
         header = step.header

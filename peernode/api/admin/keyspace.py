@@ -29,6 +29,7 @@ from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.limits import SHARD_REPLICAS_MAX, SHARDS_MAX, VOTERS_MAX
 from peernode.protocol.membership.table import MemberState
+from peernode.protocol.kv.keyspace_admin import find_members
 from peernode.protocol.outcomes import Done, KeyspaceCreated, KeyspaceDropped, KeyspaceKept, VotersChanged
 from peernode.protocol.placement.tag_rules import parse_rules
 from peernode.protocol.primary.component import no_primary_policy_error
@@ -187,9 +188,23 @@ def voters(api: Api, params: KeyspaceVoters, respond: Responder[Keyspace]) -> No
     """Show the voters of a keyspace, or replace them and respond once a new majority can vote."""
     if params.voters:
         request = SetVoters(respond, params.name, params.voters, params.force, params.timeout_ms)
-        replace_voters(api, request, respond)
+        if api.runtime.blobs.is_in_use and not params.force:
+            api.runtime.nursery.start_soon(hand_over_blobs, api, request, respond)
+        else:
+            replace_voters(api, request, respond)
     else:
         show(api, KeyspaceShow(params.name), respond)
+
+
+async def hand_over_blobs(api: Api, request: SetVoters, respond: Responder[Keyspace]) -> None:
+    """Replace the voters of a keyspace, unless that would leave a blob without a copy on any voter."""
+    keyspace, members = api.node.resolve(request.name), find_members(api.node.candidates(), request.voters)
+    if isinstance(keyspace, KeyspaceDefinition) and not isinstance(members, RequestError):
+        new = [member.voter.node for member in members]
+        if error := await api.runtime.blobs.handoff.check_new_voters(keyspace.id, new):
+            respond(error)
+            return
+    replace_voters(api, request, respond)
 
 
 def replace_voters(api: Api, request: SetVoters, respond: Responder[Keyspace]) -> None:

@@ -42,8 +42,8 @@ from .keyspace import replace_voters
 class ClusterLeave(Params, frozen=True):
     """Parameters of `cluster.leave`.
 
-    `force` accepts that shards are left with too few replicas. `wait` delays the response until this node's shard
-    replicas have been handed off.
+    `force` accepts that shards are left with too few replicas, and blobs with no copy. `wait` delays the response
+    until this node's shard replicas have been handed off.
     """
 
     force: bool = False
@@ -172,10 +172,29 @@ async def is_other_cluster(api: Api, address: str) -> bool:
 
 
 def leave(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> None:
-    """Hand off this node's shard replicas and voter roles, and then leave the cluster."""
+    """Hand off this node's blobs, shard replicas and voter roles, and then leave the cluster."""
+    handoff = api.runtime.blobs.handoff
+
+    async def hand_off_blobs() -> None:
+        if error := await handoff.wait_for_copies():
+            handoff.cancel_leave()
+            respond(error)
+        else:
+            hand_off_shards(api, params, respond)
+
+    handoff.begin_leave()
+    if api.runtime.blobs.is_in_use and not params.force:
+        api.runtime.start_task(hand_off_blobs)
+    else:
+        hand_off_shards(api, params, respond)
+
+
+def hand_off_shards(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> None:
+    """Continue `leave` with the shard replicas."""
 
     def on_decided(outcome: Outcome) -> None:
         if not isinstance(outcome, Done):
+            api.runtime.blobs.handoff.cancel_leave()
             respond(outcome)
         elif not params.wait:
             respond({})
@@ -185,6 +204,8 @@ def leave(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> 
             respond({} if isinstance(outcome, Done) else outcome)
         if isinstance(outcome, Done):
             transfer_votes_and_leave(api)
+        else:
+            api.runtime.blobs.handoff.cancel_leave()
 
     if api.node.shards.placed:
         api.dispatch(HandOffShards(on_decided, on_finished, params.force))

@@ -100,6 +100,7 @@ def schema_5(tmp_path: Path) -> Path:
         writer.apply([Stage(CommitNumber(1), (*rows, HeadRow(node, 1, len(rows), (), 0)))])
     execute(
         path,
+        "DROP INDEX entry_blob;"
         "DROP INDEX entry_member; DROP INDEX entry_present; ALTER TABLE entry DROP COLUMN source;"
         f"{DROP_SHARD_TABLES}PRAGMA user_version=5; VACUUM",
     )

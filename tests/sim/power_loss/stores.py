@@ -34,7 +34,7 @@ class GoesBack(StoreWriter):
         columns = "".join(
             f"ALTER TABLE {table} DROP COLUMN checksum;" for table in ("origin", "mark", "record")
         )
-        columns += "DROP INDEX entry_member;ALTER TABLE entry DROP COLUMN source;"
+        columns += "DROP INDEX entry_blob;DROP INDEX entry_member;ALTER TABLE entry DROP COLUMN source;"
         columns += "DROP INDEX entry_present;DROP INDEX entry_marker;ALTER TABLE origin DROP COLUMN gone;"
         columns += DROP_SHARD_TABLES
         self._connection.executescript(

@@ -1,0 +1,111 @@
+"""What the parts of the blob service share: the catalog, the disk, and typed requests to other members."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from itertools import islice
+from typing import Protocol, TypeVar
+
+import msgspec
+import trio
+
+from peernode.protocol.blobs.messages import BlobRequest
+from peernode.protocol.blobs.rules import NeedLinks
+from peernode.protocol.errors import DECODE_ERRORS
+from peernode.protocol.inputs import Input
+from peernode.protocol.queries import Queries
+from peernode.protocol.types import NodeId
+
+from ...limits import BLOB_LINK_WAIT_S
+from ...log import Log
+from ...net.bulk_connection import BulkError
+from ...store.chunk_files import ChunkFiles
+from ...store.chunk_holds import ChunkHolds
+from ..bulk import BulkTransport
+from ..data_dir import DataDir
+from ..data_loss_log import DataLossLog
+from ..time_and_random import Environment
+from .disk import ChunkDisk
+from .types import BlobError
+
+T = TypeVar("T")
+R = TypeVar("R", bound=BlobRequest)
+
+
+class BlobOwner(Protocol):
+    """What the blob service needs from the `Runtime`."""
+
+    node: Queries
+    bulk: BulkTransport
+    data_dir: DataDir
+    environment: Environment
+    log: Log
+    losses: DataLossLog
+
+    @property
+    def nursery(self) -> trio.Nursery: ...
+    def dispatch(self, input_: Input) -> None: ...
+
+
+class BlobContext:
+    def __init__(self, owner: BlobOwner) -> None:
+        self.owner, self.rules, self.catalog = owner, owner.node.blobs, owner.node.blobs.catalog
+        self.disk = ChunkDisk(ChunkFiles(owner.data_dir.path), owner.environment, owner.log)
+        self.holds = ChunkHolds(self.disk.files.root)
+        self.in_use = trio.Event()
+        """Set at the first use of a blob. Until then the service has no timers and no threads."""
+        self.departures = 0
+        """The number of requests to leave the cluster that have not been refused."""
+        self.changed = trio.Event()
+        """Set and replaced whenever a transfer makes progress or fails, or a link comes up."""
+
+    @property
+    def is_leaving(self) -> bool:
+        return self.departures > 0
+
+    def notify(self) -> None:
+        self.changed.set()
+        self.changed = trio.Event()
+
+    async def wait_until(self, condition: Callable[[], bool], timeout_s: float) -> None:
+        with trio.move_on_after(timeout_s):
+            while not condition():
+                await self.changed.wait()
+
+    def sources(self) -> list[NodeId]:
+        """Return the linked members that may have chunks."""
+        return [node for node in self.owner.bulk.peers() if not self.rules.is_witness(node)]
+
+    def serve(
+        self, request_type: type[R], handler: Callable[[NodeId, R], Awaitable[bytes]], *, is_large: bool = False
+    ) -> None:
+        async def handle(peer: NodeId, body: bytes) -> bytes:
+            try:
+                return await handler(peer, decode(body, request_type))
+            except BlobError as error:
+                raise BulkError(str(error)) from error
+
+        self.owner.bulk.serve(request_type.kind, handle, is_large=is_large)
+
+    async def ask(self, peer: NodeId, request: BlobRequest) -> bytes:
+        """Send a request to a linked member, and return the response. Raises `BulkError`."""
+        return await self.owner.bulk.request(peer, request.kind, msgspec.msgpack.encode(request))
+
+    async def link_and_ask(self, peer: NodeId, request: BlobRequest) -> bytes:
+        """Like `ask`, for a member that need not be a neighbor in a large cluster."""
+        self.owner.dispatch(NeedLinks((peer,)))
+        await self.wait_until(lambda: self.owner.node.is_linked(peer), BLOB_LINK_WAIT_S)
+        return await self.ask(peer, request)
+
+
+def decode(body: bytes, body_type: type[T]) -> T:
+    try:
+        return msgspec.msgpack.decode(body, type=body_type)
+    except DECODE_ERRORS as error:
+        raise BulkError(f"a message about blobs is malformed: {error}") from error
+
+
+def batches(items: Iterable[T], size: int) -> Iterator[list[T]]:
+    iterator = iter(items)
+    while batch := list(islice(iterator, size)):
+        yield batch

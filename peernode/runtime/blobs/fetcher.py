@@ -1,0 +1,222 @@
+"""Fetches the missing chunks of wanted blobs from linked members, and serves this node's chunks to them.
+
+A node serves every chunk that it has, even of an incomplete blob, so a blob flows along a chain of members while it
+is still arriving. An attempt that leaves chunks missing is repeated after a delay that grows with the time since the
+last progress, or at once when a link comes up.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Sequence
+from hashlib import sha256
+from heapq import heappop, heappush
+from itertools import compress, count
+from math import inf
+
+import trio
+
+from peernode.protocol.blobs.catalog import Blob
+from peernode.protocol.blobs.format import Chunk
+from peernode.protocol.blobs.messages import FindChunks, GetChunk
+from peernode.protocol.limits import BLOB_BATCH_MAX
+from peernode.protocol.types import NodeId
+
+from ...limits import (
+    BLOB_FETCHES_MAX,
+    BLOB_RETRY_MAX_S,
+    BLOB_RETRY_MIN_S,
+    BLOB_STALLED_S,
+    BLOB_URGENT_FETCHES_MAX,
+    CHUNK_DOWNLOADS_MAX,
+    CHUNK_WINDOW,
+)
+from ...net.bulk_connection import BulkError
+from .context import BlobContext, batches
+from .types import BlobError
+
+NO_SOURCE = "no reachable member has the missing chunks"
+
+
+class Fetcher:
+    def __init__(self, context: BlobContext) -> None:
+        self._context, self._disk = context, context.disk
+        self.running: set[Blob] = set()
+        self._ready = OrderedDict[Blob, NodeId | None]()
+        """The blobs that wait for their turn, each with the member to ask first."""
+        self._retries: list[tuple[float, int, Blob]] = []
+        self._retry_at_s: dict[Blob, float] = {}
+        self._order = count()
+        self._sleep = trio.CancelScope()
+        self._downloads: dict[tuple[int, bytes], trio.Event] = {}
+        self._buffers = trio.Semaphore(CHUNK_DOWNLOADS_MAX)
+        context.serve(GetChunk, self._serve_chunk, is_large=True)
+        context.serve(FindChunks, self._serve_find)
+
+    def want(self, blob: Blob, source: NodeId | None = None) -> None:
+        """Fetch a blob in its turn, unless it is complete."""
+        self._context.in_use.set()
+        if blob.is_wanted and blob not in self.running:
+            self._ready.setdefault(blob, source)
+            self._sleep.cancel()
+
+    def expedite(self, blob: Blob, source: NodeId | None = None) -> None:
+        """Fetch a blob ahead of the others, because a client waits for it."""
+        self.want(blob, source)
+        if blob in self._ready:
+            self._ready.move_to_end(blob, last=False)
+            if len(self.running) < BLOB_URGENT_FETCHES_MAX:
+                self._start_next()
+
+    def repair(self, blob: Blob) -> None:
+        """Check a blob again, because one of its chunks could not be read, and fetch what is missing."""
+        if blob.is_complete:
+            self._context.catalog[blob.keyspace].set_damaged(blob, trio.current_time())
+            self.expedite(blob)
+
+    def retry_all(self) -> None:
+        retries, self._retry_at_s, self._retries = self._retry_at_s, {}, []
+        for blob in retries:
+            self.want(blob)
+
+    async def run(self) -> None:
+        while True:
+            while self._retries and self._retries[0][0] <= trio.current_time():
+                due_s, _, blob = heappop(self._retries)
+                if self._retry_at_s.get(blob) == due_s:
+                    del self._retry_at_s[blob]
+                    self.want(blob)
+            while self._ready and len(self.running) < BLOB_FETCHES_MAX:
+                self._start_next()
+            with trio.move_on_at(self._retries[0][0] if self._retries else inf) as self._sleep:
+                await trio.sleep_forever()
+
+    async def download(
+        self, peer: NodeId, keyspace: int, chunks: Sequence[Chunk], on_stored: Callable[[Chunk], bool]
+    ) -> None:
+        """Fetch chunks in order, while `on_stored` returns true. Raises `BlobError` or `BulkError` at a failure."""
+        queue, errors = list(reversed(chunks)), list[BlobError | BulkError]()
+
+        async def work() -> None:
+            try:
+                while queue and not errors:
+                    chunk = queue.pop()
+                    if await self._download_chunk(peer, keyspace, *chunk) and not on_stored(chunk):
+                        queue.clear()
+            except (BlobError, BulkError) as error:
+                errors.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for _ in chunks[:CHUNK_WINDOW]:
+                nursery.start_soon(work)
+        if errors:
+            raise errors[0]
+
+    def _start_next(self) -> None:
+        blob, source = self._ready.popitem(last=False)
+        if blob.is_wanted:
+            self.running.add(blob)
+            self._context.owner.nursery.start_soon(self._attempt, blob, source)
+
+    async def _attempt(self, blob: Blob, source: NodeId | None) -> None:
+        try:
+            reason = await self._fetch(blob, source)
+            is_stuck = trio.current_time() >= blob.progressed_s + BLOB_STALLED_S
+        except BlobError as error:
+            reason, is_stuck = str(error), True
+        self.running.remove(blob)
+        if blob.is_wanted:
+            if is_stuck and reason != blob.error:
+                self._context.owner.log.repeated("blob.stalled", why=reason)
+            blob.error = reason if is_stuck else ""
+            self._schedule_retry(blob)
+        self._sleep.cancel()
+        self._context.notify()
+
+    def _schedule_retry(self, blob: Blob) -> None:
+        now_s = trio.current_time()
+        delay_max_s = BLOB_RETRY_MAX_S + BLOB_RETRY_MIN_S * len(self._retry_at_s)
+        due_s = now_s + min(max(BLOB_RETRY_MIN_S, (now_s - blob.progressed_s) / 4), delay_max_s)
+        if due_s < self._retry_at_s.get(blob, inf):
+            self._retry_at_s[blob] = due_s
+            heappush(self._retries, (due_s, next(self._order), blob))
+
+    async def _fetch(self, blob: Blob, source: NodeId | None) -> str:
+        """Ask each linked member once for what is missing. Return the reason if the blob stays incomplete."""
+        reason, peers = NO_SOURCE, sorted(self._context.sources(), key=lambda peer: peer != source)
+        missing = await self._inspect(blob)
+        for peer in peers:
+            try:
+                if blob.is_wanted and not blob.has_list:
+                    if not await self._download_chunk(peer, blob.keyspace, blob.ref.hash, None):
+                        continue
+                    missing = await self._inspect(blob)
+                if blob.is_wanted and missing:
+                    await self._fetch_from(peer, blob, missing)
+                    if not missing:
+                        missing = await self._inspect(blob)
+            except BulkError as error:
+                reason = f"cannot fetch chunks from {self._context.rules.name_of(peer)}: {error}"
+        return reason
+
+    async def _inspect(self, blob: Blob) -> Counter[Chunk]:
+        """Compare a blob with the disk, and return its missing chunks, with how often each occurs in it."""
+        keyspace, ref = blob.keyspace, blob.ref
+        chunks = await self._disk.read_list(keyspace, ref)
+        if chunks is None:
+            blob.has_list = blob.is_complete
+            return Counter()
+        for chunk in [it for it in chunks if it.hash in self._disk.corrupt[keyspace]][:CHUNK_WINDOW]:
+            await self._disk.read(keyspace, chunk.hash)  # the error may have passed
+        missing = await self._disk.missing(keyspace, chunks)
+        if not missing:
+            await self._disk.sync(keyspace, ref, chunks)
+            self._context.catalog[keyspace].set_complete(blob)
+        elif not blob.is_complete:
+            blob.has_list, blob.bytes_held = True, ref.size - sum(chunk.size for chunk in missing)
+        self._context.notify()
+        return Counter(missing)
+
+    async def _fetch_from(self, peer: NodeId, blob: Blob, missing: Counter[Chunk]) -> None:
+        def on_stored(chunk: Chunk) -> bool:
+            blob.bytes_held = min(blob.size, blob.bytes_held + chunk.size * missing.pop(chunk))
+            blob.progressed_s, blob.error = trio.current_time(), ""
+            self._context.notify()
+            return blob.is_wanted
+
+        # A blob that cannot be completed must not take the space in which smaller ones would fit.
+        self._disk.require_space(sum(chunk.size for chunk in missing))
+        for batch in batches(list(missing), BLOB_BATCH_MAX):
+            if blob.is_wanted:
+                found = await self._context.ask(peer, FindChunks(blob.keyspace, [*batch]))
+                await self.download(peer, blob.keyspace, list(compress(batch, found)), on_stored)
+
+    async def _download_chunk(self, peer: NodeId, keyspace: int, chunk_hash: bytes, size: int | None) -> bool:
+        """Fetch and store a chunk, unless another transfer has stored it. Return false if the peer lacks it."""
+        while (other := self._downloads.get((keyspace, chunk_hash))) is not None:
+            await other.wait()
+        self._downloads[keyspace, chunk_hash] = trio.Event()
+        try:
+            if size is not None and not await self._disk.missing(keyspace, [Chunk(chunk_hash, size)]):
+                return True
+            async with self._buffers:
+                data = await self._context.ask(peer, GetChunk(keyspace, chunk_hash))
+                self._disk.counters.bytes_received += len(data)
+                if await self._disk.run(lambda: sha256(data).digest()) == chunk_hash:
+                    await self._disk.write(keyspace, chunk_hash, data)
+                    return size in (None, len(data))
+            if data:
+                raise BulkError("the member sent a chunk that does not match its hash")
+            return False
+        finally:
+            self._downloads.pop((keyspace, chunk_hash)).set()
+
+    async def _serve_chunk(self, _: NodeId, request: GetChunk) -> bytes:
+        data = await self._disk.read(request.keyspace, request.hash) or b""
+        self._disk.counters.bytes_sent += len(data)
+        return data
+
+    async def _serve_find(self, _: NodeId, request: FindChunks) -> bytes:
+        chunks = list(map(Chunk._make, request.chunks))
+        missing = set(await self._disk.run(lambda: self._disk.find_missing(request.keyspace, chunks)))
+        return bytes(chunk not in missing for chunk in chunks)
