@@ -15,7 +15,9 @@ from peernode.protocol.types import FullKey
 
 from .schema import MAY_NAME_BLOB, entry_checksum
 
-SELECT_KEYS = f"SELECT keyspace, key FROM entry INDEXED BY entry_blob WHERE {MAY_NAME_BLOB} ORDER BY keyspace, key"
+SELECT_KEYS = (
+    f"SELECT keyspace, key FROM entry INDEXED BY entry_blob WHERE {MAY_NAME_BLOB} ORDER BY keyspace, key"
+)
 SELECT_ROWS = """SELECT key, node, lineage, seq, hlc, expires, value, renews, source, entry.checksum
 FROM entry LEFT JOIN origin ON origin.id = entry.origin WHERE keyspace = ? AND key BETWEEN ? AND ?"""
 

@@ -37,7 +37,9 @@ class ChunkHolds:
     def promises(self) -> list[Promise]:
         names = sorted(names_in(self._directory, "[0-9]+-[0-9a-f]{64}-[0-9a-f]{16}-[0-9a-f]{64}"))
         return [
-            Promise(int(keyspace), BlobRef(bytes.fromhex(digest), int(size, 16)), NodeId(bytes.fromhex(writer)))
+            Promise(
+                int(keyspace), BlobRef(bytes.fromhex(digest), int(size, 16)), NodeId(bytes.fromhex(writer))
+            )
             for keyspace, digest, size, writer in (name.split("-") for name in names)
         ]
 

@@ -43,7 +43,9 @@ class BlobRules(Component):
         """Return why no blob can be written to a keyspace through this node, or None if one can."""
         config, keyspaces = self._root.config, self._root.keyspaces
         if config.is_witness:
-            return RequestError("not_allowed", "a witness stores no blobs", "use a node that is not a witness")
+            return RequestError(
+                "not_allowed", "a witness stores no blobs", "use a node that is not a witness"
+            )
         if keyspace in keyspaces.placed or keyspaces.has_primary(keyspace):
             kind = "sharded" if keyspace in keyspaces.placed else "primary"
             hint = "use an unsharded keyspace with the policy lww, fww, manual or coordinated"

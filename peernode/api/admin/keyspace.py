@@ -27,9 +27,9 @@ from peernode.protocol.keyspaces.definitions import LWW, PRIMARY, SYSTEM_KEYSPAC
 from peernode.protocol.keyspaces.epochs import NextVoters
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.voter_identity import VoterId
+from peernode.protocol.kv.keyspace_admin import find_members
 from peernode.protocol.limits import SHARD_REPLICAS_MAX, SHARDS_MAX, VOTERS_MAX
 from peernode.protocol.membership.table import MemberState
-from peernode.protocol.kv.keyspace_admin import find_members
 from peernode.protocol.outcomes import Done, KeyspaceCreated, KeyspaceDropped, KeyspaceKept, VotersChanged
 from peernode.protocol.placement.tag_rules import parse_rules
 from peernode.protocol.primary.component import no_primary_policy_error

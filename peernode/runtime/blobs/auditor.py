@@ -83,7 +83,9 @@ class Auditor:
     async def _measure(self, keyspace: int) -> None:
         files, stored = self._disk.files, self._disk.bytes_stored
         before = stored[keyspace]
-        size = await self._disk.run(lambda: sum(files.size(keyspace, it) or 0 for it in files.hashes(keyspace)))
+        size = await self._disk.run(
+            lambda: sum(files.size(keyspace, it) or 0 for it in files.hashes(keyspace))
+        )
         stored[keyspace] = size if stored[keyspace] == before else max(size, stored[keyspace])
 
     def _check(self, space: KeyspaceBlobs, blobs: Iterator[Blob], *, should_sync: bool) -> dict[Blob, bool]:

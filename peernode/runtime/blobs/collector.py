@@ -102,7 +102,9 @@ class Collector:
             return False
         if self._pauses or not self._context.rules.has_rejoined:
             return False
-        return not space.awaits_chunk_list(trio.current_time()) or self._disk.available_bytes() < CHUNK_BYTES_MAX
+        return (
+            not space.awaits_chunk_list(trio.current_time()) or self._disk.available_bytes() < CHUNK_BYTES_MAX
+        )
 
     def _report(self, space: KeyspaceBlobs, reason: str) -> None:
         if self._logged_reasons.get(space.keyspace) != reason:

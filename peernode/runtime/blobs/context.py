@@ -77,7 +77,11 @@ class BlobContext:
         return [node for node in self.owner.bulk.peers() if not self.rules.is_witness(node)]
 
     def serve(
-        self, request_type: type[R], handler: Callable[[NodeId, R], Awaitable[bytes]], *, is_large: bool = False
+        self,
+        request_type: type[R],
+        handler: Callable[[NodeId, R], Awaitable[bytes]],
+        *,
+        is_large: bool = False,
     ) -> None:
         async def handle(peer: NodeId, body: bytes) -> bytes:
             try:

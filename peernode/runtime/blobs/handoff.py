@@ -65,7 +65,9 @@ class Handoff:
         if not (blobs := await _wait_for_none(only_on_replaced)):
             return None
         text = f"the voters cannot be replaced yet: none of the new voters has a copy of {_describe(blobs)}"
-        return RequestError("unavailable", text, "wait for the transfers: peernode sync status", retryable=True)
+        return RequestError(
+            "unavailable", text, "wait for the transfers: peernode sync status", retryable=True
+        )
 
     async def _only_here(self) -> list[Blob]:
         context, result = self._context, list[Blob]()
@@ -83,7 +85,9 @@ class Handoff:
             result += await self._held_by_none(context.sources(), keyspace, blobs)
         return result
 
-    async def _held_by_none(self, members: Collection[NodeId], keyspace: int, blobs: list[Blob]) -> list[Blob]:
+    async def _held_by_none(
+        self, members: Collection[NodeId], keyspace: int, blobs: list[Blob]
+    ) -> list[Blob]:
         """Return the blobs that none of the members confirms to hold."""
         lacking = dict.fromkeys(blobs)
 
@@ -113,7 +117,7 @@ class Handoff:
 
 async def _wait_for_none(find: Callable[[], Awaitable[list[Blob]]]) -> list[Blob]:
     deadline_s = trio.current_time() + BLOB_HANDOFF_S
-    while (blobs := await find()) and trio.current_time() < deadline_s:
+    while (blobs := await find()) and trio.current_time() < deadline_s:  # noqa: ASYNC110 (polls the members)
         await trio.sleep(BLOB_KEEP_WAIT_S)
     return blobs
 

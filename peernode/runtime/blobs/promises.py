@@ -129,7 +129,7 @@ class Promises:
         response = decode(await context.link_and_ask(writer, request), SettleResponse)
         finished = set(response.finished)
         with trio.move_on_after(BLOB_RESUME_S):  # a writer that crashed may have lost what it had staged
-            while finished and not rules.covers(response.heads):
+            while finished and not rules.covers(response.heads):  # noqa: ASYNC110 (cheaper than waking per commit)
                 await trio.sleep(BLOB_POLL_S)
             return [promise for promise in promises if promise.ref.packed in finished]
         return []

@@ -29,7 +29,11 @@ class Replicator:
     """Replicates one upload. `request_slots` limits the open requests of all uploads to each member."""
 
     def __init__(
-        self, context: BlobContext, keyspace: int, upload: bytes, request_slots: Mapping[NodeId, trio.Semaphore]
+        self,
+        context: BlobContext,
+        keyspace: int,
+        upload: bytes,
+        request_slots: Mapping[NodeId, trio.Semaphore],
     ) -> None:
         self._context, self._keyspace, self._upload = context, keyspace, upload
         self._request_slots = request_slots

@@ -52,7 +52,7 @@ class BlobService:
             self._load()
 
     async def run(self) -> None:
-        """Check, fetch and collect chunks, from the first use of a blob on. Start this after `Start` is dispatched."""
+        """Check, fetch and collect chunks, from the first use of a blob on. Call this after the input `Start`."""
         owner = self._context.owner
         if owner.node.awaits_first_sync or owner.losses.incidents:
             self.on_entries_lost()

@@ -44,7 +44,9 @@ NOT_REPLICATED = RequestError(
     "finish the upload with the same `acks`, and keep it open until the write is done",
     retryable=True,
 )
-LEAVING = RequestError("unavailable", "this node is leaving the cluster", "use another member", retryable=True)
+LEAVING = RequestError(
+    "unavailable", "this node is leaving the cluster", "use another member", retryable=True
+)
 TOO_LARGE = RequestError(
     "too_large",
     f"a blob has at most {BLOB_CHUNKS_MAX} chunks of up to {CHUNK_BYTES_MAX} bytes",
@@ -59,7 +61,9 @@ class Uploads:
         self.context, self._collector = context, collector
         self.open: set[Upload] = set()
         self.writes = Counter[Blob]()
-        self.request_slots = defaultdict[NodeId, trio.Semaphore](lambda: trio.Semaphore(BLOB_SLOW_REQUESTS_MAX))
+        self.request_slots = defaultdict[NodeId, trio.Semaphore](
+            lambda: trio.Semaphore(BLOB_SLOW_REQUESTS_MAX)
+        )
         context.serve(Settle, self._serve_settle)
 
     def open_upload(self, keyspace: int, size: int, acks: int = 0) -> Upload:
@@ -205,9 +209,13 @@ class Upload:
     def _keep(self, chunks: Sequence[Chunk]) -> None:
         self._check_unsealed()
         if not all(0 < chunk.size <= CHUNK_BYTES_MAX for chunk in chunks):
-            raise BlobError(RequestError("invalid", f"a chunk must have between 1 and {CHUNK_BYTES_MAX} bytes"))
+            raise BlobError(
+                RequestError("invalid", f"a chunk must have between 1 and {CHUNK_BYTES_MAX} bytes")
+            )
         new = {chunk.hash for chunk in chunks} - self._lease.hashes
-        if len(self._lease.hashes) + len(new) > 2 * BLOB_CHUNKS_MAX:  # a client may replace what it has offered
+        if (
+            len(self._lease.hashes) + len(new) > 2 * BLOB_CHUNKS_MAX
+        ):  # a client may replace what it has offered
             raise BlobError(TOO_LARGE)
         self._lease.hashes |= new
 
