@@ -33,6 +33,10 @@ SMALL_MESSAGE_BYTES = 16 * 1024
 """A request, response or notification up to this size is never delayed because of other clients."""
 LARGE_REQUESTS_MAX = 128
 """Clients of the local socket that are in the middle of sending a large request. Others wait with theirs."""
+CLIENT_BLOB_HANDLES_MAX = 1024
+"""Uploads and pins of blobs that one connection holds open."""
+BLOB_WAIT_MS_MAX = 10_000
+"""How long one request waits for a blob to arrive or to be copied. A client repeats the request to wait longer."""
 CLIENTS_TURN_S = 0.0001
 """How long the daemon serves clients before it turns to links and timers. This is enough for about five requests."""
 CLIENTS_BATCH_S = 0.05

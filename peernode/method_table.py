@@ -34,6 +34,7 @@ READ, WRITE = QUERY._replace(token_param="after"), ACTION._replace(token_param="
 PAGE = QUERY._replace(token_param="after_token")
 """A paginated read. Its `after` parameter is a key, so the session token is passed in `after_token`."""
 NODE_LOCAL = ACTION._replace(is_node_local=True)
+NODE_QUERY = QUERY._replace(is_node_local=True)
 ADMIN = MethodSpec()
 
 METHOD_TABLE = {
@@ -42,7 +43,7 @@ METHOD_TABLE = {
     "auth.whoami": QUERY.handled_by("access.auth.whoami"),
     "node.status": QUERY.handled_by("admin.status.status"),
     "node.health": QUERY.handled_by("admin.status.health"),
-    "node.log": QUERY._replace(is_node_local=True).handled_by("admin.log.log"),
+    "node.log": NODE_QUERY.handled_by("admin.log.log"),
     "node.tags": MethodSpec(is_node_local=True).handled_by("admin.tags.tags"),
     "members.list": QUERY.handled_by("admin.members.list_all"),
     "members.subscribe": QUERY.handled_by("admin.members.subscribe"),
@@ -60,6 +61,17 @@ METHOD_TABLE = {
     "kv.resolve": WRITE.handled_by("data.conflicts.resolve"),
     "kv.token": READ.handled_by("data.kv.token"),
     "kv.watch": READ.handled_by("data.watch.watch"),
+    "blob.check": NODE_QUERY.handled_by("blobs.methods.check"),
+    "blob.begin": NODE_LOCAL.handled_by("blobs.methods.begin"),
+    "blob.offer": NODE_LOCAL.handled_by("blobs.methods.offer"),
+    "blob.put": NODE_LOCAL.handled_by("blobs.methods.put"),
+    "blob.seal": NODE_LOCAL.handled_by("blobs.methods.seal"),
+    "blob.replicate": NODE_LOCAL.handled_by("blobs.methods.replicate"),
+    "blob.pin": NODE_LOCAL.handled_by("blobs.methods.pin"),
+    "blob.close": NODE_LOCAL.handled_by("blobs.methods.close"),
+    "blob.state": NODE_QUERY.handled_by("blobs.methods.state"),
+    "blob.list": NODE_QUERY.handled_by("blobs.methods.list_chunks"),
+    "blob.get": NODE_QUERY.handled_by("blobs.methods.get"),
     "keyspace.create": MethodSpec(token_param="after").handled_by("admin.keyspace.create"),
     "keyspace.list": READ.handled_by("admin.keyspace.list_all"),
     "keyspace.show": READ.handled_by("admin.keyspace.show"),
@@ -79,8 +91,8 @@ METHOD_TABLE = {
     "sync.status": QUERY.handled_by("admin.replication_status.status"),
     "sync.keys": QUERY.handled_by("admin.replication_status.keys"),
     "sync.skip": ADMIN.handled_by("admin.replication_status.skip"),
-    "store.info": QUERY._replace(is_node_local=True).handled_by("admin.status.store_info"),
-    "store.check": QUERY._replace(is_node_local=True).handled_by("admin.store_check.check"),
+    "store.info": NODE_QUERY.handled_by("admin.status.store_info"),
+    "store.check": NODE_QUERY.handled_by("admin.store_check.check"),
     "store.seen": MethodSpec(is_node_local=True).handled_by("admin.store_check.seen"),
     "event.publish": ACTION.handled_by("data.event.publish"),
     "event.subscribe": ACTION.handled_by("data.event.subscribe"),
@@ -118,7 +130,7 @@ TEST_ONLY_METHODS = {"faults.reload"}
 KEY_METHODS = frozenset(
     name
     for name in METHOD_TABLE
-    if name.startswith(("kv.", "lock.", "txn.commit", "sync.keys", "keyspace.create"))
+    if name.startswith(("kv.", "blob.", "lock.", "txn.commit", "sync.keys", "keyspace.create"))
 )
 """The methods that need a replica of the keys. A witness has no full replica, and rejects them."""
 

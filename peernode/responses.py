@@ -480,11 +480,12 @@ class ProbeReport(TypedDict):
 
 
 class StoreInfo(TypedDict):
-    """Response to `store.info`: the fields of `Status` that a backup needs."""
+    """Response to `store.info`: what a backup needs. All fields but `has_blobs` are also in `Status`."""
 
     name: str
     cluster_id: str
     keys: int
     disk_bytes: int
     collection_rows: bool
+    has_blobs: bool
     clock: Clock

@@ -54,7 +54,7 @@ __all__ = [
 
 STALL_S = 30.0
 """The default time without progress after which a transfer fails."""
-POLL_S = 0.25
+POLL_S = 0.1
 """The longest time for which one request waits for other members, and thus the interval of progress reports."""
 
 Progress = Callable[[int, int], object]
@@ -155,7 +155,7 @@ class Blobs:
                 self._calls.discard(msgid for msgid, _ in pending)
 
     def _when_fetched(self, ref: BlobRef, method: str, params: dict[str, object], msgid: int = 0) -> Any:
-        """Return the result of a read, repeating it while the blob is arriving. `msgid` is an attempt already sent."""
+        """Return the result of a read, repeating it while the blob arrives. `msgid` is an attempt already sent."""
         stall = _StallTimer(self._calls.stall_s)
         while True:
             sent_s = time.monotonic()

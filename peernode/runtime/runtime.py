@@ -323,6 +323,10 @@ class Runtime:
         to_flush, self._to_flush = self._to_flush, {}
         for link in to_flush:
             link.flush()
+        self.flush_clients()
+
+    def flush_clients(self) -> None:
+        """Run the `after_turn` callbacks. A task that responds to a client outside a turn must call this."""
         for flush in self.after_turn:
             flush()
 

@@ -8,6 +8,7 @@ from typing import Any
 from unicodedata import normalize
 
 from peernode.protocol.access.rights import Level, Permission, Scope
+from peernode.protocol.blobs.format import REF_MAGIC
 from peernode.protocol.invalidation import Glob
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE
 from peernode.protocol.limits import KEY_BYTES_MAX
@@ -15,12 +16,13 @@ from peernode.protocol.limits import KEY_BYTES_MAX
 from ...method_table import REPORT_TOPIC
 from ..admin.keyspace import KeyspaceCreate
 from ..api import Api
-from ..data.conflicts import KvConflicts
+from ..blobs.methods import BlobCheck, BlobPin
+from ..data.conflicts import KvConflicts, KvResolve
 from ..data.event import EventRequest, EventSubscribe
-from ..data.kv import KvGet, KvScan
+from ..data.kv import KvGet, KvPut, KvScan, MputItem
 from ..data.lock import LockAcquire, LockRelease
 from ..data.ttl_cache_methods import CacheInvalidate
-from ..data.txn import TxnCommit
+from ..data.txn import TxnCommit, WriteParams
 from ..diagnostics.report_responder import decode_request
 from .needs import ADMIN_STATUS, READ_ALL_KEYS, READ_STATUS, key_need
 
@@ -53,6 +55,24 @@ def _keys(level: Level, api: Api, keyspace: str, keys: list[bytes]) -> Needs:
     return [Permission(level, Scope.KEYS, name, key) for key in keys]
 
 
+def _value(api: Api, params: KvPut | KvResolve) -> Needs:
+    return [key_need(api, WRITE, params.keyspace, _written_prefix(params))]
+
+
+def _written_prefix(write: KvPut | KvResolve | MputItem | WriteParams) -> bytes:
+    """Return the key of a write, or an empty prefix if it names a blob, whose existence it would reveal."""
+    return b"" if write.value and write.value.startswith(REF_MAGIC) else write.key
+
+
+def _blobs(level: Level, api: Api, params: BlobCheck) -> Needs:
+    """Require a grant of the whole keyspace, because its keys share their chunks."""
+    return [key_need(api, level, params.keyspace)]
+
+
+def _pin(api: Api, params: BlobPin) -> Needs:
+    return [READ_ALL_KEYS if params.ref is None else key_need(api, READ, params.keyspace)]
+
+
 def _range(api: Api, params: KvScan) -> Needs:
     return [key_need(api, READ, params.keyspace, params.prefix)]
 
@@ -74,7 +94,7 @@ def _new_keyspace(api: Api, params: KeyspaceCreate) -> Needs:
 
 
 def _transaction(api: Api, params: TxnCommit) -> Needs:
-    writes = [key_need(api, WRITE, it.keyspace, it.key) for it in params.writes]
+    writes = [key_need(api, WRITE, it.keyspace, _written_prefix(it)) for it in params.writes]
     return writes + [key_need(api, READ, it.keyspace, it.key) for it in params.checks]
 
 
@@ -127,18 +147,29 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "node.log": _always(ADMIN_STATUS),
     "kv.get": partial(_key, READ),
     "kv.members": partial(_key, READ),
-    "kv.put": partial(_key, WRITE),
+    "kv.put": _value,
     "kv.delete": partial(_key, WRITE),
     "kv.incr": partial(_key, WRITE),
     "kv.touch": partial(_key, WRITE),
     "kv.put_members": partial(_key, WRITE),
-    "kv.resolve": partial(_key, WRITE),
+    "kv.resolve": _value,
     "kv.mget": lambda api, params: _keys(READ, api, params.keyspace, params.keys),
-    "kv.mput": lambda api, params: _keys(WRITE, api, params.keyspace, [it.key for it in params.items]),
+    "kv.mput": lambda api, params: _keys(WRITE, api, params.keyspace, [*map(_written_prefix, params.items)]),
     "kv.scan": _range,
     "kv.watch": _range,
     "kv.conflicts": _conflicts,
     "kv.token": _always(),
+    "blob.check": partial(_blobs, READ),
+    "blob.state": partial(_blobs, READ),
+    "blob.list": partial(_blobs, READ),
+    "blob.get": partial(_blobs, READ),
+    "blob.begin": partial(_blobs, WRITE),
+    "blob.offer": partial(_blobs, WRITE),
+    "blob.put": partial(_blobs, WRITE),
+    "blob.seal": partial(_blobs, WRITE),
+    "blob.replicate": partial(_blobs, WRITE),
+    "blob.pin": _pin,
+    "blob.close": _always(),  # it works only for the connection's own handles
     "keyspace.list": _always(READ_ALL_KEYS),
     "keyspace.show": _keyspace(READ),
     "keyspace.locate": lambda api, params: [key_need(api, READ, params.name, params.key)],

@@ -84,6 +84,7 @@ def store_info(api: Api, _: NoParams, respond: Responder[StoreInfo]) -> None:
             "keys": api.node.content.keys,
             "disk_bytes": api.runtime.store_bytes()[0],
             "collection_rows": api.node.collections.has_rows,
+            "has_blobs": api.runtime.blobs.progress().blobs > 0,
             "clock": clock_view(api),
         }
     )

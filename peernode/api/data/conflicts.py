@@ -20,6 +20,7 @@ from peernode.protocol.replica.entry import row_bytes, version_text
 
 from ...responses import Conflicts, Sibling, Undecided
 from ..api import Api
+from ..blobs.writes import dispatch_write
 from ..display_names import name_of
 from ..rpc_types import Params, Responder
 
@@ -203,4 +204,23 @@ def resolve(api: Api, params: KvResolve, respond: Responder[ResolveResponse]) ->
         respond({"version": version_text(outcome.entry)} if isinstance(outcome, Written) else outcome)
 
     request = Resolve(on_outcome, params.keyspace, params.key, params.take, params.value, params.context)
-    api.dispatch(request)
+    value = params.value if params.take is None else value_of_version(api, params, params.take)
+    dispatch_write(api, request, [(params.keyspace, value)])
+
+
+def value_of_version(api: Api, params: KvResolve, version: str) -> bytes | None:
+    """Return the value of one of a key's conflicting versions, or None if it has no such version."""
+    keyspace, current = (
+        api.node.resolve(params.keyspace),
+        api.node.get(params.keyspace, params.key, api.now()),
+    )
+    entries = (
+        [*current.siblings]
+        if isinstance(current, MergedEntry)
+        else [current]
+        if isinstance(current, Entry)
+        else []
+    )
+    if not isinstance(keyspace, RequestError) and keyspace.policy == LWW:
+        entries += api.node.conflict_log(params.key, api.now()).get(keyspace.id, {}).get(params.key, [])
+    return next((entry.value for entry in entries if version_text(entry) == version), None)

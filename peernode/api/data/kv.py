@@ -8,6 +8,7 @@ from typing import Annotated, Literal, NotRequired, TypedDict
 
 import msgspec
 
+from peernode.protocol.blobs.format import REF_MAGIC
 from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.collections.packed_view import collection_too_large, is_too_large
 from peernode.protocol.commit.reads.quorum_read import SNAPSHOT_TOO_LARGE
@@ -34,6 +35,7 @@ from peernode.protocol.replica.entry import row_bytes, version_text
 from peernode.protocol.replica.store import corrupt_row_error
 
 from ..api import Api
+from ..blobs.writes import dispatch_write
 from ..display_names import name_of, version_of
 from ..rpc_types import GetResponse, LagFields, Params, Responder, T
 from ..session_tokens import with_read_repair
@@ -211,25 +213,27 @@ def put(
         )
         return
     owner = sink if params.lives == "connection" else None
-    api.dispatch(
-        Put(
-            ref=partial(finish_put, api, params, respond),
-            keyspace=params.keyspace,
-            key=params.key,
-            value=params.value,
-            ttl_ms=params.ttl_ms,
-            if_version=params.if_version,
-            if_absent=params.if_absent,
-            acks=params.acks,
-            acks_wait_ms=params.acks_wait_ms,
-            request_id=params.request_id,
-            in_memory=params.durability == "memory",
-            while_alive=is_ephemeral,
-            silence_s=-(-params.silence_ms // 1000) if params.silence_ms else 0,
-            context=params.context,
-            owner=owner,
-        )
+    write = Put(
+        ref=partial(finish_put, api, params, respond),
+        keyspace=params.keyspace,
+        key=params.key,
+        value=params.value,
+        ttl_ms=params.ttl_ms,
+        if_version=params.if_version,
+        if_absent=params.if_absent,
+        acks=params.acks,
+        acks_wait_ms=params.acks_wait_ms,
+        request_id=params.request_id,
+        in_memory=params.durability == "memory",
+        while_alive=is_ephemeral,
+        silence_s=-(-params.silence_ms // 1000) if params.silence_ms else 0,
+        context=params.context,
+        owner=owner,
     )
+    if params.value.startswith(REF_MAGIC):
+        dispatch_write(api, write, [(params.keyspace, params.value)])
+    else:
+        api.dispatch(write)
     if owner is not None:
         owner.call_on_close(OwnerDisconnected, partial(api.dispatch, OwnerDisconnected(owner)))
 
@@ -362,17 +366,18 @@ def mput(api: Api, params: KvMput, respond: Responder[MputResponse]) -> None:
             respond(to_client_error(api, outcome, params.keyspace))
 
     items = tuple((item.key, item.value, item.ttl_ms) for item in params.items)
-    api.dispatch(
-        PutMany(
-            on_outcome,
-            params.keyspace,
-            items,
-            if_absent=params.if_absent,
-            contexts=tuple((item.key, item.context) for item in params.items if item.context is not None),
-            acks=params.acks,
-            acks_wait_ms=params.acks_wait_ms,
-            request_id=params.request_id,
-        )
+    write = PutMany(
+        on_outcome,
+        params.keyspace,
+        items,
+        if_absent=params.if_absent,
+        contexts=tuple((item.key, item.context) for item in params.items if item.context is not None),
+        acks=params.acks,
+        acks_wait_ms=params.acks_wait_ms,
+        request_id=params.request_id,
+    )
+    dispatch_write(
+        api, write, [(params.keyspace, value) for _, value, _ in items if value.startswith(REF_MAGIC)]
     )
 
 

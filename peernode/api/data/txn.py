@@ -29,6 +29,7 @@ from peernode.protocol.types import NodeId
 
 from ...responses import Participant, Seen, TransactionStatus
 from ..api import Api
+from ..blobs.writes import dispatch_write
 from ..diagnostics.lost_voters import explain_lost_quorum
 from ..display_names import keyspace_name, name_of
 from ..rpc_types import NoParams, Params, Responder
@@ -109,15 +110,14 @@ def commit(api: Api, params: TxnCommit, respond: Responder[CommitResponse]) -> N
         else:
             respond(to_client_error(api, outcome, *keyspaces))
 
-    api.dispatch(
-        Transact(
-            with_read_repair(api, on_outcome),
-            tuple(check for check in checks if isinstance(check, Expect)),
-            tuple(write for write in writes if isinstance(write, Assign)),
-            params.timeout_ms,
-            params.request_id,
-        )
+    transaction = Transact(
+        with_read_repair(api, on_outcome),
+        tuple(check for check in checks if isinstance(check, Expect)),
+        tuple(write for write in writes if isinstance(write, Assign)),
+        params.timeout_ms,
+        params.request_id,
     )
+    dispatch_write(api, transaction, [(write.keyspace, write.value) for write in params.writes])
 
 
 def status(api: Api, params: TxnStatus, respond: Responder[TransactionStatus]) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import Any
 
+from peernode.protocol.blobs.format import reference_in
 from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
@@ -34,6 +35,8 @@ async def get(api: Api, request: HttpRequest) -> HttpResponse:
     headers = headers_of(item) | {"peernode-expires-in-ms": str(item["expires_in_ms"] or "")}
     headers = {name: value for name, value in headers.items() if value}
     headers["accept-ranges"] = "none"
+    if (ref := reference_in(item["value"])) is not None:
+        headers["peernode-blob-size"] = str(ref.size)
     return HttpResponse(item["value"], BYTES, headers=headers, modified_ms=modified_ms_of(api, item))
 
 

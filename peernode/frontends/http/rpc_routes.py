@@ -20,7 +20,9 @@ from .kv_routes import whole_value
 from .messages import HttpError, HttpRequest, HttpResponse, encode_json, invalid
 
 USE_SOCKET = "use the socket API"
-CONNECTION_METHODS = dict.fromkeys((name for name in METHODS if name.endswith(".subscribe")), USE_SOCKET) | {
+CONNECTION_METHODS = dict.fromkeys(
+    (name for name in METHODS if name.endswith(".subscribe") or name.startswith("blob.")), USE_SOCKET
+) | {
     "kv.watch": "use GET /v1/watch",
     "event.subscribe": "use GET /v1/events",
     "event.reply": USE_SOCKET,

@@ -12,6 +12,7 @@ from hashlib import blake2b
 from typing import NamedTuple, Protocol, TypeVar
 
 from peernode.protocol.access.rights import Level, Permission
+from peernode.protocol.blobs.format import REF_MAGIC, reference_in
 from peernode.protocol.collections.layout import HEADER_MAGIC, HEADERS, CollectionKind, header_kind
 from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.core.effects import Entry
@@ -54,6 +55,10 @@ RESERVED_VALUE = (
     "ERR this value begins with bytes that peernode reserves to mark a collection; encode it, "
     "for example as base64"
 )
+BLOB_VALUE = (
+    "ERR this value refers to a blob, so it cannot be written over the Redis port; use the socket API"
+)
+RESERVED_PREFIXES = (HEADER_MAGIC, REF_MAGIC)
 PRIMARY_MOVED = (
     "ERR the shard's primary changed while the command ran, so it may be incomplete; send it again"
 )
@@ -250,14 +255,16 @@ class RedisDatabase:
             raise CommandError(f"ERR {text}")
         if len(value) > VALUE_BYTES_MAX:
             raise CommandError(self.context.too_large_error)
-        if value.startswith(HEADER_MAGIC):
-            raise CommandError(RESERVED_VALUE)
+        if value.startswith(RESERVED_PREFIXES):
+            raise CommandError(BLOB_VALUE if value.startswith(REF_MAGIC) else RESERVED_VALUE)
 
     def refresh_ttl(self, entry: Entry, expires_ms: int) -> None:
         """Set the expiry time of an entry, or remove its TTL if `expires_ms` is 0.
 
         This does not count as a new write of the value, so it loses against a later delete on another node.
         """
+        if reference_in(entry.value) is not None:
+            raise CommandError(BLOB_VALUE)
         self._write(entry.key, entry.value, expires_ms, is_refresh=True)
 
     def expire(self, key: bytes, state: KeyState, deadline_ms: int) -> None:

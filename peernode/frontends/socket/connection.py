@@ -20,6 +20,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from peernode.protocol.errors import RequestError
+from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ...api.access.control import ACCESS, LOGIN_FAILED, ClientOrigin, Login
 from ...api.subscriptions import NotificationSink, is_large
@@ -51,6 +52,8 @@ from .rpc import (
 
 LOCAL_ORIGIN = ClientOrigin("socket")
 _STRING_TYPES = (str, bytes)
+CHUNK_READS = frozenset(("blob.get", "blob.list"))
+"""The methods that read a chunk in the background. Its size counts against the client's limit from the start."""
 UNCOUNTED_BYTES_MAX = 1024
 """A connection that buffers at most this many bytes is left out of the server-wide total.
 
@@ -299,8 +302,10 @@ class SocketConnection:
             kind, request_id, method, params = message
             if kind == REQUEST and isinstance(request_id, int) and isinstance(method, _STRING_TYPES):
                 self._in_flight += 1
-                self._held_bytes += size
                 name = method if type(method) is str else as_text(method)
+                if name in CHUNK_READS:
+                    size += CHUNK_BYTES_MAX
+                self._held_bytes += size
                 respond = partial(self._respond, request_id, size, name)
                 if self._has_failed_login and name not in ANONYMOUS_METHODS:
                     respond(LOGIN_FAILED)

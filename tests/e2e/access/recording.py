@@ -5,7 +5,7 @@
         ...  # one request, as a user who has every grant
     assert not record.uncovered
 
-The recording is made where frontends enter the core: at its inputs and queries, and at the TTL cache.
+The recording is made where frontends enter the core: at its inputs and queries, the blobs and the TTL cache.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+from peernode.runtime.blobs.service import BlobService
 
 from peernode.api.data.local_memory_cache import TtlCache
 from peernode.protocol.access.rights import Level, Permission, Rights, Scope
@@ -105,6 +106,12 @@ def install() -> None:
         "state member page load index",
         lambda _, full_key, *__, **___: _keys(READ, *full_key),
     )
+    spy(
+        BlobService,
+        "pin state chunk_list read_chunk",
+        lambda _, keyspace, *__, **___: _keys(READ, keyspace, b""),
+    )
+    spy(BlobService, "open_upload admit_write", lambda _, keyspace, *__, **___: _keys(WRITE, keyspace, b""))
     spy(EventCursor, "__init__", _subscribed)
     spy(TtlCache, "get", lambda _, key, *__: [Permission(READ, Scope.CACHE, "", key)])
     spy(TtlCache, "put delete invalidate", lambda _, key, *__: [Permission(WRITE, Scope.CACHE, "", key)])

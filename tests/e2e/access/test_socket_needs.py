@@ -12,6 +12,7 @@ import pytest
 
 from peernode.api.access.method_needs import METHOD_NEEDS
 from peernode.client import Client
+from peernode.client.blob_format import chunk_of, reference_of
 from peernode.client.errors import Conflict, NotAllowed, PeernodeError
 from peernode.method_table import METHOD_TABLE, REPORT_TOPIC, TEST_ONLY_METHODS
 from tests.e2e.access.recording import RECORDING, recorded
@@ -28,6 +29,7 @@ FREE_METHODS = {
     "members.subscribe",
     "kv.token",
     "event.reply",
+    "blob.close",
 }
 KEYSPACES = {
     "plain": {},
@@ -35,6 +37,8 @@ KEYSPACES = {
     "notes": {"policy": "manual"},
     "big": {"shards": 2, "replicas": 1},
 }
+CHUNK = chunk_of(b"x")
+REF = reference_of([CHUNK]).packed
 KEY_REQUESTS: dict[str, dict[str, Any]] = {
     "kv.put": {"key": b"b/k", "value": "1"},
     "kv.get": {"key": b"b/k"},
@@ -50,6 +54,9 @@ KEY_REQUESTS: dict[str, dict[str, Any]] = {
     "kv.watch": {"prefix": "b/", "changes_only": True},
     "kv.conflicts": {"prefix": "b/"},
     "sync.keys": {"prefix": "b/"},
+    "blob.begin": {"size": 1},
+    **{f"blob.{verb}": {"ref": REF} for verb in ("pin", "state", "list")},
+    "blob.get": {"ref": REF, **CHUNK._asdict()},
 }
 REQUESTS: list[tuple[str, dict[str, Any]]] = [
     *(
@@ -60,6 +67,12 @@ REQUESTS: list[tuple[str, dict[str, Any]]] = [
     ("kv.get", {"key": "b/k", "keyspace": "bank", "level": "quorum"}),
     ("kv.get", {"key": "b/k", "keyspace": "plain", "track": True}),
     ("kv.conflicts", {}),
+    *((f"kv.{verb}", {"key": "a/k", "value": REF, "keyspace": "notes"}) for verb in ("put", "resolve")),
+    ("kv.mput", {"items": [{"key": "a/k", "value": REF}], "keyspace": "plain"}),
+    *((f"blob.{verb}", {"handle": 1, "chunks": b"", "keyspace": "plain"}) for verb in ("offer", "seal")),
+    ("blob.put", {"handle": 1, "data": b"x", "keyspace": "plain"}),
+    ("blob.replicate", {"handle": 1, "keyspace": "plain"}),
+    ("blob.pin", {}),
     (
         "txn.commit",
         {

@@ -9,6 +9,8 @@ from typing import Any
 
 import pytest
 
+from peernode.client.blob_format import chunk_of, pack_chunk_list, reference_of
+
 from ...test_documents import SOCKET, names_under, rows_under
 from ..deployment.test_socket_group import OWNER_ONLY_METHODS
 from ..harness.daemons import Daemons
@@ -76,7 +78,18 @@ def sample_responses(call: Any) -> Iterator[tuple[str, object]]:
     for _ in range(2):
         call("kv.put", **undecided, context=before)
     yield from {"keyspace.create": keyspace, "txn.commit": committed, "ticket.create": ticket}.items()
+    upload, chunk = call("blob.begin", size=1), chunk_of(b"x")
+    listed, blob = {**upload, "chunks": pack_chunk_list([chunk])}, {"ref": reference_of([chunk]).packed}
     requests: dict[str, dict[str, object]] = {
+        "blob.begin": {"size": 1},
+        "blob.offer": listed,
+        "blob.put": {**upload, "data": b"x"},
+        "blob.seal": listed,
+        "blob.replicate": upload,
+        "blob.state": {**blob},
+        "blob.list": {**blob},
+        "blob.get": {**blob, **chunk._asdict()},
+        "blob.close": upload,
         "kv.put": {"key": "k", "value": "v", "if_absent": True},
         "kv.get": {"key": "k"},
         "kv.mput": {"items": [{"key": "k", "value": "v", "ttl_ms": 60_000}]},

@@ -1,0 +1,1 @@
+"""The `blob.*` methods, and the check of writes whose values name blobs."""

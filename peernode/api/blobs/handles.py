@@ -1,0 +1,88 @@
+"""Uploads and pins that a connection holds open. They end when the client closes them or disconnects."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from peernode.protocol.errors import RequestError
+
+from ...limits import CLIENT_BLOB_HANDLES_MAX
+from ...runtime.blobs.types import BlobError
+from ...runtime.blobs.uploads import Upload
+from ..api import Api, FeatureState
+from ..subscriptions import NotificationSink
+
+HANDLE_ID_BYTES = 6
+"""Ids are random, so that a client that has reconnected cannot close a new handle in place of a lost one."""
+
+TOO_MANY = RequestError(
+    "overloaded",
+    f"this connection has reached the limit of {CLIENT_BLOB_HANDLES_MAX} open uploads and pins",
+    "end some with blob.close",
+)
+NOT_OPEN = RequestError(
+    "unavailable",
+    "the upload is not open in this keyspace: it was closed, or its connection was lost",
+    "begin the upload again; chunks that have arrived need not be sent again",
+    retryable=True,
+)
+
+
+class Handle:
+    """An upload or a pin. It calls `release` once it is closed and no request uses it."""
+
+    def __init__(self, keyspace: int, release: Callable[[], object], upload: Upload | None = None) -> None:
+        self.keyspace, self.upload, self._release = keyspace, upload, release
+        self._holders = 1
+
+    def hold(self) -> None:
+        self._holders += 1
+
+    def drop(self) -> None:
+        self._holders -= 1
+        if not self._holders:
+            self._release()
+
+
+class HandleTable:
+    """The handles of all connections. A handle is valid only on the connection that opened it."""
+
+    def __init__(self, api: Api) -> None:
+        self._entropy = api.runtime.environment.entropy
+        self._handles: dict[NotificationSink, dict[int, Handle]] = {}
+
+    def add(self, sink: NotificationSink, handle: Handle) -> int:
+        """Return the id of a new handle. If the connection has too many, release it and raise `BlobError`."""
+        handles = self._handles.setdefault(sink, {})
+        if len(handles) >= CLIENT_BLOB_HANDLES_MAX:
+            handle.drop()
+            raise BlobError(TOO_MANY)
+        while (handle_id := int.from_bytes(self._entropy(HANDLE_ID_BYTES), "big")) in handles:
+            pass
+        handles[handle_id] = handle
+        sink.call_on_close(self, lambda: self._close_all(sink))
+        return handle_id
+
+    @contextmanager
+    def upload(self, sink: NotificationSink, keyspace: int, handle_id: int) -> Iterator[Upload]:
+        """Use an upload for one request. Raises `BlobError` if it is not open."""
+        handle = self._handles.get(sink, {}).get(handle_id)
+        if handle is None or handle.upload is None or handle.keyspace != keyspace:
+            raise BlobError(NOT_OPEN)
+        handle.hold()
+        try:
+            yield handle.upload
+        finally:
+            handle.drop()
+
+    def close(self, sink: NotificationSink, handle_id: int) -> None:
+        if (handle := self._handles.get(sink, {}).pop(handle_id, None)) is not None:
+            handle.drop()
+
+    def _close_all(self, sink: NotificationSink) -> None:
+        for handle in self._handles.pop(sink).values():
+            handle.drop()
+
+
+HANDLES = FeatureState(HandleTable)

@@ -1,0 +1,17 @@
+"""Finds the keyspace of a request that concerns a blob."""
+
+from __future__ import annotations
+
+from peernode.protocol.errors import RequestError
+
+from ...runtime.blobs.types import BlobError
+from ..api import Api
+
+
+def keyspace_id(api: Api, name: str) -> int:
+    """Return the id of a keyspace, given its name or id as text. Raises `BlobError` if it cannot be used."""
+    node = api.root.node
+    keyspace = node.shards.find(name) or node.resolve(name)
+    if isinstance(keyspace, RequestError):
+        raise BlobError(keyspace)
+    return keyspace.id
