@@ -8,10 +8,11 @@ from contextlib import contextmanager
 from typing import TextIO
 
 from ..client import Item, NewItem
+from ..client.blob_format import split_value
 from ..text.json_bytes import as_json
 from ..text.progress import size_text
 from .formats.directory import Skipped
-from .formats.jsonl import CollectionPart
+from .formats.jsonl import BlobChunk, BlobValue, CollectionPart, FileItem
 from .output import Output, printable
 
 LISTED_MAX = 10_000
@@ -49,10 +50,14 @@ class TransferSummary:
         self.add([NewItem(part.key, b"")] if is_first else [])
         self.bytes += sum(len(member.name) + len(member.value) for member in part.members)
 
-    def add_one(self, item: NewItem | Item | CollectionPart) -> None:
+    def add_one(self, item: Item | FileItem) -> None:
         if isinstance(item, CollectionPart):
             self.add_part(item, is_first=item.number == 1)
-        else:
+        elif isinstance(item, BlobValue):
+            ref, rest = split_value(item.value)
+            self.add([] if item.is_sibling else [NewItem(item.key, b"")])
+            self.bytes += len(rest) + (ref.size if ref is not None else 0)
+        elif not isinstance(item, BlobChunk):
             self.add([item])
 
     def skip(self, skipped: Skipped) -> None:

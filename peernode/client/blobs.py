@@ -35,6 +35,7 @@ from .blocking import Client
 from .calls.requests import RpcRequest
 from .errors import NoDaemon, NotAllowed, PeernodeError, TimedOut
 from .limits import CHUNK_BYTES_MAX, CHUNKS_IN_FLIGHT_MAX
+from .transport.channel import Channel
 
 __all__ = [
     "BLOB_BYTES_MAX",
@@ -83,7 +84,9 @@ class Blobs:
     A transfer that makes no progress for `stall_s` raises a retryable error.
     """
 
-    def __init__(self, client: Client, keyspace: str | None = None, *, stall_s: float = STALL_S) -> None:
+    def __init__(
+        self, client: Client | Channel, keyspace: str | None = None, *, stall_s: float = STALL_S
+    ) -> None:
         self._calls = _BlobCalls(client, keyspace, stall_s)
 
     def unsupported_reason(self) -> str:
@@ -260,8 +263,8 @@ class Upload:
 class _BlobCalls:
     """Sends `blob.*` requests for one keyspace. A response may take `stall_s` longer than the client's timeout."""
 
-    def __init__(self, client: Client, keyspace: str | None, stall_s: float) -> None:
-        self._channel = client._channels.call_channel()
+    def __init__(self, client: Client | Channel, keyspace: str | None, stall_s: float) -> None:
+        self._channel = client if isinstance(client, Channel) else client._channels.call_channel()
         self._keyspace, self.stall_s = keyspace, stall_s
 
     def call(self, method: str, **params: object) -> Any:

@@ -5,19 +5,28 @@ from __future__ import annotations
 import sys
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import closing, nullcontext
 from functools import partial
 from itertools import groupby
 
 import click
 
-from ...client import Client, Conflict, Item, NewItem
+from ...client import Client, Conflict, Item
+from ...client.blobs import Blobs
 from ...client.bulk import pages
 from ...client.calls import requests
 from ...client.calls.requests import RpcRequest
 from ...client.transport.channel import Channel
+from ..blob_transfer import KeyspaceSaver
 from ..formats.backup_file import BackupWriter, has_valid_checksum, open_backup, open_target, read_backup
 from ..formats.directory import Skipped
-from ..formats.jsonl import SHARDED, CollectionPart, ParsedLine, encode_item, wall_ms
+from ..formats.jsonl import (
+    SHARDED,
+    CollectionPart,
+    FileItem,
+    ParsedLine,
+    wall_ms,
+)
 from ..formats.restore_keyspaces import create_missing
 from ..global_options import Context, client_command
 from ..output import printable
@@ -45,8 +54,8 @@ from .import_export import (
 def backup(context: Context, target: str) -> int:
     """Back up all keys and keyspaces to one file.
 
-    The backup includes keyspace policies and expiry times, but not users, locks, events or the cache. The cluster
-    keeps running.
+    The backup includes keyspace policies, expiry times and the large files of `files` and `sql keep`, but not users,
+    locks, events or the cache. The cluster keeps running.
 
     FILE has one JSON object per line, and is compressed if its name ends in .gz. Use - for standard output. FILE
     appears only when it is complete, replaces any existing file, and is readable only by its owner. Its last line
@@ -85,20 +94,23 @@ def backup(context: Context, target: str) -> int:
             report.printing_skipped(output),
             open_target(target) as file,
             progress(output, "backing up", length) as step,
+            # A blob must stay until it is saved, even if its key is overwritten after the scan.
+            Blobs(node).pinned() if store_info(node).get("has_blobs") else nullcontext(),
         ):
             writer = BackupWriter(file, store_info(node), time_ms())
             for keyspace in keyspaces:
                 if keyspace["defined"]:
                     writer.add_keyspace(keyspace)
             for name in (DEFAULT_KEYSPACE, *(keyspace["name"] for keyspace in keyspaces)):
-                for requested_ms, page in timestamped_pages(
-                    channel, name, time_ms, report, is_sharded=name in sharded
-                ):
-                    for item in fill_in_values(node, page, name, report):
-                        read_ms = time_ms() if isinstance(item, CollectionPart) else requested_ms
-                        writer.add_line(encode_item(item, name, read_ms))
-                        report.add_one(item)
-                    step(len(page))
+                scan = timestamped_pages(channel, name, time_ms, report, is_sharded=name in sharded)
+                with closing(
+                    KeyspaceSaver(context, node, name, writer.add_line, report, time_ms=time_ms)
+                ) as saver:
+                    for requested_ms, page in scan:
+                        for item in fill_in_values(node, page, name, report):
+                            saver.add(item, time_ms() if isinstance(item, CollectionPart) else requested_ms)
+                        step(len(page))
+                    saver.finish()
             recheck_shards(node, sharded)
             writer.finish(report.count)
     count = 1 + len(keyspaces)
@@ -222,7 +234,7 @@ class RestoreStats:
 
 def live_items(
     lines: Iterator[ParsedLine], stats: RestoreStats, step: AdvanceProgress
-) -> Iterator[tuple[str | None, NewItem | CollectionPart]]:
+) -> Iterator[tuple[str | None, FileItem]]:
     """Yield (keyspace, item) for each line that has not expired, and count the keys in `stats`."""
     for line in lines:
         step(1)

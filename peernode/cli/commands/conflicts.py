@@ -5,17 +5,20 @@ version to keep.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
 
-from ...client import Client, Conflict, Item, PeernodeError
+from ...client import Client, Conflict, Item, NotFound, PeernodeError
+from ...client.answers import Sibling
+from ...client.blob_format import split_value
 from ...text.json_bytes import as_json
 from .. import argument_parsers
 from ..collection_paging import read_parts
 from ..completion import KEYS
 from ..formats.directory import Skipped
-from ..formats.jsonl import CollectionPart
+from ..formats.jsonl import BlobKey, CollectionPart
 from ..global_options import Context, client_command
 from ..output import iso_time, printable
 from ..transfer_summary import TransferSummary
@@ -99,39 +102,60 @@ def resolve(
 
 def fill_in_values(
     node: Client, items: Iterable[Item], keyspace: str | None, report: TransferSummary
-) -> Iterator[Item | CollectionPart]:
+) -> Iterator[Item | CollectionPart | BlobKey]:
     """Complete the listed items that have no value, so that they can be written to a file.
 
-    A key with concurrent versions gets the latest one, which is reported. A large collection is read in parts.
+    A key with concurrent versions gets the latest one, which is reported. A large collection is read in parts. A key
+    that names blobs becomes a `BlobKey`, with all its versions.
     """
     for item in items:
         if lacks_value(item):
-            yield from _fetch_value(node, item, keyspace, report)
+            yield from fetch_value(node, item.key, keyspace, report)
         else:
-            yield item
+            yield _with_blobs(item)
 
 
-def _fetch_value(
-    node: Client, item: Item, keyspace: str | None, report: TransferSummary
-) -> Iterator[Item | CollectionPart]:
+def fetch_value(
+    node: Client, key: bytes, keyspace: str | None, report: TransferSummary
+) -> Iterator[Item | CollectionPart | BlobKey]:
+    """Read one key as `fill_in_values` does. Yield nothing if the key does not exist."""
     for _ in range(READ_ATTEMPTS_MAX):
         try:
-            current = node.get(item.key, keyspace=keyspace)
+            current = node.get(key, keyspace=keyspace)
             if current is not None:
-                yield current
+                yield _with_blobs(current)
         except Conflict as conflict:
-            with_values = [sibling for sibling in conflict.siblings if sibling["value"] is not None]
-            text = f"{len(conflict.siblings)} versions are in conflict; only the latest was saved"
-            report.skip(Skipped(item.key, text, is_failure=False))
-            yield item._replace(value=with_values[-1]["value"] or b"", version=with_values[-1]["version"])
+            try:
+                yield _from_siblings(node, key, keyspace, conflict.siblings, report)
+            except NotFound:
+                continue
         except PeernodeError as error:
             if error.code != "too_large":
                 raise
-            if not (yield from read_parts(node, item.key, keyspace, report)):
+            if not (yield from read_parts(node, key, keyspace, report)):
                 continue
         return
     reason = f"the key was replaced during each of {READ_ATTEMPTS_MAX} attempts to read it; pause its writers"
-    report.skip(Skipped(item.key, reason, is_failure=True))
+    report.skip(Skipped(key, reason, is_failure=True))
+
+
+def _with_blobs(item: Item) -> Item | BlobKey:
+    return BlobKey(item.key, [item.value], item.expires_in_ms) if split_value(item.value)[0] else item
+
+
+def _from_siblings(
+    node: Client, key: bytes, keyspace: str | None, siblings: list[Sibling], report: TransferSummary
+) -> Item | BlobKey:
+    """Return what to save of a key in conflict. Raises NotFound if one of its versions has just been replaced."""
+    if any(split_value(it["value"] or b"")[0] for it in siblings):
+        read = partial(node.call, "kv.get", key=key, keyspace=keyspace)
+        values = [it["value"] or read(sibling=it["version"])["value"] for it in reversed(siblings)]
+        return BlobKey(key, values, None)
+    latest = [it for it in siblings if it["value"] is not None][-1]
+    report.skip(
+        Skipped(key, f"{len(siblings)} versions are in conflict; only the latest was saved", is_failure=False)
+    )
+    return Item(key, latest["value"] or b"", latest["version"])
 
 
 def lacks_value(item: tuple[object, ...]) -> bool:

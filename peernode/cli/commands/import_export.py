@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext
 from functools import partial
 from itertools import groupby
 from pathlib import Path
 from shlex import quote
-from typing import Any, BinaryIO
+from typing import Any
 from unicodedata import normalize
 
 import click
@@ -21,10 +21,20 @@ from ...client.calls.requests import RpcRequest
 from ...client.transport.channel import Channel
 from ...responses import StoreInfo
 from ..argument_parsers import encoded
+from ..blob_transfer import BlobLoader, KeyspaceSaver
 from ..collection_paging import write_missing_parts, write_parts
 from ..formats.detect import FORMAT_DESCRIPTIONS, FORMATS, ImportRecord, ImportSource, open_source
 from ..formats.directory import DirectoryWriter, Skipped, reason_of
-from ..formats.jsonl import CollectionPart, as_new_item, atomic_write, encode_item, wall_ms
+from ..formats.jsonl import (
+    BlobChunk,
+    BlobKey,
+    BlobValue,
+    CollectionPart,
+    FileItem,
+    as_new_item,
+    atomic_write,
+    wall_ms,
+)
 from ..formats.restore_keyspaces import create_missing
 from ..global_options import Context, client_command
 from ..output import Output, printable
@@ -164,7 +174,7 @@ def shard_count(keyspace: Keyspace) -> int:
 
 def write_all(
     channel: Channel,
-    items: Iterable[NewItem | CollectionPart],
+    items: Iterable[FileItem],
     report: TransferSummary,
     keyspace: str | None,
     acks: int | None = None,
@@ -178,14 +188,17 @@ def write_all(
     `time_ms` returns cluster time. Raises PeernodeError, whose message includes the number of keys already written.
     """
     try:
-        for collection, group in groupby(items, lambda item: isinstance(item, CollectionPart) and item.key):
+        for (key, is_collection), group in groupby(items, write_group):
             parts = (item for item in group if isinstance(item, CollectionPart))
-            if not collection:
+            if not key:
                 plain = (item for item in group if isinstance(item, NewItem))
                 for written, _ in put_batches(
                     channel, plain, keyspace=keyspace, acks=acks, if_absent=if_absent, shards=shards
                 ):
                     report.add(written)
+            elif not is_collection:
+                lines = (item for item in group if isinstance(item, BlobChunk | BlobValue))
+                BlobLoader(channel, key, keyspace, acks, if_absent=if_absent).load(lines, report)
             elif if_absent:
                 write_missing_parts(channel, parts, report, keyspace, time_ms)
             else:
@@ -196,9 +209,14 @@ def write_all(
         raise
 
 
+def write_group(item: FileItem) -> tuple[bytes, bool]:
+    """Return the item's key if that key takes several lines, or else b"", and whether it is a collection."""
+    return (b"", False) if isinstance(item, NewItem) else (item.key, isinstance(item, CollectionPart))
+
+
 def importable_items(
     records: Iterable[ImportRecord], prefix: bytes, report: TransferSummary, step: AdvanceProgress
-) -> Iterator[tuple[str | None, NewItem | CollectionPart]]:
+) -> Iterator[tuple[str | None, FileItem]]:
     """Yield (keyspace, item) for each valid record, with `prefix` added to its key.
 
     Records that are unreadable or exceed the daemon's limits are reported as skipped.
@@ -246,7 +264,7 @@ def export_keys(
 
     FILE.jsonl, or - for standard output: one line per key, with its full name, value and remaining TTL. FILE
     appears only when it is complete, and replaces any existing file. A Redis hash, set or sorted set larger than
-    256 KiB takes several lines, and cannot be exported to a DIR.
+    256 KiB takes several lines, and cannot be exported to a DIR. The same applies to a value that names a blob.
 
     By default, only the default keyspace is exported, and a notice lists other keyspaces that contain keys. With
     --all-keyspaces, each line names its keyspace, and `kv import` writes the key back to that keyspace.
@@ -298,7 +316,11 @@ def export_keys(
             if target == "-" or is_jsonl_path(target):
                 with nullcontext(sys.stdout.buffer) if target == "-" else atomic_write(Path(target)) as file:
                     for name, items in scans:
-                        write_lines(file, items, report, step, name if is_whole else None)
+                        saver = KeyspaceSaver(
+                            context, node, name, file.write, report, names_keyspace=is_whole
+                        )
+                        write_lines(saver, items, step)
+                    file.flush()
                     recheck_shards(node, sharded)
             else:
                 write_files(Path(target), next(scans)[1], encoded(prefix), report, step, force=force)
@@ -431,23 +453,18 @@ def restorable_keyspaces(keyspaces: list[Keyspace], report: TransferSummary) -> 
 
 
 def write_lines(
-    file: BinaryIO,
-    items: Iterable[Item | CollectionPart],
-    report: TransferSummary,
-    step: AdvanceProgress,
-    keyspace: str | None = None,
+    saver: KeyspaceSaver, items: Iterable[Item | CollectionPart | BlobKey], step: AdvanceProgress
 ) -> None:
-    for item in items:
-        file.write(encode_item(item, keyspace))
-        before = report.count
-        report.add_one(item)
-        step(report.count - before)
-    file.flush()
+    with closing(saver):
+        for item in items:
+            saver.add(item)
+            step(not isinstance(item, CollectionPart) or item.number == 1)
+        saver.finish()
 
 
 def write_files(
     root: Path,
-    items: Iterable[Item | CollectionPart],
+    items: Iterable[Item | CollectionPart | BlobKey],
     prefix: bytes,
     report: TransferSummary,
     step: AdvanceProgress,
@@ -461,6 +478,10 @@ def write_files(
                 if item.number == 1:
                     reason = f"this {item.type} is too large for one value: export it to a FILE.jsonl"
                     report.skip(Skipped(item.key, reason, is_failure=True))
+                continue
+            if isinstance(item, BlobKey):
+                reason = "the value names a blob: export it to a FILE.jsonl, or read it with peernode get"
+                report.skip(Skipped(item.key, reason, is_failure=True))
                 continue
             for skipped in writer.write(item.key.removeprefix(prefix), item.value):
                 report.skip(skipped._replace(path=prefix + skipped.path))

@@ -7,6 +7,7 @@ import math
 import sys
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import dataclass, field
 from shlex import quote
 from typing import TYPE_CHECKING, Any
@@ -14,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...client import Client, Conflict, NotFound, PeernodeError
+from ...client.blob_format import BlobRef, split_value
 from ...client.calls.requests import acks_wait_ms
 from ...client.limits import VALUE_BYTES_MAX
 from ...text.json_bytes import as_json
@@ -173,7 +175,8 @@ def get_key(
 ) -> None:
     """Print the value of KEY.
 
-    Exits with code 3 if the key does not exist.
+    Exits with code 3 if the key does not exist. If the value names a blob, such as a large file of `peernode files`,
+    the blob's content is printed instead. JSON output has the value itself, and `blob_size`.
 
     \b
     peernode get greeting
@@ -193,15 +196,34 @@ def get_key(
                 context.output.document(siblings_json(encoded(key), conflict))
                 conflict.details = {}  # already printed on stdout
             raise
+        ref, _ = split_value(response["value"])
+        if ref is not None and not context.output.is_json:
+            print_blob(context, node, keyspace, ref)
+            return
     if context.output.is_json:
         modified = {"modified": iso_time(response["modified_ms"])}
         names = ("version", "origin", "expires_in_ms", "lag_ms", "token")
         rest = {name: response[name] for name in names if name in response}
+        if ref is not None:
+            rest["blob_size"] = ref.size
         context.output.document(
             {**as_json("key", encoded(key)), **as_json("value", response["value"]), **rest, **modified}
         )
     else:
         context.output.value(response["value"])
+
+
+def print_blob(context: Context, node: Client, keyspace: str | None, ref: BlobRef) -> None:
+    """Write a blob's content to standard output, which may be a terminal only if the format is raw."""
+    from ...client.blobs import STALL_S, Blobs  # rarely needed, and `get` must start quickly
+
+    if sys.stdout.isatty() and context.output.form != "raw":
+        text = f"the value names a blob of {ref.size} bytes, which is not printed on a terminal"
+        raise PeernodeError(text, code="too_large", hint="redirect the output to a file or a pipe")
+    blobs = Blobs(node, keyspace, stall_s=context.timeout_s if context.has_timeout else STALL_S)
+    with closing(blobs.read(ref)) as chunks:
+        sys.stdout.buffer.writelines(chunks)
+    sys.stdout.buffer.flush()
 
 
 def siblings_json(key: bytes, conflict: Conflict) -> dict[str, Any]:

@@ -7,8 +7,8 @@
     {"backup": "end", "keys": 1, "sha256": "..."}
 
 Key lines are as in jsonl.py, with absolute expiry times. The checksum covers all bytes before the last line. Format
-2 adds the lines of large collections. Only a cluster that stores collections as rows writes format 2, so that older
-versions can restore all other backups.
+2 adds the lines of large collections, and format 3 those of blobs. Only a cluster with such data writes them, so that
+older versions can restore all other backups.
 
 Input without a header and trailer, such as lines selected from a backup or the output of `kv export`, is read
 without a completeness check.
@@ -45,7 +45,7 @@ from .jsonl import (
 )
 from .text_decoding import TextInput
 
-FORMATS = PLAIN, WITH_COLLECTIONS = 1, 2
+FORMATS = PLAIN, WITH_COLLECTIONS, WITH_BLOBS = 1, 2, 3
 GZIP_MAGIC = b"\x1f\x8b"
 GZIP_ERRORS = (EOFError, zlib.error, gzip.BadGzipFile)
 READ_ERRORS = (*GZIP_ERRORS, UnicodeError)
@@ -86,9 +86,7 @@ class BackupWriter:
     def __init__(self, file: BinaryIO, status: StoreInfo, created_ms: float) -> None:
         self._file, self._digest = file, sha256()
         metadata = {"cluster_id": status["cluster_id"], "node": status["name"], "made_ms": int(created_ms)}
-        self.add_line(
-            encode_line({"backup": WITH_COLLECTIONS if status.get("collection_rows") else PLAIN, **metadata})
-        )
+        self.add_line(encode_line({"backup": format_for(status), **metadata}))
 
     def add_keyspace(self, definition: Keyspace) -> None:
         """Write a keyspace definition. Its voters are included only if the operator chose them explicitly."""
@@ -122,6 +120,13 @@ class BackupWriter:
     def finish(self, keys: int) -> None:
         self._file.write(encode_line({"backup": "end", "keys": keys, "sha256": self._digest.hexdigest()}))
         self._file.flush()
+
+
+def format_for(status: StoreInfo) -> int:
+    """Return the oldest format that can hold a store's data. Older daemons lack the fields for newer formats."""
+    if status.get("has_blobs"):
+        return WITH_BLOBS
+    return WITH_COLLECTIONS if status.get("collection_rows") else PLAIN
 
 
 def encode_line(fields: dict[str, Any]) -> bytes:
@@ -254,7 +259,7 @@ def check_header(name: str, line_number: int, metadata: dict[str, Any]) -> None:
     if metadata["backup"] not in FORMATS:
         text = (
             f"{name} has backup format {json.dumps(metadata['backup'])}, "
-            "but this version of peernode reads only formats 1 and 2"
+            "but this version of peernode reads only formats 1 to 3"
         )
         raise PeernodeError(
             text, code="invalid", hint="restore the backup with the version of peernode that created it"

@@ -24,7 +24,7 @@ from .jsonl import (
     EXPIRED,
     ITEM_FIELDS,
     METADATA_FIELDS,
-    CollectionPart,
+    FileItem,
     ParsedLine,
     is_definition,
     read_lines,
@@ -70,7 +70,7 @@ class ImportRecord(NamedTuple):
 
     name: bytes
     step: int
-    content: NewItem | CollectionPart | Skipped
+    content: FileItem | Skipped
     keyspace: str | None = None
 
 

@@ -9,6 +9,12 @@
 The last form is for a hash, set or sorted set that is too large for one value. It takes several lines, each of
 which repeats the key's expiry time. A member may have its own `expires_ms`.
 
+A value that names a blob takes one line for each chunk, and then one with the hash of the chunk list and the rest of
+the value. Chunks without that last line are ignored. `"sibling": true` marks a further version of the same key.
+
+    {"key": "photo", "blob_size": 2, "part": 1, "chunk_b64": "/9g="}
+    {"key": "photo", "blob_size": 2, "blob": "...", "value": ""}
+
 Bytes that are not valid UTF-8 are in base64. A value that is not a string is stored as its JSON text. Fields that
 other commands print (version, modified, origin) are allowed and ignored. Any other field is an error, so that
 misspellings are noticed. Backups also have lines without a key: see backup_file.py.
@@ -19,16 +25,27 @@ from __future__ import annotations
 import binascii
 import json
 import os
+import re
 import secrets
 import signal
 import time
-from base64 import b64decode
+from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, BinaryIO, NamedTuple, Protocol
 
 from ...client import Item, NewItem
+from ...client.blob_format import (
+    BLOB_BYTES_MAX,
+    BLOB_CHUNKS_MAX,
+    BlobRef,
+    Chunk,
+    chunk_of,
+    reference_of,
+    split_value,
+)
+from ...client.limits import CHUNK_BYTES_MAX
 from ...text.json_bytes import as_json
 from ..output import to_safe_json
 from .text_decoding import NOT_UTF8, parse_document, to_json_text
@@ -49,6 +66,11 @@ ITEM_FIELDS = {
     "keyspace",
 }
 PART_FIELDS = ITEM_FIELDS - {"value", "value_b64"} | {"type", "part", "members"}
+CHUNK_FIELDS = ITEM_FIELDS - {"value", "value_b64"} | {"blob_size", "part", "chunk_b64"}
+BLOB_VALUE_FIELDS = ITEM_FIELDS | {"blob_size", "blob", "sibling"}
+INCOMPLETE_BLOB = (
+    "the lines before this one do not hold the key's blob: chunks are missing, changed or out of order"
+)
 MEMBER_FIELDS = {"name", "name_b64", "value", "value_b64", "expires_ms"}
 COLLECTION_TYPES = ("hash", "set", "zset")
 SHARDED = "sharded"
@@ -81,16 +103,46 @@ class CollectionPart(NamedTuple):
     expires_in_ms: int | None
 
 
+class BlobKey(NamedTuple):
+    """A key whose blobs have yet to be read. It has several `values`, the latest first, if they are in conflict."""
+
+    key: bytes
+    values: list[bytes]
+    expires_in_ms: int | None
+
+
+class BlobChunk(NamedTuple):
+    """One chunk of the blob that a key names. Chunks are numbered from 1."""
+
+    key: bytes
+    number: int
+    blob_size: int
+    data: bytes
+    expires_in_ms: int | None
+
+
+class BlobValue(NamedTuple):
+    """A value that names the blob whose chunks precede it, or a sibling of such a value."""
+
+    key: bytes
+    value: bytes
+    expires_in_ms: int | None
+    is_sibling: bool
+
+
+FileItem = NewItem | CollectionPart | BlobChunk | BlobValue
+
+
 class ParsedLine(NamedTuple):
     """One line of a JSON Lines file: its number, its size, and its item or the `reason` why it has none.
 
     `metadata` holds the fields of a backup's header, trailer or keyspace definition. `is_continuation` is true if
-    the line continues a collection that began on an earlier line.
+    another line counts for its key, as with a later part of a collection, a chunk or a sibling.
     """
 
     number: int
     size: int
-    item: NewItem | CollectionPart | None
+    item: FileItem | None
     reason: str = ""
     keyspace: str | None = None
     metadata: dict[str, Any] | None = None
@@ -104,7 +156,7 @@ def wall_ms() -> float:
 
 def read_lines(file: SupportsReadline, time_ms: Callable[[], float] = wall_ms) -> Iterator[ParsedLine]:
     """Parse each non-blank line. An invalid line is yielded with a `reason` instead of an item."""
-    number = 0
+    number, blobs = 0, BlobVerifier()
     while text := file.readline(LINE_BYTES_MAX):
         number += 1
         size = len(text)
@@ -112,7 +164,30 @@ def read_lines(file: SupportsReadline, time_ms: Callable[[], float] = wall_ms) -
             size += skip_line(file)
             yield ParsedLine(number, size, None, f"the line has {size} bytes; the limit is {LINE_BYTES_MAX}")
         elif text.strip():
-            yield parse_line(number, text, time_ms)
+            yield blobs.check(parse_line(number, text, time_ms))
+
+
+class BlobVerifier:
+    """Checks that each value that names a blob directly follows the chunks of that blob."""
+
+    def __init__(self) -> None:
+        self._owner: tuple[str | None, bytes] | None = None
+        self._chunks: list[Chunk] = []
+
+    def check(self, line: ParsedLine) -> ParsedLine:
+        """Return the next line of the file, with a `reason` in place of its item if its blob is incomplete."""
+        item, owner, self._owner = line.item, self._owner, None
+        if isinstance(item, BlobChunk):
+            if item.number == 1:
+                owner, self._chunks = (line.keyspace, item.key), []
+            if owner == (line.keyspace, item.key) and item.number == len(self._chunks) + 1:
+                self._owner = owner
+                self._chunks.append(chunk_of(item.data))
+        elif isinstance(item, BlobValue):
+            chunks = self._chunks if owner == (line.keyspace, item.key) else []
+            if split_value(item.value)[0] not in (None, reference_of(chunks), reference_of([])):
+                return line._replace(item=None, reason=INCOMPLETE_BLOB)
+        return line
 
 
 def skip_line(file: SupportsReadline) -> int:
@@ -135,7 +210,8 @@ def parse_line(number: int, text: bytes, time_ms: Callable[[], float]) -> Parsed
         ):
             return ParsedLine(number, len(text), None, metadata=fields)
         item = parse_item(with_string_value(fields, text), time_ms)
-        reason, is_continuation = "" if item else EXPIRED, fields.get("part", 1) > 1
+        reason = "" if item else EXPIRED
+        is_continuation = fields.get("part", 1) > 1 or "chunk_b64" in fields or fields.get("sibling", False)
         return ParsedLine(
             number, len(text), item, reason, fields.get("keyspace"), is_continuation=is_continuation
         )
@@ -176,23 +252,67 @@ def with_string_value(fields: object, line: bytes) -> object:
     return fields | {"value": to_json_text(verbatim["value"])}
 
 
-def parse_item(fields: object, time_ms: Callable[[], float]) -> NewItem | CollectionPart | None:
+def parse_item(fields: object, time_ms: Callable[[], float]) -> FileItem | None:
     """Return the item that a decoded line describes, or None if expired. Raises ValueError if invalid."""
     if not isinstance(fields, dict):
         raise ValueError("the line is not a JSON object")
-    check_fields(fields, PART_FIELDS if "members" in fields else ITEM_FIELDS)
+    allowed, parse = line_kind(fields)
+    check_fields(fields, allowed)
     ttl_ms, expires_ms = (milliseconds_field(fields, name) for name in EXPIRY_FIELDS)
     if not isinstance(fields.get("keyspace", ""), str):
         raise ValueError("keyspace must be a string")
     if expires_ms is not None:
         ttl_ms = int(expires_ms - time_ms())
     key = bytes_field(fields, "key")
-    item = (
-        parse_part(fields, key, ttl_ms)
-        if "members" in fields
-        else NewItem(key, bytes_field(fields, "value"), ttl_ms)
-    )
+    item = parse(fields, key, ttl_ms)
     return None if expires_ms is not None and ttl_ms is not None and ttl_ms <= 0 else item
+
+
+def line_kind(
+    fields: dict[str, object],
+) -> tuple[set[str], Callable[[dict[str, object], bytes, int | None], FileItem]]:
+    """Return the fields that a line may have, and the function that parses it."""
+    if "members" in fields:
+        return PART_FIELDS, parse_part
+    if "chunk_b64" in fields:
+        return CHUNK_FIELDS, parse_chunk
+    if "blob" in fields or "sibling" in fields:
+        return BLOB_VALUE_FIELDS, parse_blob_value
+    return ITEM_FIELDS, parse_value
+
+
+def parse_value(fields: dict[str, object], key: bytes, ttl_ms: int | None) -> NewItem:
+    return NewItem(key, bytes_field(fields, "value"), ttl_ms)
+
+
+def parse_chunk(fields: dict[str, object], key: bytes, ttl_ms: int | None) -> BlobChunk:
+    data = bytes_field(fields, "chunk")
+    if not 0 < len(data) <= CHUNK_BYTES_MAX:
+        raise ValueError(f"the chunk has {len(data)} bytes; it must have between 1 and {CHUNK_BYTES_MAX}")
+    number = integer_field(fields, "part", 1, BLOB_CHUNKS_MAX)
+    return BlobChunk(key, number, integer_field(fields, "blob_size", 1, BLOB_BYTES_MAX), data, ttl_ms)
+
+
+def parse_blob_value(fields: dict[str, object], key: bytes, ttl_ms: int | None) -> BlobValue:
+    value, is_sibling = bytes_field(fields, "value"), fields.get("sibling", False)
+    if not isinstance(is_sibling, bool):
+        raise ValueError("sibling must be true or false")
+    if "blob" in fields:
+        digest = fields["blob"]
+        if not (isinstance(digest, str) and re.fullmatch("[0-9a-f]{64}", digest)):
+            raise ValueError("blob must be a SHA-256 hash in hexadecimal")
+        value = (
+            BlobRef(bytes.fromhex(digest), integer_field(fields, "blob_size", 0, BLOB_BYTES_MAX)).packed
+            + value
+        )
+    return BlobValue(key, value, ttl_ms, is_sibling)
+
+
+def integer_field(fields: dict[str, object], name: str, minimum: int, maximum: int) -> int:
+    number = fields.get(name)
+    if type(number) is not int or not minimum <= number <= maximum:
+        raise ValueError(f"{name} is {number!r}, not a whole number between {minimum} and {maximum}")
+    return number
 
 
 def check_fields(fields: dict[str, object], allowed: set[str]) -> None:
@@ -220,9 +340,11 @@ def parse_member(fields: object) -> ExportedMember:
     return ExportedMember(bytes_field(fields, "name"), value, milliseconds_field(fields, "expires_ms") or 0)
 
 
-def as_new_item(item: NewItem | CollectionPart) -> NewItem:
+def as_new_item(item: FileItem) -> NewItem:
     """Return a `NewItem` to check against the limits: `item` itself, or a collection part's key and TTL."""
-    return item if isinstance(item, NewItem) else NewItem(item.key, b"", item.expires_in_ms)
+    if isinstance(item, NewItem):
+        return item
+    return NewItem(item.key, item.value if isinstance(item, BlobValue) else b"", item.expires_in_ms)
 
 
 def milliseconds_field(fields: dict[str, object], name: str) -> int | None:
@@ -257,7 +379,9 @@ def encoded(name: str, text: str) -> bytes:
 
 
 def encode_item(
-    item: Item | CollectionPart, keyspace: str | None = None, requested_ms: float | None = None
+    item: Item | CollectionPart | BlobChunk | BlobValue,
+    keyspace: str | None = None,
+    requested_ms: float | None = None,
 ) -> bytes:
     """Encode an item as one JSON line, including `keyspace` if it is given.
 
@@ -274,9 +398,23 @@ def encode_item(
     content: Mapping[str, object]
     if isinstance(item, CollectionPart):
         content = {"type": item.type, "part": item.number, "members": list(map(member_json, item.members))}
+    elif isinstance(item, BlobChunk):
+        content = {"blob_size": item.blob_size, "part": item.number}
+    elif isinstance(item, BlobValue):
+        content = blob_value_json(item)
     else:
         content = as_json("value", item.value)
-    return to_safe_json({**keyspace_field, **as_json("key", item.key), **content, **expiry}).encode() + b"\n"
+    line = to_safe_json({**keyspace_field, **as_json("key", item.key), **content, **expiry}).encode()
+    if isinstance(item, BlobChunk):  # base64 needs no escapes, and searching it for them would be slow
+        return b'%s, "chunk_b64": "%s"}\n' % (line[:-1], b64encode(item.data))
+    return line + b"\n"
+
+
+def blob_value_json(item: BlobValue) -> dict[str, object]:
+    ref, rest = split_value(item.value)
+    blob = {} if ref is None else {"blob_size": ref.size, "blob": ref.hash.hex()}
+    sibling = {"sibling": item.is_sibling} if item.is_sibling or ref is None else {}
+    return {**blob, **sibling, **as_json("value", rest)}
 
 
 def member_json(member: ExportedMember) -> dict[str, object]:

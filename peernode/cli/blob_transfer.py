@@ -1,0 +1,198 @@
+"""Copies keys that name blobs to and from JSON Lines, one chunk at a time. formats/jsonl.py describes the lines."""
+
+from __future__ import annotations
+
+import marshal
+from collections.abc import Callable, Iterable
+from contextlib import ExitStack, closing
+from typing import IO
+
+from ..client import Client, Conflict, Item, NewItem, PeernodeError
+from ..client.blobs import STALL_S, BlobRef, Blobs, Upload, split_value
+from ..client.bulk import put_batches
+from ..client.calls.requests import RpcRequest, acks_wait_ms
+from ..client.transport.channel import Channel
+from ..text.progress import ProgressBar
+from .commands.conflicts import READ_ATTEMPTS_MAX, fetch_value
+from .formats.directory import Skipped
+from .formats.jsonl import BlobChunk, BlobKey, BlobValue, CollectionPart, encode_item
+from .global_options import Context
+from .output import printable
+from .transfer_summary import TransferSummary
+
+
+class KeyspaceSaver:
+    """Writes the keys of one keyspace as lines. Those that name blobs come last.
+
+    They wait in a temporary file until the scan is over. Otherwise a large blob would delay the scan, and keys
+    that belong together, such as those of `sql keep`, would be read far apart in time.
+
+    `time_ms` returns cluster time, if lines are to have absolute expiry times.
+    """
+
+    def __init__(
+        self,
+        context: Context,
+        node: Client,
+        keyspace: str | None,
+        write: Callable[[bytes], object],
+        report: TransferSummary,
+        *,
+        names_keyspace: bool = True,
+        time_ms: Callable[[], float | None] = lambda: None,
+    ) -> None:
+        self._context, self._node, self._keyspace = context, node, keyspace
+        self._write, self._report, self._time_ms = write, report, time_ms
+        self._line_keyspace = keyspace if names_keyspace else None
+        self._stall_s = context.timeout_s if context.has_timeout else STALL_S
+        self._spool: IO[bytes] | None = None
+        self._deferred_count = 0
+
+    def add(self, item: Item | CollectionPart | BlobKey, read_ms: float | None = None) -> None:
+        """Write an item that was read at `read_ms`, or keep it for `finish` if it names blobs."""
+        if isinstance(item, BlobKey):
+            from tempfile import TemporaryFile  # slow to import, and rarely needed
+
+            self._spool = self._spool or TemporaryFile()
+            marshal.dump((tuple(item), read_ms), self._spool)
+            self._deferred_count += 1
+        else:
+            self._add_line(item, read_ms)
+
+    def finish(self) -> None:
+        """Write the keys that name blobs. A value whose blob cannot be read is left out, and reported as a failure."""
+        if self._spool is not None:
+            self._spool.seek(0)
+            for _ in range(self._deferred_count):
+                fields, read_ms = marshal.load(self._spool)
+                self._save_key(BlobKey(*fields), read_ms)
+
+    def close(self) -> None:
+        if self._spool is not None:
+            self._spool.close()
+
+    def _save_key(self, item: BlobKey, read_ms: float | None, attempt: int = 1) -> None:
+        errors = self._save_values(item, read_ms)
+        if (
+            len(errors) == len(item.values)
+            and attempt < READ_ATTEMPTS_MAX
+            and self._save_if_replaced(item, attempt)
+        ):
+            return
+        for error in errors:
+            self._stall_s = self._context.timeout_s  # more blobs may be missing, and the command fails anyway
+            reason = f"its blob in the keyspace {self._keyspace or 'default'} cannot be read: {error.message}"
+            self._report.skip(Skipped(item.key, reason, is_failure=True))
+
+    def _save_if_replaced(self, item: BlobKey, attempt: int) -> bool:
+        """Return whether the key was replaced or deleted after the scan, and if so, save what it holds now."""
+        for current in fetch_value(self._node, item.key, self._keyspace, self._report):
+            if not isinstance(current, BlobKey):
+                self._add_line(current, self._time_ms())
+            elif current.values == item.values:
+                return False
+            else:
+                self._save_key(current, self._time_ms(), attempt + 1)
+        return True
+
+    def _save_values(self, item: BlobKey, read_ms: float | None) -> list[PeernodeError]:
+        errors: list[PeernodeError] = []
+        for index, value in enumerate(item.values):
+            try:
+                if (ref := split_value(value)[0]) is not None:
+                    self._save_chunks(item, ref, read_ms)
+            except PeernodeError as error:
+                if error.code not in ("unavailable", "not_found", "invalid"):
+                    raise
+                errors.append(error)
+            else:
+                self._add_line(BlobValue(item.key, value, item.expires_in_ms, index > len(errors)), read_ms)
+        return errors
+
+    def _save_chunks(self, item: BlobKey, ref: BlobRef, read_ms: float | None) -> None:
+        bytes_done = 0
+        with (
+            closing(Blobs(self._node, self._keyspace, stall_s=self._stall_s).read(ref)) as chunks,
+            ProgressBar(printable(item.key), quiet=self._context.output.quiet) as bar,
+        ):
+            for number, data in enumerate(chunks, 1):
+                self._add_line(BlobChunk(item.key, number, ref.size, data, item.expires_in_ms), read_ms)
+                bytes_done += len(data)
+                bar.update(bytes_done, ref.size)
+
+    def _add_line(self, item: Item | CollectionPart | BlobChunk | BlobValue, read_ms: float | None) -> None:
+        self._write(encode_item(item, self._line_keyspace, read_ms))
+        self._report.add_one(item)
+
+
+class BlobLoader:
+    """Uploads the blobs of one key, and writes its values. With `if_absent`, an existing key keeps its value."""
+
+    def __init__(
+        self, channel: Channel, key: bytes, keyspace: str | None, acks: int | None, *, if_absent: bool
+    ) -> None:
+        self._channel, self._key, self._keyspace = channel, key, keyspace
+        self._acks, self._if_absent = acks, if_absent
+        self._existing = self._existing_values() if if_absent else []
+        self._open_upload = ExitStack()
+        self._upload: Upload | None = None
+        self._is_written = False
+
+    def load(self, lines: Iterable[BlobChunk | BlobValue], report: TransferSummary) -> None:
+        with self._open_upload:
+            for line in lines:
+                if isinstance(line, BlobChunk):
+                    self._add_chunk(line)
+                elif self._finish(line):
+                    report.add_one(line)
+
+    def _existing_values(self) -> list[bytes | None]:
+        response = self._channel.call_raw(
+            RpcRequest("kv.get", {"key": self._key, "keyspace": self._keyspace})
+        )
+        if isinstance(response, Conflict):
+            return [sibling["value"] for sibling in response.siblings]
+        # If the read fails, the conditional write decides whether the key exists.
+        return [] if isinstance(response, PeernodeError) else [response["value"]]
+
+    def _add_chunk(self, chunk: BlobChunk) -> None:
+        if chunk.number == 1:
+            self._begin(chunk.blob_size)
+        if self._upload is not None:
+            self._upload.add(chunk.data)
+
+    def _begin(self, size: int) -> None:
+        """Start an upload. For an existing key, do so only if it may name this blob, to replace lost chunks."""
+        self._open_upload.close()
+        self._upload = None
+        refs = (split_value(value or b"")[0] for value in self._existing)
+        if not self._existing or any(ref is not None and ref.size == size for ref in refs):
+            blobs = Blobs(self._channel, self._keyspace)
+            if reason := blobs.unsupported_reason():
+                raise PeernodeError(
+                    f"cannot store the blob of {printable(self._key)}: {reason}", code="invalid"
+                )
+            upload = blobs.upload(0 if self._existing else size, acks=self._acks)
+            self._upload = self._open_upload.enter_context(upload)
+
+    def _finish(self, line: BlobValue) -> bool:
+        """Complete the upload that belongs to a value, and return whether the value was written."""
+        ref = split_value(line.value)[0]
+        if ref is not None and not ref.size:
+            self._begin(0)
+        if ref is not None and self._upload is not None:
+            self._upload.finish()
+        if self._existing:
+            return False
+        if line.is_sibling and self._is_written:
+            # An empty context supersedes no version, so the value becomes a sibling again.
+            params = {"key": line.key, "value": line.value, "keyspace": self._keyspace, "context": ""}
+            wait_ms = acks_wait_ms(self._channel.timeout_s, self._acks)
+            self._channel.call(RpcRequest("kv.put", {**params, "acks": self._acks, "acks_wait_ms": wait_ms}))
+        else:
+            items = [NewItem(line.key, line.value, line.expires_in_ms)]
+            ((written, _),) = put_batches(
+                self._channel, items, keyspace=self._keyspace, acks=self._acks, if_absent=self._if_absent
+            )
+            self._is_written = bool(written)
+        return self._is_written
