@@ -53,14 +53,14 @@ class KeyspaceSaver:
         if isinstance(item, BlobKey):
             from tempfile import TemporaryFile  # slow to import, and rarely needed
 
-            self._spool = self._spool or TemporaryFile()
+            self._spool = self._spool or TemporaryFile()  # noqa: SIM115 - `close` closes it
             marshal.dump((tuple(item), read_ms), self._spool)
             self._deferred_count += 1
         else:
             self._add_line(item, read_ms)
 
     def finish(self) -> None:
-        """Write the keys that name blobs. A value whose blob cannot be read is left out, and reported as a failure."""
+        """Write the keys that name blobs. A value whose blob cannot be read is reported as a failure."""
         if self._spool is not None:
             self._spool.seek(0)
             for _ in range(self._deferred_count):
@@ -143,7 +143,7 @@ class BlobLoader:
             for line in lines:
                 if isinstance(line, BlobChunk):
                     self._add_chunk(line)
-                elif self._finish(line):
+                elif self._finish(line, report):
                     report.add_one(line)
 
     def _existing_values(self) -> list[bytes | None]:
@@ -175,7 +175,7 @@ class BlobLoader:
             upload = blobs.upload(0 if self._existing else size, acks=self._acks)
             self._upload = self._open_upload.enter_context(upload)
 
-    def _finish(self, line: BlobValue) -> bool:
+    def _finish(self, line: BlobValue, report: TransferSummary) -> bool:
         """Complete the upload that belongs to a value, and return whether the value was written."""
         ref = split_value(line.value)[0]
         if ref is not None and not ref.size:
@@ -185,14 +185,23 @@ class BlobLoader:
         if self._existing:
             return False
         if line.is_sibling and self._is_written:
-            # An empty context supersedes no version, so the value becomes a sibling again.
-            params = {"key": line.key, "value": line.value, "keyspace": self._keyspace, "context": ""}
-            wait_ms = acks_wait_ms(self._channel.timeout_s, self._acks)
-            self._channel.call(RpcRequest("kv.put", {**params, "acks": self._acks, "acks_wait_ms": wait_ms}))
-        else:
-            items = [NewItem(line.key, line.value, line.expires_in_ms)]
-            ((written, _),) = put_batches(
-                self._channel, items, keyspace=self._keyspace, acks=self._acks, if_absent=self._if_absent
-            )
-            self._is_written = bool(written)
+            return self._add_sibling(line, report)
+        items = [NewItem(line.key, line.value, line.expires_in_ms)]
+        ((written, _),) = put_batches(
+            self._channel, items, keyspace=self._keyspace, acks=self._acks, if_absent=self._if_absent
+        )
+        self._is_written = bool(written)
         return self._is_written
+
+    def _add_sibling(self, line: BlobValue, report: TransferSummary) -> bool:
+        """Write a value with an empty context, which supersedes no version. Only a manual keyspace allows that."""
+        params = {"key": line.key, "value": line.value, "keyspace": self._keyspace, "context": ""}
+        wait_ms = acks_wait_ms(self._channel.timeout_s, self._acks)
+        try:
+            self._channel.call(RpcRequest("kv.put", {**params, "acks": self._acks, "acks_wait_ms": wait_ms}))
+        except PeernodeError as error:
+            if error.code != "invalid":
+                raise
+            report.skip(Skipped(line.key, f"an earlier, conflicting version was left out: {error.message}"))
+            return False
+        return True

@@ -34,8 +34,9 @@ from .blob_format import (
 from .blocking import Client
 from .calls.requests import RpcRequest
 from .errors import NoDaemon, NotAllowed, PeernodeError, TimedOut
-from .limits import CHUNK_BYTES_MAX, CHUNKS_IN_FLIGHT_MAX
+from .limits import CHUNK_BYTES_MAX, CHUNKS_IN_FLIGHT_MAX, OFFERED_CHUNKS_MAX
 from .transport.channel import Channel
+from .transport.virtual_socket_paths import TUNNELS
 
 __all__ = [
     "BLOB_BYTES_MAX",
@@ -101,14 +102,17 @@ class Blobs:
             return "the daemon runs a release without blobs"
 
     @contextmanager
-    def upload(self, size: int, *, acks: int | None = None) -> Iterator[Upload]:
+    def upload(self, size: int, *, acks: int | None = None, offers: bool | None = None) -> Iterator[Upload]:
         """Start an upload of about `size` bytes, or raise if they do not fit on the daemon's disk.
 
         Write the value that names the blob inside the block, because the chunks may be collected afterwards.
         `acks` is the default for `Upload.finish`, and lets other members fetch chunks during the upload.
+
+        With `offers`, the client hashes each chunk, and sends only those that the daemon lacks. This is the default
+        for a connection with a ticket. On a local socket, sending a chunk is cheaper than hashing it a second time.
         """
         with self._calls.handle("blob.begin", size=size, acks=acks) as handle:
-            upload = Upload(self._calls, handle, acks)
+            upload = Upload(self._calls, handle, acks, self._calls.is_remote if offers is None else offers)
             try:
                 yield upload
             finally:
@@ -174,27 +178,30 @@ class Blobs:
 
 
 class Upload:
-    """A blob that is being uploaded: see `Blobs.upload`. `chunks` lists what has been added so far."""
+    """A blob that is being uploaded: see `Blobs.upload`. After `finish`, `chunks` is its chunk list."""
 
-    def __init__(self, calls: _BlobCalls, handle: int, acks: int | None) -> None:
-        self._calls, self._handle, self._acks = calls, handle, acks
+    def __init__(self, calls: _BlobCalls, handle: int, acks: int | None, offers: bool) -> None:
+        self._calls, self._handle, self._acks, self._makes_offers = calls, handle, acks, offers
         self.chunks: list[Chunk] = []
         self.bytes_sent = 0
-        self._offered: set[Chunk] = set()
-        self._offers: deque[tuple[int, bytes]] = deque()
-        self._puts: deque[int] = deque()
+        self._with_content: set[Chunk] = set()
+        self._offers: deque[tuple[int, int, bytes]] = deque()
+        """The pending offers: (message id, index in `chunks`, content)."""
+        self._puts: deque[tuple[int, int]] = deque()
 
-    def add(self, data: bytes | bytearray | memoryview) -> Chunk:
-        """Append a chunk, and send it unless the daemon has it. An error may surface only in a later call."""
-        content = bytes(data)
-        chunk = chunk_of(content)
-        self.add_known(chunk)
-        if chunk not in self._offered:
-            self._offered.add(chunk)
-            self._offers.append((self._offer([chunk]), content))
+    def add(self, data: bytes | bytearray | memoryview) -> None:
+        """Append a chunk. An error may surface only in a later call."""
+        content, index = bytes(data), len(self.chunks)
+        if not self._makes_offers:
+            self.add_known(Chunk(b"", len(content)))  # the daemon responds with the hash
+            self._put(index, content)
+            return
+        self.add_known(chunk := chunk_of(content))
+        if chunk not in self._with_content:
+            self._with_content.add(chunk)
+            self._offers.append((self._offer([chunk]), index, content))
             if len(self._offers) > CHUNKS_IN_FLIGHT_MAX:
-                self._send_if_missing(*self._offers.popleft())
-        return chunk
+                self._finish_offer()
 
     def add_known(self, chunk: Chunk) -> None:
         """Append a chunk that the daemon already has. If it does not, `finish` raises `MissingChunks`."""
@@ -208,7 +215,11 @@ class Upload:
 
     def missing(self, chunks: Sequence[Chunk]) -> list[Chunk]:
         """Return those of `chunks` that the daemon lacks. It keeps the others for `add_known`."""
-        return unpack_chunk_list(self._calls.result(self._offer(chunks))["missing"]) if chunks else []
+        missing: list[Chunk] = []
+        for start in range(0, len(chunks), OFFERED_CHUNKS_MAX):
+            response = self._calls.result(self._offer(chunks[start : start + OFFERED_CHUNKS_MAX]))
+            missing += unpack_chunk_list(response["missing"])
+        return missing
 
     def finish(self, acks: int | None = None, progress: Progress | None = None) -> BlobRef:
         """Return the blob's reference once the daemon and `acks` other members have it on disk.
@@ -216,10 +227,10 @@ class Upload:
         In a coordinated keyspace, this also waits for a majority of the voters. `progress` follows the copies.
         """
         while self._offers:
-            self._send_if_missing(*self._offers.popleft())
+            self._finish_offer()
         while self._puts:
-            self._calls.result(self._puts.popleft())
-        if missing := self.missing(list(set(self.chunks) - self._offered)):
+            self._finish_put()
+        if missing := self.missing(list(set(self.chunks) - self._with_content)):
             text = f"the daemon lacks {len(missing)} of the chunks that were added without their content"
             raise MissingChunks(text, hint="upload the blob again with its content", retryable=True)
         self._calls.call("blob.seal", handle=self._handle, chunks=pack_chunk_list(self.chunks))
@@ -228,17 +239,26 @@ class Upload:
 
     def discard_pending(self) -> None:
         """Ignore the responses that are still outstanding. The end of the `upload` block calls this."""
-        self._calls.discard([*self._puts, *(msgid for msgid, _ in self._offers)])
+        self._calls.discard(pending[0] for pending in (*self._puts, *self._offers))
 
     def _offer(self, chunks: Iterable[Chunk]) -> int:
         return self._calls.send("blob.offer", handle=self._handle, chunks=pack_chunk_list(chunks))
 
-    def _send_if_missing(self, offer_msgid: int, content: bytes) -> None:
-        if self._calls.result(offer_msgid)["missing"]:
-            if len(self._puts) >= CHUNKS_IN_FLIGHT_MAX:
-                self._calls.result(self._puts.popleft())
-            self._puts.append(self._calls.send("blob.put", handle=self._handle, data=content))
-            self.bytes_sent += len(content)
+    def _finish_offer(self) -> None:
+        msgid, index, content = self._offers.popleft()
+        if self._calls.result(msgid)["missing"]:
+            self._put(index, content)
+
+    def _put(self, index: int, content: bytes) -> None:
+        if len(self._puts) >= CHUNKS_IN_FLIGHT_MAX:
+            self._finish_put()
+        self._puts.append((self._calls.send("blob.put", handle=self._handle, data=content), index))
+        self.bytes_sent += len(content)
+
+    def _finish_put(self) -> None:
+        msgid, index = self._puts.popleft()
+        self.chunks[index] = self.chunks[index]._replace(hash=self._calls.result(msgid)["hash"])
+        self._with_content.add(self.chunks[index])
 
     def _replicate(self, acks: int | None, progress: Progress | None) -> None:
         stall = _StallTimer(self._calls.stall_s)
@@ -266,6 +286,7 @@ class _BlobCalls:
     def __init__(self, client: Client | Channel, keyspace: str | None, stall_s: float) -> None:
         self._channel = client if isinstance(client, Channel) else client._channels.call_channel()
         self._keyspace, self.stall_s = keyspace, stall_s
+        self.is_remote = self._channel.path in TUNNELS
 
     def call(self, method: str, **params: object) -> Any:
         return self.result(self.send(method, **params))

@@ -14,3 +14,5 @@ CHUNK_BYTES_MAX = 960 * 1024
 """The size of one chunk of a blob."""
 CHUNKS_IN_FLIGHT_MAX = 4
 """The chunks that an upload or a read of a blob has pending. An upload buffers as many more while it offers them."""
+OFFERED_CHUNKS_MAX = 32
+"""The chunks in one `blob.offer`. The daemon verifies those that it has before it responds."""

@@ -108,6 +108,10 @@ class OfferResponse(TypedDict):
     missing: bytes
 
 
+class StoredResponse(TypedDict):
+    hash: bytes
+
+
 class SealResponse(TypedDict):
     ref: bytes
 
@@ -167,12 +171,11 @@ def offer(api: Api, params: BlobChunks, respond: Responder[OfferResponse], sink:
     _run_on_upload(api, sink, params, work, respond)
 
 
-def put(api: Api, params: BlobPut, respond: Responder[EmptyResponse], sink: NotificationSink) -> None:
+def put(api: Api, params: BlobPut, respond: Responder[StoredResponse], sink: NotificationSink) -> None:
     """Store one chunk of an upload."""
 
-    async def work(upload: Upload) -> EmptyResponse:
-        await upload.add(params.data)
-        return {}
+    async def work(upload: Upload) -> StoredResponse:
+        return {"hash": (await upload.add(params.data)).hash}
 
     _run_on_upload(api, sink, params, work, respond)
 

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from ...client import Client, Conflict, Item, NotFound, PeernodeError
-from ...client.answers import Sibling
 from ...client.blob_format import split_value
 from ...text.json_bytes import as_json
 from .. import argument_parsers
@@ -25,7 +24,7 @@ from ..transfer_summary import TransferSummary
 from .kv_crud import KEYSPACE, encoded, read_value, sibling_json, value_cell
 
 if TYPE_CHECKING:
-    from ...client.answers import Undecided
+    from ...client.answers import Sibling, Undecided
 
 READ_ATTEMPTS_MAX = 5
 """The maximum number of attempts to read a large collection that keeps being replaced during the read."""

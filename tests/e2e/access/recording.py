@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
-from peernode.runtime.blobs.service import BlobService
 
 from peernode.api.data.local_memory_cache import TtlCache
 from peernode.protocol.access.rights import Level, Permission, Rights, Scope
@@ -28,6 +27,8 @@ from peernode.protocol.keyspaces.definitions import INTERNAL_KEYSPACES, Keyspace
 from peernode.protocol.kv.counters.increment import Counters
 from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.queries import Queries
+from peernode.runtime.blobs.service import BlobService
+from peernode.runtime.blobs.uploads import Uploads
 from peernode.runtime.runtime import Runtime
 from tests.e2e.harness.daemons import Daemon
 from tests.e2e.harness.patched_daemon import patched
@@ -111,7 +112,7 @@ def install() -> None:
         "pin state chunk_list read_chunk",
         lambda _, keyspace, *__, **___: _keys(READ, keyspace, b""),
     )
-    spy(BlobService, "open_upload admit_write", lambda _, keyspace, *__, **___: _keys(WRITE, keyspace, b""))
+    spy(Uploads, "open_upload admit_write", lambda _, keyspace, *__, **___: _keys(WRITE, keyspace, b""))
     spy(EventCursor, "__init__", _subscribed)
     spy(TtlCache, "get", lambda _, key, *__: [Permission(READ, Scope.CACHE, "", key)])
     spy(TtlCache, "put delete invalidate", lambda _, key, *__: [Permission(WRITE, Scope.CACHE, "", key)])

@@ -1,0 +1,1 @@
+"""Blobs as clients and commands use them."""

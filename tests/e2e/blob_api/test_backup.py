@@ -1,0 +1,158 @@
+"""`backup`, `restore`, `kv export`, `kv import` and `get` move the content of blobs, never a bare reference."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterator
+from os import urandom
+from pathlib import Path
+
+import pytest
+
+from peernode.client import Client, Conflict
+from peernode.client.blobs import CHUNK_BYTES_MAX, Blobs, split_value
+from tests.e2e.harness.daemons import Daemons, daemons_in, environment
+from tests.waiting import DEADLINE_S
+
+from .content import chunks_named_by, files_of, load, store
+
+WITHOUT_WAIT_FOR_CHUNKS = f"""
+from peernode.cli import blob_transfer, global_options, main
+blob_transfer.STALL_S, global_options.DEFAULT_TIMEOUT_S = 0, {DEADLINE_S}
+main()
+"""
+
+
+@pytest.fixture(scope="module")
+def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemons]:
+    """Two separate clusters of one node each, `a` and `z`."""
+    with daemons_in(tmp_path_factory.mktemp("backup")) as daemons:
+        daemons("a").start()
+        daemons("z", "other").start()
+        yield daemons
+
+
+@pytest.fixture
+def a(clusters: Daemons) -> Iterator[Client]:
+    with clusters.all[0].connect() as client:
+        yield client
+
+
+@pytest.fixture
+def z(clusters: Daemons) -> Iterator[Client]:
+    with clusters.all[1].connect() as client:
+        yield client
+
+
+def run(clusters: Daemons, node: str, *arguments: str | Path, exit_code: int = 0) -> str:
+    result = clusters.command(*map(str, arguments), "--node", node, "--timeout", f"{DEADLINE_S}s")
+    assert result.returncode == exit_code, result.stderr
+    return result.stdout + result.stderr
+
+
+def start(clusters: Daemons, *arguments: str) -> subprocess.Popen[bytes]:
+    command = [
+        sys.executable,
+        "-P",
+        "-m",
+        "peernode",
+        *arguments,
+        "--node",
+        "a",
+        "--timeout",
+        f"{DEADLINE_S}s",
+    ]
+    return subprocess.Popen(command, stdout=subprocess.PIPE, env=environment(clusters.home))
+
+
+def test_restore_brings_back_blobs(clusters: Daemons, a: Client, z: Client, tmp_path: Path) -> None:
+    """Content, TTL, the rest of the value and all siblings survive, in each policy. A repetition changes nothing."""
+    chunks, file = [urandom(CHUNK_BYTES_MAX), b"end"], tmp_path / "all.jsonl"
+    a.create_keyspace("voted", "coordinated")
+    a.create_keyspace("notes", "manual")
+    ref = store(a, "default", "k", chunks, b"\xffrest", ttl_ms=3_600_000)
+    store(a, "default", "empty", [])
+    store(a, "voted", "k", chunks)
+    for data in (b"one", b"two"):
+        store(a, "notes", "k", [data], context="")
+    a.call("kv.put", key="k", value="small", keyspace="notes", context="")
+    run(clusters, "a", "backup", file)
+    assert file.read_text().startswith('{"backup": 3,')
+    run(clusters, "z", "restore", file)
+    assert json.loads(run(clusters, "z", "restore", file, "--json"))["restored"] == 0
+    assert load(z, "default", "k") == load(z, "voted", "k") == chunks
+    assert load(z, "default", "empty") == []
+    item = z.get("k")
+    assert item is not None and item.expires_in_ms and split_value(item.value) == (ref, b"\xffrest")
+    with pytest.raises(Conflict) as conflict:
+        z.get("k", keyspace="notes")
+    small, *large = sorted((it["value"] or b"" for it in conflict.value.siblings), key=len)
+    assert (small, sorted(chunks_named_by(z, "notes", it) for it in large)) == (
+        b"small",
+        [[b"one"], [b"two"]],
+    )
+
+
+def test_overwrite_during_a_backup_keeps_keys_together(
+    clusters: Daemons, a: Client, z: Client, tmp_path: Path
+) -> None:
+    """Keys that are replaced while a blob is being written out are all saved as they were scanned."""
+    chunks, file = [urandom(CHUNK_BYTES_MAX) for _ in range(8)], tmp_path / "all.jsonl"
+    store(a, "busy", "base", chunks)
+    store(a, "busy", "next", [b"old"])
+    a.put_many({f"page/{number:04}": "old" for number in range(3000)}, keyspace="busy")
+    with start(clusters, "backup", "-") as backup:
+        assert backup.stdout is not None
+        lines = [next(backup.stdout)]
+        while b'"key": "base"' not in lines[-1]:
+            lines.append(next(backup.stdout))
+        a.put_many(dict.fromkeys(("base", "next", "page/2999"), "new"), keyspace="busy")
+        file.write_bytes(b"".join([*lines, *backup.stdout]))
+    assert backup.returncode == 0
+    run(clusters, "z", "restore", file)
+    assert (load(z, "busy", "base"), load(z, "busy", "next")) == (chunks, [b"old"])
+    assert {it.value for it in z.scan("page/", keyspace="busy")} == {b"old"}
+
+
+def test_lost_chunk_fails_the_backup_until_it_is_restored(
+    clusters: Daemons, a: Client, tmp_path: Path
+) -> None:
+    """The key is named and left out of a file that is otherwise usable. An earlier backup repairs the blob."""
+    chunks, good, bad = [urandom(100), urandom(100)], tmp_path / "good.jsonl", tmp_path / "bad.jsonl"
+    ref = store(a, "damaged", "photo", chunks)
+    run(clusters, "a", "backup", good)
+    (path,) = files_of(clusters.all[0], chunks[1])
+    path.write_bytes(bytes(100))
+    result = subprocess.run(
+        [sys.executable, "-P", "-c", WITHOUT_WAIT_FOR_CHUNKS, "backup", bad, "--node", "a"],
+        env=environment(clusters.home),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 1 and "failed photo: its blob in the keyspace damaged" in result.stderr
+    assert ref.hash.hex() not in bad.read_text()
+    run(clusters, "a", "restore", bad)
+    run(clusters, "a", "restore", good)
+    assert load(a, "damaged", "photo") == chunks
+    assert Blobs(a, "damaged").state(ref, DEADLINE_S).is_complete
+
+
+def test_export_import_and_get_carry_the_content(
+    clusters: Daemons, a: Client, z: Client, tmp_path: Path
+) -> None:
+    """A file that lacks a chunk creates no key, and an export to a directory reports the key as a failure."""
+    file, keyspace = tmp_path / "keys.jsonl", ("--keyspace", "moved")
+    store(a, "moved", "k", [b"first ", b"second"])
+    assert run(clusters, "a", "get", "k", *keyspace) == "first second"
+    assert json.loads(run(clusters, "a", "get", "k", "--json", *keyspace))["blob_size"] == 12
+    assert "names a blob" in run(clusters, "a", "kv", "export", tmp_path / "out", *keyspace, exit_code=1)
+    run(clusters, "a", "kv", "export", file, *keyspace)
+    run(clusters, "z", "kv", "import", file, "--keyspace", "whole", "--prefix", "new/")
+    assert load(z, "whole", "new/k") == [b"first ", b"second"]
+    first, _, value = file.read_text().splitlines(keepends=True)
+    file.write_text(first + value)
+    assert "chunks are missing" in run(clusters, "z", "kv", "import", file, "--keyspace", "cut", exit_code=1)
+    assert not list(z.scan(keyspace="cut"))
