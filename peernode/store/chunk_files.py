@@ -59,8 +59,8 @@ class ChunkFiles:
         except FileNotFoundError:
             return None
 
-    def read(self, keyspace: int, chunk_hash: bytes) -> bytes | None:
-        """Return a verified chunk, or None if it is not stored. Raises `CorruptChunk`."""
+    def read(self, keyspace: int, chunk_hash: bytes, *, verify: bool = True) -> bytes | None:
+        """Return a chunk, or None if it is not stored. Raises `CorruptChunk`."""
         path = self.path(keyspace, chunk_hash)
         try:
             with path.open("rb") as file:
@@ -71,7 +71,7 @@ class ChunkFiles:
             if error.errno not in DAMAGE_ERRNOS:
                 raise
             raise CorruptChunk(f"{path}: {error.strerror}") from error
-        if sha256(data).digest() != chunk_hash:
+        if verify and sha256(data).digest() != chunk_hash:
             raise CorruptChunk(f"{path} does not match its hash")
         return data
 

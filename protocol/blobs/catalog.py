@@ -147,7 +147,7 @@ class KeyspaceBlobs:
             return
         self._unneeded_until_s.pop(blob, None)
         if not blob.is_complete and blob not in self.wanted:
-            self.wanted[blob], blob.progressed_s = None, now_s
+            self.wanted[blob], blob.progressed_s, blob.error = None, now_s, ""
 
 
 class BlobCatalog(dict[int, KeyspaceBlobs]):

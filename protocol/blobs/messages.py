@@ -24,10 +24,15 @@ class BlobRequest(msgspec.Struct, frozen=True, array_like=True):
 
 
 class GetChunk(BlobRequest, frozen=True):
-    """Asks for the content of a chunk or chunk list."""
+    """Asks for the content of a chunk or chunk list.
+
+    Hashing is most of the cost of a transfer, so only the receiver does it. After a mismatch it asks again with
+    `verify`, which lets the sender discover that its copy is corrupt.
+    """
 
     kind = "blob.chunk"
     hash: Hash
+    verify: bool
 
 
 class FindChunks(BlobRequest, frozen=True):

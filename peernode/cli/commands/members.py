@@ -86,7 +86,9 @@ def wait_until_joined(context: Context, cluster_id: str, daemon: daemon_registry
 
 
 @client_command("leave")
-@click.option("--force", is_flag=True, help="Leave even if shards then have too few replicas, or none.")
+@click.option(
+    "--force", is_flag=True, help="Leave even if shards or blobs then have too few copies, or none."
+)
 def leave(context: Context, force: bool) -> None:
     """Leave the cluster gracefully and stop the daemon.
 
@@ -95,6 +97,7 @@ def leave(context: Context, force: bool) -> None:
 
     If the node holds replicas of sharded keyspaces, the command waits until other members have taken them over. It
     is refused if too few eligible members would remain. Interrupting the command does not stop the handoff.
+    It is also refused while this node has the only copy of a blob, such as a large file.
 
     \b
     peernode leave --node b

@@ -13,10 +13,11 @@ from peernode.protocol.blobs.messages import BlobRequest
 from peernode.protocol.blobs.rules import NeedLinks
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.inputs import Input
+from peernode.protocol.membership.table import MemberState
 from peernode.protocol.queries import Queries
 from peernode.protocol.types import NodeId
 
-from ...limits import BLOB_LINK_WAIT_S
+from ...limits import BLOB_LINK_WAIT_S, BLOB_POLL_S
 from ...log import Log
 from ...net.bulk_connection import BulkError
 from ...store.chunk_files import ChunkFiles
@@ -54,6 +55,7 @@ class BlobContext:
         self.holds = ChunkHolds(self.disk.files.root)
         self.in_use = trio.Event()
         """Set at the first use of a blob. Until then the service has no timers and no threads."""
+        self._requests: dict[trio.CancelScope, NodeId] = {}
         self.departures = 0
         """The number of requests to leave the cluster that have not been refused."""
         self.changed = trio.Event()
@@ -74,7 +76,11 @@ class BlobContext:
 
     def sources(self) -> list[NodeId]:
         """Return the linked members that may have chunks."""
-        return [node for node in self.owner.bulk.peers() if not self.rules.is_witness(node)]
+        return [
+            node
+            for node in self.owner.bulk.peers()
+            if not (self.rules.is_witness(node) or self._is_silent(node))
+        ]
 
     def serve(
         self,
@@ -92,14 +98,35 @@ class BlobContext:
         self.owner.bulk.serve(request_type.kind, handle, is_large=is_large)
 
     async def ask(self, peer: NodeId, request: BlobRequest) -> bytes:
-        """Send a request to a linked member, and return the response. Raises `BulkError`."""
-        return await self.owner.bulk.request(peer, request.kind, msgspec.msgpack.encode(request))
+        """Send a request to a linked member, and return the response. Raises `BulkError`.
+
+        No timeout suits every bandwidth. The request is abandoned when the failure detector suspects the member.
+        """
+        with trio.CancelScope() as scope:
+            self._requests[scope] = peer
+            try:
+                return await self.owner.bulk.request(peer, request.kind, msgspec.msgpack.encode(request))
+            finally:
+                del self._requests[scope]
+        raise BulkError("the member does not respond")
+
+    async def abandon_silent_members(self) -> None:
+        while True:
+            await trio.sleep(BLOB_POLL_S)
+            for scope, peer in self._requests.items():
+                if self._is_silent(peer):
+                    scope.cancel()
 
     async def link_and_ask(self, peer: NodeId, request: BlobRequest) -> bytes:
         """Like `ask`, for a member that need not be a neighbor in a large cluster."""
         self.owner.dispatch(NeedLinks((peer,)))
         await self.wait_until(lambda: self.owner.node.is_linked(peer), BLOB_LINK_WAIT_S)
         return await self.ask(peer, request)
+
+    def _is_silent(self, peer: NodeId) -> bool:
+        node = self.owner.node
+        is_alive = (member := node.member(peer)) is not None and member.state is MemberState.ALIVE
+        return not is_alive and peer not in node.live_peers(self.owner.environment.now())
 
 
 def decode(body: bytes, body_type: type[T]) -> T:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from typing import TypeVar
 
 import trio
@@ -78,17 +79,18 @@ class ChunkDisk:
         corrupt = self.corrupt.get(keyspace, ())
         return [it for it in chunks if it.hash in corrupt or self.files.size(keyspace, it.hash) != it.size]
 
-    async def read(self, keyspace: int, chunk_hash: bytes) -> bytes | None:
-        """Return a verified chunk, or None if it is missing or corrupt."""
+    async def read(self, keyspace: int, chunk_hash: bytes, *, verify: bool = True) -> bytes | None:
+        """Return a chunk, or None if it is missing or corrupt. One that was corrupt before is always verified."""
+        verify = verify or chunk_hash in self.corrupt.get(keyspace, ())
         try:
-            data = await self.run(lambda: self.files.read(keyspace, chunk_hash))
+            data = await self.run(lambda: self.files.read(keyspace, chunk_hash, verify=verify))
         except CorruptChunk as error:
             if chunk_hash not in self.corrupt[keyspace]:
                 self.corrupt[keyspace].add(chunk_hash)
                 self.counters.chunks_corrupt += 1
                 self._log.warning("blob.corrupt", why=str(error), hint="the chunk is fetched again")
             return None
-        if keyspace in self.corrupt:
+        if verify and keyspace in self.corrupt:
             self.corrupt[keyspace].discard(chunk_hash)
         return data
 
@@ -99,10 +101,13 @@ class ChunkDisk:
         return None if data is None else parse_list(ref, data)
 
     async def write(self, keyspace: int, chunk_hash: bytes, data: bytes) -> None:
-        """Claim and store a chunk. It is durable only after `sync`."""
+        """Claim a chunk, and store it unless its file has this content. It is durable only after `sync`."""
 
         def replace() -> int:
             before = self.files.size(keyspace, chunk_hash) or 0
+            with suppress(CorruptChunk):
+                if before and self.files.read(keyspace, chunk_hash, verify=False) == data:
+                    return 0
             self.files.write(keyspace, chunk_hash, data)
             return len(data) - before
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
-from hashlib import sha256
+from functools import partial
 from heapq import heappop, heappush
 from itertools import compress, count
 from math import inf
@@ -17,7 +17,7 @@ from math import inf
 import trio
 
 from peernode.protocol.blobs.catalog import Blob
-from peernode.protocol.blobs.format import Chunk
+from peernode.protocol.blobs.format import Chunk, chunk_of
 from peernode.protocol.blobs.messages import FindChunks, GetChunk
 from peernode.protocol.limits import BLOB_BATCH_MAX
 from peernode.protocol.types import NodeId
@@ -200,19 +200,25 @@ class Fetcher:
             if size is not None and not await self._disk.missing(keyspace, [Chunk(chunk_hash, size)]):
                 return True
             async with self._buffers:
-                data = await self._context.ask(peer, GetChunk(keyspace, chunk_hash))
-                self._disk.counters.bytes_received += len(data)
-                if await self._disk.run(lambda: sha256(data).digest()) == chunk_hash:
-                    await self._disk.write(keyspace, chunk_hash, data)
-                    return size in (None, len(data))
-            if data:
-                raise BulkError("the member sent a chunk that does not match its hash")
-            return False
+                if (data := await self._get_verified(peer, keyspace, chunk_hash)) is None:
+                    return False
+                await self._disk.write(keyspace, chunk_hash, data)
+                return size in (None, len(data))
         finally:
             self._downloads.pop((keyspace, chunk_hash)).set()
 
+    async def _get_verified(self, peer: NodeId, keyspace: int, chunk_hash: bytes) -> bytes | None:
+        for verify in (False, True):
+            data = await self._context.ask(peer, GetChunk(keyspace, chunk_hash, verify))
+            self._disk.counters.bytes_received += len(data)
+            if (await self._disk.run(partial(chunk_of, data))).hash == chunk_hash:
+                return data
+            if not data:
+                return None
+        raise BulkError("the member sent a chunk that does not match its hash")
+
     async def _serve_chunk(self, _: NodeId, request: GetChunk) -> bytes:
-        data = await self._disk.read(request.keyspace, request.hash) or b""
+        data = await self._disk.read(request.keyspace, request.hash, verify=request.verify) or b""
         self._disk.counters.bytes_sent += len(data)
         return data
 

@@ -59,6 +59,7 @@ class BlobService:
         await self._context.in_use.wait()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._fetcher.run)
+            nursery.start_soon(self._context.abandon_silent_members)
             await self._auditor.check_at_startup()
             self.handoff.is_checked = True
             nursery.start_soon(self._promises.run)

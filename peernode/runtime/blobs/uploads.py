@@ -170,8 +170,7 @@ class Upload:
         ref = reference_of(chunks)
         self._lease.hashes.add(ref.hash)
         with self._freeing_space_on_error():
-            if await self._disk.read_list(self.keyspace, ref) is None:
-                await self._disk.write(self.keyspace, ref.hash, pack_chunk_list(chunks))
+            await self._disk.write(self.keyspace, ref.hash, pack_chunk_list(chunks))
             await self._disk.sync(self.keyspace, ref, chunks)
         self._attach(ref)
         self._lease.hashes -= {ref.hash, *(chunk.hash for chunk in chunks)}
