@@ -13,9 +13,8 @@ import msgspec
 import trio
 
 from peernode.protocol.blobs.format import BlobRef, reference_in
-from peernode.protocol.errors import RequestError
+from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import ACKS_WAIT_MS, Barrier, Put, PutMany, Resolve, Touch, Transact
-from peernode.protocol.outcomes import Outcome
 
 from ...limits import BLOB_WAIT_MS_MAX
 from ...runtime.blobs.types import BlobError

@@ -122,29 +122,29 @@ def test_other_frontends_create_no_dangling_reference(daemons: Daemons) -> None:
     port = free_port()
     web = HttpClient(daemons("a")).start("--redis", f"127.0.0.1:{port}")
     with web.daemon.connect() as node, RespClient(port) as client:
-        ref = store(node, "default", "k", [b"content"])
+        ref = store(node, "redis", "k", [b"content"])
         assert "blob" in web.ask("PUT", "/v1/kv/new", ABSENT.packed).json["detail"]
-        assert web.get("/v1/kv/k").headers["peernode-blob-size"] == "7"
+        assert web.get("/v1/kv/k?keyspace=redis").headers["peernode-blob-size"] == "7"
         for command in (
             ("SET", "new", ABSENT.packed),
             ("SETRANGE", "k", "20", "changed"),
             ("RENAME", "k", "new"),
         ):
             assert client(*command).startswith(b"-ERR this value refers to a blob")
-        assert [(it.key, it.value) for it in node.scan()] == [(b"k", ref.packed)]
-        node.call("kv.touch", key="k", ttl_ms=600_000)
+        assert [(it.key, it.value) for it in node.scan(keyspace="redis")] == [(b"k", ref.packed)]
+        node.call("kv.touch", key="k", keyspace="redis", ttl_ms=600_000)
         node.create_keyspace("notes", "manual")
         store(node, "notes", "k", [b"content"])
         version = node.call("kv.get", key="k", keyspace="notes")["version"]
         node.call("kv.put", key="k", value="small", keyspace="notes", context="")
         for path in files_of(web.daemon, b"content"):
             path.unlink()
-        for keyspace in ("default", "notes"):
+        for keyspace in ("redis", "notes"):
             with pytest.raises(PeernodeError) as stalled:
                 list(Blobs(node, keyspace, stall_s=0).read(ref))
             assert stalled.value.retryable
         with pytest.raises(PeernodeError, match="blob"):
-            node.call("kv.touch", key="k", ttl_ms=600_000)
+            node.call("kv.touch", key="k", keyspace="redis", ttl_ms=600_000)
         with pytest.raises(PeernodeError, match="blob"):
             node.resolve("k", take=version, keyspace="notes")
 
