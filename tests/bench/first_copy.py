@@ -55,7 +55,7 @@ def measure(directory: Path, megabytes: int, *, rewrite: bool) -> float:
         f" FROM n WHERE i < {megabytes * 1000}) INSERT INTO t SELECT i, 0, hex(randomblob(490)) FROM n",
     )
     with three_nodes(directory / "home") as cluster, ExitStack() as stack:
-        pids = {f"daemon {it.name}": it.pid for it in cluster.nodes()}
+        pids = {f"daemon {it['name']}": it["pid"] for it in cluster.nodes()}
         bridges: dict[Path, subprocess.Popen[bytes]] = {}
 
         def start(path: Path) -> None:

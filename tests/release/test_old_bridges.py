@@ -297,8 +297,11 @@ def test_sql_keep_fails_over_between_a_released_bridge_and_todays(machines):
     assert saved_files(a) + saved_files(b) == []
 
 
-def test_sql_keep_uses_a_base_image_only_after_the_last_upgrade(machines, tmp_path_factory):
-    """A released standby receives large changes. Later, a released bridge refuses the image and keeps its file."""
+def test_sql_keep_uses_a_base_image_only_after_the_last_upgrade(machines, daemons, tmp_path_factory):
+    """A released standby receives large changes. Later, a released bridge refuses the image and keeps its file.
+
+    When a released node joins, the writer returns to the released format.
+    """
     a, b = machines
     small_bases = ("-m", "tests.e2e.bridges.mutants", "small_bases")
     one, two, expected = a.directory / "app.db", b.directory / "app.db", {}
@@ -323,6 +326,16 @@ def test_sql_keep_uses_a_base_image_only_after_the_last_upgrade(machines, tmp_pa
     b.start_bridge(program=small_bases)
     await_contents(items_in, [two], expected)
     assert saved_files(b) == []
+
+    b.stop_bridge()
+    two.unlink()
+    with released(released_code(SCHEMA_5, tmp_path_factory)), b.daemon.connect() as node:
+        daemons("c").start("--seed", a.daemon.address)
+        wait_until(
+            lambda: b"generation" not in node.get("head", keyspace="app").value, DEADLINE_S, "page keys"
+        )
+        b.start_bridge()
+    await_contents(items_in, [two], expected)
 
 
 # sql sync

@@ -5,11 +5,13 @@ import sqlite3
 from contextlib import closing
 
 from peernode.bridges.sql_keep.page_store import PageStore
+from peernode.client.blobs import Blobs, split_value
 from peernode.limits import BASE_IMAGE_FILE_BYTES_MIN
 
 from ...waiting import wait_until
+from ..harness.full_disk import small_disk
 from .keep import flag_file, rows, saved, statuses, write
-from .running import NODES, TIMEOUT_S, repeating, wait_for_value
+from .running import NODES, TIMEOUT_S, BridgeProcess, repeating, wait_for_value
 
 ROW_BYTES = 4000
 
@@ -83,7 +85,7 @@ def test_a_first_copy_reports_progress_and_appears_only_when_complete(bridges):
 
     assert bridges.command("sql", "verify", one).returncode == 0
     write(one, "UPDATE t SET n = 1 WHERE id = 2000")
-    (difference,) = json.loads(bridges.command("sql", "verify", one, "--json").stdout)["differences"]
+    difference, _ = json.loads(bridges.command("sql", "verify", one, "--json").stdout)["differences"]
     assert difference["why"].startswith("1 of ")
 
 
@@ -91,10 +93,10 @@ def test_large_transactions_share_chunks_and_reach_open_readers(bridges):
     """A bulk load and a VACUUM bypass the log. A reader keeps its snapshot, and a small file gets page keys again."""
     one, two, _ = create(bridges, 500)
     with bridges.cluster.connect("n1", timeout_s=TIMEOUT_S) as node, closing(sqlite3.connect(two)) as reader:
-        store = PageStore(node, bridges.keyspace)
 
         def chunks():
-            return set(store.blobs().chunks(wait_until(lambda: store.base(store.head(quorum=True))).ref))
+            ref, _ = split_value(node.get("base", keyspace=bridges.keyspace, level="quorum").value)
+            return set(Blobs(node, bridges.keyspace).chunks(ref))
 
         for path in (one, two):
             start(bridges, path, "small_bases")
@@ -142,3 +144,35 @@ def test_base_images_are_built_while_the_application_writes(bridges):
     for path in (two, three):
         wait_for_equal(bridges, one, path)
     assert saved(bridges.directory) == []
+
+
+def test_a_standby_without_space_says_so_and_writes_nothing(bridges):
+    """A first copy that would nearly fill the disk does not begin."""
+    one, two, _ = create(bridges, 100)
+    two.parent.rmdir()
+    with small_disk(two.parent), closing(bridges):
+        _, standby = (start(bridges, it, "small_bases") for it in (one, two))
+        standby.wait_for_output(f"of free space in {two.parent}")
+        assert [it.name for it in two.parent.iterdir()] == ["app.db-peernode.lock"]
+
+
+def test_large_changes_use_the_log_while_the_majority_needs_a_witness(daemons, tmp_path, monkeypatch):
+    """A witness stores no chunks, so the writer must not wait for an image while the other machine is down."""
+    monkeypatch.setenv("PEERNODE_HOME", str(daemons.home))
+    a, b = daemons.start("ab")
+    daemons("w").start("--seed", a.address, "--witness")
+    daemons.await_links()
+    path = tmp_path / "app.db"
+    write(path, f"CREATE TABLE t (id integer PRIMARY KEY, n, pad); {insert(100)}")
+    words = ["sql", "keep", str(path), "--keyspace", "app", "--ttl", "1m"]
+    writer = BridgeProcess(tmp_path / "writer.log", "a", words, ("small_bases",))
+    try:
+        with a.connect() as node:
+            store = PageStore(node, "app")
+            first = wait_until(lambda: (head := store.head()) and head.generation and head)
+            b.kill()
+            write(path, insert(50))
+            wait_until(lambda: store.head().pages > first.pages)
+            assert store.head().generation == first.generation
+    finally:
+        writer.kill()
