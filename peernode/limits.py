@@ -302,6 +302,18 @@ GROUP_GROWTH_MAX = 16
 and chunks share the pages that they change."""
 GROUP_BYTES_MAX = 2 << 20
 """The size of the values in one group commit. More would delay the acknowledgement of the first write."""
+SNAPSHOT_GROUP_BYTES_MAX = 8 << 20
+"""The bytes in one group commit while a new node stores a snapshot.
+
+Each commit rewrites much of the index of sequence numbers, so larger commits cost less for each row.
+"""
+
+SNAPSHOT_BLOCK_WAIT_S = 1.0
+"""How long such a commit waits for the next block. Any other write ends the wait."""
+
+SNAPSHOT_STEP_ROWS = 64
+"""How many rows of a snapshot an otherwise idle node reads before it lets other tasks run, in about 1 ms."""
+
 NEXT_CHUNK_WAIT_S = 0.1
 """How long a chunk of a first sync waits for the next chunk, to share its transaction. Each transaction rewrites most
 of the key index."""

@@ -179,6 +179,8 @@ class Config(msgspec.Struct, frozen=True):
     """The interval at which the progress of a long sync session is logged."""
     sync_rows_max: int = SYNC_ROWS_MAX
     """The most rows in one sync chunk. The simulator lowers it, so that sessions have many chunks."""
+    snapshot_keys_min: int = 20_000
+    """The number of keys from which a store offers new replicas a snapshot. Fewer keys sync in half a second."""
     checkpoint_origins_min: int = 32
     """How many closed origins (writer ids no longer in use) are moved into a vector checkpoint at a time.
 

@@ -10,6 +10,7 @@ from .antientropy.peer_watermarks import PeerWatermarks
 from .antientropy.push import EntryPusher
 from .antientropy.receiver import SyncReceiver
 from .antientropy.sender import SyncSender
+from .antientropy.snapshot.blocks import SNAPSHOTS_SINCE
 from .antientropy.write_readiness import Readiness
 from .clock import ClusterTime, HybridClock
 from .collections.cache import CollectionCache
@@ -143,6 +144,7 @@ class StoreComponents(ABC):
         self.sync_receiver = sync = SyncReceiver(config, replica, store, self.write_gate, self.first_sync)
         self.readiness = Readiness(config, self._me, cluster, self.write_gate, self.first_sync, sync)
         self.peer_watermarks = PeerWatermarks(config, replica, store, self.clock, sync, cluster)
+        sync.snapshots.scrub_step = self.scrubber.scrub_step
         sync.pre_horizon.watermark_of = self.peer_watermarks.synced_until
         self.sync_sender = SyncSender(
             config,
@@ -152,6 +154,7 @@ class StoreComponents(ABC):
             synced_until=self.peer_watermarks.synced_until,
             received_from_stale=lambda link: sync.received_from_stale.get(link, {}),
             is_for_witnesses=self.keyspaces.is_stored_on_witnesses,
+            supports_snapshots=lambda: not cluster.replicas_below(SNAPSHOTS_SINCE),
         )
         self.divergence = DivergenceDetector(config, replica, sync, cluster)
         self.broadcast = EntryPusher(config, replica, sync, self._needs_acks, cluster)

@@ -20,6 +20,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from peernode.protocol.antientropy.snapshot.transfer import FetchBlock
 from peernode.protocol.core.effects import (
     Dial,
     Disconnect,
@@ -78,6 +79,7 @@ from .integrity_checks import IntegrityChecker, IntegrityResult, is_corruption
 from .keepalives import Keepalives
 from .link_quality import LinkQuality
 from .outbound import OutboundConnector
+from .snapshots.service import SnapshotService
 from .time_and_random import Environment
 from .write_trace import WriteTrace
 
@@ -170,6 +172,7 @@ class Runtime:
         self.traffic = TrafficCounters()
         self.bulk = BulkTransport(self)
         self.blobs = BlobService(self, reader.connection)
+        self.snapshots = SnapshotService(node.components, self.bulk, reader, keys, self.dispatch)
         self.stopped = trio.Event()
         self.should_restart = False
         self.first_sync = trio.Event()
@@ -209,6 +212,7 @@ class Runtime:
             Reply: self._reply,
             Stage: self._stage,
             Dial: lambda effect: self._nursery.start_soon(self.dialer.dial, effect),
+            FetchBlock: lambda effect: nursery.start_soon(self.snapshots.fetch, effect),
             DialBulk: self.bulk.on_dial_requested,
             Disconnect: self._disconnect,
             MemberChanged: self._member_changed,
@@ -368,9 +372,8 @@ class Runtime:
             case CommitDurable(stages, size, sync_s):
                 self.disk.on_durable(size, sync_s)
                 self.disk.on_finished(stages[-1].commit_number)
-                (self._reader.on_bulk_durable if self.node.unsynced_error else self._reader.on_durable)(
-                    stages
-                )
+                reader = self._reader
+                (reader.on_bulk_durable if self.node.unsynced_error else reader.on_durable)(stages)
                 self.write_trace.on_durable(stages)
                 self.blobs.on_durable(stages)
                 for listener in self.on_durable:
@@ -425,9 +428,8 @@ class Runtime:
                 )
 
     def _reply(self, reply: Reply) -> None:
-        respond = reply.ref
-        assert callable(respond)
-        respond(reply.outcome)
+        assert callable(reply.ref)
+        reply.ref(reply.outcome)
 
     def _stage(self, stage: Stage) -> None:
         self._stages.append(stage)

@@ -22,9 +22,16 @@ from typing import Protocol
 
 import msgspec
 
-from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.effects import RowBlock, Stage
 
-from ..limits import GROUP_BYTES_MAX, GROUP_GROWTH_MAX, GROUP_ROWS_MAX, NEXT_CHUNK_WAIT_S
+from ..limits import (
+    GROUP_BYTES_MAX,
+    GROUP_GROWTH_MAX,
+    GROUP_ROWS_MAX,
+    NEXT_CHUNK_WAIT_S,
+    SNAPSHOT_BLOCK_WAIT_S,
+    SNAPSHOT_GROUP_BYTES_MAX,
+)
 from .row_encoding import PreparedStage
 from .writer import StorageFull, StoreWriter
 
@@ -75,7 +82,10 @@ class CommitGroup:
         self.stages = [first]
         rows, size, wait_s = first.row_count, first.size, NEXT_CHUNK_WAIT_S
         rows_max = max(GROUP_ROWS_MAX, GROUP_GROWTH_MAX * rows)
-        while rows < rows_max and size < GROUP_BYTES_MAX:
+        bytes_max = GROUP_BYTES_MAX
+        if first.more_follows and RowBlock in map(type, first.rows):
+            bytes_max, wait_s = SNAPSHOT_GROUP_BYTES_MAX, SNAPSHOT_BLOCK_WAIT_S
+        while rows < rows_max and size < bytes_max:
             wait_s = wait_s if self.stages[-1].more_follows else 0.0
             if (stage := next_stage(wait_s)) is None:
                 break

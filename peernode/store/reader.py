@@ -8,8 +8,8 @@ disagree.
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -21,6 +21,7 @@ from peernode.protocol.core.effects import (
     Entry,
     PurgeReplica,
     ReplicaRow,
+    RowBlock,
     ShardRows,
     Stage,
     StoreRow,
@@ -35,7 +36,7 @@ from ..limits import CACHE_BYTES_MAX, CORRUPT_KEYS_MAX, MISSING_MAX
 from .bloom_filter import KeyFilter
 from .cache import KEYSPACE_BITS, EntryCache
 from .replicas import read_replicas
-from .row_encoding import Columns
+from .row_encoding import CHECKSUM, Columns
 from .schema import (
     CHECKSUMMED_COLUMNS,
     DEAD_SINCE_MS,
@@ -155,6 +156,16 @@ class TableReader:
 
     def entries_after(self, full_key: FullKey) -> Iterator[Entry]:
         return self._select("(keyspace, key) > (?, ?) ORDER BY keyspace, key", full_key, corrupt=[])
+
+    def checksummed_after(self, full_key: FullKey) -> Generator[tuple[Entry, int]]:
+        """Yield each entry after `full_key` in key order, with the checksum that it has in a root store.
+
+        Raises `CorruptRow` at the first corrupt row.
+        """
+        query = self._query(ENTRY_COLUMNS, "(keyspace, key) > (?, ?) ORDER BY keyspace, key")
+        with closing(self._execute(query, full_key)) as rows:
+            for row in rows:
+                yield self._entry(row), row[CHECKSUM] ^ self._replica
 
     def full_keys_after(self, full_key: FullKey) -> Iterator[FullKey]:
         query = self._query("keyspace, key", "(keyspace, key) > (?, ?) ORDER BY keyspace, key")
@@ -299,6 +310,9 @@ class TableReader:
                     self.corrupt_keys.discard((row.keyspace, row.key))
             elif isinstance(row, DroppedRow):
                 self._cache.discard(row.keyspace + offset, row.key)
+            elif isinstance(row, RowBlock):
+                self._missing.clear()
+                self._filter.add(row.keys)
             elif isinstance(row, ShardRows):
                 self.shard(row.replica).cache_rows(row.rows)
             elif isinstance(row, PurgeReplica) and self._shared.shards.pop(row.replica, None) is not None:

@@ -23,6 +23,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+from peernode.protocol.antientropy.pull_session import RESUME_META_KEY
 from peernode.protocol.collections.layout import TIMESTAMP_BYTES
 from peernode.protocol.core.effects import ReplicaRow
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
@@ -155,8 +156,8 @@ def _copy_checksummed(
         if isinstance(row[0], int) and has_valid_checksum((checksum, *content), replica):
             if replica in stores and (table, content[0]) == ("mark", DIGESTS_META_KEY):
                 _set_meta(new, replica, DIGESTS_META_KEY, require_recount(content[1]))
-            # The new file has recorded its own peernode version.
-            elif replica in stores and (table, content[0]) != ("mark", "software"):
+            # The new file has recorded its own peernode version. A resumed sync would skip the rows that are lost.
+            elif replica in stores and not (table == "mark" and content[0] in ("software", RESUME_META_KEY)):
                 _insert(new, replica, table, columns, tuple(row))
         elif content[0] != REQUEST_RECORD:
             # If only the replica number is corrupt, the checksum reveals the original one.

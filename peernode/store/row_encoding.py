@@ -19,6 +19,7 @@ from peernode.protocol.core.effects import (
     PurgeReplica,
     RecordRow,
     ReplicaRow,
+    RowBlock,
     ShardRows,
     Stage,
     StoreRow,
@@ -33,6 +34,7 @@ Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int, bytes]
 """The column values of one entry, in the order of `ENTRY_COLUMNS`."""
 KEY: Final = 1
 EXPIRES: Final = 5
+CHECKSUM: Final = 6
 VALUE: Final = 7
 
 
@@ -56,6 +58,13 @@ class OriginIds:
         return self._last_id
 
 
+class PreparedBlock(msgspec.Struct, frozen=True):
+    """A block of a snapshot, and the id that each of its origins has in the store."""
+
+    rows: RowBlock
+    origin_ids: list[int]
+
+
 class PreparedRows(msgspec.Struct, frozen=True):
     """Staged rows of one store, grouped by kind. `dropped` is deleted first, then `entries` are stored.
 
@@ -65,7 +74,7 @@ class PreparedRows(msgspec.Struct, frozen=True):
     replica: int
     entries: dict[FullKey, Columns]
     dropped: list[FullKey]
-    other_rows: list[HeadRow | MetaRow | RecordRow]
+    other_rows: list[HeadRow | MetaRow | RecordRow | PreparedBlock]
     origins: OriginIds
     new_origin_count: int
 
@@ -103,7 +112,7 @@ class StagePreparer:
         origins = self._origins.get(replica) or self._origins.setdefault(replica, OriginIds({}))
         entries: dict[FullKey, Columns] = {}
         dropped: list[FullKey] = []
-        other_rows: list[HeadRow | MetaRow | RecordRow] = []
+        other_rows: list[HeadRow | MetaRow | RecordRow | PreparedBlock] = []
         size, row_count, origin_ids = 0, len(rows), origins.ids
         for row in rows:
             if isinstance(row, Entry):
@@ -122,6 +131,11 @@ class StagePreparer:
                 other_rows.append(row)
                 if isinstance(row, HeadRow) and (row.node, row.lineage) not in origin_ids:
                     origins.assign((row.node, row.lineage))
+            elif isinstance(row, RowBlock):
+                other_rows.append(
+                    PreparedBlock(row, [origin_ids.get(it) or origins.assign(it) for it in row.origins])
+                )
+                size, row_count = size + row.size, row_count + len(row.keys)
             elif isinstance(row, ShardRows):
                 assert row.replica != ROOT, "shard replicas are numbered from 1"
                 shard_size, shard_row_count = self._prepare_rows(row.replica, row.rows, parts)

@@ -17,7 +17,7 @@ from peernode.protocol.replica.seq_ranges import encode_ranges
 from peernode.protocol.replica.store import Origin
 from peernode.protocol.types import FullKey
 
-from .row_encoding import EXPIRES, KEY, VALUE, Columns, OriginIds, PreparedRows
+from .row_encoding import EXPIRES, KEY, VALUE, Columns, OriginIds, PreparedBlock, PreparedRows
 from .schema import CHECKSUMMED_COLUMNS, ENTRY_COLUMNS, row_checksum
 from .tables import Tables, scope_of
 
@@ -42,6 +42,8 @@ Statements are large because after each one the store thread may wait up to 5 ms
 (https://docs.python.org/3/library/sys.html#sys.setswitchinterval).
 """
 
+SNAPSHOT_ROWS = (1024, 128, 16, 1)
+"""The row counts of the statements that insert a snapshot block. Each count needs a compiled statement."""
 DELETED_ROWS_MAX = 512
 """The most rows that one statement deletes. SQLite limits a chain of `OR` to 1,000 terms."""
 
@@ -59,6 +61,7 @@ class StoreChanges:
         self.origin_count = origins.stored_count
         """How many of the new origins are in the database once the transaction has committed."""
         self.entries: dict[FullKey, Columns] = {}
+        self.blocks: list[PreparedBlock] = []
         self.dropped: list[FullKey] = []
         self.heads: dict[Origin, HeadRow] = {}
         self.metadata: dict[str, bytes] = {}
@@ -76,6 +79,8 @@ class StoreChanges:
         for row in rows.other_rows:
             if isinstance(row, MetaRow):
                 self.metadata[row.name] = row.value
+            elif isinstance(row, PreparedBlock):
+                self.blocks.append(row)
             elif isinstance(row, HeadRow):
                 self.heads[row.node, row.lineage] = row
             else:
@@ -119,6 +124,8 @@ class TableWriter:
         replaced: list[Row] = []
         upserted: list[Row] = []
         for replica, changes in stores.items():
+            for block in changes.blocks:  # these come first, because any other change to their keys is newer
+                self._insert_block(replica, block)
             rows = list(changes.entries.values())
             # Tombstones of expired values get new, adjacent rows, which frees whole pages instead of half of each.
             if expired := [it for it in rows if it[VALUE] is None and it[EXPIRES]]:
@@ -133,6 +140,23 @@ class TableWriter:
             self._delete("entry", "keyspace = ? AND key = ?", dropped)
             self._insert(REPLACE_ENTRY, replaced)
         self._insert(UPSERT_ENTRY, upserted)
+
+    def _insert_block(self, replica: int, block: PreparedBlock) -> None:
+        rows = block.rows
+        origin_ids = [*map(block.origin_ids.__getitem__, rows.origin_indexes)]
+        checksums = [it ^ replica for it in rows.checksums] if replica else rows.checksums
+        columns: tuple[Sequence[object], ...]
+        columns = (rows.keys, origin_ids, rows.seqs, rows.hlcs, checksums, rows.values)
+        width, done = len(columns), 0
+        values: list[object] = [None] * (width * len(rows.keys))
+        for index, column in enumerate(columns):
+            values[index::width] = column
+        while remaining := len(rows.keys) - done:
+            limit = min(remaining, self._parameters_max // width - 1)
+            count = next(size for size in SNAPSHOT_ROWS if size <= limit)
+            parameters = [*scope_of(replica), rows.keyspace, *values[done * width : (done + count) * width]]
+            self._connection.execute(block_statement(self._tables, count), parameters)
+            done += count
 
     def _insert(self, template: str, rows: list[Row]) -> None:
         done = 0
@@ -164,6 +188,18 @@ def _scoped(replica: int, rows: Sequence[Row]) -> Sequence[Row]:
 def insert_statement(tables: Tables, template: str, columns: int, rows: int) -> str:
     row = f"({', '.join('?' * columns)})"
     return template.format(prefix=tables.prefix, column=tables.column, rows=", ".join([row] * rows))
+
+
+@cache
+def block_statement(tables: Tables, rows: int) -> str:
+    """Return a statement that inserts `rows` rows of a snapshot block.
+
+    `OR FAIL` saves SQLite the journal with which it would undo a part of the statement.
+    """
+    columns = f"{tables.column}keyspace, key, origin, seq, hlc, checksum, value, expires, renews, source"
+    values = ", ".join(["(?, ?, ?, ?, ?, ?)"] * rows)
+    select = f"SELECT {tables.placeholder}?, *, 0, 0, x'' FROM (VALUES {values})"
+    return f"INSERT OR FAIL INTO {tables.prefix}entry ({columns}) {select}"
 
 
 @cache

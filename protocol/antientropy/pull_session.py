@@ -15,11 +15,34 @@ from ..limits import CHECKPOINTS_ADVERTISED_MAX, SYNC_STAGED_MAX
 from ..replica.manifest import Manifest
 from ..replica.messages import Chunk, ChunkRequest, Pull, ResumeVector, as_truncated_heads, as_vector
 from ..replica.store import Origin, Store
-from ..replica.vector_checkpoints import VectorCheckpoints, is_checkpoint
-from ..types import CommitNumber, Instant, LinkId, NodeId, node_text
+from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE, VectorCheckpoints, is_checkpoint
+from ..types import CommitNumber, FullKey, Instant, LinkId, NodeId, node_text
 from ..wire.fields import COUNTER_MAX, Head, Heads
 
 RESUME_META_KEY = "resume"
+
+END_POSITION: Head = (NodeId(b"\xff" * 32), CHECKPOINT_LINEAGE - 1, COUNTER_MAX)
+"""A scan position after every possible row, meaning that all rows have arrived."""
+
+
+class SnapshotCursor(msgspec.Struct, frozen=True):
+    """How far a snapshot of the store `lineage` has got (see snapshot/transfer.py).
+
+    `cut` and `rows` are the donor's version vector and estimated row count from before the first block.
+    """
+
+    lineage: int
+    cut: Heads
+    rows: int
+    after: FullKey | None = None
+    rows_done: int = 0
+    bytes_done: int = 0
+
+    @property
+    def bytes_remaining(self) -> int:
+        """An estimate from the average size of the rows so far. It is never 0."""
+        row_size = self.bytes_done // self.rows_done if self.rows_done else 1
+        return min(max(1, self.rows - self.rows_done) * row_size, COUNTER_MAX)
 
 
 class ResumePoint(msgspec.Struct, frozen=True):
@@ -33,6 +56,8 @@ class ResumePoint(msgspec.Struct, frozen=True):
     heads: Heads
     position: Head | None = None
     """The scan position up to which the vector checkpoints in `heads` are valid."""
+    snapshot: SnapshotCursor | None = None
+    """The unfinished snapshot, if any. `heads` is empty until it is complete."""
 
     @classmethod
     def load(cls, store: Store) -> ResumePoint | None:
@@ -145,15 +170,26 @@ class PullSession(msgspec.Struct):
     synced_until: int = 0
     resurrected_before: int = 0
     """The value of `PreHorizonEntries.resurrected_count` when the session began."""
+    accepts_snapshot: bool = False
+    snapshot: SnapshotCursor | None = None
+    """The progress of the snapshot that this session fetches instead of chunks, if any."""
+    awaits_block: bool = False
 
     @property
     def percent(self) -> int:
         """The percentage of the missing entries received so far. Superseded entries count as received."""
+        if self.snapshot is not None:
+            return min(99, 100 * self.snapshot.rows_done // self.snapshot.rows)
         missing = sum(max(0, head - self.start_vector.get(origin, 0)) for origin, head in self.cut.items())
         received = 0
         for origin, head in self.resume_vector.items():
             received += max(0, min(head, self.cut.get(origin, 0)) - self.start_vector.get(origin, 0))
         return 100 * received // missing if missing else 0
+
+    @property
+    def snapshot_bytes(self) -> tuple[int, int]:
+        """The bytes (done, remaining) of this session's snapshot, or (0, 0) if it has none."""
+        return (self.snapshot.bytes_done, self.snapshot.bytes_remaining) if self.snapshot else (0, 0)
 
     def first_request(
         self, queued: QueuedPull, known_seqs: list[tuple[int, int]], resume: ResumePoint | None
@@ -163,7 +199,7 @@ class PullSession(msgspec.Struct):
         if not (queued.peer_origins or self.refetch_above):
             self.sent_checkpoints = frozenset(filter(is_checkpoint, self.start_vector))
         resume_vector = None
-        if resume is not None and resume.node == self.node and not self.refetch_above:
+        if resume is not None and resume.node == self.node and not (self.refetch_above or resume.snapshot):
             self.resume_vector, self.position = as_vector(resume.heads), resume.position
             resume_vector = ResumeVector(resume.lineage, resume.heads)
         vector = as_truncated_heads(self.start_vector)
@@ -175,6 +211,7 @@ class PullSession(msgspec.Struct):
             resume_vector,
             self.refetch_above,
             position=self.position,
+            accepts_snapshot=self.accepts_snapshot,
         )
 
     def check_order(self, chunk: Chunk) -> None:
@@ -183,6 +220,10 @@ class PullSession(msgspec.Struct):
             raise ProtocolViolation(
                 CloseReason.MALFORMED,
                 f"received chunk {chunk.index} of a sync session, expected {self.next_index}",
+            )
+        if chunk.snapshot_rows and (chunk.index or not self.accepts_snapshot):
+            raise ProtocolViolation(
+                CloseReason.MALFORMED, "the peer offers a snapshot that was not requested"
             )
         if chunk.index > self.requested_index:
             raise ProtocolViolation(
@@ -208,7 +249,8 @@ class PullSession(msgspec.Struct):
 
     def _request_chunks(self, turn: Turn) -> None:
         if (
-            len(self.staged_commits) < self.staged_max
+            self.snapshot is None
+            and len(self.staged_commits) < self.staged_max
             and self.requested_index < self.next_index + self.prefetch
         ):
             self.requested_index = self.next_index + self.prefetch
@@ -266,6 +308,8 @@ class ReplicationLag(msgspec.Struct, frozen=True):
     ahead: int
     last_sync_ms: int | None
     percent: int | None  # progress of the running sync session with the peer, if any
+    bytes_done: int = 0  # this and the next are 0 unless that session fetches a snapshot
+    bytes_remaining: int = 0
 
     @classmethod
     def between(
@@ -273,12 +317,13 @@ class ReplicationLag(msgspec.Struct, frozen=True):
         mine: Mapping[Origin, int],
         theirs: Mapping[Origin, int],
         last_sync_ms: int | None,
-        percent: int | None,
+        session: PullSession | None,
     ) -> ReplicationLag:
-        """Compare this node's version vector with a peer's."""
+        """Compare this node's version vector with a peer's. `session` is the running one with that peer."""
         behind = sum(max(0, head - mine.get(origin, 0)) for origin, head in theirs.items())
         ahead = sum(max(0, mine.get(origin, 0) - head) for origin, head in theirs.items())
-        return cls(min(behind, COUNTER_MAX), min(ahead, COUNTER_MAX), last_sync_ms, percent)
+        progress = (session.percent, *session.snapshot_bytes) if session else (None, 0, 0)
+        return cls(min(behind, COUNTER_MAX), min(ahead, COUNTER_MAX), last_sync_ms, *progress)
 
 
 class PullControl:

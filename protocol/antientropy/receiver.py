@@ -14,7 +14,7 @@ this node is behind the sender's GC horizon, the cut is adopted after the sender
 A session starts when a link comes up, and when the entries of an announced head do not arrive in time. It never
 starts because two digests differ while both are still changing. An interrupted session resumes where it stopped:
 with every chunk this node stores its position in the peer's store, and sends that position the next time it pulls
-from the same store.
+from the same store. A new replica of a large store first fetches a snapshot (snapshot/transfer.py).
 """
 
 from __future__ import annotations
@@ -24,9 +24,8 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from ..clock import AHEAD_MAX_MS, timestamp_ms
 from ..config import Config
-from ..core.component import Component, MessageHandler, by_link
+from ..core.component import Component, InputHandler, MessageHandler, by_link
 from ..core.durability_queue import AwaitedCommit
 from ..core.effects import EntriesFetched, Entry, MetaRow, Synced
 from ..core.turn import Turn
@@ -35,22 +34,15 @@ from ..limits import FIRST_SYNC_STAGED_MAX, ORIGINS_MAX, ORIGINS_SPARE
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
 from ..replica.manifest import Manifest
-from ..replica.messages import (
-    PREFETCH_SINCE,
-    Chunk,
-    DurableAck,
-    Pull,
-    SkippedRows,
-    as_heads,
-    as_vector,
-)
+from ..replica.messages import PREFETCH_SINCE, Chunk, DurableAck, Pull, SkippedRows, as_heads, as_vector
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
 from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
-from ..wire.fields import COUNTER_MAX, Head
+from ..wire.fields import Head
 from .pre_horizon import PreHorizonEntries
 from .pull_session import (
+    END_POSITION,
     RESUME_META_KEY,
     AnnouncedHead,
     PullControl,
@@ -61,6 +53,8 @@ from .pull_session import (
     ResumePoint,
 )
 from .reconcile import Reconciler
+from .snapshot.blocks import SNAPSHOTS_SINCE
+from .snapshot.transfer import BlockFetched, SnapshotReceiver
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
@@ -70,9 +64,6 @@ if TYPE_CHECKING:
 
 REFETCH_ALL = 1
 """A value for `refetch_above` that selects every entry, since all timestamps are greater."""
-
-END_POSITION: Head = (NodeId(b"\xff" * 32), CHECKPOINT_LINEAGE - 1, COUNTER_MAX)
-"""A scan position after every possible row, meaning that all rows have arrived."""
 
 
 class SyncReceiver(Component):
@@ -86,6 +77,7 @@ class SyncReceiver(Component):
         self._versions = replica.versions
         self.pre_horizon = PreHorizonEntries(replica, write_gate)
         self.reconciler = Reconciler(replica, store, self.pre_horizon, write_gate)
+        self.snapshots = SnapshotReceiver(config, replica, store, first_sync, self._merge_entries)
         self.received_from_stale: dict[LinkId, dict[Origin, int]] = {}
         """For each link to a peer behind our GC horizon, the version vector of all entries that the last session
         brought from it, whether or not this node covers them.
@@ -128,6 +120,9 @@ class SyncReceiver(Component):
                 due_s, min(it.since_s for it in self._missing_heads.values()) + self._config.catch_up_s
             )
         return due_s
+
+    def input_handlers(self) -> Mapping[type, InputHandler]:
+        return {BlockFetched: self._on_block}
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {
@@ -214,7 +209,8 @@ class SyncReceiver(Component):
         """Request the next chunk, or start the next session, if it was waiting for this commit."""
         if self._session is not None:
             self._session.on_durable(turn, commit_number)
-        if self._awaited_commit.finish(commit_number):
+            self.snapshots.request_next(turn, self._session)
+        if self._awaited_commit.finish(commit_number) or self._replica.staging.committed_blocks:
             self._start_next(turn)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
@@ -289,7 +285,13 @@ class SyncReceiver(Component):
 
     @property
     def is_busy(self) -> bool:
-        return self._session is not None or self._awaited_commit.is_pending or self.reconciler.is_active
+        is_storing = self._awaited_commit.is_pending or bool(self._replica.staging.blocks)
+        return self._session is not None or is_storing or self.reconciler.is_active
+
+    @property
+    def snapshot_bytes(self) -> tuple[int, int]:
+        """The bytes (done, remaining) of the snapshot that is being fetched, or (0, 0)."""
+        return self._session.snapshot_bytes if self._session else (0, 0)
 
     def has_fetched_run(self, node: NodeId, run: int) -> bool:
         """Return whether the peer has restarted since `run`, and was fully synced from afterwards.
@@ -325,9 +327,8 @@ class SyncReceiver(Component):
     def lag(self, node: NodeId) -> ReplicationLag:
         """Return the replication lag between this node and a peer, in both directions."""
         theirs = self._versions.checkpoints.heads_to_compare(self.peer_heads.get(node, {}))
-        session = self._session
-        percent = session.percent if session is not None and session.node == node else None
-        return ReplicationLag.between(self._versions.vector, theirs, self.last_sync_ms.get(node), percent)
+        session = self._session if self._session and self._session.node == node else None
+        return ReplicationLag.between(self._versions.vector, theirs, self.last_sync_ms.get(node), session)
 
     def on_chunk(self, turn: Turn, link: LinkId, chunk: Chunk) -> None:
         """Merge a chunk of the running sync session, then request more or finish the session.
@@ -370,6 +371,20 @@ class SyncReceiver(Component):
             self._start_next(turn)
             return
         session.on_chunk_received(turn.now)
+        if chunk.snapshot_rows:
+            self.snapshots.start(turn, session, chunk, self._resume)
+        else:
+            self._merge_chunk(turn, session, chunk)
+
+    def _on_block(self, turn: Turn, fetched: BlockFetched) -> None:
+        session = self._session
+        if session is not None and session.id == fetched.request.session:
+            self._resume = self.snapshots.on_block(turn, session, fetched) or self._resume
+            if session.snapshot is None:
+                self._queue.appendleft(QueuedPull(session.link))  # the resume point suits no other peer
+                self._close_session(turn)
+
+    def _merge_chunk(self, turn: Turn, session: PullSession, chunk: Chunk) -> None:
         session.has_skipped |= bool(chunk.skipped)
         # Adopting a cut that covers the skipped rows would keep an intact replica from supplying them.
         session.has_deferred |= chunk.skipped is SkippedRows.UNTRACEABLE and self._first_sync.is_new_replica
@@ -431,13 +446,8 @@ class SyncReceiver(Component):
 
         self._session = None
         self.on_heads_announced(turn, session.link, as_heads(session.cut))
-        latest_ms = self._replica.digests.swept_ms + AHEAD_MAX_MS
-        is_plausible = all(
-            max(timestamp_ms(it.timestamp), it.dead_since_ms) <= latest_ms
-            for it in chunk.manifest_trailer.horizons
-        )
         if not (
-            is_plausible
+            self.reconciler.is_plausible(chunk.manifest_trailer)
             and self.reconciler.reconcile(turn, manifest, session.cut, chunk.manifest_trailer, complete)
         ):
             self._save_resume_point(turn, session, END_POSITION, chunk.lineage)
@@ -451,6 +461,7 @@ class SyncReceiver(Component):
         self._retry_at_s = min(self._retry_at_s, turn.now.mono_s + (delay_s or self._config.catch_up_s))
 
     def _abort_and_requeue(self, turn: Turn, session: PullSession) -> None:
+        self.snapshots.abort(turn, session, "the transfer has stalled")
         turn.log("sync.gave_up", peer=node_text(session.node)[:8], rows=str(session.rows))
         self._session = None
         audits = session.refetch_above > 0 and not session.is_repair
@@ -486,12 +497,7 @@ class SyncReceiver(Component):
             for origin, missing in self._missing_heads.items():
                 self._missing_heads[origin] = replace(missing, since_s=retry_at_s)
         else:
-            checkpoints = self._versions.checkpoints
-            new_heads = {
-                origin: head for origin, head in session.cut.items() if origin not in checkpoints.covered
-            }
-            for origin, head in checkpoints.expand(new_heads).items():
-                self._versions.advance(turn, origin, head)
+            self._versions.adopt(turn, session.cut)
             self._synced_runs[session.node] = session.peer_run
             self._write_gate.seq_reuse.peers_to_resync.discard(session.node)
         if self._resume is not None:
@@ -528,12 +534,8 @@ class SyncReceiver(Component):
     @property
     def _refetch_above(self) -> int:
         """The lowest timestamp above which entries must be re-fetched, or 0 if none must be."""
-        return min(
-            filter(
-                None, (self._replica.retractions.earliest_cutoff, self._write_gate.seq_reuse.refetch_above)
-            ),
-            default=0,
-        )
+        cutoffs = self._replica.retractions.earliest_cutoff, self._write_gate.seq_reuse.refetch_above
+        return min(filter(None, cutoffs), default=0)
 
     def _pull_missing_head(self, turn: Turn, origin: Origin, missing: AnnouncedHead) -> None:
         """Pull an origin's missing entries from the peer with the highest head for that origin.
@@ -582,6 +584,8 @@ class SyncReceiver(Component):
         session.start_vector = queued.vector(self._versions.checkpoints)
         if not refetch_above:
             session.start_vector = self._write_gate.seq_reuse.heads_for(node, session.start_vector)
+        if established.version >= SNAPSHOTS_SINCE:
+            self.snapshots.prepare(session, self._resume)
         pull = session.first_request(queued, self._versions.max_seqs_of(node), self._resume)
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit
             hashes = self._replica.digests.repair_hashes()

@@ -28,6 +28,7 @@ from math import inf
 
 import msgspec
 
+from ..clock import AHEAD_MAX_MS, timestamp_ms
 from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
 from ..core.effects import Entry
@@ -130,6 +131,11 @@ class Reconciler(Component, MergeObserver):
             if old.seq <= self._replica.versions.checkpoints.head_in(cut, old.origin):
                 self._replica.drop(turn, old)
                 self._replica.merge(turn, origin, [entry], include_covered=True)
+
+    def is_plausible(self, trailer: ManifestTrailer) -> bool:
+        """Return whether none of a manifest's horizons lies in the future."""
+        latest_ms = self._replica.digests.swept_ms + AHEAD_MAX_MS
+        return all(max(timestamp_ms(it.timestamp), it.dead_since_ms) <= latest_ms for it in trailer.horizons)
 
     def reconcile(
         self,

@@ -67,6 +67,7 @@ class SendSession(msgspec.Struct):
     has_more_rows: bool = True
     received_from_stale: list[Head] = []
     skipped: SkippedRows = SkippedRows.NONE
+    offers_snapshot: bool = False
 
 
 class SyncSender(Component):
@@ -74,7 +75,8 @@ class SyncSender(Component):
 
     Pulls wait while `has_lost_state` returns True (see recovery/first_sync.py). `synced_until` returns a member's
     watermark (see peer_watermarks.py). `received_from_stale` returns the version vector of the entries that arrived
-    on a link from a peer behind the GC horizon, which this node may not cover.
+    on a link from a peer behind the GC horizon, which this node may not cover. `supports_snapshots` returns whether
+    all members do.
     """
 
     def __init__(
@@ -86,7 +88,11 @@ class SyncSender(Component):
         synced_until: Callable[[NodeId], int] = lambda node: 0,
         received_from_stale: Callable[[LinkId], Vector] = lambda link: {},
         is_for_witnesses: Callable[[int], bool] = lambda keyspace: True,
+        supports_snapshots: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._supports_snapshots = supports_snapshots
+        self._offers: dict[LinkId, int] = {}
+        """For each link whose latest pull was answered with the offer of a snapshot, the id of that session."""
         self._is_for_witnesses = is_for_witnesses
         self._config = config
         self._replica = replica
@@ -169,7 +175,12 @@ class SyncSender(Component):
             ) is not None and session.next_index <= session.requested_index:
                 self._send_next(turn, link)
 
+    def has_offered(self, peer: NodeId, session: int) -> bool:
+        """Return whether `peer` may fetch blocks, because it was offered a snapshot in its latest sync session."""
+        return any(it == session and self._links[link].peer == peer for link, it in self._offers.items())
+
     def stop(self, link: LinkId) -> None:
+        self._offers.pop(link, None)
         self._requests.pop(link, None)
         self._sessions.pop(link, None)
         self._replica.scans.pop(link, None)
@@ -180,6 +191,7 @@ class SyncSender(Component):
             differing = self._replica.digests.differing_buckets(pull.bucket_hashes)
             self._sessions[link] = SendSession(pull.session, BucketScan(differing))
             return
+        self._offers.pop(link, None)
         receiver_heads = as_vector(pull.vector)
         if pull.resume_vector is not None and pull.resume_vector.lineage == self._replica.versions.lineage:
             self.resumed_count += 1
@@ -197,6 +209,7 @@ class SyncSender(Component):
             origin: min(seq, scan.cut.get(origin, 0)) for origin, seq in self._last_intact_seqs.items()
         }
         self._sessions[link] = SendSession(pull.session, scan, self._cut_of(scan))
+        self._sessions[link].offers_snapshot = pull.accepts_snapshot and self._may_offer_snapshot(link)
         if link in self._links and self._links[link].established.is_witness:
             scan.includes_keyspace = self._is_for_witnesses
         elif not pull.refetch_above and self._supports_manifests(link) and self._is_behind_horizon(pull):
@@ -204,6 +217,18 @@ class SyncSender(Component):
             self._sessions[link].received_from_stale = as_truncated_heads(self._received_from_stale(link))
             for entry in self._entries_in_flux():
                 scan.manifest.include(entry)
+
+    def _may_offer_snapshot(self, link: LinkId) -> bool:
+        """Return whether this store is large, complete and intact, and the peer may have all of it."""
+        replica = self._replica
+        return (
+            replica.digests.durable.keys >= self._config.snapshot_keys_min
+            and link in self._links
+            and not (self._config.is_witness or self._links[link].established.is_witness)
+            and not (replica.unsynced_error or replica.retractions.has_any)
+            and not (self._last_intact_seqs or self._store.has_untraceable_rows())
+            and self._supports_snapshots()
+        )
 
     def _entries_in_flux(self) -> Iterator[Entry]:
         """Yield the staged entries and the stored entries that they replace. A scan may read either."""
@@ -256,6 +281,9 @@ class SyncSender(Component):
         if scan.is_aborted:
             self.stop(link)
             return
+        if session.offers_snapshot:
+            self._offer_snapshot(turn, link, session)
+            return
         if scan.manifest is not None and not session.has_more_rows:
             self._send_manifest_chunk(turn, link, session, scan.manifest)
             return
@@ -285,14 +313,26 @@ class SyncSender(Component):
             sources=sources,
             skipped=session.skipped,
         )
-        if session.next_index == 0:
-            synced_until = self._synced_until(self._links[link].peer) if self._supports_manifests(link) else 0
-            chunk = replace(chunk, cut=session.cut, synced_until=synced_until)
-            if scan.manifest is not None:
-                chunk = replace(
-                    chunk, has_manifest=True, gc_keyspaces=tuple(sorted(self._replica.horizons.gc_keyspaces))
-                )
-        self._send(turn, link, session, chunk)
+        self._send(turn, link, session, chunk if session.next_index else self._as_first(link, session, chunk))
+
+    def _as_first(self, link: LinkId, session: SendSession, chunk: Chunk) -> Chunk:
+        """Add the fields that only the first chunk of a session has."""
+        synced_until = self._synced_until(self._links[link].peer) if self._supports_manifests(link) else 0
+        chunk = replace(chunk, cut=session.cut, synced_until=synced_until)
+        if session.scan.manifest is None:
+            return chunk
+        return replace(
+            chunk, has_manifest=True, gc_keyspaces=tuple(sorted(self._replica.horizons.gc_keyspaces))
+        )
+
+    def _offer_snapshot(self, turn: Turn, link: LinkId, session: SendSession) -> None:
+        totals, lineage = self._replica.digests.durable, self._replica.versions.lineage
+        offer = Chunk(
+            session.id, 0, lineage, [], None, None, False, snapshot_rows=max(totals.keys, totals.entries)
+        )
+        turn.send((link,), self._as_first(link, session, offer))
+        self.stop(link)
+        self._offers[link] = session.id
 
     def _skipped_rows(self, scan: SnapshotScan | BucketScan) -> SkippedRows:
         if not self.reports_skipped_rows:

@@ -6,6 +6,8 @@ and may drop or delay only `Send`. The rows of one `Stage` are stored atomically
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from collections.abc import Iterator
 from enum import StrEnum
 
 import msgspec
@@ -88,6 +90,40 @@ class Entry(msgspec.Struct, Lifetime, frozen=True, gc=False):
         return self.value is not None and (self.expires_ms == 0 or self.expires_ms > time_ms)
 
 
+class RowBlock(msgspec.Struct, frozen=True):
+    """Entries from a snapshot, in columns sorted by key. They have values, never expire, and replace no entry.
+
+    `origin_indexes` refers to `origins`. `checksums` are those that the rows have in a root store.
+    """
+
+    keyspace: int
+    origins: list[tuple[NodeId, int]]
+    keys: list[bytes]
+    values: list[bytes]
+    origin_indexes: list[int]
+    seqs: list[int]
+    hlcs: list[int]
+    checksums: list[int]
+
+    @property
+    def size(self) -> int:
+        """The total length of the keys and values, in bytes."""
+        return sum(map(len, self.keys)) + sum(map(len, self.values))
+
+    def entry_at(self, index: int) -> Entry:
+        origin = self.origins[self.origin_indexes[index]]
+        return Entry(
+            self.keyspace, self.keys[index], self.hlcs[index], *origin, self.seqs[index], self.values[index]
+        )
+
+    def entries(self) -> Iterator[Entry]:
+        return map(self.entry_at, range(len(self.keys)))
+
+    def get(self, keyspace: int, key: bytes) -> Entry | None:
+        index = bisect_left(self.keys, key, hi=len(self.keys) - 1)
+        return self.entry_at(index) if (self.keyspace, self.keys[index]) == (keyspace, key) else None
+
+
 class DroppedRow(msgspec.Struct, frozen=True, gc=False):
     """An instruction to remove a key's entry from the store without leaving a tombstone."""
 
@@ -147,7 +183,9 @@ class PurgeReplica(msgspec.Struct, frozen=True, gc=False):
     rows_max: int
 
 
-StoreRow = Entry | DroppedRow | HeadRow | MetaRow | RecordRow | ReplicaRow | ShardRows | PurgeReplica
+StoreRow = (
+    Entry | RowBlock | DroppedRow | HeadRow | MetaRow | RecordRow | ReplicaRow | ShardRows | PurgeReplica
+)
 
 
 class Effect(msgspec.Struct, frozen=True):

@@ -88,6 +88,7 @@ class ChangeFeed(Component):
                 self.renderer.committed_reader, self.replica.digests.swept_ms, self.replica.displaced_entries
             )
             entries = shrunk + [it for it in owners.user_changes(self._unreported()) if not is_internal(it)]
+            entries[:0] = [it for block in self.replica.staging.committed_blocks for it in block.entries()]
             if entries or heads:
                 self._append(turn, StoreChange(entries, heads, self.replica.digests.swept_ms))
 

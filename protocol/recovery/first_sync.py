@@ -176,9 +176,12 @@ class FirstSync(Component):
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         if self._awaited_commit.finish(commit_number):
             self._finish(turn)
+        elif self._replica.staging.committed_blocks:
+            self._update_errors()
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._awaited_commit.cancel()
+        self._update_errors()
 
     def _skip(self, turn: Turn, skip: SkipFirstSync) -> None:
         if self.is_forming and self._config.is_witness:  # the others would wait for its data forever
@@ -202,6 +205,8 @@ class FirstSync(Component):
 
     def _update_errors(self) -> None:
         is_early = self._links and not self._has_synced_this_run
-        pending = NOT_FORMED if self.is_forming else FIRST_SYNC_PENDING if self.is_pending else None
+        # Caches are not told of the rows in a block, so no key is reported as absent while one is staged.
+        is_filling = self.is_pending or self._replica.staging.blocks
+        pending = NOT_FORMED if self.is_forming else FIRST_SYNC_PENDING if is_filling else None
         self._keyspaces.unsynced_error = pending or (JUST_STARTED if is_early else None)
         self._replica.set_incomplete(None if self._state is FirstSyncState.COPIED else pending)

@@ -43,6 +43,10 @@ class FutureEntries:
         is_harmless = self._retractions.is_retracted(entry) or self._clock.try_observe(entry.hlc, now)
         return is_harmless or self._keyspaces.has_voters(entry.keyspace)
 
+    def try_observe(self, timestamp: int, now: Instant) -> bool:
+        """Advance the clock to a peer's timestamp and return True, unless that timestamp is in the future."""
+        return self._clock.try_observe(timestamp, now)
+
     def defer(self, turn: Turn, origin: Origin, entry: Entry) -> None:
         """Defer an entry with a future timestamp. It stays uncovered, so a later sync fetches it again."""
         deferred = self.deferred.get(origin)

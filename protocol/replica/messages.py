@@ -58,9 +58,10 @@ class Pull(Payload, frozen=True):
       advance the requester's version vector (see recovery/clock_repair.py).
     - `bucket_hashes`: the requester's digest of each hash bucket of keys, or of each group of buckets. If given,
       only buckets that differ are requested (see antientropy/divergence.py).
+    - `accepts_snapshot`: whether the responder may offer a snapshot instead of rows (see antientropy/snapshot/).
     """
 
-    later_fields = 2
+    later_fields = 3
     session: Counter
     vector: Heads
     known_run: Counter
@@ -69,6 +70,7 @@ class Pull(Payload, frozen=True):
     refetch_above: Timestamp = 0
     bucket_hashes: Annotated[bytes, msgspec.Meta(max_length=ROW_BUCKETS * SHORT_HASH_BYTES)] = b""
     position: Head | None = None
+    accepts_snapshot: bool = False
 
 
 TOMBSTONES_SINCE = 3
@@ -158,11 +160,12 @@ class Chunk(Payload, frozen=True):
       antientropy/peer_watermarks.py).
     - `has_manifest`: whether the rows are followed by chunks with `manifest_parts`, and finally a
       `manifest_trailer`. If so, `gc_keyspaces` lists the keyspaces with tombstone GC enabled.
+    - `snapshot_rows`: if not 0, the sender offers a snapshot of about this many rows, and sends no further chunk.
 
     `skipped` applies to the whole session once a chunk has carried it. Only shard replicas set it.
     """
 
-    later_fields = 8
+    later_fields = 9
     session: Counter
     index: Counter
     lineage: Counter
@@ -178,6 +181,7 @@ class Chunk(Payload, frozen=True):
     gc_keyspaces: tuple[Counter, ...] = ()
     sources: tuple[Sources, ...] = ()
     skipped: SkippedRows = SkippedRows.NONE
+    snapshot_rows: Counter = 0
 
     def entries(self) -> Iterator[tuple[Origin, list[Entry]]]:
         """Yield (origin, entries) for each origin in the chunk."""

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 
 import msgspec
 
 from ..collections.layout import PREFIX_BYTES
-from ..core.effects import Entry
+from ..core.effects import Entry, RowBlock
 from ..core.turn import Turn
 from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
 from ..types import CommitNumber, FullKey
@@ -61,13 +62,45 @@ class StagedEntries:
         """The keys of the collection rows that were staged or dropped since collections/cache.py last consumed this
         list.
         """
+        self.blocks: list[tuple[CommitNumber, RowBlock]] = []
+        """The staged blocks of a snapshot in key order, with their commits. There are none after the first sync.
+
+        `by_full_key` and `dropped` are newer than any block.
+        """
+        self.committed_blocks: list[RowBlock] = []
+        """The blocks of the last durable commit. `Replica.committed_entries` does not include their rows."""
+
+    def get(self, full_key: FullKey) -> Entry | None:
+        """Return the newest staged entry of a key, which may be part of a block."""
+        entry, blocks = self.by_full_key.get(full_key), self.blocks
+        if entry is not None or not blocks or full_key in self.dropped:
+            return entry
+        index = bisect_left(blocks, full_key, key=lambda it: (it[1].keyspace, it[1].keys[-1]))
+        return blocks[index][1].get(*full_key) if index < len(blocks) else None
+
+    def entries(self, keyspace: int | None = None) -> list[Entry]:
+        """Return the newest staged entry of each key in `keyspace`, or in all keyspaces."""
+        entries = [it for it in self.by_full_key.values() if keyspace in (None, it.keyspace)]
+        for _, block in self.blocks:
+            for entry in block.entries() if keyspace in (None, block.keyspace) else ():
+                if (
+                    full_key := (entry.keyspace, entry.key)
+                ) not in self.by_full_key and full_key not in self.dropped:
+                    entries.append(entry)
+        return entries
+
+    def release_blocks(self, number: CommitNumber) -> None:
+        """Move the blocks of the commits up to `number`, which are durable now, to `committed_blocks`."""
+        if self.blocks or self.committed_blocks:
+            self.committed_blocks = [block for commit, block in self.blocks if commit <= number]
+            del self.blocks[: len(self.committed_blocks)]
 
     def holds(self, entry: Entry) -> bool:
         """Return whether exactly this entry is staged.
 
         A staged entry may already be readable from the store before its commit is reported as durable.
         """
-        return self.by_full_key.get((entry.keyspace, entry.key)) == entry
+        return self.get((entry.keyspace, entry.key)) == entry
 
     def add(self, entry: Entry) -> None:
         self.by_full_key[entry.keyspace, entry.key] = entry

@@ -177,6 +177,19 @@ class VersionVector:
         peer_heads = self.checkpoints.heads_to_compare(heads, self.origins_ahead)
         return {origin: head for origin, head in peer_heads.items() if self.max_seq_of(origin) > head}
 
+    def record_held(self, turn: Turn, origin: Origin, seq: int) -> None:
+        """Record that this turn stages the entry `seq` of another node's origin, which may not be covered yet."""
+        for max_seqs in (self.max_seqs, self._commits.of(turn).max_seqs):
+            max_seqs[origin] = max(seq, max_seqs.get(origin, 0))
+        if seq > self.vector.get(origin, 0):
+            self.origins_ahead[origin] = None
+
+    def adopt(self, turn: Turn, cut: Vector) -> None:
+        """Advance all heads to a peer's version vector, which may refer to vector checkpoints."""
+        new_heads = {origin: head for origin, head in cut.items() if origin not in self.checkpoints.covered}
+        for origin, head in self.checkpoints.expand(new_heads).items():
+            self.advance(turn, origin, head)
+
     def advance(self, turn: Turn, origin: Origin, head: int) -> None:
         """Mark all entries of `origin` up to `head` as covered. Each must be staged, stored or superseded.
 

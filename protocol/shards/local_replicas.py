@@ -12,6 +12,7 @@ from typing import cast
 
 import msgspec
 
+from ..antientropy.snapshot.transfer import BlockFetched, FetchBlock
 from ..core.component import Component, InputHandler, MessageHandler
 from ..core.effects import Effect, EmitLog, NewChanges, Reply, ShardRows, StoreAltered
 from ..core.turn import AfterCommit, Outgoing, Turn
@@ -104,6 +105,10 @@ class LocalReplicas(Component):
         return {ShardControl: self._on_items, ShardBulk: self._on_items}
 
     def handle_input(self, turn: Turn, input_: ShardInput) -> None:
+        if isinstance(input_.request, BlockFetched):
+            if (filling := self.replicas.get(input_.shard)) is not None:
+                filling.handle_input(self.turn_of(turn, filling), input_.request)
+            return
         replica = self.ready(input_.shard)
         if replica is None and isinstance(input_.request, WaitForReplicas):
             # Waiting changes nothing, and a client may still ask about the writes that it made before the freeze.
@@ -203,6 +208,10 @@ class LocalReplicas(Component):
                 turn.emit(StoreAltered(effect.keys, is_only_replica=not replica.peers.remaining_peers()))
             elif isinstance(effect, Reply):
                 turn.emit(effect)
+            elif isinstance(effect, FetchBlock):
+                turn.emit(
+                    FetchBlock(effect.peer, msgspec.structs.replace(effect.request, shard=replica.shard))
+                )
             elif isinstance(effect, NewChanges):
                 turn.emit(ShardChanges(replica.shard))
             elif isinstance(effect, EmitLog):

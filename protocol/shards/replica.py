@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
+from ..antientropy.snapshot.transfer import BlockFetched
 from ..core.component import Component, InputHandler, MessageHandler, components_overriding
 from ..core.effects import Entry, MetaRow, ReplicaRow
 from ..core.turn import Turn
@@ -233,6 +234,8 @@ class ShardReplica:
         self._input_handlers[type(request)](turn, request)
         if type(request) is WaitForReplicas and self.components.key_writer.needs_acks:
             self._ack_requests.ask(turn)
+        elif type(request) is BlockFetched:
+            self._pulls.on_progress(turn.now.mono_s)
 
     @property
     def deadline_s(self) -> float:

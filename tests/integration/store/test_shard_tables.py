@@ -14,6 +14,7 @@ from zlib import crc32
 import msgspec
 import pytest
 
+from peernode.protocol.antientropy.pull_session import RESUME_META_KEY
 from peernode.protocol.collections.layout import GROUP_BYTES
 from peernode.protocol.core.effects import (
     DroppedRow,
@@ -398,3 +399,14 @@ def test_losing_a_founded_record_changes_the_store_id_permanently(database: Data
     rebuilt, _ = next_identity(database.reader, 2, Random(2), b"here")
     assert rebuilt.former is not None
     assert identity.store_id not in (rebuilt.store_id, rebuilt.former.store_id)
+
+
+def test_rebuild_discards_resume_points(database: Database) -> None:
+    """A rebuild may lose rows that an interrupted sync has brought, so that sync must not be resumed."""
+    point = MetaRow(RESUME_META_KEY, b"position")
+    database.commit(point, ShardRows(1, (point,)))
+    database.repair()
+    assert [it.get_meta(RESUME_META_KEY) for it in (database.reader, database.reader.shard(1))] == [
+        None,
+        None,
+    ]

@@ -45,6 +45,7 @@ class Plan:
     value_bytes: int = 12
     skew_ms: int = 50
     sync_rows_max: int = 4
+    snapshot_keys_min: int = 20_000
     steps_max: int = 200_000
     full_check_steps: int = 1000
     apart: tuple[str, ...] = ()
@@ -69,6 +70,7 @@ class Plan:
             name,
             address,
             sync_rows_max=self.sync_rows_max,
+            snapshot_keys_min=self.snapshot_keys_min,
             checkpoint_origins_min=self.fold_min,
             **tombstones,
         )

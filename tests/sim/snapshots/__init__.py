@@ -1,0 +1,1 @@
+"""Simulates nodes that join from a snapshot, under the invariants of the cluster simulator."""
