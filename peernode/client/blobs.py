@@ -292,6 +292,8 @@ class _BlobCalls:
         return self.result(self.send(method, **params))
 
     def send(self, method: str, **params: object) -> int:
+        if "data" in params:
+            self._channel.drain()
         return self._channel.send(RpcRequest(method, {"keyspace": self._keyspace, **params}))
 
     def result(self, msgid: int) -> Any:

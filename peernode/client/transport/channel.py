@@ -168,6 +168,12 @@ class Channel:
                 raise
             return msgid
 
+    def drain(self) -> None:
+        """Wait for earlier requests to be sent. Appending a large request to them would copy them all."""
+        with self.call_lock():
+            if not self.is_lost():
+                self._connection.drain(time.monotonic() + self.timeout_s)
+
     def wait_response(self, msgid: int, extra_s: float = 0.0) -> Any:
         """Wait for the response to request `msgid`, for up to `extra_s` longer than the timeout.
 

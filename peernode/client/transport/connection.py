@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from ...system import daemon_registry
+from ...system.large_buffers import prepare_for_chunks
 from ...system.socket_group import is_trusted
 from ..answers import Notice
 from ..errors import NoDaemon, PeernodeError, disconnected_error, interrupted_error, unreachable_error
@@ -171,6 +172,11 @@ class DaemonConnection:
                     raise
                 unsent.clear()  # The next read reports the disconnect, possibly with the daemon's reason.
 
+    def drain(self, deadline_s: float) -> None:
+        """Wait until the queued requests are sent or the deadline passes, and tune the socket for large ones."""
+        prepare_for_chunks(self._sock)
+        self.wait(lambda: not self.rpc.unsent, deadline_s)
+
     def wait(self, predicate: Callable[[], bool], deadline_s: float) -> bool:
         """Send and receive until `predicate` is true. Return False if `deadline_s` passes first.
 
@@ -215,6 +221,8 @@ class DaemonConnection:
                     raise copy(self._failure)
                 if self.rpc.unsent:
                     self.send()
+                    if predicate():
+                        return True
                 remaining_s, thread = max(0.0, deadline_s - time.monotonic()), threading.get_ident()
                 # This thread is already the reader if a signal handler has re-entered the client.
                 is_reader = self._reader in (None, thread)

@@ -36,6 +36,7 @@ from ...limits import (
 )
 from ...method_table import METHOD_TABLE
 from ...system.epoll import HANG_UP, READ, WRITE, has_hung_up
+from ...system.large_buffers import prepare_for_chunks
 from ..dispatch import ANONYMOUS_METHODS, call
 from .connection_registry import ClientRegistry
 from .rpc import (
@@ -52,8 +53,8 @@ from .rpc import (
 
 LOCAL_ORIGIN = ClientOrigin("socket")
 _STRING_TYPES = (str, bytes)
-CHUNK_READS = frozenset(("blob.get", "blob.list"))
-"""The methods that read a chunk in the background. Its size counts against the client's limit from the start."""
+CHUNK_METHODS = frozenset(("blob.get", "blob.list", "blob.offer", "blob.put"))
+"""The methods that handle a chunk in the background. Its size counts against the client's limit from the start."""
 UNCOUNTED_BYTES_MAX = 1024
 """A connection that buffers at most this many bytes is left out of the server-wide total.
 
@@ -239,7 +240,7 @@ class SocketConnection:
 
     def _read(self) -> None:
         try:
-            chunk = self._sock.recv(RECEIVE_BYTES_MAX)
+            chunk = self._sock.recv(self._parser.room_bytes if self._has_large_request else RECEIVE_BYTES_MAX)
         except BlockingIOError:
             return
         except ConnectionResetError:
@@ -303,8 +304,9 @@ class SocketConnection:
             if kind == REQUEST and isinstance(request_id, int) and isinstance(method, _STRING_TYPES):
                 self._in_flight += 1
                 name = method if type(method) is str else as_text(method)
-                if name in CHUNK_READS:
-                    size += CHUNK_BYTES_MAX
+                if name in CHUNK_METHODS:
+                    size = max(size, CHUNK_BYTES_MAX)
+                    prepare_for_chunks(self._sock)
                 self._held_bytes += size
                 respond = partial(self._respond, request_id, size, name)
                 if self._has_failed_login and name not in ANONYMOUS_METHODS:

@@ -57,6 +57,11 @@ class RpcMessageParser:
         """The number of bytes received after the end of the last parsed message."""
         return self._fed_bytes - self._parsed_bytes
 
+    @property
+    def room_bytes(self) -> int:
+        """How much to read next. Reads grow with a large message, within the limit of the unpacker's buffer."""
+        return max(RECEIVE_BYTES_MAX, min(self.pending_bytes, MESSAGE_BYTES_MAX - self.pending_bytes))
+
     def feed(self, chunk: bytes) -> None:
         self._fed_bytes += len(chunk)
         try:
