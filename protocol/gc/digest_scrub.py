@@ -58,9 +58,11 @@ class Scrubber(Component):
             return
         self._next_scrub_s = turn.now.mono_s + SCRUB_INTERVAL_S
         self._reset_digest_history()
-        if discrepancy != ZERO_TOTALS or not had_row_digest:
+        is_altered = bool(discrepancy.keys or discrepancy.content_digest)
+        # A row digest that a single step recomputes can wait for the next write.
+        if is_altered or (discrepancy != ZERO_TOTALS if had_row_digest else digests.scrub.steps > 1):
             self._replica.stage_digests(turn)
-        if discrepancy.keys or discrepancy.content_digest:
+        if is_altered:
             note = (
                 "the data on disk differs from what was written; "
                 "this node will fetch the entries that its peers hold"

@@ -532,6 +532,7 @@ class ScrubPass:
         """The row digest of the keys in each hash bucket."""
         self._cursor = FIRST_FULL_KEY
         """The last (keyspace, key) that has been scanned."""
+        self.steps = 0
         self.is_complete = False
         self.is_urgent = False
         """Whether the pass runs at full pace even in a large store whose digests are known."""
@@ -544,6 +545,7 @@ class ScrubPass:
 
         The entries now count as scanned, so the caller must add them to `totals`.
         """
+        self.steps += 1
         entries: dict[FullKey, Entry] = {}
         size, before, self._cursor = 0, self._cursor, LAST_FULL_KEY
         for entry in store.entries_after(before):

@@ -27,7 +27,7 @@ def _wrong_values(disk: Disk) -> list[str]:
     horizons, entries = GcHorizons(disk, 0), disk.entries.values()
     for entry in disk.scan(SYSTEM_KEYSPACE, b"", None):
         horizons.on_system_entry(entry.key, entry.value)
-    stored = StoreDigests(disk.get_meta(DIGESTS_META_KEY), horizons.gc_keyspaces)
+    stored = StoreDigests(disk.get_meta(DIGESTS_META_KEY), horizons.gc_keyspaces, None)
     if not stored.is_counted:
         return []
     stored.load(disk)
@@ -44,7 +44,7 @@ def _wrong_values(disk: Disk) -> list[str]:
         groups = [0] * ROW_GROUPS
         for entry in entries:
             is_current = entry.expires_ms > stored.as_of_ms if entry.expires_ms else entry.value is not None
-            if is_current or entry.keyspace not in horizons.gc_keyspaces:
+            if is_current or entry.keyspace not in stored._gc_keyspaces:
                 groups[bucket_of(entry.key) % ROW_GROUPS] += hashes_of(entry)[1]
         matches["row digest"] = stored.durable.row_digest == sum(groups) % DIGEST_MODULUS
         matches["groups"] = stored.repair_hashes() == b"".join(map(short_hash, groups))
