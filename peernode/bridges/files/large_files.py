@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import time
 from collections import defaultdict, deque
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import TypeVar
 
@@ -77,7 +77,7 @@ class LargeFiles:
     def is_advancing(self, path: bytes) -> bool:
         """Return whether a transfer has begun to move the content of `path`."""
         transfer = self._transfers.get(path)
-        return transfer is not None and transfer.has_begun and transfer.error is None
+        return transfer is not None and transfer.bytes_done > 0 and transfer.error is None
 
     def take_done(self) -> Iterator[bytes]:
         """Yield the paths whose transfers have ended since the last call."""
@@ -138,10 +138,11 @@ class LargeFiles:
             self.release(path)
         return paths
 
-    def rename_sources(self, changed: dict[bytes, StatSignature]) -> set[bytes]:
+    def rename_sources(self, changed: dict[bytes, StatSignature], ready: Iterable[bytes]) -> set[bytes]:
         """Return the deleted paths among the `changed` ones that must wait, because a large file may have moved.
 
         If the old name were deleted before the new one is sent, the members could collect the chunks in between.
+        A deleted directory waits until the large files in it are among the paths that are `ready` to be merged.
         """
         deleted = {
             path: size
@@ -161,7 +162,8 @@ class LargeFiles:
             for path, size in deleted.items()
             if size in targets and targets[size] not in parents_of(path)
         }
-        return sources | {it for path in sources for it in parents_of(path) if changed.get(it) == ()}
+        waiting = sources | (deleted.keys() - ready)
+        return sources | {it for path in waiting for it in parents_of(path) if changed.get(it) == ()}
 
     def _result(self, wanted: TransferT) -> TransferT:
         current = self._transfers.get(wanted.path)

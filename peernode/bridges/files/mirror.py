@@ -255,7 +255,7 @@ class DirectoryMirror:
         """Remove the old names of large files from `ready`, until the new names have been sent."""
         if () in ready.values():
             changed = {path: it for path, (it, _) in self._debouncing.items()}
-            for path in self._large.rename_sources(changed) & ready.keys():
+            for path in self._large.rename_sources(changed, ready) & ready.keys():
                 del ready[path]
                 self._due[path] = now_s + QUIET_S
                 self._restores.release(path)

@@ -40,7 +40,7 @@ class Transfer:
     def __init__(self, path: bytes, size: int, *goal: object) -> None:
         self.path, self.size, self.goal = path, size, (type(self), *goal)
         self.bytes_done = 0
-        self.has_begun = self.is_done = False
+        self.is_done = False
         self.error: OSError | PeernodeError | Superseded | None = None
         self.released = threading.Event()
 
@@ -49,13 +49,11 @@ class Transfer:
         raise NotImplementedError
 
     def _counted(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
-        count = 0
         for chunk in chunks:
             if self.released.is_set():
                 raise Superseded
             yield chunk
-            count += len(chunk)
-            self.has_begun, self.bytes_done = True, max(self.bytes_done, count)
+            self.bytes_done += len(chunk)
 
     def _read_unchanged(self, directory: SyncedDirectory, signature: StatSignature) -> Iterator[bytes]:
         """Yield the chunks of the local file. Raises Superseded if it does not have `signature` throughout."""
@@ -116,10 +114,11 @@ class Download(Transfer):
     ) -> None:
         super().__init__(path, content.reference.size, content, *goal)
         self._reference, self._open_directory = content.reference, open_directory
+        self._bytes_held = 0
 
     def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
         state = blobs.state(self._reference, wait_s=wait_s)
-        is_arriving, self.bytes_done = 0 < self.bytes_done < state.bytes_held, state.bytes_held
+        is_arriving, self._bytes_held = 0 < self._bytes_held < state.bytes_held, state.bytes_held
         if not state.is_complete and not is_arriving:
             if state.error:
                 raise PeernodeError(state.error, retryable=True)
