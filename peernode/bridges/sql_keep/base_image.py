@@ -1,11 +1,16 @@
 """The base image of a large SQLite file: its pages in order, stored as a blob of page-aligned chunks.
 
+Each chunk ends with the checksums of its pages. The writer has verified them and the daemon verifies the chunk, so a
+standby need not compute them again.
+
 The record of an image has a checksum for each chunk, which is the XOR of its page checksums. Every bridge knows the
 page checksums of its file, so it finds the chunks that differ without reading the file or the blob.
 """
 
 from __future__ import annotations
 
+import struct
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 import msgpack
@@ -13,8 +18,9 @@ import msgpack
 from ...client.blobs import BlobRef, split_value
 from .page_checksums import PageChecksums
 
-CHUNK_BYTES = 15 << 16
-"""The size of all chunks but the last, a multiple of every page size. It is part of the stored format."""
+CHUNK_BYTES = 14 << 16
+"""The bytes of pages in each chunk but the last, a multiple of every page size. It is part of the stored format."""
+CHECKSUM_BYTES = 8
 
 
 class BaseImage(NamedTuple):
@@ -37,6 +43,16 @@ def unpack_base(value: bytes) -> BaseImage | None:
         return BaseImage(ref, generation, list(totals)) if ref else None
     except (ValueError, TypeError):
         return None
+
+
+def pack_chunk(pages: Iterable[bytes], checksums: Sequence[int]) -> bytes:
+    return b"".join([*pages, struct.pack(f">{len(checksums)}Q", *checksums)])
+
+
+def unpack_chunk(chunk: bytes, page_bytes: int) -> tuple[bytes, Sequence[int]]:
+    """Return the concatenated pages of a chunk, and their checksums."""
+    count = len(chunk) // (page_bytes + CHECKSUM_BYTES)
+    return chunk[: count * page_bytes], struct.unpack_from(f">{count}Q", chunk, count * page_bytes)
 
 
 def chunk_ranges(count: int, page_bytes: int) -> list[range]:

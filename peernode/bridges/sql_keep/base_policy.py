@@ -9,8 +9,10 @@ from .database import SqliteFile
 from .page_checksums import FileHead
 from .page_store import PageStore
 
-LOG_COST_RATIO = 24
+LOG_COST_RATIO = 16
 """About how many bytes of a blob can be replicated for the CPU time of one byte in the page log."""
+SHARED_COST_DIVISOR = 5
+"""A chunk that two images share costs a new one divided by this number, because the daemon verifies it again."""
 OVERLAY_DIVISOR = 8
 """A base image is renewed after compaction has written its page count divided by this number on top of it."""
 
@@ -30,8 +32,9 @@ class BasePolicy:
             or changed_bytes < BASE_IMAGE_CHANGE_BYTES_MIN
         ):
             return False
-        image_bytes = unshared_bytes(self._page_store.base(head), checksums, page_bytes)
-        return image_bytes <= LOG_COST_RATIO * changed_bytes and self._is_possible()
+        new_bytes = unshared_bytes(self._page_store.base(head), checksums, page_bytes)
+        cost = new_bytes + (len(checksums) * page_bytes - new_bytes) // SHARED_COST_DIVISOR
+        return cost <= LOG_COST_RATIO * changed_bytes and self._is_possible()
 
     def should_renew(self, head: FileHead) -> bool:
         """Return whether a large file has no base image, or one that is outdated or much larger than the file."""

@@ -20,7 +20,7 @@ from typing import Any
 
 from ...client import Conflict, Lease, PeernodeError
 from ...client.lease_renewer import auto_renew
-from ...limits import KEPT_FILE_BYTES_MAX
+from ...limits import BASE_IMAGE_FILE_BYTES_MIN, KEPT_FILE_BYTES_MAX
 from ...text.progress import ProgressBar
 from ..child_command import (
     LEASE_GRACE_S,
@@ -156,6 +156,7 @@ class SqliteFailover:
             while not self._bridge.is_stopped and self._exit_code is None:
                 # The next `refresh` handles tampering.
                 with self._bridge.tolerating(*TRANSIENT_ERRORS), suppress(FileTampered):
+                    self._prepare_first_file()
                     self._local.refresh()
                     self._check_replacements()
                     self._publish_status("copy")
@@ -169,6 +170,18 @@ class SqliteFailover:
             if self._responder is not None:
                 self._responder.close()
         return self._bridge.exit_code if self._bridge.is_stopped else self._exit_code or 0
+
+    def _prepare_first_file(self) -> None:
+        """Switch a large file to WAL mode before it is first read, if the cluster has no version to compare it with.
+
+        The switch would otherwise cause a second read, and the first one would block the application's writes.
+        """
+        status = None if self._file.first_page else lstat_or_none(self._file.path)
+        if status is None or status.st_size < BASE_IMAGE_FILE_BYTES_MIN:
+            return
+        if not self._bridge.has_keyspace("coordinated") or self._page_store.head() is None:
+            with suppress(sqlite3.DatabaseError, FileTampered):  # `refresh` handles these
+                self._file.use_wal()
 
     def _check_replacements(self) -> None:
         times_s = self._replacements_s

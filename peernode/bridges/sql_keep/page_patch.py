@@ -19,6 +19,7 @@ from typing import Self
 
 from ...limits import KEPT_FILE_FREE_BYTES_MIN
 from ...text.progress import size_text
+from .base_image import unpack_chunk
 from .page_checksums import FileHead, PageChecksums, page_checksum
 from .page_collections import PageMap
 from .raw_file_writer import install
@@ -39,7 +40,7 @@ def incoming_path(database: Path) -> Path:
 class PagePatch:
     """The fetched pages of the cluster's version of `database`, whose own page checksums are `local`.
 
-    With `is_dry_run`, the patch has only checksums, writes nothing, and takes no base chunk for granted.
+    With `is_dry_run`, the patch keeps no content, and computes the checksum of every page itself.
     """
 
     def __init__(self, local: PageChecksums, database: Path, *, is_dry_run: bool = False) -> None:
@@ -112,11 +113,17 @@ class PagePatch:
         if not self._is_dry_run and shutil.disk_usage(directory).free < needed:
             raise OSError(f"updating the copy needs {size_text(needed)} of free space in {directory}")
 
-    def load_chunk(self, numbers: range, content: bytes) -> None:
+    def load_chunk(self, numbers: range, chunk: bytes) -> None:
         size, first = self._page_bytes, numbers.start - 1
-        if not self._is_dry_run:
-            self._image.write(content, first * size)
-        checksums = [page_checksum(it, content[at * size : (at + 1) * size]) for at, it in enumerate(numbers)]
+        pages, checksums = unpack_chunk(chunk, size)
+        if len(checksums) != len(numbers):  # the file checksum will not match
+            return
+        if self._is_dry_run:
+            checksums = [
+                page_checksum(it, pages[at * size : (at + 1) * size]) for at, it in enumerate(numbers)
+            ]
+        else:
+            self._image.write(pages, first * size)
         self._base[first : numbers.stop - 1], self._differing = array("Q", checksums), None
 
     def load_page(self, number: int, compressed: bytes) -> None:

@@ -15,10 +15,10 @@ from itertools import islice
 from operator import xor
 
 from ...client import Conflict
-from ...client.blobs import Blobs, Chunk, Upload
+from ...client.blobs import Blobs, Chunk
 from ...limits import PAGES_COMMIT_KEYS_MAX
 from ..main_loop import Bridge
-from .base_image import BaseImage, chunk_ranges, unshared_bytes
+from .base_image import CHECKSUM_BYTES, BaseImage, chunk_ranges, pack_chunk, unshared_bytes
 from .base_policy import BasePolicy
 from .file_permissions import owner_of
 from .page_checksums import SCHEMA_COOKIE_OFFSET, FileHead, PageReader, header_word, page_checksum
@@ -241,17 +241,18 @@ class PageShipper:
         checksums, size, count = self._file.checksums, self._file.page_bytes, len(self._file.checksums)
         blobs, old = self._page_store.blobs(), self._page_store.base(self.head)
         with blobs.upload(unshared_bytes(old, checksums, size)) as upload:
-            known, totals = reusable_chunks(blobs, upload, old), []
+            known, totals = chunks_by_total(blobs, old), []
             for numbers in chunk_ranges(count, size):
                 with snapshot() as read:
-                    padding = (
-                        page_checksum(it, read(it)) for it in numbers[len(checksums.of_range(numbers)) :]
-                    )
-                    totals.append(reduce(xor, padding, checksums.total_of(numbers)))
-                    if totals[-1] in known:
-                        upload.add_known(known[totals[-1]])
+                    sums = checksums.of_range(numbers)
+                    sums.extend(
+                        page_checksum(it, read(it)) for it in numbers[len(sums) :]
+                    )  # the file has shrunk
+                    totals.append(reduce(xor, sums))
+                    if (chunk := known.get(totals[-1])) and not upload.missing([chunk]):
+                        upload.add_known(chunk)
                     else:
-                        upload.add(b"".join(map(read, numbers)))
+                        upload.add(pack_chunk(map(read, numbers), sums))
                 listener(Transfer("storing", numbers[-1] * size, (count - numbers[-1]) * size))
             ref = upload.finish(
                 progress=lambda done, remaining: listener(Transfer("sending", done, remaining))
@@ -280,16 +281,14 @@ def with_base(head: FileHead, base: BaseImage) -> FileHead:
     return head._replace(
         claims=base.generation,
         generation=base.generation,
-        base_pages=base.ref.size // head.page_bytes,
+        base_pages=base.ref.size // (head.page_bytes + CHECKSUM_BYTES),
         stored_pages=0,
         overlay_writes=0,
     )
 
 
-def reusable_chunks(blobs: Blobs, upload: Upload, base: BaseImage | None) -> dict[int, Chunk]:
-    """Return the chunks of `base` that `upload` can add without their content, by their checksums."""
+def chunks_by_total(blobs: Blobs, base: BaseImage | None) -> dict[int, Chunk]:
+    """Return the chunks of `base` by their checksums, if the local node has that image."""
     if base is None or not blobs.state(base.ref).is_complete:
         return {}
-    chunks = blobs.chunks(base.ref)
-    missing = set(upload.missing(chunks))
-    return {total: chunk for total, chunk in zip(base.totals, chunks, strict=False) if chunk not in missing}
+    return dict(zip(base.totals, blobs.chunks(base.ref), strict=False))

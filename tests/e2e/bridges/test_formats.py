@@ -3,7 +3,7 @@
 import pytest
 
 from peernode.bridges.files import path_versions
-from peernode.bridges.sql_keep import page_checksums, page_store
+from peernode.bridges.sql_keep import base_image, page_checksums, page_store
 from peernode.bridges.sql_sync import row_versions
 from peernode.bridges.versions import ItemVersion, unpack_version
 
@@ -31,6 +31,12 @@ def test_head_encoding_and_page_checksums_are_stable():
         page_checksums.page_checksum(1, bytes(range(256)) * 2),
         page_checksums.page_checksum(2, b"page"),
     ) == (2407994049223607569, 14699210760640695423)
+
+
+def test_the_chunks_of_a_base_image_are_stable():
+    """The boundaries and the layout of the chunks are part of the stored format of `sql keep`."""
+    assert base_image.chunk_ranges(300, 4096) == [range(1, 225), range(225, 301)]
+    assert base_image.pack_chunk([b"ab", b"cd"], [1, 2]) == b"abcd" + (1).to_bytes(8) + (2).to_bytes(8)
 
 
 def test_version_vector_encoding_is_stable():
