@@ -72,12 +72,12 @@ class KeyspaceSaver:
             self._spool.close()
 
     def _save_key(self, item: BlobKey, read_ms: float | None, attempt: int = 1) -> None:
+        blobs, refs = Blobs(self._node, self._keyspace), (split_value(value)[0] for value in item.values)
+        is_here = all(ref is None or blobs.state(ref).is_complete for ref in refs)
+        if not is_here and self._save_if_replaced(item, attempt):
+            return
         errors = self._save_values(item, read_ms)
-        if (
-            len(errors) == len(item.values)
-            and attempt < READ_ATTEMPTS_MAX
-            and self._save_if_replaced(item, attempt)
-        ):
+        if len(errors) == len(item.values) and self._save_if_replaced(item, attempt):
             return
         for error in errors:
             self._stall_s = self._context.timeout_s  # more blobs may be missing, and the command fails anyway
@@ -86,6 +86,8 @@ class KeyspaceSaver:
 
     def _save_if_replaced(self, item: BlobKey, attempt: int) -> bool:
         """Return whether the key was replaced or deleted after the scan, and if so, save what it holds now."""
+        if attempt >= READ_ATTEMPTS_MAX:
+            return False
         for current in fetch_value(self._node, item.key, self._keyspace, self._report):
             if not isinstance(current, BlobKey):
                 self._add_line(current, self._time_ms())

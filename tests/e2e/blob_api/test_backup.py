@@ -13,11 +13,19 @@ import pytest
 
 from peernode.client import Client, Conflict
 from peernode.client.blobs import CHUNK_BYTES_MAX, Blobs, split_value
+from peernode.limits import BASE_IMAGE_FILE_BYTES_MIN
+from tests.e2e.bridges.keep import rows, write
 from tests.e2e.harness.daemons import Daemons, daemons_in, environment
-from tests.waiting import DEADLINE_S
+from tests.e2e.harness.patched_daemon import patched
+from tests.waiting import DEADLINE_S, wait_until
 
 from .content import chunks_named_by, files_of, load, store
 
+PROMPT_COLLECTION = patched("""
+from peernode import limits
+from peernode.protocol import limits as protocol_limits
+limits.BLOB_POLL_S, protocol_limits.BLOB_COLLECT_DELAY_S = 0.05, 0.0
+""")
 WITHOUT_WAIT_FOR_CHUNKS = f"""
 from peernode.cli import blob_transfer, global_options, main
 blob_transfer.STALL_S, global_options.DEFAULT_TIMEOUT_S = 0, {DEADLINE_S}
@@ -29,7 +37,7 @@ main()
 def clusters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemons]:
     """Two separate clusters of one node each, `a` and `z`."""
     with daemons_in(tmp_path_factory.mktemp("backup")) as daemons:
-        daemons("a").start()
+        daemons("a").start(prefix=PROMPT_COLLECTION)
         daemons("z", "other").start()
         yield daemons
 
@@ -52,7 +60,7 @@ def run(clusters: Daemons, node: str, *arguments: str | Path, exit_code: int = 0
     return result.stdout + result.stderr
 
 
-def start(clusters: Daemons, *arguments: str) -> subprocess.Popen[bytes]:
+def start(clusters: Daemons, *arguments: str, node: str = "a") -> subprocess.Popen[bytes]:
     command = [
         sys.executable,
         "-P",
@@ -60,7 +68,7 @@ def start(clusters: Daemons, *arguments: str) -> subprocess.Popen[bytes]:
         "peernode",
         *arguments,
         "--node",
-        "a",
+        node,
         "--timeout",
         f"{DEADLINE_S}s",
     ]
@@ -116,6 +124,20 @@ def test_overwrite_during_a_backup_keeps_keys_together(
     assert {it.value for it in z.scan("page/", keyspace="busy")} == {b"old"}
 
 
+def test_export_reads_a_key_again_if_its_blob_is_gone(clusters: Daemons, a: Client) -> None:
+    """The blob that is being written out stays, and a later one that was collected gives way to its successor."""
+    ref = store(a, "changing", "first", [urandom(CHUNK_BYTES_MAX) for _ in range(6)])
+    store(a, "changing", "second", [b"collected"])
+    with start(clusters, "kv", "export", "-", "--keyspace", "changing") as export:
+        assert export.stdout is not None
+        next(export.stdout)
+        a.delete("first", keyspace="changing")
+        successor = store(a, "changing", "second", [b"successor"])
+        wait_until(lambda: not files_of(clusters.all[0], b"collected"))
+        saved = [it["blob"] for it in map(json.loads, export.stdout) if "blob" in it]
+    assert (export.returncode, saved) == (0, [ref.hash.hex(), successor.hash.hex()])
+
+
 def test_lost_chunk_fails_the_backup_until_it_is_restored(
     clusters: Daemons, a: Client, tmp_path: Path
 ) -> None:
@@ -156,3 +178,31 @@ def test_export_import_and_get_carry_the_content(
     file.write_text(first + value)
     assert "chunks are missing" in run(clusters, "z", "kv", "import", file, "--keyspace", "cut", exit_code=1)
     assert not list(z.scan(keyspace="cut"))
+
+
+def test_large_database_is_restored_into_another_cluster(
+    clusters: Daemons, a: Client, tmp_path: Path
+) -> None:
+    """`sql keep` rebuilds a file from the restored base image and the changes that followed it."""
+    source, copy, file = tmp_path / "source.db", tmp_path / "copy.db", tmp_path / "all.jsonl"
+    write(source, f"CREATE TABLE t (v); INSERT INTO t VALUES (randomblob({BASE_IMAGE_FILE_BYTES_MIN}))")
+    options = ("--keyspace", "app", "--ttl", "1m")
+    a.create_keyspace("app", "coordinated")
+    with start(clusters, "sql", "keep", str(source), *options) as writer:
+        try:
+            wait_until(lambda: a.get("base", keyspace="app"))
+            head = wait_until(lambda: a.get("head", keyspace="app"))
+            write(source, "INSERT INTO t VALUES ('later')")
+            wait_until(lambda: a.get("head", keyspace="app") != head)
+        finally:
+            writer.terminate()
+    assert writer.returncode == 0
+    run(clusters, "a", "backup", file)
+    run(clusters, "z", "restore", file)
+    with start(clusters, "sql", "keep", str(copy), *options, node="z") as keeper:
+        try:
+            wait_until(lambda: rows(copy, "SELECT count(*) FROM t") == [(2,)])
+        finally:
+            keeper.terminate()
+    is_equal = rows(copy, "SELECT * FROM t") == rows(source, "SELECT * FROM t")
+    assert is_equal
