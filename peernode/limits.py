@@ -495,6 +495,15 @@ DOCTOR_PROBE_S = 2.0
 """How long a node tests its disk and its connections to other members for `doctor`, which waits for 4 s."""
 PROBED_MEMBERS_MAX = 64
 """Members that a node dials in parallel for `doctor`, starting with those that are not alive."""
+TRANSFER_SURVEY_S = 1.0
+"""How long `sync status` waits for members to report which blobs they lack. A later report counts as missing."""
+
+TRANSFER_SURVEYS_MAX = 4
+"""`sync status` requests that ask the members at the same time, so that they do not crowd out requests for chunks."""
+
+TRANSFER_SURVEY_BLOBS_MAX = 10_000
+"""Blobs about which one page of `sync.keys` asks the members. Their references fit in one bulk request."""
+
 PROBE_WAITERS_MAX = 100
 """Requests of `doctor` that wait for one round of tests on a node. Further requests get no response."""
 TRACE_BYTES_MAX = 6 << 20

@@ -16,6 +16,7 @@ from datetime import UTC, datetime
 from typing import NamedTuple, TextIO
 
 from .limits import LOG_LINES_KEPT
+from .text.progress import ProgressBar
 
 LEVELS = ("debug", "info", "warning", "error")
 LINE_CHARS_MAX = 4000
@@ -57,6 +58,8 @@ class Log:
 
     def __init__(self, level: str, wall_ms: Callable[[], int], out: TextIO | None = None) -> None:
         self._min_level, self._wall_ms, self._out = LEVELS.index(level), wall_ms, out or sys.stderr
+        self.bar = ProgressBar(stream=self._out, quiet=self._min_level > LEVELS.index("info"))
+        """A progress bar below the last line. Each new line erases it first."""
         self.recent: deque[LogRecord] = deque(maxlen=LOG_LINES_KEPT)
         """The most recent log records, including those that were not printed because the output was blocked."""
         self.written, self.started_ms = 0, wall_ms()
@@ -105,6 +108,11 @@ class Log:
     def debug(self, name: str, **fields: str) -> None:
         self._write("debug", name, fields)
 
+    def show_progress(self, bytes_done: int, bytes_total: int) -> None:
+        """Update the progress bar, unless the terminal is stopped and would block the daemon."""
+        if _is_writable(self._out):
+            self.bar.update(bytes_done, bytes_total)
+
     def _write(self, level: str, name: str, fields: dict[str, str]) -> None:
         if LEVELS.index(level) >= self._min_level:
             self._record(level, name, fields)
@@ -123,6 +131,7 @@ class Log:
         self._print(format_line(line.at_ms, level, name, fields))
 
     def _print(self, line: str) -> None:
+        self.bar.clear()
         try:
             print(line[:LINE_CHARS_MAX], file=self._out, flush=True)
         except (BrokenPipeError, OSError):

@@ -122,6 +122,11 @@ class SyncPeer(TypedDict):
     """The progress of the running sync session with the peer, if there is one."""
     pending_shards: NotRequired[int]
     """The number of common shards that cannot be compared yet, because they are moving or not connected."""
+    pending_blobs: NotRequired[int | None]
+    """The number of blobs that the peer has yet to fetch, or None if it did not say. Absent if there are no blobs."""
+    bytes_done: NotRequired[int]
+    bytes_remaining: NotRequired[int]
+    """The progress of what the peer is receiving, if it has reported `pending_blobs`."""
 
 
 class SyncStatus(TypedDict):
@@ -129,6 +134,11 @@ class SyncStatus(TypedDict):
 
     in_sync: bool
     peers: list[SyncPeer]
+    pending_blobs: NotRequired[int]
+    """The number of blobs that this node has yet to fetch."""
+    bytes_done: NotRequired[int]
+    bytes_remaining: NotRequired[int]
+    """The progress of the blobs and snapshots that this node is receiving. Older daemons do not report it."""
 
 
 class Info(TypedDict):

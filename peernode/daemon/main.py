@@ -263,6 +263,7 @@ async def serve_until_signal(
             "new": is_new or runtime.node.has_formed_cluster,
             "through": member.record.name if member else through and node_text(through)[:8],
         }
+        log.bar.clear()
         print_line(sys.stdout, json.dumps(ready, ensure_ascii=False) if is_json else ready_line(ready))
 
     with trio.open_signal_receiver(*stop_signals()) as signals:  # before the `ready` line is printed

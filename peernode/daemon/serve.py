@@ -31,6 +31,7 @@ from ..api.data import event, ttl_cache_methods, watch
 from ..api.diagnostics import advisories, report_responder, voter_availability
 from ..api.diagnostics.doctor_checks import ProbeRunner
 from ..api.diagnostics.metrics import NodeMetrics
+from ..api.diagnostics.transfers import answer_surveys
 from ..api.sharding.routing import ROUTER
 from ..frontends.http.config import HttpConfig as HttpSetup
 from ..frontends.redis.config import RedisConfig as RedisSetup
@@ -55,6 +56,7 @@ from ..store.writer import StorageFull, StoreWriter
 from ..version import VERSION
 from .advertise import follow_own_address
 from .http_frontend import start_http
+from .join_progress import show_join_progress
 from .node_factory import ReadOnlyRuntime, Startup, wait_for_disk_space
 from .sd_notify import keep_notified, notify
 from .secret_start import resolve_seeds
@@ -208,6 +210,7 @@ def start_tasks(
     nursery.start_soon(listener.serve, setup.listener)
     nursery.start_soon(runtime.tick_forever)
     nursery.start_soon(runtime.read_loop.serve)
+    answer_surveys(runtime)
     if setup.local is not None:
         api = open_api(runtime, setup)
         examiner = ProbeRunner(api)
@@ -235,6 +238,7 @@ def start_tasks(
         nursery.start_soon(follow_own_address, runtime, setup.address, setup.seeds, setup.on_moved)
     nursery.start_soon(leave_on_stop, runtime, stop)
     others = tuple(seed for seed in setup.seeds if seed != setup.address)
+    nursery.start_soon(show_join_progress, runtime)
     nursery.start_soon(report_ready, runtime, others, on_ready)
 
 

@@ -42,7 +42,8 @@ class ProgressBar:
         self.label = label
         self._stream = stream or sys.stderr
         self._clock = clock
-        self.is_enabled = not quiet and self._stream.isatty() and os.environ.get("TERM") != "dumb"
+        is_terminal = bool(self._stream) and self._stream.isatty()  # `sys.stderr` is None if it was closed
+        self.is_enabled = is_terminal and not quiet and os.environ.get("TERM") != "dumb"
         self._start: tuple[float, int] | None = None
         """The time and the byte count of the current transfer's first update."""
         self._next_draw_s = 0.0

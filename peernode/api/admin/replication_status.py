@@ -11,6 +11,7 @@ from typing import Annotated, Literal, TypedDict
 
 import msgspec
 
+from peernode.protocol.blobs.format import reference_in
 from peernode.protocol.core.effects import Entry
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import SkipFirstSync
@@ -21,12 +22,17 @@ from peernode.protocol.limits import SCAN_ITEMS_MAX, SCAN_ROWS_MAX
 from peernode.protocol.membership.table import Member, MemberState
 from peernode.protocol.replica.entry import PackedCollectionEntry
 from peernode.protocol.replica.store import corrupt_row_error
+from peernode.protocol.types import NodeId
 
 from ...responses import SyncPeer, SyncStatus
 from ..api import Api
 from ..diagnostics.local_shards import ShardLag, complete_replicas, local_replicas
+from ..diagnostics.transfers import NamedBlob, TransferReport, own_transfers, survey_peers
 from ..display_names import version_of
 from ..rpc_types import EmptyResponse, NoParams, Params, Responder
+
+HeldBlobs = dict[NodeId, set[NamedBlob]]
+"""The blobs that each peer has confirmed to hold in full."""
 
 
 class SyncKeys(Params, frozen=True):
@@ -56,10 +62,41 @@ def status(api: Api, _: NoParams, respond: Responder[SyncStatus]) -> None:
         member for _, member in sorted(api.node.members.items()) if member.state is not MemberState.LEFT
     ]
     shard_lag = ShardLag(api)
-    peers = sorted((peer_view(api, member, shard_lag) for member in others), key=lambda peer: peer["name"])
+    views = {member.node: peer_view(api, member, shard_lag) for member in others}
     is_filling = len(complete_replicas(api)) < len(local_replicas(api))
-    has_lag = any(peer["behind"] or peer["ahead"] or peer.get("pending_shards") for peer in peers)
-    respond({"in_sync": not (is_filling or has_lag), "peers": peers})
+    own, has_blobs = own_transfers(api.runtime), api.runtime.blobs.progress().blobs > 0
+
+    # The peers are asked after the lag was read, so their reports cover every write that the lag credits them with.
+    def respond_with(reports: dict[NodeId, TransferReport]) -> None:
+        for member in others:
+            if has_blobs and not member.record.witness:
+                add_transfers(views[member.node], reports.get(member.node))
+        respond(
+            {
+                "in_sync": not (is_filling or own.is_receiving or any(map(has_lag, views.values()))),
+                "peers": sorted(views.values(), key=lambda peer: peer["name"]),
+                "pending_blobs": own.pending_blobs,
+                "bytes_done": own.bytes_done,
+                "bytes_remaining": own.bytes_remaining,
+            }
+        )
+
+    if has_blobs:
+        survey_peers(api, (), respond_with)
+    else:
+        respond_with({})
+
+
+def has_lag(peer: SyncPeer) -> bool:
+    return bool(
+        peer["behind"] or peer["ahead"] or peer.get("pending_shards") or peer.get("pending_blobs", 0) != 0
+    )
+
+
+def add_transfers(view: SyncPeer, report: TransferReport | None) -> None:
+    view["pending_blobs"] = None if report is None else report.pending_blobs
+    if report is not None:
+        view["bytes_done"], view["bytes_remaining"] = report.bytes_done, report.bytes_remaining
 
 
 def peer_view(api: Api, member: Member, shard_lag: ShardLag) -> SyncPeer:
@@ -78,10 +115,33 @@ def peer_view(api: Api, member: Member, shard_lag: ShardLag) -> SyncPeer:
 
 
 def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> None:
-    """Report for a page of keys whether all members have each key, based on their advertised progress."""
+    """Report for a page of keys whether all members have each key, based on their advertised progress.
 
-    def read() -> SyncKeysResponse | RequestError:
-        page = api.node.scan(params.keyspace, params.prefix, params.after, params.limit, api.now())
+    A member has a key that names a blob only if it confirms that it holds the whole blob.
+    """
+
+    def scan() -> ScanPage | RequestError:
+        return api.node.scan(params.keyspace, params.prefix, params.after, params.limit, api.now())
+
+    def find_holders() -> None:
+        page = scan() if api.runtime.blobs.progress().blobs else None
+        entries = page.items if isinstance(page, ScanPage) else ()
+        blobs = list({blob for entry in entries for blob in blobs_of(entry)})
+
+        def respond_with(reports: dict[NodeId, TransferReport]) -> None:
+            held = {
+                node: {blob for position, blob in enumerate(blobs) if position in report.complete}
+                for node, report in reports.items()
+            }
+            respond(lambda: read(held))
+
+        if blobs:
+            survey_peers(api, blobs, respond_with)
+        else:
+            respond_with({})
+
+    def read(held: HeldBlobs) -> SyncKeysResponse | RequestError:
+        page = scan()
         if not isinstance(page, ScanPage):
             return page
         if page.corrupt:
@@ -89,14 +149,21 @@ def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> No
         members = (it for _, it in sorted(api.node.members.items()) if not it.record.witness)
         others = [member for member in members if member.state is not MemberState.LEFT]
         records = [
-            key_sync_view(api, entry, others, SCAN_ROWS_MAX // len(page.items)) for entry in page.items
+            key_sync_view(api, entry, others, held, SCAN_ROWS_MAX // len(page.items)) for entry in page.items
         ]
         return {"items": records, "next": page.next}
 
-    api.when_durable(lambda: respond(read))
+    api.when_durable(find_holders)
 
 
-def key_sync_view(api: Api, entry: Entry, peers: list[Member], rows_max: int) -> KeySyncState:
+def blobs_of(entry: Entry) -> set[NamedBlob]:
+    writes = entry.siblings if isinstance(entry, MergedEntry) else (entry,)
+    return {(entry.keyspace, ref) for write in writes if (ref := reference_in(write.value)) is not None}
+
+
+def key_sync_view(
+    api: Api, entry: Entry, peers: list[Member], held: HeldBlobs, rows_max: int
+) -> KeySyncState:
     """Describe the replication state of a key: which of `peers` lack its current version.
 
     A collection with more than `rows_max` rows is not checked row by row. It is reported as missing on every peer
@@ -110,12 +177,17 @@ def key_sync_view(api: Api, entry: Entry, peers: list[Member], rows_max: int) ->
         missing = [it for it in peers if not holds(it.node, entry) or api.node.lag(it.node).ahead]
     else:
         missing = [member for member in peers if not all(holds(member.node, write) for write in writes)]
+    blobs = blobs_of(entry)
+    missing += [it for it in peers if not blobs <= held.get(it.node, set()) and it not in missing]
+    names = [member.record.name for member in missing]
+    if not all(api.runtime.blobs.is_complete(*blob) for blob in blobs):
+        names.append(api.node.config.name)
     all_missing_alive = all(member.state is MemberState.ALIVE for member in missing)
     return {
         "key": entry.key,
         "version": version_of(api, entry),
-        "state": "synced" if not missing else "syncing" if all_missing_alive else "not synced",
-        "missing": sorted(member.record.name for member in missing),
+        "state": "synced" if not names else "syncing" if all_missing_alive else "not synced",
+        "missing": sorted(names),
     }
 
 

@@ -18,6 +18,7 @@ import trio
 
 from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.commit.transaction import majority
+from peernode.protocol.limits import CHUNK_BYTES_MAX
 from peernode.protocol.membership.table import Member, MemberState
 from peernode.protocol.types import node_text
 
@@ -40,6 +41,7 @@ from .advisories import advisory_findings
 from .health import full_disk_finding, health_findings, problem, slow_disk_finding, warning
 from .local_shards import ShardLag
 from .placement_checks import check_placement
+from .transfers import snapshot_bytes
 from .voter_availability import count_available_voters
 
 FSYNC_SAMPLES = 2
@@ -105,10 +107,10 @@ class ProbeRunner:
 
         A node that is merely busy would store at least one entry in that time.
         """
-        api, stored = self._api, self._api.runtime.write_trace.stored_count
+        api, stored = self._api, stored_so_far(self._api)
         if missing_write_count(api):
             await trio.sleep(DOCTOR_PROBE_S)
-            if (missing := missing_write_count(api)) and api.runtime.write_trace.stored_count == stored:
+            if (missing := missing_write_count(api)) and stored_so_far(api) == stored:
                 text = (
                     f"this node is missing {missing} of another member's writes and is not catching up: "
                     "reads may return stale data"
@@ -124,6 +126,11 @@ class ProbeRunner:
             )
         if timeout_scope.cancelled_caught:
             report["concerns"].append(slow_disk_finding(self._api, DOCTOR_PROBE_S / FSYNC_SAMPLES))
+
+
+def stored_so_far(api: Api) -> tuple[int, int]:
+    """Return counts that change whenever this node stores an entry or a block of a snapshot."""
+    return api.runtime.write_trace.stored_count, snapshot_bytes(api.runtime)[0]
 
 
 def missing_write_count(api: Api) -> int:
@@ -157,6 +164,10 @@ def check_free_space(api: Api) -> Iterator[NodeFinding]:
         total, _, free = shutil.disk_usage(api.runtime.data_dir.path)
         if free < min(DISK_FREE_BYTES_LOW, total // 10):
             yield full_disk_finding(api, "the disk is nearly full")
+        elif (
+            api.runtime.blobs.progress().blobs and api.runtime.blobs.files.available_bytes() < CHUNK_BYTES_MAX
+        ):
+            yield full_disk_finding(api, "the disk has room for small writes, but not for large files")
 
 
 def measure_fsync_s(directory: Path) -> float:

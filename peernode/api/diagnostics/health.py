@@ -23,6 +23,7 @@ from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
 from ...runtime.outbound import OTHER_CLUSTER
 from ...store.wal import pinning_readers
 from ...text.placement import state_text
+from ...text.progress import size_text
 from ..admin.bridge_heartbeat import bridge_problems
 from ..admin.members import live_names
 from ..admin.placement_view import locate_shards, placement_view
@@ -65,6 +66,10 @@ REMEDY_BY_STATE = {
         "peernode doctor"
     ),
 }
+BLOBS_REMEDY = (
+    "free disk space, or start a member that has the data, and the transfer resumes automatically; "
+    "if no copy is left, write the file again or delete it"
+)
 CLOCK_REMEDY = "enable time synchronization on the machine whose clock is wrong: timedatectl set-ntp true"
 SLOW_DISK_REMEDY = (
     "stop the node, move its data directory to a faster disk, and pass the new path with --data-dir"
@@ -115,6 +120,7 @@ def health_findings(api: Api) -> Iterator[NodeFinding]:
             " and ".join(sorted((own_name, name))),
             (REPAIRED if is_repaired else DIVERGED).format(name=name),
         )
+    yield from check_blobs(api)
     yield from check_disk(api)
     if reason := api.connection_limit.recent_rejection:
         yield problem(
@@ -243,6 +249,21 @@ def check_shards(api: Api) -> Iterator[NodeFinding]:
             remedy += "to replace a lost member at once, run: peernode forget NAME"
         yield problem(
             "keyspaces", definition.name, f"the keyspace {definition.name} is {state_text(placement)}", remedy
+        )
+
+
+def check_blobs(api: Api) -> Iterator[NodeFinding]:
+    """Report blobs that this node lacks: as a warning while they arrive, and as a problem if fetching is stuck."""
+    progress, about = api.runtime.blobs.progress(), f"{api.node.config.name} blobs"
+    if not progress.blobs_incomplete:
+        return
+    lacking = f"{size_text(progress.bytes_remaining)} of blobs (the content of large files and databases)"
+    if progress.error:
+        text = f"this node cannot fetch {lacking}: {escape_non_utf8(progress.error)}"
+        yield problem("sync", about, text, BLOBS_REMEDY)
+    else:
+        yield warning(
+            "sync", about, f"this node is still fetching {lacking}", "wait, and see: peernode sync status"
         )
 
 

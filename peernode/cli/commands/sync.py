@@ -15,6 +15,7 @@ import click
 from ...client import Client
 from ...client.answers import SyncPeer
 from ...text.json_bytes import jsonable
+from ...text.progress import progress_text, size_text
 from ..completion import KEYS
 from ..global_options import Context, client_command, plain_group
 from ..output import format_age, printable
@@ -40,6 +41,9 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
     The counts include the shards that both nodes hold. A shard is "pending" while it is moving, or while its two
     replicas are not connected.
 
+    The content of large files and databases follows their writes as blobs. SYNC shows the bytes that a peer is
+    still receiving, and a line below the table shows those of this node, including a snapshot while it joins.
+
     With --keys, show this node's version of each key, and the members that do not have it yet. Such a key is
     "syncing", or "not synced" if one of those members is unreachable.
 
@@ -53,7 +57,8 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
         return
     with context.connect() as node:
         report = node.sync_status()
-    output = context.output
+    output, remaining = context.output, report.get("bytes_remaining", 0)
+    is_receiving = bool(remaining or report.get("pending_blobs"))
     if output.form == "json":
         output.document(report)
     elif output.form == "jsonl":
@@ -61,7 +66,10 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
     elif not report["peers"]:
         output.notice("there is no other node")
     else:
-        output.table(("NAME", "STATE", "SYNC", "BEHIND", "AHEAD", "LAST SYNC"), peer_rows(report["peers"]))
+        rows = peer_rows(report["peers"], "same writes" if is_receiving else "in sync")
+        output.table(("NAME", "STATE", "SYNC", "BEHIND", "AHEAD", "LAST SYNC"), rows)
+    if is_receiving and not output.is_json:
+        print(f"this node is {receiving_text(report['bytes_done'], remaining)}")
 
 
 def show_keys(context: Context, prefix: bytes, keyspace: str | None) -> None:
@@ -114,13 +122,13 @@ def skip(context: Context) -> None:
         )
 
 
-def peer_rows(peers: list[SyncPeer]) -> list[tuple[object, ...]]:
+def peer_rows(peers: list[SyncPeer], no_lag_text: str) -> list[tuple[object, ...]]:
     now_ms = time.time() * 1000
     return [
         (
             peer["name"],
             peer["state"],
-            sync_text(peer),
+            lag_text(peer) or no_lag_text,
             peer["behind"],
             peer["ahead"],
             "-"
@@ -131,13 +139,21 @@ def peer_rows(peers: list[SyncPeer]) -> list[tuple[object, ...]]:
     ]
 
 
-def sync_text(peer: SyncPeer) -> str:
+def lag_text(peer: SyncPeer) -> str:
     words = [f"{peer[name]} {name}" for name in ("behind", "ahead") if peer[name]]
     if pending := peer.get("pending_shards"):
         words.append(f"{pending} shard{'s' * (pending != 1)} pending")
     if peer["percent"] is not None:
         words.append(f"{peer['percent']} % pulled")
-    return ", ".join(words) or "in sync"
+    if (blobs := peer.get("pending_blobs", 0)) is None:
+        words.append("blobs unconfirmed")
+    elif blobs:
+        words.append(receiving_text(peer["bytes_done"], peer["bytes_remaining"]))
+    return ", ".join(words)
+
+
+def receiving_text(bytes_done: int, bytes_remaining: int) -> str:
+    return f"receiving: {progress_text(bytes_done, bytes_remaining)}, {size_text(bytes_remaining)} remaining"
 
 
 sync.add_command(status)

@@ -55,6 +55,7 @@ class ClusterCalls:
         """Return whether all nodes hold the same writes (`in_sync`), and how each of the `peers` differs.
 
         For each peer, `behind` counts the writes that this node lacks, and `ahead` the writes that the peer lacks.
+        `bytes_done` and `bytes_remaining` show the progress of blobs and snapshots, on this node and on each peer.
         """
         return RpcRequest("sync.status", {})
 

@@ -23,6 +23,7 @@ from ...api.admin.placement_view import STATES, locate_shards
 from ...api.api import Api
 from ...api.diagnostics.local_shards import ShardLag, complete_replicas, key_count, local_replicas
 from ...api.diagnostics.metrics import BUCKET_BOUNDS_S, DurationHistogram
+from ...api.diagnostics.transfers import snapshot_bytes
 from ...api.diagnostics.voter_availability import count_available_voters
 from ...limits import METRICS_MEMBERS_MAX
 from ...responses import Status
@@ -46,6 +47,7 @@ async def metrics(api: Api, request: HttpRequest) -> HttpResponse:
         node_metrics(api, status, is_healthy=health["healthy"]),
         member_metrics(api, status),
         store_metrics(api, status),
+        transfer_metrics(api),
         shard_metrics(api),
     )
     registry.register(
@@ -145,6 +147,29 @@ def store_metrics(api: Api, status: Status) -> Iterator[Metric]:
         )
     yield histogram(
         "commit_duration_seconds", "How long commits waited for the disk.", {(): api.metrics.commits}
+    )
+
+
+def transfer_metrics(api: Api) -> Iterator[Metric]:
+    blobs = api.runtime.blobs
+    progress, counters = blobs.progress(), blobs.counters
+    incomplete = progress.blobs_incomplete
+    states = {("complete",): progress.blobs - incomplete, ("incomplete",): incomplete}
+    remaining = {("blob",): progress.bytes_remaining, ("snapshot",): snapshot_bytes(api.runtime)[1]}
+    yield gauge(
+        "blobs", "Blobs that this node's entries name, by whether it has all their chunks.", states, "state"
+    )
+    yield gauge(
+        "transfer_remaining_bytes", "Bytes of blobs and snapshots yet to be received.", remaining, "kind"
+    )
+    yield gauge("chunk_store_bytes", "The size of the chunk files.", blobs.bytes_stored)
+    yield counter(
+        "chunk_received_bytes", "Bytes of chunks fetched from other nodes.", counters.bytes_received
+    )
+    yield counter("chunk_sent_bytes", "Bytes of chunks sent to other nodes.", counters.bytes_sent)
+    yield counter("corrupt_chunks", "Chunks that were found to be damaged.", counters.chunks_corrupt)
+    yield counter(
+        "collected_chunks", "Chunks that were deleted because nothing needs them.", counters.chunks_collected
     )
 
 

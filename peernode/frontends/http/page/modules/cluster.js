@@ -48,8 +48,10 @@ function showMembers({ members, sync }, links) {
       lag.ahead && `lacks ${counted(lag.ahead, "write")}`,
       lag.behind && `has ${counted(lag.behind, "write")} that this node lacks`,
       lag.pending_shards && `${counted(lag.pending_shards, "shard")} pending`,
-      !lag.ahead && !lag.behind && !lag.pending_shards && "in sync",
+      lag.pending_blobs && `is fetching ${counted(lag.pending_blobs, "blob")}`,
+      lag.pending_blobs === null && "blobs unconfirmed",
     ];
+    if (lags.length && !lags.some(Boolean)) lags.push(sync.pending_blobs ? "same writes" : "in sync");
     const state = html("span", { class: member.state }, `${SIGNS[member.state]} ${member.state}`);
     const trip = !member.self && member.rtt_ms !== null && `${member.rtt_ms.toFixed(1)} ms`;
     return html("li", {}, line(html("strong", {}, member.name), state, faint(member.address)),
