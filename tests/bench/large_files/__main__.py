@@ -1,7 +1,7 @@
 """Measures how fast `peernode files` copies a directory of large files to one other node, next to Syncthing.
 
 Each copy uses new processes that are connected and idle. The time runs from the moment at which the directory is
-moved into the sender's folder until every file has its name on the receiver. The contents are compared afterwards.
+moved into the sender's directory until every file has its name on the receiver. The contents are compared afterwards.
 A further copy measures the latency of small writes, so that they do not slow the copies that are timed.
 """
 
@@ -37,7 +37,7 @@ SUSPICION = re.compile(r" member\.(?:suspect|stalled|dead) ")
 
 
 class Pair(NamedTuple):
-    """Two folders, and the processes that keep them equal, by description."""
+    """Two directories, and the processes that keep them equal, by description."""
 
     source: Path
     target: Path
@@ -96,7 +96,7 @@ def time_syncthing(tree: Path) -> float:
         syncthing.two_devices(Path(home)) as (sender, receiver),
     ):
         pids = {"sender": sender.process.pid, "receiver": receiver.process.pid}
-        pair = Pair(sender.folder, receiver.folder, pids, sender.scan)
+        pair = Pair(sender.directory, receiver.directory, pids, sender.scan)
         warm_up(pair)
         return copy(f"Syncthing {sender.version()}", tree, pair)
 
@@ -140,7 +140,7 @@ def two_nodes(parent: Path) -> Iterator[tuple[Cluster, Pair]]:
         cluster = Cluster()
         try:
             cluster.up(len(ROLES))
-            with closing(Bridges(cluster, Path(home, "folders"))) as bridges:
+            with closing(Bridges(cluster, Path(home, "directories"))) as bridges:
                 pids = {f"{ROLES[it['name']]}'s daemon": it["pid"] for it in cluster.nodes()}
                 for node, role in ROLES.items():
                     pids[f"{role}'s bridge"] = bridges.start(

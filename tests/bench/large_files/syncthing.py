@@ -1,4 +1,4 @@
-"""Runs two Syncthing devices that share one folder over the loopback interface, for comparison with `files`.
+"""Runs two Syncthing devices that share one directory over the loopback interface, for comparison with `files`.
 
 The keys and the configuration are written before the first start, so Syncthing never runs with its defaults, which
 contact public servers. Settings that affect speed keep their defaults, except that it does not lower its priority.
@@ -29,7 +29,7 @@ from tests.waiting import wait_until
 PROGRAM = which("syncthing")
 CONFIG = """\
 <configuration version="35">
-  <folder id="bench" path={folder} type="sendreceive" rescanIntervalS="3600" fsWatcherEnabled="false">
+  <folder id="bench" path={path} type="sendreceive" rescanIntervalS="3600" fsWatcherEnabled="false">
     <device id="{own.id}"/><device id="{peer.id}"/>
     <maxConcurrentWrites>2</maxConcurrentWrites>
   </folder>
@@ -60,16 +60,16 @@ CONFIG = """\
 
 
 class Device:
-    """One Syncthing process, with its home directory and its copy of the folder."""
+    """One Syncthing process, with its home directory and its copy of the directory."""
 
     def __init__(self, home: Path, port: int, api_port: int) -> None:
-        self.home, self.folder = home, home / "folder"
+        self.home, self.directory = home, home / "shared"
         self.port, self.api_port, self.api_key = port, api_port, secrets.token_hex()
-        (self.folder / ".stfolder").mkdir(parents=True)
+        (self.directory / ".stfolder").mkdir(parents=True)
         self.id = write_identity(home)
 
     def start(self, peer: Device) -> None:
-        config = CONFIG.format(own=self, peer=peer, folder=quoteattr(str(self.folder)))
+        config = CONFIG.format(own=self, peer=peer, path=quoteattr(str(self.directory)))
         (self.home / "config.xml").write_text(config)
         flags = ["--no-browser", "--no-restart", "--no-upgrade", "--no-default-folder"]
         with (self.home / "log").open("w") as log:
@@ -88,7 +88,7 @@ class Device:
         return self._call("GET", "system/version")["version"]
 
     def scan(self) -> None:
-        """Scan the folder now. Syncthing's own watcher would first wait for 10 s."""
+        """Scan the directory now. Syncthing's own watcher would first wait for 10 s."""
         self._call("POST", "db/scan?folder=bench")
 
     def is_idle(self) -> bool:
