@@ -22,7 +22,7 @@ BLOB_BYTES_MAX = BLOB_CHUNKS_MAX * CHUNK_BYTES_MAX
 
 
 class Chunk(NamedTuple):
-    """The SHA-256 hash and the size of one piece of a blob."""
+    """The BLAKE3 hash and the size of one piece of a blob."""
 
     hash: bytes
     size: int
@@ -48,9 +48,9 @@ def split_value(value: bytes) -> tuple[BlobRef | None, bytes]:
 
 
 def chunk_of(data: bytes | bytearray | memoryview) -> Chunk:
-    from hashlib import sha256  # loads OpenSSL, which would slow down the start of every command
+    from blake3 import blake3  # imported late, to keep the start of every command fast
 
-    return Chunk(sha256(data).digest(), len(data))
+    return Chunk(blake3(data).digest(), len(data))
 
 
 def reference_of(chunks: Sequence[Chunk]) -> BlobRef:

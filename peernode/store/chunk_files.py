@@ -14,9 +14,9 @@ import shutil
 import tempfile
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from hashlib import sha256
 from pathlib import Path
 
+from peernode.protocol.blobs.format import chunk_of
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ..limits import CHUNK_RESERVE_BYTES
@@ -71,7 +71,7 @@ class ChunkFiles:
             if error.errno not in DAMAGE_ERRNOS:
                 raise
             raise CorruptChunk(f"{path}: {error.strerror}") from error
-        if verify and sha256(data).digest() != chunk_hash:
+        if verify and chunk_of(data).hash != chunk_hash:
             raise CorruptChunk(f"{path} does not match its hash")
         return data
 

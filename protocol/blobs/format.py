@@ -1,6 +1,6 @@
 """The formats of chunk lists and blob references.
 
-A blob is a sequence of chunks, each named by its SHA-256 hash. Its *chunk list* has the hash and size of every chunk,
+A blob is a sequence of chunks, each named by its BLAKE3 hash. Its *chunk list* has the hash and size of every chunk,
 and is itself stored as a chunk. A *reference* has the hash of that list, and a value that starts with a reference
 names the blob. The signature of the message that carries the value therefore covers every byte of the blob.
 """
@@ -8,7 +8,6 @@ names the blob. The signature of the message that carries the value therefore co
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from hashlib import sha256
 from struct import Struct
 from typing import NamedTuple
 
@@ -31,7 +30,7 @@ BLOB_BYTES_MAX = BLOB_CHUNKS_MAX * CHUNK_BYTES_MAX
 
 
 class Chunk(NamedTuple):
-    """The SHA-256 hash and the size of one piece of a blob."""
+    """The BLAKE3 hash and the size of one piece of a blob."""
 
     hash: bytes
     size: int
@@ -49,11 +48,13 @@ class BlobRef(NamedTuple):
 
 
 def chunk_of(data: bytes) -> Chunk:
-    return Chunk(sha256(data).digest(), len(data))
+    from blake3 import blake3  # imported late, so that the simulators can run the core on PyPy
+
+    return Chunk(blake3(data).digest(), len(data))
 
 
 def reference_of(chunks: Sequence[Chunk]) -> BlobRef:
-    return BlobRef(sha256(pack_chunk_list(chunks)).digest(), sum(chunk.size for chunk in chunks))
+    return BlobRef(chunk_of(pack_chunk_list(chunks)).hash, sum(chunk.size for chunk in chunks))
 
 
 def reference_in(value: bytes | None) -> BlobRef | None:

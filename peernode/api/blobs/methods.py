@@ -307,5 +307,5 @@ def _parse_chunks(packed: bytes) -> list[Chunk]:
     try:
         return unpack_chunk_list(packed)
     except ValueError as error:
-        hint = "for each chunk, send its SHA-256 hash and then its size as 4 bytes in big-endian order"
+        hint = "for each chunk, send its BLAKE3 hash and then its size as 4 bytes in big-endian order"
         raise BlobError(RequestError("invalid", str(error), hint)) from None

@@ -300,7 +300,7 @@ def parse_blob_value(fields: dict[str, object], key: bytes, ttl_ms: int | None) 
     if "blob" in fields:
         digest = fields["blob"]
         if not (isinstance(digest, str) and re.fullmatch("[0-9a-f]{64}", digest)):
-            raise ValueError("blob must be a SHA-256 hash in hexadecimal")
+            raise ValueError("blob must be a BLAKE3 hash in hexadecimal")
         value = (
             BlobRef(bytes.fromhex(digest), integer_field(fields, "blob_size", 0, BLOB_BYTES_MAX)).packed
             + value
