@@ -6,16 +6,22 @@ Stdout, the output of a child process, and the error with which a command exits 
 from __future__ import annotations
 
 import time
-from dataclasses import asdict, replace
+from dataclasses import asdict, dataclass, replace
 
+from ..text.progress import ProgressBar
 from .global_options import Context
 from .output import Output, iso_time
 
 
+@dataclass(frozen=True)
 class TimestampedOutput(Output):
-    """Starts each message on stderr with the current time."""
+    """Starts each message on stderr with the current time, after erasing `bar`."""
+
+    bar: ProgressBar | None = None
 
     def notice(self, text: str) -> None:
+        if self.bar is not None:
+            self.bar.clear()
         super().notice(timestamped(text))
 
 
@@ -23,10 +29,10 @@ def timestamped(text: str) -> str:
     return f"{iso_time(time.time_ns() // 1_000_000)} {text}"
 
 
-def with_timestamps(context: Context) -> Context:
+def with_timestamps(context: Context, bar: ProgressBar | None = None) -> Context:
     """Return a context whose messages have timestamps. A note that is printed later keeps its original time."""
     return replace(
         context,
-        output=TimestampedOutput(**asdict(context.output)),
+        output=TimestampedOutput(**asdict(context.output) | {"bar": bar}),
         note=lambda text: context.note(timestamped(text)),
     )

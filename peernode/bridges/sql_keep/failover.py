@@ -146,6 +146,8 @@ class SqliteFailover:
         self._replacements_s: deque[float] = deque(maxlen=REPLACEMENTS_MAX)
         self._bar, self._role = bar, "copy"
         self._busy_since_s: float | None = None
+        self._stored_progress: tuple[float, dict[str, Any]] = -math.inf, {}
+        """The time and content of a transfer's stored report. It changes seldom, as each change is replicated."""
         self._writer_lease: Lease | None = None
         """The lease under which pages are being published. Its expiry cancels the transfer."""
         self._file.on_progress = self._report_progress
@@ -343,7 +345,8 @@ class SqliteFailover:
         if is_last:
             self._shipper.compact_backlog()
         self._local.audit()
-        self._writer_lease = lease
+        # No other node can take over before the first copy is complete, so that one is not cancelled.
+        self._writer_lease = lease if self._shipper.head.is_whole else None
         try:
             is_busy = self._shipper.step()
         finally:
@@ -491,7 +494,7 @@ class SqliteFailover:
 
     def _publish_status(self, role: str) -> None:
         """Publish the report of this bridge, and answer `sql status`."""
-        self._busy_since_s = None
+        self._busy_since_s, self._stored_progress = None, (-math.inf, {})
         self._bar.finish()
         self._respond(lambda: self._report(role), lambda: self._current_report(role))
 
@@ -504,8 +507,10 @@ class SqliteFailover:
         if time.monotonic() > self._busy_since_s + TRANSFER_REPORTED_AFTER_S:
             progress = {"place": self._bridge.location, "total": IN_TRANSFER, "transfer": transfer._asdict()}
             report = self._report(self._role) | progress
+            if time.monotonic() > self._stored_progress[0] + REPORT_REFRESH_S:
+                self._stored_progress = time.monotonic(), report
             try:
-                self._respond(lambda: report, lambda: report)
+                self._respond(lambda: self._stored_progress[1], lambda: report)
             except PeernodeError:  # work on the local file must not depend on the daemon
                 self._busy_since_s = time.monotonic() + REPORT_REFRESH_S
 

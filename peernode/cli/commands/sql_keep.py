@@ -77,16 +77,17 @@ def keep(
         raise click.BadParameter(
             "must be at least 1s, because a shorter lease would keep expiring", param_hint="--ttl"
         )
-    context = with_timestamps(context)
-    bar = ProgressBar(quiet=context.output.quiet)
-
-    def log(text: str) -> None:
-        bar.clear()
-        context.output.notice(text)
-
+    bar = progress_bar(context)
+    context = with_timestamps(context, bar)
     with bar, context.connect_persistent() as node:
-        bridge = Bridge(node, "keep", str(file.resolve()), keyspace or f"sql/{file.name}", log, file)
+        bridge = Bridge(
+            node, "keep", str(file.resolve()), keyspace or f"sql/{file.name}", context.output.notice, file
+        )
         return keep_file(bridge, command, ttl / 1000, stop_timeout / 1000, bar, may_discard=discard)
+
+
+def progress_bar(context: Context) -> ProgressBar:
+    return ProgressBar(quiet=context.output.is_json or context.output.quiet)
 
 
 def verify_replica(context: Context, path: Path, *, repair: bool) -> int:
@@ -94,7 +95,7 @@ def verify_replica(context: Context, path: Path, *, repair: bool) -> int:
 
     The JSON output has the same fields as for a `sql sync` database.
     """
-    with context.connect() as node, ProgressBar(quiet=context.output.quiet) as bar:
+    with context.connect() as node, progress_bar(context) as bar:
         reasons = differences(node, path, partial(show_progress, bar, path.name), repair=repair)
     if context.output.is_json:
         rows = [{"table": "", "key": [], "status": "differs", "why": it} for it in reasons]

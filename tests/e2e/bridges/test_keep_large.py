@@ -72,7 +72,7 @@ def test_a_first_copy_reports_progress_and_appears_only_when_complete(bridges):
             one.stat().st_size,
             False,
         )
-        assert "receiving: " in bridges.command("sql", "status").stdout
+        wait_until(lambda: "receiving: " in bridges.command("sql", "status").stdout)
         assert writer.stop() == 0
         standby.kill()
         assert (two.exists(), "n2 writes" in standby.output) == (False, False)
