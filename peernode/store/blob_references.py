@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from peernode.protocol.blobs.format import BlobRef
-from peernode.protocol.blobs.references import references_of, slot_of
+from peernode.protocol.blobs.references import references_of, referrer_of
 from peernode.protocol.core.effects import Entry
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.limits import KEY_BYTES_MAX
@@ -29,25 +29,27 @@ class StoredReference(NamedTuple):
 
 def read_references(connection: sqlite3.Connection) -> Iterator[StoredReference]:
     """Yield the reference in each intact value. A blob that several values name appears several times."""
-    for (keyspace, _), refs in read_slots(connection):
+    for (keyspace, _), refs in read_referrers(connection):
         yield from (StoredReference(keyspace, ref) for ref in refs or ())
 
 
-def read_slots(connection: sqlite3.Connection) -> Iterator[tuple[FullKey, list[BlobRef] | None]]:
-    """Yield each slot that may name blobs with its references, or with None if one of its rows is corrupt."""
+def read_referrers(connection: sqlite3.Connection) -> Iterator[tuple[FullKey, list[BlobRef] | None]]:
+    """Yield each referrer that may name blobs with its references, or with None if a row is corrupt."""
     previous = None
     for keyspace, key in connection.execute(SELECT_KEYS):
-        slot = slot_of(keyspace, key) if isinstance(keyspace, int) and isinstance(key, bytes) else None
-        if slot is not None and slot != previous:
-            previous = slot
-            yield slot, read_slot(connection, keyspace, slot[1])
+        referrer = (
+            referrer_of(keyspace, key) if isinstance(keyspace, int) and isinstance(key, bytes) else None
+        )
+        if referrer is not None and referrer != previous:
+            previous = referrer
+            yield referrer, read_referrer(connection, keyspace, referrer[1])
 
 
-def read_slot(connection: sqlite3.Connection, keyspace: int, slot: bytes) -> list[BlobRef] | None:
-    """Return the references of the slot whose rows are in `keyspace`, or None if one of the rows is corrupt."""
-    last = slot.ljust(KEY_BYTES_MAX, b"\xff") if keyspace == SIBLINGS_KEYSPACE else slot
+def read_referrer(connection: sqlite3.Connection, keyspace: int, referrer: bytes) -> list[BlobRef] | None:
+    """Return the references of the referrer whose rows are in `keyspace`, or None if a row is corrupt."""
+    last = referrer.ljust(KEY_BYTES_MAX, b"\xff") if keyspace == SIBLINGS_KEYSPACE else referrer
     entries = []
-    for *row, checksum in connection.execute(SELECT_ROWS, (keyspace, slot, last)).fetchall():
+    for *row, checksum in connection.execute(SELECT_ROWS, (keyspace, referrer, last)).fetchall():
         key, node, lineage, seq, hlc, expires_ms, value, renews, source = row
         if node is None or checksum != entry_checksum(keyspace, *row):
             return None

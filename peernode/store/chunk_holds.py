@@ -31,6 +31,8 @@ class Promise(NamedTuple):
 
 
 class ChunkHolds:
+    """The holds in one directory of chunks."""
+
     def __init__(self, chunks: Path) -> None:
         self._directory = chunks / "holds"
 

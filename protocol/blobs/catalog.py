@@ -55,25 +55,25 @@ class ChunkLease(msgspec.Struct):
 
 
 class KeyspaceBlobs:
-    """The blobs of one keyspace. A *slot* is a key, or the common key prefix of a key's sibling rows."""
+    """The blobs of one keyspace. A *referrer* is a key, or the common key prefix of a key's sibling rows."""
 
     def __init__(self, keyspace: int) -> None:
         self.keyspace = keyspace
         self.blobs: dict[bytes, Blob] = {}
-        self.slots: dict[bytes, tuple[Blob, ...]] = {}
+        self.referrers: dict[bytes, tuple[Blob, ...]] = {}
         self.wanted: dict[Blob, None] = {}
         self.named_count = 0
-        self.unreadable_slots: set[bytes] = set()
+        self.unreadable_referrers: set[bytes] = set()
         self.leases: dict[bytes, ChunkLease] = {}
         self._unneeded_until_s: dict[Blob, float] = {}
         self._collect_at_s = inf
 
-    def set_slot(self, slot: bytes, refs: Iterable[BlobRef], now_s: float) -> tuple[Blob, ...]:
-        """Record what the durable values of a slot name, and return these blobs."""
-        self.unreadable_slots.discard(slot)
-        old, new = self.slots.pop(slot, ()), tuple(map(self._blob, refs))
+    def set_referrer(self, referrer: bytes, refs: Iterable[BlobRef], now_s: float) -> tuple[Blob, ...]:
+        """Record what the durable values of a referrer name, and return these blobs."""
+        self.unreadable_referrers.discard(referrer)
+        old, new = self.referrers.pop(referrer, ()), tuple(map(self._blob, refs))
         if new:
-            self.slots[slot] = new
+            self.referrers[referrer] = new
         for blobs, change in ((new, 1), (old, -1)):
             for blob in blobs:
                 self.named_count += bool(blob.entries + change) - bool(blob.entries)

@@ -11,15 +11,15 @@ from ..types import FullKey
 from .format import BlobRef, reference_in
 
 
-def slot_of(keyspace: int, key: bytes) -> FullKey | None:
-    """Return the client's keyspace and the slot to which a row belongs, or None if the row cannot name a blob."""
+def referrer_of(keyspace: int, key: bytes) -> FullKey | None:
+    """Return a row's client keyspace and referrer (see `KeyspaceBlobs`), or None if it cannot name a blob."""
     if keyspace == SIBLINGS_KEYSPACE:
         return int.from_bytes(key[:ID_BYTES], "big"), key[:ROW_PREFIX_BYTES]
     return None if keyspace in INTERNAL_KEYSPACES else (keyspace, key)
 
 
 def references_of(rows: Iterable[Entry]) -> list[BlobRef]:
-    """Return the blobs that the rows of one slot name. A superseded version names none, although its row remains."""
+    """Return the blobs that the rows of one referrer name. A superseded version names none, although its row remains."""
     entries = list(rows)
     if entries and entries[0].keyspace == SIBLINGS_KEYSPACE:
         entries = [version.entry for version in KeyVersions(entries).live]

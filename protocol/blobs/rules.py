@@ -17,7 +17,7 @@ from ..store_wiring import StoreComponents
 from ..types import NodeId
 from .catalog import BlobCatalog
 from .format import BLOBS_SINCE, REF_MAGIC, BlobRef, reference_in
-from .references import references_of, slot_of
+from .references import references_of, referrer_of
 
 
 class NeedLinks(Input, frozen=True):
@@ -86,7 +86,7 @@ class BlobRules(Component):
             for commit in self._root.replica.in_flight
             for entry in commit.entries
             if entry.value and REF_MAGIC in entry.value
-            if (slot := slot_of(entry.keyspace, entry.key)) is not None and slot[0] == keyspace
+            if (referrer := referrer_of(entry.keyspace, entry.key)) is not None and referrer[0] == keyspace
             for ref in references_of([entry])
         }
 

@@ -30,6 +30,8 @@ from .types import BlobError
 
 
 class Auditor:
+    """Finds corrupt and missing chunk files, and passes their blobs to the fetcher."""
+
     def __init__(self, context: BlobContext, fetcher: Fetcher) -> None:
         self._context, self._disk, self._fetcher = context, context.disk, fetcher
 

@@ -51,6 +51,8 @@ class Marks:
 
 
 class Collector:
+    """Runs the collections that the catalog schedules, unless the database may have lost entries."""
+
     def __init__(self, context: BlobContext, fetcher: Fetcher) -> None:
         self._context, self._disk, self._fetcher = context, context.disk, fetcher
         self.is_recovering = False
@@ -97,7 +99,7 @@ class Collector:
                 context.holds.remove(HOLD_ALL)
 
     def _should_begin(self, space: KeyspaceBlobs) -> bool:
-        if self.is_recovering or space.unreadable_slots:
+        if self.is_recovering or space.unreadable_referrers:
             self._report(space, RECOVERING if self.is_recovering else CORRUPT_ENTRY)
             return False
         if self._pauses or not self._context.rules.has_rejoined:

@@ -49,6 +49,8 @@ class BlobOwner(Protocol):
 
 
 class BlobContext:
+    """Gives each part of the blob service access to the shared state and to other members."""
+
     def __init__(self, owner: BlobOwner) -> None:
         self.owner, self.rules, self.catalog = owner, owner.node.blobs, owner.node.blobs.catalog
         self.disk = ChunkDisk(ChunkFiles(owner.data_dir.path), owner.environment, owner.log)

@@ -39,6 +39,8 @@ NO_SOURCE = "no reachable member has the missing chunks"
 
 
 class Fetcher:
+    """Schedules and runs the transfers of incomplete blobs. `running` are those being fetched now."""
+
     def __init__(self, context: BlobContext) -> None:
         self._context, self._disk = context, context.disk
         self.running: set[Blob] = set()

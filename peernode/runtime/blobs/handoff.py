@@ -28,6 +28,8 @@ from .uploads import Uploads
 
 
 class Handoff:
+    """Asks other members which blobs they hold, before a leave or a change of voters."""
+
     def __init__(self, context: BlobContext, uploads: Uploads, promises: Promises) -> None:
         self._context, self._uploads, self._promises = context, uploads, promises
         self.is_checked = False

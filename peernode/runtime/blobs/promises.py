@@ -37,6 +37,8 @@ class HeldBlob(msgspec.Struct):
 
 
 class Promises:
+    """Makes, stores and releases this node's promises to keep blobs for other members."""
+
     def __init__(self, context: BlobContext, fetcher: Fetcher) -> None:
         self._context, self._fetcher = context, fetcher
         self.held: dict[Promise, HeldBlob] = {}

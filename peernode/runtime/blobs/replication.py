@@ -26,17 +26,17 @@ class Holder(msgspec.Struct):
 
 
 class Replicator:
-    """Replicates one upload. `request_slots` limits the open requests of all uploads to each member."""
+    """Replicates one upload. `request_limits` limits the open requests of all uploads to each member."""
 
     def __init__(
         self,
         context: BlobContext,
         keyspace: int,
         upload: bytes,
-        request_slots: Mapping[NodeId, trio.Semaphore],
+        request_limits: Mapping[NodeId, trio.Semaphore],
     ) -> None:
         self._context, self._keyspace, self._upload = context, keyspace, upload
-        self._request_slots = request_slots
+        self._request_limits = request_limits
         self._holders: dict[NodeId, Holder] = {}
         self._stored: list[Chunk] = []
         self._ref: BlobRef | None = None
@@ -119,7 +119,7 @@ class Replicator:
         self._context.notify()
 
     async def _ask(self, node: NodeId, request: BlobRequest) -> bytes:
-        async with self._request_slots[node]:
+        async with self._request_limits[node]:
             if self._is_closed:
                 raise BulkError("the upload is closed")
             return await self._context.link_and_ask(node, request)

@@ -10,13 +10,13 @@ import trio
 
 from peernode.protocol.blobs.catalog import Blob
 from peernode.protocol.blobs.format import BLOB_BYTES_MAX, REF_MAGIC, BlobRef, Chunk
-from peernode.protocol.blobs.references import references_of, slot_of
+from peernode.protocol.blobs.references import references_of, referrer_of
 from peernode.protocol.core.effects import DroppedRow, Entry, Stage
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.limits import BLOB_RESUME_S
 from peernode.protocol.types import FullKey
 
-from ...store.blob_references import read_slot, read_slots
+from ...store.blob_references import read_referrer, read_referrers
 from ...store.chunk_holds import HOLD_ALL
 from .auditor import Auditor
 from .collector import Collector
@@ -127,30 +127,32 @@ class BlobService:
                     self._on_row(row.keyspace, row.key, None)
 
     def _on_row(self, keyspace: int, key: bytes, entry: Entry | None) -> None:
-        if (slot := slot_of(keyspace, key)) is None:
+        if (referrer := referrer_of(keyspace, key)) is None:
             return
-        space, has_siblings = self._catalog.get(slot[0]), keyspace == SIBLINGS_KEYSPACE
-        is_known = space is not None and (slot[1] in space.slots or slot[1] in space.unreadable_slots)
+        space, has_siblings = self._catalog.get(referrer[0]), keyspace == SIBLINGS_KEYSPACE
+        is_known = space is not None and (
+            referrer[1] in space.referrers or referrer[1] in space.unreadable_referrers
+        )
         if not (is_known or (entry is not None and REF_MAGIC in (entry.value or b""))):
             return
         if has_siblings:
-            refs = read_slot(self._database, keyspace, slot[1])
+            refs = read_referrer(self._database, keyspace, referrer[1])
         else:
             refs = references_of(filter(None, [entry]))
-        for blob in self._set_slot(slot, refs):
+        for blob in self._set_referrer(referrer, refs):
             self._fetcher.want(blob, entry.node if entry is not None else None)
 
-    def _set_slot(self, slot: FullKey, refs: list[BlobRef] | None) -> tuple[Blob, ...]:
-        space = self._catalog[slot[0]]
+    def _set_referrer(self, referrer: FullKey, refs: list[BlobRef] | None) -> tuple[Blob, ...]:
+        space = self._catalog[referrer[0]]
         if refs is None:
-            space.unreadable_slots.add(slot[1])
+            space.unreadable_referrers.add(referrer[1])
             return ()
-        return space.set_slot(slot[1], refs, trio.current_time())
+        return space.set_referrer(referrer[1], refs, trio.current_time())
 
     def _load(self) -> None:
         context = self._context
-        for slot, refs in read_slots(self._database):
-            if self._set_slot(slot, refs):
+        for referrer, refs in read_referrers(self._database):
+            if self._set_referrer(referrer, refs):
                 context.in_use.set()
         if self.files.root.exists():
             context.in_use.set()

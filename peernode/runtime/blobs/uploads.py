@@ -61,7 +61,7 @@ class Uploads:
         self.context, self._collector = context, collector
         self.open: set[Upload] = set()
         self.writes = Counter[Blob]()
-        self.request_slots = defaultdict[NodeId, trio.Semaphore](
+        self.request_limits = defaultdict[NodeId, trio.Semaphore](
             lambda: trio.Semaphore(BLOB_SLOW_REQUESTS_MAX)
         )
         context.serve(Settle, self._serve_settle)
@@ -134,7 +134,7 @@ class Upload:
         self._lease = self._space.leases[self._id] = ChunkLease()
         self._verified: set[Chunk] = set()
         self._resume_s = BLOB_RESUME_S
-        self.replicator = Replicator(context, keyspace, self._id, uploads.request_slots)
+        self.replicator = Replicator(context, keyspace, self._id, uploads.request_limits)
         self.blob: Blob | None = None
 
     async def missing(self, chunks: Sequence[Chunk]) -> list[Chunk]:
