@@ -19,7 +19,7 @@ def referrer_of(keyspace: int, key: bytes) -> FullKey | None:
 
 
 def references_of(rows: Iterable[Entry]) -> list[BlobRef]:
-    """Return the blobs that the rows of one referrer name. A superseded version names none, although its row remains."""
+    """Return the blobs that the rows of a key name. A superseded version names none, although its row remains."""
     entries = list(rows)
     if entries and entries[0].keyspace == SIBLINGS_KEYSPACE:
         entries = [version.entry for version in KeyVersions(entries).live]
