@@ -488,11 +488,6 @@ class Queries:
             self._data.replica.versions.staged_head(self._data.replica.origin),
         )
 
-    @property
-    def snapshot_bytes(self) -> tuple[int, int]:
-        """The bytes received and remaining of the snapshot that this node is fetching, or zeros."""
-        return self._data.sync_receiver.snapshot_bytes
-
     def lag(self, node: NodeId) -> ReplicationLag:
         """Return the replication lag between this node and a member, in both directions."""
         lag, member = self._data.sync_receiver.lag(node), self.members.get(node)

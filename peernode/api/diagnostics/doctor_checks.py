@@ -41,7 +41,6 @@ from .advisories import advisory_findings
 from .health import full_disk_finding, health_findings, problem, slow_disk_finding, warning
 from .local_shards import ShardLag
 from .placement_checks import check_placement
-from .transfers import snapshot_bytes
 from .voter_availability import count_available_voters
 
 FSYNC_SAMPLES = 2
@@ -130,7 +129,7 @@ class ProbeRunner:
 
 def stored_so_far(api: Api) -> tuple[int, int]:
     """Return counts that change whenever this node stores an entry or a block of a snapshot."""
-    return api.runtime.write_trace.stored_count, snapshot_bytes(api.runtime)[0]
+    return api.runtime.write_trace.stored_count, api.runtime.snapshots.progress()[0]
 
 
 def missing_write_count(api: Api) -> int:

@@ -54,20 +54,13 @@ class TransferReport(msgspec.Struct, frozen=True):
 
 
 def own_transfers(runtime: Runtime, blobs: Sequence[NamedBlob] = ()) -> TransferReport:
-    progress, (done, remaining) = runtime.blobs.progress(), snapshot_bytes(runtime)
+    progress, (done, remaining) = runtime.blobs.progress(), runtime.snapshots.progress()
     return TransferReport(
         min(progress.bytes_done + done, COUNTER_MAX),
         min(progress.bytes_remaining + remaining, COUNTER_MAX),
         progress.blobs_incomplete,
         frozenset(position for position, blob in enumerate(blobs) if runtime.blobs.is_complete(*blob)),
     )
-
-
-def snapshot_bytes(runtime: Runtime) -> tuple[int, int]:
-    """Return the bytes received, and an estimate of those remaining, of all running snapshots."""
-    replicas = runtime.node.shards.replicas.values()
-    pairs = [runtime.node.snapshot_bytes, *(it.components.sync_receiver.snapshot_bytes for it in replicas)]
-    return sum(done for done, _ in pairs), sum(remaining for _, remaining in pairs)
 
 
 def survey_peers(

@@ -23,7 +23,6 @@ from ...api.admin.placement_view import STATES, locate_shards
 from ...api.api import Api
 from ...api.diagnostics.local_shards import ShardLag, complete_replicas, key_count, local_replicas
 from ...api.diagnostics.metrics import BUCKET_BOUNDS_S, DurationHistogram
-from ...api.diagnostics.transfers import snapshot_bytes
 from ...api.diagnostics.voter_availability import count_available_voters
 from ...limits import METRICS_MEMBERS_MAX
 from ...responses import Status
@@ -155,7 +154,7 @@ def transfer_metrics(api: Api) -> Iterator[Metric]:
     progress, counters = blobs.progress(), blobs.counters
     incomplete = progress.blobs_incomplete
     states = {("complete",): progress.blobs - incomplete, ("incomplete",): incomplete}
-    remaining = {("blob",): progress.bytes_remaining, ("snapshot",): snapshot_bytes(api.runtime)[1]}
+    remaining = {("blob",): progress.bytes_remaining, ("snapshot",): api.runtime.snapshots.progress()[1]}
     yield gauge(
         "blobs", "Blobs that this node's entries name, by whether it has all their chunks.", states, "state"
     )

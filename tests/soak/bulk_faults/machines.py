@@ -69,6 +69,15 @@ class Machines:
             it: Path(parent, it) for parent, _, names in walk for it in names if not parent.endswith("/tmp")
         }
 
+    def unnamed_bytes(self, node: str) -> int:
+        """Return the size of the unnamed files in which a node's bridge assembles what it receives."""
+        total = 0
+        for descriptor in Path(f"/proc/{self.mirrors[node].process.pid}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                if str(descriptor.readlink()).startswith(f"{self.shared(node)}/#"):
+                    total += allocated_bytes(descriptor)
+        return total
+
     def wait_until_in_sync(self, *nodes: str) -> None:
         for node in nodes:
             with self.connect(node) as client:

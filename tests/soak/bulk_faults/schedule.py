@@ -110,6 +110,7 @@ def check_space_returns(machines: Machines) -> None:
             f"{len(leftovers())} files are left, in { ({str(it.parents[1]) for it in leftovers()}) }"
         )
         raise
+    wait_until(lambda: not any(map(machines.unnamed_bytes, NODES)), what="the bridges to close their files")
 
 
 class Transfer:
@@ -119,11 +120,8 @@ class Transfer:
         self._machines, self._schedule, self._workload, self._rng = machines, schedule, workload, rng
         self._node = node = schedule.sender if schedule.stage == "upload" else schedule.receiver
         self._old_chunks = {name for it in NODES for name in machines.chunks(it)}
-        self._old_temporary = set(machines.shared(node).glob(TEMPORARY_FILES))
-        if schedule.stage == "write":
-            self._pid, self._watched = workload.bridges[node].process.pid, machines.shared(node)
-        else:
-            self._pid, self._watched = machines.daemon_pid(node), machines.chunk_root(node) / "tmp"
+        is_bridge = schedule.stage == "write"
+        self._pid = workload.bridges[node].process.pid if is_bridge else machines.daemon_pid(node)
         self._idle_ns = self._changed_ns()
         self._acknowledged: list[str] = []
 
@@ -132,7 +130,7 @@ class Transfer:
         size, until_s = self._workload.size, time.monotonic() + DEADLINE_S
         wanted = self._rng.randrange(MIB // 4, size // 2)
         while time.monotonic() < until_s:
-            if self._changed_ns() != self._idle_ns:
+            if self._has_begun():
                 freeze(self._pid)
                 if wanted <= (bytes_done := self._bytes_done()) < size:
                     return bytes_done
@@ -162,9 +160,15 @@ class Transfer:
                 lost = [key for key in self._acknowledged if value(client, key) != b"small"]
                 assert not lost, f"{node} lacks the acknowledged writes {lost}"
 
+    def _has_begun(self) -> bool:
+        """Return whether the process has written anything. This is cheaper than listing its chunks."""
+        return (
+            self._bytes_done() > 0 if self._schedule.stage == "write" else self._changed_ns() != self._idle_ns
+        )
+
     def _changed_ns(self) -> int:
         try:
-            return self._watched.stat().st_mtime_ns
+            return (self._machines.chunk_root(self._node) / "tmp").stat().st_mtime_ns
         except FileNotFoundError:
             return 0
 
@@ -175,7 +179,7 @@ class Transfer:
         with suppress(FileNotFoundError):
             if all((directory / name).stat().st_size == len(it) for name, it in self._machines.files.items()):
                 return self._workload.size
-        return sum(map(allocated_bytes, set(directory.glob(TEMPORARY_FILES)) - self._old_temporary))
+        return self._machines.unnamed_bytes(self._node)
 
     def _new_chunks(self, node: str) -> dict[str, Path]:
         return {
