@@ -79,7 +79,9 @@ def play(machines: Machines, schedule: Schedule) -> str:
     for _ in range(TRANSFERS_MAX):
         workload = WORKLOADS[schedule.workload](machines, schedule.sender, schedule.receiver, rng)
         transfer = Transfer(machines, schedule, workload, rng)
-        with closing(workload), repeating(workload.check_visible, pause_s=0.01):
+        # `closing` lets the reader's failure take precedence over the timeout that it causes in `finish`.
+        with closing(workload), closing(ExitStack()) as reader:
+            reader.enter_context(repeating(workload.check_visible, pause_s=0.01))
             workload.start()
             if bytes_done := transfer.stop_halfway():
                 transfer.continue_with_faults()
