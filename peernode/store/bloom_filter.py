@@ -22,6 +22,8 @@ STEP_MISSES, STEP_KEYS = 16, 512
 """After every `STEP_MISSES` lookup misses, `STEP_KEYS` keys are added to the new filter, which takes 0.3 ms."""
 OVERLAP = 8
 """The number of keys by which consecutive build steps overlap. Some may be removed between the steps."""
+AFTER_DISCARD_MISSES = 50_000
+"""The misses before a discarded filter is built again: more than one commit of a snapshot causes."""
 AFTER_FAILURE_MISSES = 100_000
 STORE_BYTES_PER_FILTER_BYTE = 32
 """The ratio of database size to filter size. It gives at least 30 bits per key."""
@@ -81,6 +83,11 @@ class KeyFilter:
     def add(self, keys: list[bytes]) -> None:
         for bits in filter(None, (self._active, self._building)):
             bits.add(keys)
+
+    def discard(self) -> None:
+        """Drop the filter, and postpone the next one. A store that fills from a snapshot would soon outgrow it."""
+        self._active = self._building = None
+        self._misses_left = AFTER_DISCARD_MISSES
 
     def record_miss(self) -> None:
         """Count a SQLite lookup that found no row, and periodically advance the filter's build if one is due."""

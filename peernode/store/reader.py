@@ -312,7 +312,10 @@ class TableReader:
                 self._cache.discard(row.keyspace + offset, row.key)
             elif isinstance(row, RowBlock):
                 self._missing.clear()
-                self._filter.add(row.keys)
+                if self._replica == ROOT:
+                    self._filter.discard()
+                else:  # the other shard replicas still use this filter
+                    self._filter.add(row.keys)
             elif isinstance(row, ShardRows):
                 self.shard(row.replica).cache_rows(row.rows)
             elif isinstance(row, PurgeReplica) and self._shared.shards.pop(row.replica, None) is not None:

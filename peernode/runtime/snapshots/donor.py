@@ -7,7 +7,7 @@ receiver does not make the WAL grow, and nothing is written to the disk.
 from __future__ import annotations
 
 from contextlib import closing
-from hashlib import sha256
+from hashlib import blake2b
 
 import msgspec
 import trio
@@ -31,7 +31,7 @@ ROWS_PER_S = 60_000
 
 def signed_message(receiver: NodeId, request: bytes, block: bytes) -> bytes:
     """Return what the donor signs: that `block` is its response to this request of this node."""
-    return SIGNATURE_DOMAIN + receiver + sha256(request).digest() + sha256(block).digest()
+    return SIGNATURE_DOMAIN + receiver + blake2b(request).digest() + blake2b(block).digest()
 
 
 class SnapshotDonor:

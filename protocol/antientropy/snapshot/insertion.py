@@ -60,13 +60,19 @@ def occupied_keys(replica: Replica, store: Store, rows: RowBlock) -> set[bytes]:
 
 def record_origins(turn: Turn, replica: Replica, rows: RowBlock) -> None:
     """Record the highest sequence number that `rows` holds of each origin, without advancing any head."""
-    versions, highest = replica.versions, [0] * len(rows.origins)
+    for origin, seq in zip(rows.origins, _highest_seqs(rows), strict=True):
+        replica.versions.advance(turn, origin, 0)
+        replica.versions.record_held(turn, origin, seq)
+
+
+def _highest_seqs(rows: RowBlock) -> list[int]:
+    if len(rows.origins) == 1:
+        return [max(rows.seqs)]
+    highest = [0] * len(rows.origins)
     for index, seq in zip(rows.origin_indexes, rows.seqs, strict=True):
         if seq > highest[index]:  # faster than calling `max` for each row
             highest[index] = seq
-    for origin, seq in zip(rows.origins, highest, strict=True):
-        versions.advance(turn, origin, 0)
-        versions.record_held(turn, origin, seq)
+    return highest
 
 
 def _select(rows: RowBlock, is_kept: list[bool]) -> RowBlock:
