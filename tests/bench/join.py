@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import shutil
+import sys
 import tempfile
 import time
 from contextlib import ExitStack
@@ -93,6 +94,9 @@ def join(kind: Peernode, donor: Node, joiner: Node, idle_mib: float) -> JoinCost
         times_s = time.monotonic() - began_s, cpu_s(joiner.pid), cpu_s(donor.pid) - donor_s
         with donor.connect() as there, joiner.connect() as here:
             assert here.status()["digest"] == there.status()["digest"], "the joiner's data differs"
+        for node, other in ((donor, joiner), (joiner, donor)):
+            if f"member.suspect member={other.name} " in node.log.read_text():
+                print(f"warning: {node.name} suspected {other.name} during the join", file=sys.stderr)
         return JoinCost(*times_s, peak_mib(joiner) - idle_mib, peak_mib(donor) - donor_mib)
     finally:
         kind.stop(joiner)

@@ -175,7 +175,7 @@ def test_full_disks(tmp_path):
     with small_disk(tmp_path / "dev", 16), daemons_in(tmp_path) as daemons:
         donor, joiner = daemons("a").start(prefix=PATIENT), daemons("b")
         with donor.connect() as there:
-            there.put_many(VALUES)
+            there.put_many(VALUES | {b"large/%d" % it: bytes(256 * 1024) for it in range(4)})
         with paused(donor):
             joiner.launch("--seed", donor.address, prefix=RETRIES_SOON_AND_ALWAYS)
             await_event(joiner, "snapshot.started")
