@@ -112,6 +112,10 @@ def test_join_survives_writes_and_kills(daemons, donor):
         assert "bytes_done=0" not in await_event(joiner, "snapshot.started", starts + 1)
         wait_until(lambda: accepts_clients(joiner), what="the socket")
         here = joiner.connect()
+        wait_until(
+            lambda: (it := here.sync_status())["bytes_done"] and it["bytes_remaining"] and not it["in_sync"],
+            what="`sync status` to show the snapshot",
+        )
         donor.kill()
         donor.start(listen=donor.address, prefix=PATIENT)
         await_event(joiner, "snapshot.started", starts + 2)
