@@ -44,7 +44,8 @@ class PageFetcher:
     def fetch(self, wanted: FileHead | None = None) -> FileHead | None:
         """Make one attempt, and return the head record that the patch then matches, or None.
 
-        The attempt aims at `wanted`, or else at the latest head record on this node.
+        The attempt aims at `wanted`, or else at the latest head record on this node. If the base image is replaced
+        meanwhile, it keeps to the earlier record, so that a standby that is slower than the writer still advances.
         """
         self.base_error = ""
         self._listener(self._progress)
@@ -55,9 +56,8 @@ class PageFetcher:
         if head.generation and not self._load_base(head):
             return None
         self._load_pages(changes, head)
-        head = wanted or self._page_store.head()
-        if head is None or head.generation != self._generation:
-            return None
+        if (latest := wanted or self._page_store.head()) and latest.generation == head.generation:
+            head = latest
         log = self._page_store.read_log(
             head.start, head.end, on_chunk=lambda _: self._listener(self._progress)
         )
@@ -115,6 +115,7 @@ class PageFetcher:
                 self._patch.load_chunk(numbers, content)
                 remaining -= len(numbers)
                 self._report(head, remaining)
+                self._patch.check_space(remaining * head.page_bytes)  # the daemon may be filling the disk too
 
     def _report(self, head: FileHead, pages_remaining: int) -> None:
         remaining = max(0, min(pages_remaining, head.pages))

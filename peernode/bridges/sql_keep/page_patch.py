@@ -12,6 +12,7 @@ import tempfile
 import zlib
 from array import array
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from functools import reduce
 from operator import xor
 from pathlib import Path
@@ -45,19 +46,18 @@ class PagePatch:
 
     def __init__(self, local: PageChecksums, database: Path, *, is_dry_run: bool = False) -> None:
         self._local, self._is_dry_run = local, is_dry_run
-        self._spool = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES, dir=str(database.parent))  # noqa: SIM115
         self._image = ImageFile(incoming_path(database))
         self._base, self._page_bytes = array("Q"), 0
         """The page checksums of the base image. Each loaded page is in `_image`, or equals the local one."""
-        self._stored, self._logged = SpooledPages(), SpooledPages()
+        self._stored, self._logged = SpooledPages(database.parent), SpooledPages(database.parent)
         self._differing: PageMap | None = None
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._image.close()
-        self._spool.close()
+        with closing(self._stored), closing(self._logged):
+            self._image.close()
 
     @property
     def checksums(self) -> PageMap:
@@ -81,17 +81,14 @@ class PagePatch:
 
     def read(self, number: int) -> bytes:
         """Return one of the pages in `checksums`."""
-        position = self._logged.positions.get(number) or self._stored.positions.get(number)
-        if position is None:
-            return os.pread(self._image.descriptor, self._page_bytes, (number - 1) * self._page_bytes)
-        self._spool.seek(position // SIZE_LIMIT)
-        return zlib.decompress(self._spool.read(position % SIZE_LIMIT))
+        page = self._logged.read(number) or self._stored.read(number)
+        return page or os.pread(self._image.descriptor, self._page_bytes, (number - 1) * self._page_bytes)
 
     def start_generation(self, head: FileHead) -> None:
         """Prepare for the layers of `head`. Chunks that its base image shares with the previous one stay loaded."""
-        self._stored, self._logged, self._differing = SpooledPages(), SpooledPages(), None
-        self._spool.truncate(0)
-        self._page_bytes = head.page_bytes
+        self._stored.clear()
+        self._logged.clear()
+        self._page_bytes, self._differing = head.page_bytes, None
         del self._base[head.base_pages :]
         self._base.frombytes(bytes(self._base.itemsize * (head.base_pages - len(self._base))))
 
@@ -108,7 +105,8 @@ class PagePatch:
     def check_space(self, size: int) -> None:
         """Raise OSError if `size` more bytes of the base image would nearly fill a disk that the daemon may share."""
         if self._local:  # the pages also go to the WAL, and from there to the file
-            size = 2 * size + max(0, len(self._base) - len(self._local)) * self._page_bytes
+            size += min(size + self._image.bytes_written, len(self._base) * self._page_bytes)
+            size += max(0, len(self._base) - len(self._local)) * self._page_bytes
         needed, directory = size + KEPT_FILE_FREE_BYTES_MIN, self._image.path.parent
         if not self._is_dry_run and shutil.disk_usage(directory).free < needed:
             raise OSError(f"updating the copy needs {size_text(needed)} of free space in {directory}")
@@ -130,7 +128,8 @@ class PagePatch:
         self._spool_page(self._stored, number, compressed)
 
     def load_log(self, chunks: Iterable[PageChunk]) -> None:
-        self._logged, self._differing = SpooledPages(), None
+        self._logged.clear()
+        self._differing = None
         for chunk in chunks:
             for number, compressed in chunk.items():
                 self._spool_page(self._logged, number, compressed)
@@ -167,29 +166,46 @@ class PagePatch:
         self._differing = None
         layer.checksums.update([(number, checksum)])
         if checksum != self._local.get(number) and not self._is_dry_run:
-            layer.positions.update(
-                [(number, self._spool.seek(0, 2) * SIZE_LIMIT + self._spool.write(compressed))]
-            )
+            layer.write(number, compressed)
 
 
 class SpooledPages:
-    """The checksums of one layer of a patch, and the spool positions of those pages that differ locally."""
+    """The checksums of one layer of a patch, and a spool in `directory` with those pages that differ locally."""
 
-    def __init__(self) -> None:
+    def __init__(self, directory: Path) -> None:
         self.checksums, self.positions = PageMap(), PageMap()
+        self._spool = tempfile.SpooledTemporaryFile(IN_MEMORY_BYTES, dir=str(directory))  # noqa: SIM115
+
+    def read(self, number: int) -> bytes | None:
+        if (position := self.positions.get(number)) is None:
+            return None
+        self._spool.seek(position // SIZE_LIMIT)
+        return zlib.decompress(self._spool.read(position % SIZE_LIMIT))
+
+    def write(self, number: int, compressed: bytes) -> None:
+        offset = self._spool.seek(0, os.SEEK_END)
+        self.positions.update([(number, offset * SIZE_LIMIT + self._spool.write(compressed))])
+
+    def clear(self) -> None:
+        self.checksums, self.positions = PageMap(), PageMap()
+        self._spool.truncate(0)
+
+    def close(self) -> None:
+        self._spool.close()
 
 
 class ImageFile:
     """A sparse temporary file with base chunks at their final offsets. The first write creates it."""
 
     def __init__(self, path: Path) -> None:
-        self.path, self.descriptor = path, -1
+        self.path, self.descriptor, self.bytes_written = path, -1, 0
 
     def write(self, content: bytes, offset: int) -> None:
         if self.descriptor < 0:
             self.path.unlink(missing_ok=True)
             self.descriptor = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
         write_all(self.descriptor, content, offset)
+        self.bytes_written += len(content)
         if hasattr(os, "posix_fadvise"):
             # This starts the writeback. One sync of the whole file would delay the daemon's commits.
             os.posix_fadvise(self.descriptor, offset, len(content), os.POSIX_FADV_DONTNEED)

@@ -159,10 +159,13 @@ def never_audits_pages() -> None:
     standby.AUDIT_INTERVAL_S = 1e9
 
 
+SMALL_CHUNK_BYTES = 64 << 10
+
+
 def small_bases() -> None:
     """Make `sql keep` use base images for small files, and compact its log and maintain the image often."""
     base_policy.BASE_IMAGE_FILE_BYTES_MIN, base_policy.BASE_IMAGE_CHANGE_BYTES_MIN = 256 << 10, 128 << 10
-    base_image.CHUNK_BYTES, page_store.PAGE_LOG_CHUNKS_KEPT = 64 << 10, 8
+    base_image.CHUNK_BYTES, page_store.PAGE_LOG_CHUNKS_KEPT = SMALL_CHUNK_BYTES, 8
     writer.MAINTENANCE_INTERVAL_S = writer.MAINTENANCE_RETRY_S = 0.2
 
 

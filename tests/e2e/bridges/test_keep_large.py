@@ -1,9 +1,18 @@
 """Tests of `sql keep` with files that have a base image. Most of them lower the size from which a file gets one."""
 
 import json
+import shutil
 import sqlite3
+import zlib
 from contextlib import closing
+from random import Random
 
+import pytest
+
+from peernode.bridges.sql_keep import base_image, page_patch
+from peernode.bridges.sql_keep.page_checksums import PageChecksums
+from peernode.bridges.sql_keep.page_fetcher import PageFetcher
+from peernode.bridges.sql_keep.page_patch import PagePatch
 from peernode.bridges.sql_keep.page_store import PageStore
 from peernode.client.blobs import Blobs, split_value
 from peernode.limits import BASE_IMAGE_FILE_BYTES_MIN
@@ -11,6 +20,7 @@ from peernode.limits import BASE_IMAGE_FILE_BYTES_MIN
 from ...waiting import wait_until
 from ..harness.full_disk import small_disk
 from .keep import flag_file, rows, saved, statuses, write
+from .mutants import SMALL_CHUNK_BYTES
 from .running import NODES, TIMEOUT_S, BridgeProcess, repeating, wait_for_value
 
 ROW_BYTES = 4000
@@ -154,6 +164,65 @@ def test_a_standby_without_space_says_so_and_writes_nothing(bridges):
         _, standby = (start(bridges, it, "small_bases") for it in (one, two))
         standby.wait_for_output(f"of free space in {two.parent}")
         assert [it.name for it in two.parent.iterdir()] == ["app.db-peernode.lock"]
+
+
+@pytest.fixture
+def store(bridges, monkeypatch):
+    """The page store of n1, whose writer has published a base image with small chunks."""
+    monkeypatch.setattr(base_image, "CHUNK_BYTES", SMALL_CHUNK_BYTES)
+    start(bridges, create(bridges, 100)[0], "small_bases")
+    with bridges.cluster.connect("n1", timeout_s=TIMEOUT_S) as node:
+        store = PageStore(node, bridges.keyspace)
+        wait_until(lambda: (head := store.head()) and store.base(head), TIMEOUT_S)
+        yield store
+
+
+def test_a_slow_standby_gets_the_version_that_it_has_fetched(bridges, store):
+    """An image that is replaced during the fetch is still used, or a long bulk load would starve the standby."""
+    first = store.head()
+
+    def replace_image(transfer):
+        if transfer.bytes_done and store.head().generation == first.generation:
+            write(bridges.directory / "n1/app.db", insert(50))
+            wait_until(lambda: store.head().generation != first.generation, TIMEOUT_S)
+
+    with (
+        PagePatch(PageChecksums(), bridges.directory / "n2/app.db") as patch,
+        PageFetcher(store, patch, replace_image) as fetcher,
+    ):
+        assert wait_until(fetcher.fetch, TIMEOUT_S).total == first.total
+        assert wait_until(fetcher.fetch, TIMEOUT_S).total == store.head().total != first.total
+
+
+def test_a_fetch_stops_when_another_program_takes_the_space(store, tmp_path, monkeypatch):
+    """The daemon often receives the same chunks on the same disk, so one check at the start is not enough."""
+    monkeypatch.setattr(page_patch, "KEPT_FILE_FREE_BYTES_MIN", 1 << 20)
+    disk = tmp_path / "disk"
+
+    def take_space(transfer):
+        if transfer.bytes_done:
+            (disk / "other").write_bytes(bytes(900 << 10))
+
+    with (
+        small_disk(disk),
+        PagePatch(PageChecksums(), disk / "app.db") as patch,
+        PageFetcher(store, patch, take_space) as fetcher,
+    ):
+        with pytest.raises(OSError, match="of free space"):
+            while fetcher.fetch() is None:
+                assert fetcher.base_error
+        assert shutil.disk_usage(disk).free >= 1 << 20
+
+
+def test_repeated_attempts_spool_the_log_once(tmp_path, monkeypatch):
+    """A standby that waits for missing pages reads the log again and again, which must not fill its disk."""
+    monkeypatch.setattr(page_patch, "IN_MEMORY_BYTES", 1)
+    stored, logged = (Random(seed).randbytes(65536) for seed in range(2))
+    with small_disk(tmp_path / "disk"), PagePatch(PageChecksums(), tmp_path / "disk/app.db") as patch:
+        patch.load_page(2, zlib.compress(stored))
+        for _ in range(40):
+            patch.load_log([{3: zlib.compress(logged)}])
+        assert (patch.read(2), patch.read(3)) == (stored, logged)
 
 
 def test_large_changes_use_the_log_while_the_majority_needs_a_witness(daemons, tmp_path, monkeypatch):
