@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 import threading
+import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing
-from queue import Queue
+from queue import PriorityQueue
 
 from ...client import Client, PeernodeError
 from ...client.blobs import Blobs
@@ -20,8 +21,9 @@ from .large_format import read_chunks
 from .path_versions import LargeContent, StatSignature, size_of
 from .staged_file import StagedFile
 
-POLL_RANGE_S = 0.02, 0.5
+POLL_RANGE_S = 0.1, 0.5
 """How long a transfer waits for missing chunks before the next one has its turn. A long queue shortens the wait."""
+SETBACK_S_MAX = 5.0
 
 DirectoryOpener = Callable[[], AbstractContextManager[int]]
 
@@ -39,6 +41,7 @@ class Transfer:
 
     def __init__(self, path: bytes, size: int, *goal: object) -> None:
         self.path, self.size, self.goal = path, size, (type(self), *goal)
+        self.created_s = time.monotonic()
         self.bytes_done = 0
         self.is_done = False
         self.error: OSError | PeernodeError | Superseded | None = None
@@ -163,7 +166,7 @@ class TransferPool:
 
     def __init__(self, node: Client, keyspace: str, on_done: Callable[[Transfer], None]) -> None:
         self._node, self._keyspace, self._on_done = node, keyspace, on_done
-        self._queue: Queue[Transfer] = Queue()
+        self._queue: PriorityQueue[tuple[float, int, Transfer]] = PriorityQueue()
         self._threads: list[threading.Thread] = []
 
     def submit(self, transfer: Transfer) -> None:
@@ -172,15 +175,20 @@ class TransferPool:
             node = Client(self._node.path, timeout_s=self._node.timeout_s)
             self._threads.append(threading.Thread(target=self._work, args=(node,), daemon=True))
             self._threads[-1].start()
-        self._queue.put(transfer)
+        self._enqueue(transfer)
 
     def check(self) -> None:
         """Fail if a bug has ended a thread, because its transfer would remain pending for ever."""
         assert all(it.is_alive() for it in self._threads), "a transfer thread has crashed"
 
+    def _enqueue(self, transfer: Transfer) -> None:
+        """Queue a transfer further back the longer it has waited, so that missing chunks do not delay new files."""
+        now_s = time.monotonic()
+        self._queue.put((now_s + min(now_s - transfer.created_s, SETBACK_S_MAX), id(transfer), transfer))
+
     def _work(self, node: Client) -> None:
         while True:
-            transfer = self._queue.get()
+            *_, transfer = self._queue.get()
             if transfer.released.is_set():
                 continue
             wait_s = max(POLL_RANGE_S[0], POLL_RANGE_S[1] / (1 + self._queue.qsize()))
@@ -190,7 +198,7 @@ class TransferPool:
                         self._finish(transfer)
                         transfer.released.wait()
                     else:
-                        self._queue.put(transfer)
+                        self._enqueue(transfer)
             except (OSError, PeernodeError, Superseded) as error:
                 transfer.error = error.with_traceback(None)  # the frames hold chunks and open files
                 self._finish(transfer)

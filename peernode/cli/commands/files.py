@@ -79,15 +79,12 @@ def keep(
             f"the directory {folder} does not exist",
             "create the directory first; or did you mean: peernode files status",
         )
-    context = with_timestamps(context)
     bar = ProgressBar(str(folder), quiet=context.output.is_json or context.output.quiet)
-
-    def log(message: str) -> None:
-        bar.clear()
-        context.output.notice(message)
-
+    context = with_timestamps(context, bar)
     with bar, context.connect_persistent() as node:
-        bridge = Bridge(node, "files", str(folder.resolve()), keyspace or KEYSPACE, log, folder)
+        bridge = Bridge(
+            node, "files", str(folder.resolve()), keyspace or KEYSPACE, context.output.notice, folder
+        )
         return mirror(
             bridge,
             command,
