@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 import signal
 import stat
 import subprocess
@@ -38,6 +39,13 @@ def write(root: Path, files: dict[str, str]) -> None:
     for name, text in files.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
+
+
+def restore_data_directory(backup: Path, data_dir: Path) -> None:
+    """Replace the content of a data directory. The directory stays, because a bridge exits if it disappears."""
+    for entry in list(data_dir.iterdir()):
+        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+    shutil.copytree(backup, data_dir, dirs_exist_ok=True)
 
 
 class DirectoryPair:

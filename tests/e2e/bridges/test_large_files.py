@@ -14,7 +14,7 @@ from peernode.bridges.files.ignore_rules import TEMP_PREFIX
 from peernode.bridges.files.large_format import file_version_store
 
 from ...waiting import wait_until
-from .directories import DirectoryPair, suspended
+from .directories import DirectoryPair, restore_data_directory, suspended
 from .files import contents
 from .held_transfers import HELD, prefix_for
 from .mounts import can_mount, mount_namespace
@@ -188,8 +188,7 @@ def test_large_file_is_sent_again_after_a_restore_of_the_daemon(nodes, bridges):
         (pair.two / "a").write_bytes(A)
         wait_until(lambda: pair.versions("n2", b"a"), TIMEOUT_S)
         nodes.kill(["n2"])
-        shutil.rmtree(data_dir)
-        backup.rename(data_dir)
+        restore_data_directory(backup, data_dir)
     finally:
         nodes.restart(["n1", "n2", "n3"])
     with nodes.connect("n1") as pair.node:

@@ -10,6 +10,7 @@ from peernode.client import Conflict
 from peernode.limits import ANCESTORS_KEPT
 
 from ...waiting import wait_until
+from .directories import restore_data_directory
 from .running import TIMEOUT_S, Bridges
 from .sync import SCHEMA, Database
 
@@ -65,8 +66,7 @@ def test_edits_that_no_peer_has_survive_a_restore_of_the_daemon(nodes, bridges):
             with nodes.connect("n1") as client:  # an open link would deliver the edits after the partition
                 wait_until(lambda: client.status()["links"] == 0, TIMEOUT_S, "the links to close")
             nodes.kill(["n1"])
-            shutil.rmtree(data)
-            shutil.copytree(backup, data)
+            restore_data_directory(backup, data)
         nodes.restart(["n1"])
 
         latest = dict.fromkeys(NAMES, f"edit {EDITS}")
