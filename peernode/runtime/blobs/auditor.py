@@ -34,6 +34,7 @@ class Auditor:
 
     def __init__(self, context: BlobContext, fetcher: Fetcher) -> None:
         self._context, self._disk, self._fetcher = context, context.disk, fetcher
+        self._had_blobs_at_startup = False
 
     async def check_at_startup(self) -> None:
         """Find out which blobs are complete, and fetch the others. No collection may run meanwhile."""
@@ -43,6 +44,7 @@ class Auditor:
                 while results := await self._disk.run(partial(self._check, space, blobs, should_sync=True)):
                     for blob in filter(results.get, results):
                         space.set_complete(blob)
+                        self._had_blobs_at_startup = True
                     self._context.notify()
             for blob in space.wanted:
                 self._fetcher.want(blob)
@@ -57,9 +59,12 @@ class Auditor:
             await trio.sleep(BLOB_POLL_S)
 
     async def scrub_periodically(self) -> None:
-        while True:
+        """Scrub daily, and at startup if there are blobs, because a node may never run for a whole day."""
+        if not self._had_blobs_at_startup:
             await trio.sleep(BLOB_SCRUB_S)
+        while True:
             await self.scrub(BLOB_SCRUB_REST)
+            await trio.sleep(BLOB_SCRUB_S)
 
     async def audit(self) -> None:
         for space in list(self._context.catalog.values()):

@@ -208,6 +208,17 @@ async def damage(cluster):
     await cluster.until_held(a, b)
 
 
+async def damage_while_stopped(cluster):
+    """A node repairs a corrupt chunk after a start, although no client reads it."""
+    a, b = await cluster.start("ab")
+    await cluster.write(a)
+    await cluster.until_held(a, b)
+    await b.kill()
+    cluster.path(b, b"two").write_bytes(b"owt")
+    await b.start()
+    await cluster.simulation.until(lambda: cluster.path(b, b"two").read_bytes() == b"two", "the repair")
+
+
 async def bad_references(cluster):
     """Dangling and malformed references are reported, and hinder neither other blobs nor a leave."""
     a, b = await cluster.start("ab")
@@ -287,19 +298,24 @@ async def claim_nothing(*_):
 
 
 SCENARIOS = (
-    *(
-        relay,
-        silent_source,
-        promise,
-        staged_write,
-        in_doubt,
-        vote,
-        witness,
-        siblings,
-        expiry,
-        replaced_version,
-    ),
-    *(upload_during_sweep, damage, bad_references, lost_database, corrupt_entry, handoff, departed_writer),
+    relay,
+    silent_source,
+    promise,
+    staged_write,
+    in_doubt,
+    vote,
+    witness,
+    siblings,
+    expiry,
+    replaced_version,
+    upload_during_sweep,
+    damage,
+    damage_while_stopped,
+    bad_references,
+    lost_database,
+    corrupt_entry,
+    handoff,
+    departed_writer,
 )
 MUTANTS = {
     "promise-in-memory": (promise, Promises, "load", lambda _: None),
