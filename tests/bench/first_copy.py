@@ -9,6 +9,7 @@ Three nodes and their bridges run on this machine. It needs free space for six t
 import argparse
 import hashlib
 import os
+import re
 import sqlite3
 import subprocess
 import sys
@@ -105,7 +106,7 @@ def measure(directory: Path, megabytes: int, *, rewrite: bool) -> float:
         seconds_until(lambda: all(map(output, paths[1:])), 0.1)
         idle = {name: memory_mib(pid, "VmRSS") for name, pid in pids.items()}
         start(paths[0])
-        first_s = report("two first copies", lambda it: "copy of n1's" in output(it))
+        first_s = report("two first copies", lambda it: re.search("copy of n1[',]", output(it)))
         if rewrite:
             write(paths[0], "UPDATE t SET n = 1")
             report("a rewrite", lambda it: rows(it, "SELECT n FROM t WHERE id = 1") == [(1,)])
