@@ -145,8 +145,14 @@ class TableWriter:
         rows = block.rows
         origin_ids = [*map(block.origin_ids.__getitem__, rows.origin_indexes)]
         checksums = [it ^ replica for it in rows.checksums] if replica else rows.checksums
-        columns: tuple[Sequence[object], ...]
-        columns = (rows.keys, origin_ids, rows.seqs, rows.hlcs, checksums, rows.values)
+        columns: list[Sequence[object]] = [
+            rows.keys,
+            origin_ids,
+            rows.seqs,
+            rows.hlcs,
+            checksums,
+            rows.values,
+        ]
         width, done = len(columns), 0
         values: list[object] = [None] * (width * len(rows.keys))
         for index, column in enumerate(columns):

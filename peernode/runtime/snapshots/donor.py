@@ -7,10 +7,10 @@ receiver does not make the WAL grow, and nothing is written to the disk.
 from __future__ import annotations
 
 from contextlib import closing
-from hashlib import blake2b
 
 import msgspec
 import trio
+from blake3 import blake3
 
 from peernode.protocol.antientropy.snapshot.blocks import BlockBuilder, BlockRequest
 from peernode.protocol.identity.keys import Ed25519Keys
@@ -31,7 +31,7 @@ ROWS_PER_S = 60_000
 
 def signed_message(receiver: NodeId, request: bytes, block: bytes) -> bytes:
     """Return what the donor signs: that `block` is its response to this request of this node."""
-    return SIGNATURE_DOMAIN + receiver + blake2b(request).digest() + blake2b(block).digest()
+    return SIGNATURE_DOMAIN + receiver + blake3(request).digest() + blake3(block).digest()
 
 
 class SnapshotDonor:
