@@ -530,11 +530,11 @@ BULK_REQUESTS_MAX = 32
 """A node's unanswered requests on one bulk connection. Further requests wait."""
 BULK_LARGE_RESPONSES_MAX = 3
 """Chunks or snapshot blocks that a node holds in memory for one peer while it reads and sends them."""
-BULK_WRITE_BYTES = 128 * 1024
-"""How much is encrypted for a bulk connection before the event loop serves links and clients again."""
+BULK_PIECE_BYTES = 512 * 1024
+"""How much is encrypted or decrypted for a bulk connection before the event loop serves links and clients again."""
 BULK_IDLE_S = 60.0
 """A bulk connection that carries no data for this long is closed, and its unanswered requests fail."""
-BLOB_THREADS_MAX = 8
+BLOB_THREADS_MAX = 4
 """Threads that hash, read, write and sync chunks at the same time."""
 BLOB_FETCHES_MAX = 4
 """Blobs that a node fetches at the same time in the background."""

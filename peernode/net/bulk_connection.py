@@ -21,8 +21,8 @@ from ..limits import (
     BULK_BODY_BYTES_MAX,
     BULK_IDLE_S,
     BULK_LARGE_RESPONSES_MAX,
+    BULK_PIECE_BYTES,
     BULK_REQUESTS_MAX,
-    BULK_WRITE_BYTES,
 )
 from .link import TrafficCounters
 from .tls_stream import TCP_NOTSENT_LOWAT, TlsStream
@@ -82,6 +82,7 @@ class BulkConnection:
         self._scope = trio.CancelScope()
         self.close_reason = ""
         """Why the connection was closed, or "" while it is open."""
+        stream.receive_bytes_max = BULK_PIECE_BYTES
         if TCP_NOTSENT_LOWAT is not None:
             with suppress(OSError):  # no urgent message has to overtake the bytes in the kernel's buffer
                 stream.socket.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, BULK_BODY_BYTES_MAX)
@@ -201,9 +202,9 @@ class BulkConnection:
         header = HEADER.pack(frame_type, request_id, len(kind), len(body)) + kind
         self._traffic.sent += len(header) + len(body)
         try:
-            await self._stream.send_all(header + body[:BULK_WRITE_BYTES])
-            for start in range(BULK_WRITE_BYTES, len(body), BULK_WRITE_BYTES):
-                await self._stream.send_all(body[start : start + BULK_WRITE_BYTES])
+            await self._stream.send_all(header + body[:BULK_PIECE_BYTES])
+            for start in range(BULK_PIECE_BYTES, len(body), BULK_PIECE_BYTES):
+                await self._stream.send_all(body[start : start + BULK_PIECE_BYTES])
                 self._active_s = trio.current_time()
         except trio.BrokenResourceError as error:
             self._on_broken(error)

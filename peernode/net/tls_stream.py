@@ -45,6 +45,7 @@ class TlsStream:
                 sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
+        self.receive_bytes_max = RECEIVE_BYTES_MAX
         self._unsent = b""  # encrypted already
         self._is_os_socket = is_os_socket(sock)
         self._at_eof = False
@@ -148,7 +149,7 @@ class TlsStream:
 
     async def _receive(self) -> None:
         try:
-            self._feed(await self.socket.recv(RECEIVE_BYTES_MAX))
+            self._feed(await self.socket.recv(self.receive_bytes_max))
         except OSError as error:
             raise trio.BrokenResourceError from error
 

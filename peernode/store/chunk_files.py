@@ -1,19 +1,24 @@
-"""Stores each chunk in a file that is named after its hash: `chunks/KEYSPACE/AB/ABCDEF...`.
+"""Stores each chunk in a file that is named after its hash: `chunks/KEYSPACE/HASH`.
 
 A chunk is written to a temporary file, synced and then renamed, so a file under its final name is complete. The name
 is durable only after `sync_names`. All methods block, and may run in several threads at once. The caller must ensure
 that no chunk is deleted while it is being written.
+
+Every system call hands the GIL to another thread, so the methods make as few as they can.
 """
+
+# ruff: noqa: PTH105, PTH116, PTH123 - building a Path costs more than these system calls
 
 from __future__ import annotations
 
 import errno
+import io
 import os
 import re
 import shutil
-import tempfile
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import count
 from pathlib import Path
 
 from peernode.protocol.blobs.format import chunk_of
@@ -42,28 +47,28 @@ class ChunkFiles:
     def __init__(self, data_dir: Path) -> None:
         self.root = data_dir / CHUNKS_DIRECTORY
         self._temporary = self.root / "tmp"
+        self._data_dir, self._numbers = data_dir, count()
 
     def path(self, keyspace: int, chunk_hash: bytes) -> Path:
-        name = chunk_hash.hex()
-        return self.root / f"{keyspace}/{name[:2]}/{name}"
+        return Path(self._name(keyspace, chunk_hash))
 
     def available_bytes(self) -> int:
         """Return how much chunks may still take. The last free space is reserved for the database."""
-        total, _, free = shutil.disk_usage(self.root.parent)
+        total, _, free = shutil.disk_usage(self._data_dir)
         return max(0, free - min(CHUNK_RESERVE_BYTES, total // 4))
 
     def size(self, keyspace: int, chunk_hash: bytes) -> int | None:
         """Return the size of a chunk's file without verifying its content, or None if there is no such file."""
         try:
-            return self.path(keyspace, chunk_hash).stat().st_size
+            return os.stat(self._name(keyspace, chunk_hash)).st_size
         except FileNotFoundError:
             return None
 
     def read(self, keyspace: int, chunk_hash: bytes, *, verify: bool = True) -> bytes | None:
         """Return a chunk, or None if it is not stored. Raises `CorruptChunk`."""
-        path = self.path(keyspace, chunk_hash)
+        path = self._name(keyspace, chunk_hash)
         try:
-            with path.open("rb") as file:
+            with open(path, "rb", buffering=io.DEFAULT_BUFFER_SIZE) as file:
                 data = file.read(CHUNK_BYTES_MAX + 1)
         except FileNotFoundError:
             return None
@@ -83,18 +88,21 @@ class ChunkFiles:
         if len(data) > self.available_bytes():
             raise NoSpace(f"the disk of {self.root.parent} is almost full")
         try:
-            self._write(self.path(keyspace, chunk_hash), data)
+            try:
+                self._write(self._name(keyspace, chunk_hash), data)
+            except FileNotFoundError:
+                for directory in (self.root, self._temporary, self.root / str(keyspace)):
+                    directory.mkdir(0o700, exist_ok=True)
+                self._write(self._name(keyspace, chunk_hash), data)
         except OSError as error:
             if error.errno not in NO_SPACE_ERRNOS:
                 raise
             raise NoSpace(f"{self.root}: {error.strerror}") from error
 
-    def sync_names(self, keyspace: int, hashes: Iterable[bytes]) -> None:
+    def sync_names(self, keyspace: int) -> None:
         """Make the names of stored chunks durable, including those that an earlier process wrote."""
-        directory = self.root / str(keyspace)
-        if parents := {directory / chunk_hash[:1].hex() for chunk_hash in hashes}:
-            for path in (*parents, directory, self.root, self.root.parent):
-                sync_directory(path)
+        for directory in (self.root / str(keyspace), self.root, self._data_dir):
+            sync_directory(directory)
 
     def delete(self, keyspace: int, chunk_hash: bytes) -> None:
         self.path(keyspace, chunk_hash).unlink(missing_ok=True)
@@ -105,34 +113,32 @@ class ChunkFiles:
 
     def hashes(self, keyspace: int) -> Iterator[bytes]:
         """Yield the hashes of a keyspace's stored chunks. Files with other names are ignored."""
-        directory = self.root / str(keyspace)
-        for prefix in names_in(directory, "[0-9a-f]{2}"):
-            yield from map(bytes.fromhex, names_in(directory / prefix, prefix + "[0-9a-f]{62}"))
+        return map(bytes.fromhex, names_in(self.root / str(keyspace), "[0-9a-f]{64}"))
 
     def remove_temporary_files(self) -> None:
         """Remove the files of writes that a crash interrupted. Call this before the first write."""
         with suppress(FileNotFoundError):
             shutil.rmtree(self._temporary)
 
-    def _write(self, path: Path, data: bytes) -> None:
-        if not (path.parent.is_dir() and self._temporary.is_dir()):
-            for directory in (self.root, self._temporary, path.parent.parent, path.parent):
-                directory.mkdir(0o700, exist_ok=True)
-        descriptor, name = tempfile.mkstemp(dir=self._temporary)
+    def _name(self, keyspace: int, chunk_hash: bytes) -> str:
+        return f"{self.root}/{keyspace}/{chunk_hash.hex()}"
+
+    def _write(self, name: str, data: bytes) -> None:
+        temporary, unwritten = f"{self._temporary}/{next(self._numbers)}", memoryview(data)
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
-            with os.fdopen(descriptor, "wb") as file:
-                file.write(data)
-                file.flush()
-                os.fsync(descriptor)
-            Path(name).replace(path)
+            while unwritten:
+                unwritten = unwritten[os.write(descriptor, unwritten) :]
+            os.fsync(descriptor)
+            os.replace(temporary, name)
         except OSError:
-            Path(name).unlink(missing_ok=True)
+            Path(temporary).unlink(missing_ok=True)
             raise
+        finally:
+            os.close(descriptor)
 
 
-def names_in(directory: Path, pattern: str) -> list[str]:
-    try:
-        with os.scandir(directory) as entries:
-            return [entry.name for entry in entries if re.fullmatch(pattern, entry.name)]
-    except FileNotFoundError:
-        return []
+def names_in(directory: Path, pattern: str) -> Iterator[str]:
+    """Yield the names in a directory that match a regular expression. A missing directory has none."""
+    with suppress(FileNotFoundError), os.scandir(directory) as entries:
+        yield from (entry.name for entry in entries if re.fullmatch(pattern, entry.name))

@@ -53,7 +53,9 @@ def chunk_end(window: bytes) -> int:
     """Return the length of the first chunk, given the next `LARGEST_CHUNK_BYTES` of a file, or all that remain."""
     if len(window) < LARGEST_CHUNK_BYTES:
         return len(window)
-    if (at := window.find(ANCHOR, SMALLEST_CHUNK_BYTES)) >= 0:
+    if (
+        at := window.rfind(ANCHOR, SMALLEST_CHUNK_BYTES)
+    ) >= 0:  # the last one, since each chunk has a fixed cost
         return at
     for separator in SEPARATORS:
         at = SMALLEST_CHUNK_BYTES

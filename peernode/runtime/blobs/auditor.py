@@ -97,16 +97,14 @@ class Auditor:
 
     def _check(self, space: KeyspaceBlobs, blobs: Iterator[Blob], *, should_sync: bool) -> dict[Blob, bool]:
         """Take some blobs from the iterator, in a thread, and return whether each has all of its files."""
-        results, hashes, checked = dict[Blob, bool](), list[bytes](), 0
+        results, checked = dict[Blob, bool](), 0
         while checked < BLOB_AUDIT_CHUNKS and (blob := next(blobs, None)) is not None:
             ref, results[blob], checked = blob.ref, False, checked + 1
             with suppress(CorruptChunk, BlobError, OSError):  # the fetcher reports the error
                 if (data := self._disk.files.read(space.keyspace, ref.hash)) is not None:
                     chunks = parse_list(ref, data)
                     checked += len(chunks)
-                    if not self._disk.find_missing(space.keyspace, chunks):
-                        results[blob] = True
-                        hashes += [ref.hash, *(chunk.hash for chunk in chunks)]
-        if should_sync:
-            self._disk.files.sync_names(space.keyspace, hashes)
+                    results[blob] = not self._disk.find_missing(space.keyspace, chunks)
+        if should_sync and any(results.values()):
+            self._disk.files.sync_names(space.keyspace)
         return results

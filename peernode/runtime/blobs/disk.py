@@ -63,6 +63,13 @@ class ChunkDisk:
                 f"has {size_text(available)} beyond the database's reserve"
             )
 
+    def has_file(self, keyspace: int, chunk_hash: bytes) -> bool:
+        """Return whether a chunk may have a file. This lookup costs far less than a call in a thread."""
+        try:
+            return self.files.size(keyspace, chunk_hash) is not None
+        except OSError:
+            return True  # the next access reports the error
+
     async def claim(self, hashes: Iterable[bytes]) -> None:
         if self.claimed is not None:
             self.claimed.update(hashes)
@@ -116,8 +123,8 @@ class ChunkDisk:
         self.bytes_stored[keyspace] += growth
         self.corrupt[keyspace].discard(chunk_hash)
 
-    async def sync(self, keyspace: int, ref: BlobRef, chunks: Sequence[Chunk]) -> None:
-        await self.run(lambda: self.files.sync_names(keyspace, [ref.hash, *(it.hash for it in chunks)]))
+    async def sync(self, keyspace: int) -> None:
+        await self.run(lambda: self.files.sync_names(keyspace))
 
     async def delete_unclaimed(self, keyspace: int, hashes: Iterable[bytes]) -> None:
         assert self.claimed is not None and self._deleting is None

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Sequence
-from functools import partial
 from heapq import heappop, heappush
 from itertools import compress, count
 from math import inf
@@ -172,7 +171,7 @@ class Fetcher:
             await self._disk.read(keyspace, chunk.hash)  # the error may have passed
         missing = await self._disk.missing(keyspace, chunks)
         if not missing:
-            await self._disk.sync(keyspace, ref, chunks)
+            await self._disk.sync(keyspace)
             self._context.catalog[keyspace].set_complete(blob)
         elif not blob.is_complete:
             blob.has_list, blob.bytes_held = True, ref.size - sum(chunk.size for chunk in missing)
@@ -199,7 +198,11 @@ class Fetcher:
             await other.wait()
         self._downloads[keyspace, chunk_hash] = trio.Event()
         try:
-            if size is not None and not await self._disk.missing(keyspace, [Chunk(chunk_hash, size)]):
+            if (
+                size
+                and self._disk.has_file(keyspace, chunk_hash)
+                and not await self._disk.missing(keyspace, [Chunk(chunk_hash, size)])
+            ):
                 return True
             async with self._buffers:
                 if (data := await self._get_verified(peer, keyspace, chunk_hash)) is None:
@@ -213,7 +216,7 @@ class Fetcher:
         for verify in (False, True):
             data = await self._context.ask(peer, GetChunk(keyspace, chunk_hash, verify))
             self._disk.counters.bytes_received += len(data)
-            if (await self._disk.run(partial(chunk_of, data))).hash == chunk_hash:
+            if chunk_of(data).hash == chunk_hash:
                 return data
             if not data:
                 return None

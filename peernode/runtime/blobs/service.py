@@ -189,7 +189,8 @@ class BlobService:
         with self._pinned(keyspace, ref, is_urgent=True) as blob:
             while True:
                 changed, was_complete = self._context.changed, blob.is_complete
-                if (data := await self._disk.read(keyspace, chunk_hash)) is not None:
+                may_exist = was_complete or self._disk.has_file(keyspace, chunk_hash)
+                if may_exist and (data := await self._disk.read(keyspace, chunk_hash)) is not None:
                     return data
                 if was_complete and not is_repairing:
                     is_repairing = True

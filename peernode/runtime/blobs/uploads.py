@@ -153,7 +153,7 @@ class Upload:
 
     async def add(self, data: bytes) -> Chunk:
         """Store one chunk. Calls may overlap, and come in any order."""
-        chunk = await self._disk.run(lambda: chunk_of(data))
+        chunk = chunk_of(data)  # this takes less time than handing the chunk to a thread
         self._keep([chunk])
         with self._freeing_space_on_error():
             await self._disk.write(self.keyspace, chunk.hash, data)
@@ -171,7 +171,7 @@ class Upload:
         self._lease.hashes.add(ref.hash)
         with self._freeing_space_on_error():
             await self._disk.write(self.keyspace, ref.hash, pack_chunk_list(chunks))
-            await self._disk.sync(self.keyspace, ref, chunks)
+            await self._disk.sync(self.keyspace)
         self._attach(ref)
         self._lease.hashes -= {ref.hash, *(chunk.hash for chunk in chunks)}
         return ref

@@ -33,4 +33,4 @@ def chunks_named_by(client: Client, keyspace: str, value: bytes) -> list[bytes]:
 
 def files_of(daemon: Daemon, data: bytes) -> list[Path]:
     """Return the files in which a daemon stores a chunk."""
-    return list(daemon.directory.glob(f"chunks/*/*/{chunk_of(data).hash.hex()}"))
+    return list(daemon.directory.glob(f"chunks/*/{chunk_of(data).hash.hex()}"))

@@ -18,7 +18,7 @@ def test_chunk_is_private_to_its_keyspace_and_owner(tmp_path):
     """A chunk is found only in its own keyspace, other users cannot open it, and foreign files are not listed."""
     files = ChunkFiles(tmp_path)
     files.write(7, HASH, DATA)
-    files.sync_names(7, [HASH])
+    files.sync_names(7)
     assert not any(path.stat().st_mode & 0o077 for path in tmp_path.rglob("*"))
     files.path(7, HASH).with_suffix(".bak").touch()
     assert (files.read(7, HASH), files.read(8, HASH)) == (DATA, None)
