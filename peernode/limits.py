@@ -536,6 +536,12 @@ BULK_IDLE_S = 60.0
 """A bulk connection that carries no data for this long is closed, and its unanswered requests fail."""
 BLOB_THREADS_MAX = 4
 """Threads that hash, read, write and sync chunks at the same time."""
+BLOB_PACED_COMMITS_PER_S = 8
+"""From this rate of small writes on, a node slows its transfers. The status reports of bridges stay below it."""
+BLOB_PACED_REST = 0.5
+"""The pause after each chunk of a slowed transfer, as a multiple of the time that the disk took for it."""
+BLOB_PACED_REST_MAX_S = 0.05
+"""The longest pause after a chunk of a slowed transfer."""
 BLOB_FETCHES_MAX = 4
 """Blobs that a node fetches at the same time in the background."""
 BLOB_URGENT_FETCHES_MAX = 16

@@ -12,6 +12,7 @@ import trio
 from peernode.protocol.blobs.messages import BlobRequest
 from peernode.protocol.blobs.rules import NeedLinks
 from peernode.protocol.errors import DECODE_ERRORS
+from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Input
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.queries import Queries
@@ -37,6 +38,7 @@ class BlobOwner(Protocol):
     """What the blob service needs from the `Runtime`."""
 
     node: Queries
+    keys: Ed25519Keys
     bulk: BulkTransport
     data_dir: DataDir
     environment: Environment

@@ -21,6 +21,7 @@ from ...log import Log
 from ...store.chunk_files import NO_SPACE_ERRNOS, ChunkFiles, CorruptChunk, NoSpace
 from ...text.progress import size_text
 from ..time_and_random import Environment
+from .pacer import Pacer
 from .types import BlobCounters, BlobError, no_space, unavailable
 
 T = TypeVar("T")
@@ -32,6 +33,7 @@ class ChunkDisk:
     def __init__(self, files: ChunkFiles, environment: Environment, log: Log) -> None:
         self.files, self._environment, self._log = files, environment, log
         self.counters = BlobCounters()
+        self.pacer = Pacer()
         self.bytes_stored = Counter[int]()
         self.corrupt = defaultdict[int, set[bytes]](set)
         """The chunks that failed verification. Their files stay until replaced, because a read error may pass."""
@@ -90,7 +92,8 @@ class ChunkDisk:
         """Return a chunk, or None if it is missing or corrupt. One that was corrupt before is always verified."""
         verify = verify or chunk_hash in self.corrupt.get(keyspace, ())
         try:
-            data = await self.run(lambda: self.files.read(keyspace, chunk_hash, verify=verify))
+            async with self.pacer.paced():
+                data = await self.run(lambda: self.files.read(keyspace, chunk_hash, verify=verify))
         except CorruptChunk as error:
             if chunk_hash not in self.corrupt[keyspace]:
                 self.corrupt[keyspace].add(chunk_hash)
@@ -118,8 +121,9 @@ class ChunkDisk:
             self.files.write(keyspace, chunk_hash, data)
             return len(data) - before
 
-        await self.claim([chunk_hash])
-        growth = await self.run(replace)
+        async with self.pacer.paced():
+            await self.claim([chunk_hash])
+            growth = await self.run(replace)
         self.bytes_stored[keyspace] += growth
         self.corrupt[keyspace].discard(chunk_hash)
 

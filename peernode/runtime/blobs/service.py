@@ -11,7 +11,7 @@ import trio
 from peernode.protocol.blobs.catalog import Blob
 from peernode.protocol.blobs.format import BLOB_BYTES_MAX, REF_MAGIC, BlobRef, Chunk
 from peernode.protocol.blobs.references import references_of, referrer_of
-from peernode.protocol.core.effects import DroppedRow, Entry, Stage
+from peernode.protocol.core.effects import DroppedRow, Entry, ShardRows, Stage, StoreRow
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.limits import BLOB_RESUME_S
 from peernode.protocol.types import FullKey
@@ -115,6 +115,8 @@ class BlobService:
             return
         catalog = self._catalog
         for stage in stages:
+            if catalog and any(map(self._is_small_write, stage.rows)):
+                self._disk.pacer.on_small_write()
             for row in stage.rows:
                 if isinstance(row, Entry):
                     if (
@@ -125,6 +127,13 @@ class BlobService:
                         self._on_row(row.keyspace, row.key, row)
                 elif catalog and isinstance(row, DroppedRow):
                     self._on_row(row.keyspace, row.key, None)
+
+    def _is_small_write(self, row: StoreRow) -> bool:
+        """Return whether a row was written here, and not by a program that is waiting for its own transfers."""
+        if not isinstance(row, Entry):
+            return isinstance(row, ShardRows)
+        is_local = row.node == self._context.owner.keys.node_id
+        return is_local and row.keyspace not in self._catalog and row.keyspace != SIBLINGS_KEYSPACE
 
     def _on_row(self, keyspace: int, key: bytes, entry: Entry | None) -> None:
         if (referrer := referrer_of(keyspace, key)) is None:

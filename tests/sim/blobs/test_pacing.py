@@ -1,0 +1,45 @@
+"""Tests that small writes take priority over transfers."""
+
+from __future__ import annotations
+
+import trio
+
+from peernode.limits import BLOB_PACED_COMMITS_PER_S
+
+from ..daemon.simulation import simulate
+from .cluster import BlobCluster
+
+
+def test_chunks_are_written_one_at_a_time_during_small_writes(tmp_path):
+    """Chunks are written concurrently, except while a client writes often to a keyspace without blobs."""
+
+    async def scenario(simulation):
+        cluster = BlobCluster(simulation)
+        (host,) = await cluster.start("a")
+        upload, running, counts = cluster.open_upload(host), [], []
+        await trio.sleep(2)
+
+        async def run_slowly(work):
+            running.append(work)
+            counts.append(len(running))
+            await trio.sleep(0.01)
+            running.remove(work)
+            work()
+
+        async def concurrent_writes():
+            counts.clear()
+            async with trio.open_nursery() as nursery:
+                for _ in range(3):
+                    nursery.start_soon(upload.add, simulation.random.randbytes(8))
+            return max(counts)
+
+        host.environment.run_blocking = run_slowly
+        for _ in range(BLOB_PACED_COMMITS_PER_S):
+            await host.put(b"small", b"value")
+        assert await concurrent_writes() == 1
+        await trio.sleep(1)
+        for _ in range(BLOB_PACED_COMMITS_PER_S):
+            await cluster.put(host, b"in the keyspace of the upload")
+        assert await concurrent_writes() == 3
+
+    simulate(1, tmp_path, scenario)
