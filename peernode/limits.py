@@ -232,8 +232,10 @@ daemon and the memory of a few chunks."""
 SHORT_TRANSFER_BYTES_MAX = 2 << 20
 """Files up to this size have another `FILE_TRANSFERS_MAX` transfers of their own, so that they do not wait for larger
 ones."""
-FILE_SPACE_RESERVE_BYTES = 4 << 20
+FILE_SPACE_RESERVE_BYTES_MIN = 4 << 20
 """Free space that a large file must leave in a synchronized directory, so that small files can still be written."""
+FILE_SPACE_RESERVE_BYTES_MAX = 64 << 20
+"""A large file leaves an eighth of the disk free, up to this much, because the daemon may use the same disk."""
 FILE_UNSYNCED_BYTES_MAX = 32 << 20
 """Data that is written to a large file between two syncs. A larger backlog would delay other writers on the disk."""
 EARLIER_CONTENTS_KEPT = 32

@@ -282,7 +282,9 @@ class PathMerger:
     def _save_replaced(self, path: bytes, body: PathState) -> None:
         if not body.large_content:
             self._saved.save_replaced(path, body)
-        elif staged := self._large.copy_to_save(path, body.large_content, self._saved.open_directory):
+        elif not self._saved.has_replaced(path, body.content) and (
+            staged := self._large.copy_to_save(path, body.large_content, self._saved.open_directory)
+        ):
             self._saved.save_replaced(path, body, staged)
 
     def _save_before_delete(

@@ -23,6 +23,8 @@ class SavedFiles:
 
     def __init__(self, path: Path, log: Callable[[str], None]) -> None:
         self.path, self._log = path, log
+        self._replaced: dict[bytes, tuple[bytes, Path]] = {}
+        """For each large file, the last replaced content that was saved, and where it is."""
         for leftover in path.glob(
             f"{TEMP_PREFIX.decode()}*"
         ):  # a bridge was killed while it saved a large file
@@ -40,10 +42,18 @@ class SavedFiles:
             "to undelete it on all machines, copy it back with cp"
         )
 
+    def has_replaced(self, path: bytes, content: bytes) -> bool:
+        """Return whether this content of a large file is saved already, so that a retry needs no further copy."""
+        saved = self._replaced.get(path)
+        return saved is not None and saved[0] == content and saved[1].exists()
+
     def save_replaced(self, path: bytes, body: PathState, staged: StagedFile | None = None) -> None:
+        target = self._store(path, body, staged)
+        if body.large_content:
+            self._replaced[path] = body.content, target
         self._log(
             f"{display_path(path)} has new content without a newer modification time; "
-            f"the previous content is in {self._store(path, body, staged)}"
+            f"the previous content is in {target}"
         )
 
     def _store(self, path: bytes, body: PathState, staged: StagedFile | None = None) -> Path:

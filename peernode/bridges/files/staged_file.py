@@ -7,7 +7,7 @@ import os
 from collections.abc import Iterable
 from contextlib import suppress
 
-from ...limits import FILE_SPACE_RESERVE_BYTES, FILE_UNSYNCED_BYTES_MAX
+from ...limits import FILE_SPACE_RESERVE_BYTES_MAX, FILE_SPACE_RESERVE_BYTES_MIN, FILE_UNSYNCED_BYTES_MAX
 from ...text.progress import size_text
 from .ignore_rules import TEMP_PREFIX
 
@@ -44,6 +44,7 @@ class StagedFile:
                     os.fsync(self.fd)
                     synced = written
         os.fsync(self.fd)
+        self._reopen_read_only()
 
     def link(self, parent: int, name: bytes) -> None:
         """Give the file an unused name in the open directory `parent`."""
@@ -60,9 +61,24 @@ class StagedFile:
                 os.unlink(self._name, dir_fd=self._directory)
         os.close(self._directory)
 
+    def _reopen_read_only(self) -> None:
+        """Give up write access, because a program that is open for writing cannot be executed (ETXTBSY)."""
+        name, flags = (self._name, os.O_NOFOLLOW) if self._name else (f"{OPEN_FILES}/{self.fd}".encode(), 0)
+        writable, self.fd = (
+            self.fd,
+            os.open(name, os.O_RDONLY | os.O_NONBLOCK | flags, dir_fd=self._directory),
+        )
+        try:
+            if not os.path.sameopenfile(writable, self.fd):
+                raise OSError("another program has replaced the temporary file")
+        finally:
+            os.close(writable)
+
     def _check_space(self, remaining: int, size: int) -> None:
         disk = os.fstatvfs(self.fd)
-        if disk.f_blocks and disk.f_bavail * disk.f_frsize < remaining + FILE_SPACE_RESERVE_BYTES:
+        share = disk.f_blocks * disk.f_frsize // 8
+        reserve = min(max(FILE_SPACE_RESERVE_BYTES_MIN, share), FILE_SPACE_RESERVE_BYTES_MAX)
+        if disk.f_blocks and disk.f_bavail * disk.f_frsize < remaining + reserve:
             raise OSError(errno.ENOSPC, f"{os.strerror(errno.ENOSPC)} for a file of {size_text(size)}")
 
 

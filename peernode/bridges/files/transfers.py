@@ -18,12 +18,14 @@ from ...client.blobs import Blobs
 from ...limits import FILE_TRANSFERS_MAX
 from .directory_io import SyncedDirectory, signature_of
 from .large_format import read_chunks
-from .path_versions import LargeContent, StatSignature, size_of
+from .path_versions import LargeContent, StatSignature, size_of, times_of
 from .staged_file import StagedFile
 
 POLL_RANGE_S = 0.1, 0.5
 """How long a transfer waits for missing chunks before the next one has its turn. A long queue shortens the wait."""
 SETBACK_S_MAX = 5.0
+COARSE_TICK_S = 2.1
+"""Slightly more than the coarsest resolution of file timestamps, which is that of FAT."""
 
 DirectoryOpener = Callable[[], AbstractContextManager[int]]
 
@@ -60,6 +62,9 @@ class Transfer:
 
     def _read_unchanged(self, directory: SyncedDirectory, signature: StatSignature) -> Iterator[bytes]:
         """Yield the chunks of the local file. Raises Superseded if it does not have `signature` throughout."""
+        changed_s, fraction_ns = divmod(times_of(signature)[1], 10**9)
+        if not fraction_ns:  # another write within the same tick would leave the signature unchanged
+            self.released.wait(min(COARSE_TICK_S, changed_s + COARSE_TICK_S - time.time()))
         with directory.open_file(self.path) as file:
             for chunk in self._counted(read_chunks(file)):
                 if signature_of(os.fstat(file)) != signature:

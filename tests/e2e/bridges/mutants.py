@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from peernode.bridges.files import merge as merge_module
-from peernode.bridges.files import mirror, verify
+from peernode.bridges.files import mirror, transfers, verify
 from peernode.bridges.files.mirror import DirectoryMirror
 from peernode.bridges.sql_keep import (
     base_image,
@@ -180,6 +180,17 @@ def holds_transfers() -> None:
             report(it, transfer)
 
     wrap_attribute(failover.SqliteFailover, "_report_progress", hold)
+
+
+def second_upload_fails() -> None:
+    numbers = itertools.count(1)
+
+    def upload(run: Callable[..., bool], *arguments: object) -> bool:
+        if next(numbers) == 2:
+            raise PeernodeError("the disk is full", code="storage_full")
+        return run(*arguments)
+
+    wrap_attribute(transfers.Upload, "run", upload)
 
 
 def no_wal_commits() -> None:

@@ -163,6 +163,19 @@ def test_change_without_a_new_time_is_found_and_the_old_content_saved(bridges):
             assert list(checksums(saved).values()) == [crc32(data)]
 
 
+def test_replaced_content_is_saved_once_however_often_the_upload_fails(bridges):
+    """A copy for each retry of a backdated edit would fill the disk."""
+    pair = LargePair(bridges, changes=("second_upload_fails",))
+    (pair.one / "a").write_bytes(A)
+    pair.wait_for({"a": A})
+    (older := bridges.directory / "older").write_bytes(B[1:])
+    os.utime(older, (1e9, 1e9))
+    older.rename(pair.two / "a")
+    pair.wait_for({"a": B[1:]})
+    saved = Path(wait_until(lambda: pair.status()[1]["saved_in"], TIMEOUT_S))
+    assert list(checksums(saved).values()) == [crc32(A)]
+
+
 @pytest.mark.skipif(not can_mount(), reason="needs a private mount namespace")
 def test_full_disk_fails_only_the_file_that_does_not_fit(bridges):
     """A file that does not fit is reported while others arrive, and is written once there is space."""
