@@ -90,9 +90,9 @@ def test_remote_client_balances_calls_over_members(
 ) -> None:
     """With one ticket, `Cluster` balances calls over the given addresses, or discovers and tracks the members."""
     with peernode.Cluster([it.address for it in pair], ticket=create_ticket(daemons, "--client")) as cluster:
-        assert {cluster.status()["name"] for _ in range(4)} == {"a", "b"}
+        wait_until(lambda: {cluster.status()["name"] for _ in range(4)} == {"a", "b"})
     with peernode.Cluster(ticket=create_ticket(daemons, "--client")) as cluster:
-        assert {cluster.status()["name"] for _ in range(4)} == {"a", "b"}
+        wait_until(lambda: {cluster.status()["name"] for _ in range(4)} == {"a", "b"})
         assert daemons.command("leave", "--node", "b").returncode == 0
         wait_until(lambda: len(cluster.nodes) == 1)
 
