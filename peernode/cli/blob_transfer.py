@@ -44,7 +44,7 @@ class KeyspaceSaver:
         self._context, self._node, self._keyspace = context, node, keyspace
         self._write, self._report, self._time_ms = write, report, time_ms
         self._line_keyspace = keyspace if names_keyspace else None
-        self._stall_s = context.timeout_s if context.has_timeout else STALL_S
+        self.stall_s = context.timeout_s if context.has_timeout else STALL_S
         self._spool: IO[bytes] | None = None
         self._deferred_count = 0
 
@@ -58,6 +58,10 @@ class KeyspaceSaver:
             self._deferred_count += 1
         else:
             self._add_line(item, read_ms)
+
+    def add_exactly(self, item: BlobKey) -> None:
+        """Write a key with its blobs now. A later value of the key is no substitute for one that cannot be read."""
+        self._save_key(item, None, READ_ATTEMPTS_MAX)
 
     def finish(self) -> None:
         """Write the keys that name blobs. A value whose blob cannot be read is reported as a failure."""
@@ -80,7 +84,7 @@ class KeyspaceSaver:
         if len(errors) == len(item.values) and self._save_if_replaced(item, attempt):
             return
         for error in errors:
-            self._stall_s = self._context.timeout_s  # more blobs may be missing, and the command fails anyway
+            self.stall_s = self._context.timeout_s  # more blobs may be missing, and the command fails anyway
             reason = f"its blob in the keyspace {self._keyspace or 'default'} cannot be read: {error.message}"
             self._report.skip(Skipped(item.key, reason, is_failure=True))
 
@@ -114,7 +118,7 @@ class KeyspaceSaver:
     def _save_chunks(self, item: BlobKey, ref: BlobRef, read_ms: float | None) -> None:
         bytes_done = 0
         with (
-            closing(Blobs(self._node, self._keyspace, stall_s=self._stall_s).read(ref)) as chunks,
+            closing(Blobs(self._node, self._keyspace, stall_s=self.stall_s).read(ref)) as chunks,
             ProgressBar(printable(item.key), quiet=self._context.output.quiet) as bar,
         ):
             for number, data in enumerate(chunks, 1):

@@ -92,6 +92,12 @@ class FileHead(NamedTuple):
         )
         return self._replace(fence=fence, writer=writer, claims=self.claims + 1, reigns=final_snapshots)
 
+    def descends_from(self, snapshot: FileSnapshot) -> bool:
+        """Return whether `snapshot` is this version, or an earlier one in the writer terms that it records."""
+        return any(
+            it.fence == snapshot.fence and it.end >= snapshot.end for it in (*self.reigns, self.snapshot)
+        )
+
     def find_ancestor(self, total: int, snapshots: list[FileSnapshot]) -> FileSnapshot | None:
         """Return the snapshot in this head's history that has the file checksum `total`, or None.
 

@@ -55,14 +55,13 @@ class PageStore:
         With `quorum`, read the latest one from the voters. Otherwise read the local replica, which may lag.
         """
         item = self._node.get(HEAD_KEY, keyspace=self._keyspace, level="quorum" if quorum else None)
-        try:
-            head = item and FileHead(**msgpack.unpackb(item.value))
-            return head and head._replace(reigns=tuple(FileSnapshot(*it) for it in head.reigns))
-        except (ValueError, TypeError):
+        head = item and unpack_head(item.value)
+        if item and head is None:
             text = (
                 f"the keyspace {self._keyspace!r} contains data that this version of `sql keep` cannot read"
             )
-            raise invalid_error(text, "choose another keyspace with --keyspace") from None
+            raise invalid_error(text, "choose another keyspace with --keyspace")
+        return head
 
     def base(self, head: FileHead) -> BaseImage | None:
         """Return the base image of `head`, or None if it has none or the local replica has another one."""
@@ -227,6 +226,15 @@ def key_of(prefix: bytes, number: int) -> bytes:
 def packed_head(head: FileHead) -> bytes:
     count = len(head) if head.generation else head._fields.index("generation")
     return bytes(msgpack.packb(dict(islice(head._asdict().items(), count))))
+
+
+def unpack_head(value: bytes) -> FileHead | None:
+    """Decode a head record, or return None if `value` is something else."""
+    try:
+        head = FileHead(**msgpack.unpackb(value))
+        return head._replace(reigns=tuple(FileSnapshot(*it) for it in head.reigns))
+    except (ValueError, TypeError):
+        return None
 
 
 def write_of(key: bytes, value: bytes | None) -> dict[str, Any]:

@@ -11,6 +11,7 @@ from itertools import groupby
 
 import click
 
+from ...bridges.sql_keep.backups import is_file_key
 from ...client import Client, Conflict, Item
 from ...client.blobs import Blobs
 from ...client.bulk import pages
@@ -29,6 +30,7 @@ from ..formats.jsonl import (
 )
 from ..formats.restore_keyspaces import create_missing
 from ..global_options import Context, client_command
+from ..kept_databases import restorable_lines, save_database
 from ..output import printable
 from ..transfer_summary import TransferSummary
 from .conflicts import fill_in_values
@@ -63,7 +65,7 @@ def backup(context: Context, target: str) -> int:
 
     A backup is not a point-in-time snapshot. A key that is written during the backup may have its old or its new
     value, and keys that are written together may be only partly included. For a consistent snapshot, stop the
-    writers first.
+    writers first. A database of `sql keep` is saved consistently even while it is written.
 
     Exit code 1 means that data is damaged on this node's disk and is missing from FILE; use --node to back up
     another node. The node checks its database first, and so does each member that serves a shard for the backup. If
@@ -89,6 +91,7 @@ def backup(context: Context, target: str) -> int:
             if keyspace["name"] not in (DEFAULT_KEYSPACE, LOCKS_KEYSPACE)
         ]
         keyspaces = restorable_keyspaces(candidates, report)
+        coordinated = {it["name"] for it in keyspaces if it["policy"] == "coordinated"}
         length = partial(int, store_info(node)["keys"])
         with (
             report.printing_skipped(output),
@@ -106,8 +109,10 @@ def backup(context: Context, target: str) -> int:
                 with closing(
                     KeyspaceSaver(context, node, name, writer.add_line, report, time_ms=time_ms)
                 ) as saver:
+                    is_database_saved = name in coordinated and save_database(node, name, saver, report)
                     for requested_ms, page in scan:
-                        for item in fill_in_values(node, page, name, report):
+                        rest = [it for it in page if not is_file_key(it.key)] if is_database_saved else page
+                        for item in fill_in_values(node, rest, name, report):
                             saver.add(item, time_ms() if isinstance(item, CollectionPart) else requested_ms)
                         step(len(page))
                     saver.finish()
@@ -165,12 +170,12 @@ def cluster_clock(node: Client) -> Callable[[], float]:
 @client_command("restore")
 @click.argument("source", metavar="FILE|-")
 @click.option("--overwrite", is_flag=True, help="Also replace existing keys with their values from FILE.")
-def restore(context: Context, source: str, overwrite: bool) -> None:
+def restore(context: Context, source: str, overwrite: bool) -> int:
     """Restore a backup into an empty or a running cluster.
 
     Existing keys are left unchanged and counted. Missing keys are written, even if they were deleted after the
     backup. No newer value is lost, so a restore is safe to repeat. With --overwrite, the values in FILE replace
-    newer ones. Keys that are not in FILE are always kept.
+    newer ones. Keys that are not in FILE are kept, except the pages of a `sql keep` database that is replaced.
 
     Missing keyspaces are created with their original policy. Voters that were chosen explicitly are kept if all of
     them are alive in this cluster. Keys keep their original expiry time, and expired keys are not restored.
@@ -195,10 +200,11 @@ def restore(context: Context, source: str, overwrite: bool) -> None:
             rewind()
         with (
             Channel(node.path, timeout_s=context.timeout_s) as channel,
+            report.printing_skipped(context.output),
             progress(context.output, "restoring", lambda: None) as step,
         ):
             key_lines = apply_definitions(read_backup(source, file, time_ms), node, stats)
-            lines = live_items(key_lines, stats, step)
+            lines = live_items(restorable_lines(key_lines, node, report, overwrite=overwrite), stats, step)
             for keyspace, group in groupby(lines, lambda line: line[0]):
                 definition = node.keyspace(keyspace or DEFAULT_KEYSPACE)
                 if_absent, shards = definition["policy"] == "fww" or not overwrite, shard_count(definition)
@@ -221,6 +227,7 @@ def restore(context: Context, source: str, overwrite: bool) -> None:
     if stats.expired:
         report.notes.append(f"keys that have expired since the backup: {stats.expired}")
     report.show(context.output, sys.stdout)
+    return report.exit_code(strict=False)
 
 
 class RestoreStats:

@@ -1,0 +1,71 @@
+"""Lets `backup` and `restore` treat the keys of a `sql keep` database as a unit."""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator
+from contextlib import closing
+
+from ..bridges.sql_keep.backups import ConsistentCopy, prepare_restore
+from ..bridges.sql_keep.page_store import BASE_KEY, HEAD_KEY, PageStore, unpack_head
+from ..client import Client, Item, NewItem, PeernodeError
+from .blob_transfer import KeyspaceSaver
+from .formats.directory import Skipped
+from .formats.jsonl import BlobKey, ParsedLine
+from .transfer_summary import TransferSummary
+
+
+def save_database(node: Client, keyspace: str, saver: KeyspaceSaver, report: TransferSummary) -> bool:
+    """Save one version of the database in a coordinated keyspace. Return False if the caller must save all keys.
+
+    That is so if the keyspace has no database, or if the database is incomplete, which is reported.
+    """
+    first = next(iter(node.scan(HEAD_KEY, keyspace=keyspace, damaged=[])), None)
+    head = unpack_head(first.value) if first and first.key == HEAD_KEY else None
+    if head is None:
+        return False
+    reason = "its first copy is not complete yet"
+    if head.is_whole and not (reason := save_version(PageStore(node, keyspace), saver)):
+        return True
+    text = f"the database may not be restorable from this backup: {reason}"
+    report.skip(Skipped(keyspace.encode(), text, is_failure=head.is_whole))
+    return False
+
+
+def save_version(page_store: PageStore, saver: KeyspaceSaver) -> str:
+    """Save the current version of a database. Return why that is not possible, or ""."""
+    with closing(ConsistentCopy(page_store, saver.stall_s)) as copy:
+        try:
+            head = copy.capture()
+        except sqlite3.OperationalError as error:
+            return f"cannot write a temporary file ({error}); set TMPDIR to a directory with more space"
+        except PeernodeError as error:
+            return error.message
+        if head is None:
+            return "its pages on this node do not match its checksum; check `peernode sync status`"
+        for key, value in copy.items(head):
+            if key == BASE_KEY:
+                saver.add_exactly(BlobKey(key, [value], None))
+            else:
+                saver.add(Item(key, value, ""))
+    return ""
+
+
+def restorable_lines(
+    lines: Iterator[ParsedLine], node: Client, report: TransferSummary, *, overwrite: bool
+) -> Iterator[ParsedLine]:
+    """Yield the key lines of a backup, except those that would damage a database in the cluster."""
+    refused: set[str] = set()
+    for line in lines:
+        item, keyspace = line.item, line.keyspace
+        saved = unpack_head(item.value) if isinstance(item, NewItem) and item.key == HEAD_KEY else None
+        if (
+            saved
+            and keyspace
+            and node.keyspace(keyspace)["policy"] == "coordinated"
+            and (reason := prepare_restore(node, keyspace, saved, overwrite=overwrite))
+        ):
+            report.skip(Skipped(keyspace.encode(), reason, is_failure=overwrite))
+            refused.add(keyspace)
+        if keyspace not in refused:
+            yield line
