@@ -39,7 +39,11 @@ class StagedFile:
         with os.fdopen(self.fd, "wb", closefd=False) as file:
             for chunk in chunks:
                 self._check_space(size - written, size)
-                written += file.write(chunk)
+                written += len(chunk)
+                if chunk.startswith(b"\0") and chunk == bytes(len(chunk)):
+                    file.truncate(file.seek(written))  # a hole, so that a sparse file stays sparse
+                else:
+                    file.write(chunk)
                 if written - synced >= FILE_UNSYNCED_BYTES_MAX:
                     os.fsync(self.fd)
                     synced = written
