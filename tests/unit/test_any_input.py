@@ -14,6 +14,9 @@ from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.access.rows import AccessRow
+from peernode.protocol.antientropy.snapshot.blocks import BlockRequest
+from peernode.protocol.antientropy.snapshot.transfer import BlockFetched
+from peernode.protocol.blobs.rules import NeedLinks
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.effects import DialOutcome, Effect, Entry, Reply
 from peernode.protocol.errors import CloseReason
@@ -242,6 +245,13 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     HandOffShards: st.builds(HandOffShards, ref, ref, st.booleans()),
     Vouch: st.builds(Vouch, ref),
     RequestBulkDial: st.builds(RequestBulkDial, st.integers(0, 4)),
+    NeedLinks: st.builds(NeedLinks, st.tuples(node_ids)),
+    BlockFetched: st.builds(
+        BlockFetched,
+        st.builds(BlockRequest, st.integers(0, 3), st.none(), st.none() | shards),
+        st.binary(max_size=4),
+        st.sampled_from(["", "no link"]),
+    ),
     Invalidate: st.builds(Invalidate, st.just(b"k*"), st.booleans()),
     Publish: st.builds(
         Publish, ref, st.sampled_from(["a", "", "peernode.a"]), st.binary(max_size=2), st.integers(0, 1)
