@@ -149,6 +149,10 @@ def test_base_images_are_built_while_the_application_writes(bridges):
             wait_until(lambda: generations.add(store.head().generation) or len(generations) > 2, TIMEOUT_S)
         wait_until(lambda: "page" not in key_kinds(node, bridges), TIMEOUT_S)
     wait_for_equal(bridges, one, one)
+    # A first copy of an earlier version would be followed by a commit to the WAL.
+    with bridges.cluster.connect("n3", timeout_s=TIMEOUT_S) as node:
+        store = PageStore(node, bridges.keyspace)
+        wait_for_value(lambda: store.head().total, store.head(quorum=True).total)
     standby.start()
     start(bridges, three, "small_bases", "no_wal_commits")
     for path in (two, three):

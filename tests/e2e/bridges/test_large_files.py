@@ -70,7 +70,7 @@ def test_large_file_is_created_moved_changed_and_verified(bridges):
     assert not (pair.one / "old").exists()
     (pair.one / "small").write_bytes(b"")
     pair.wait_for({"new/a": A})
-    assert [(it["bytes_done"], it["bytes_remaining"]) for it in pair.status()] == [(0, 0)] * 2
+    wait_for_value(lambda: [(it["bytes_done"], it["bytes_remaining"]) for it in pair.status()], [(0, 0)] * 2)
 
     pair.bridge.kill()
     (pair.two / "new/a").write_bytes(A[:-1] + b"x")
@@ -151,9 +151,10 @@ def test_restored_large_files_do_not_roll_the_cluster_back(bridges):
 def test_change_without_a_new_time_is_found_and_the_old_content_saved(bridges):
     """The periodic comparison reads large files too, and finds a write through a memory mapping."""
     pair = LargePair(bridges, changes=("compares_soon",))
-    (pair.two / "a").write_bytes(data := A[:300_000])
-    with (pair.two / "a").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
+    (draft := bridges.directory / "draft").write_bytes(data := A[:300_000])
+    with draft.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
         mapping[0] = data[0]  # only the first write to a clean page updates the times
+        draft.rename(pair.two / "a")
         pair.wait_for({"a": data})
         before = (pair.two / "a").stat()
         mapping[:4] = b"edit"
@@ -204,5 +205,6 @@ def test_large_file_is_sent_again_after_a_restore_of_the_daemon(nodes, bridges):
         restore_data_directory(backup, data_dir)
     finally:
         nodes.restart(["n1", "n2", "n3"])
-    with nodes.connect("n1") as pair.node:
+    wait_until((pair.one / "a").exists)  # n1 may refuse to read the status until it has synced
+    with nodes.connect("n1", timeout_s=TIMEOUT_S) as pair.node:
         pair.wait_for({"a": A})

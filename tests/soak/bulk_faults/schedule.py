@@ -34,7 +34,8 @@ STAGES = {
     "keep": ("upload", "fetch"),
 }
 """Where a transfer can be stopped: in the sender's daemon, in the receiver's daemon, or in the receiver's bridge."""
-STEP_S = 0.001
+STEP_S, STEP_GROWTH, STEP_MAX_S = 0.001, 1.02, 0.05
+"""The steps grow, because on a busy machine the shortest ones leave a process almost no time for the transfer."""
 TRANSFERS_MAX = 50
 LOW_DISK_BYTES = 16 * MIB
 """Free space that is ample for small writes, but less than the reserve that chunks must leave."""
@@ -130,7 +131,7 @@ class Transfer:
     def stop_halfway(self) -> int:
         """Stop the receiving process, and return the bytes that it has. Return 0 if the transfer was too fast."""
         size, until_s = self._workload.size, time.monotonic() + DEADLINE_S
-        wanted = self._rng.randrange(MIB // 4, size // 2)
+        wanted, step_s = self._rng.randrange(MIB // 4, size // 2), STEP_S
         while time.monotonic() < until_s:
             if self._has_begun():
                 freeze(self._pid)
@@ -139,7 +140,8 @@ class Transfer:
                 os.kill(self._pid, signal.SIGCONT)
                 if bytes_done >= size:
                     return 0
-            pause_for(STEP_S)
+                step_s = min(step_s * STEP_GROWTH, STEP_MAX_S)
+            pause_for(step_s)
         raise AssertionError(f"the transfer has reached only {self._bytes_done()} bytes without any fault")
 
     def continue_with_faults(self) -> None:
