@@ -74,6 +74,9 @@ class LoginConnection(Protocol):
     def has_other_requests(self) -> bool:
         """Whether any request besides the current one is unanswered."""
 
+    def begin_login(self) -> None:
+        """Withdraw the rights of `default`, so that requests behind a rejected password are refused."""
+
     def log_in(self, login: Login) -> None:
         """Serve all further requests as `login`, and close the connection when that ends."""
 

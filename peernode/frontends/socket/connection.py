@@ -150,12 +150,16 @@ class SocketConnection:
     def has_other_requests(self) -> bool:
         return self._in_flight > 1
 
+    def begin_login(self) -> None:
+        if self._sink.login is None:
+            self._is_admitted, self._has_failed_login = False, True
+
     def log_in(self, login: Login) -> None:
         """Serve all further requests as `login`. The end of that login, or of the ticket's, closes the connection."""
         access, previous = ACCESS.get(self._loop.api), self._sink.login
         if previous is not None and previous is not self._ticket_login:
             access.untrack(previous)
-        self._sink.login, self._is_admitted = login, True
+        self._sink.login, self._is_admitted, self._has_failed_login = login, True, False
         access.track(login, partial(self._end_login, login))
 
     def on_ready(self, events: int) -> None:
@@ -313,11 +317,6 @@ class SocketConnection:
                     respond(LOGIN_FAILED)
                     return
                 call(self._loop.api, name, params, respond, self._sink, self._is_owner)
-                if (
-                    name == "auth.login"
-                ):  # requests behind a failed login must not get the rights of `default`
-                    self._is_admitted = self._sink.login is not None
-                    self._has_failed_login = not self._is_admitted
                 return
         match message:
             case [2, str() | bytes() as method, _]:

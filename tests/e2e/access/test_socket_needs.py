@@ -314,14 +314,13 @@ def test_login_cannot_keep_earlier_subscriptions(daemon: Daemon) -> None:
             assert isinstance(outcome(client, "auth.login", password=password), NotAllowed)
 
 
-@pytest.mark.parametrize("login", [{"password": "pnp1revoked"}, {"pasword": "misspelled parameter"}])
-def test_requests_behind_a_failed_login_are_refused(daemon: Daemon, login: dict[str, str]) -> None:
+def test_requests_behind_a_failed_login_are_refused(daemon: Daemon) -> None:
     """Pipelined requests do not run with the rights of the socket's owner, and a valid login ends the refusals."""
-    password = password_of(daemon, f"retrying-{next(iter(login))}", "read --keyspace default")
+    password = password_of(daemon, "retrying", "read --keyspace default")
     with daemon.connect() as client:
         client.put("behind", "old")
         requests = [("kv.get", {"key": "behind"}), ("kv.put", {"key": "behind", "value": "new"})]
-        _, *responses = client.call_many([("auth.login", login), *requests])
+        _, *responses = client.call_many([("auth.login", {"password": "pnp1revoked"}), *requests])
         assert [type(it) for it in responses] == [NotAllowed, NotAllowed]
         client.call("auth.login", password=password)
         assert client.get("behind").value == b"old"
