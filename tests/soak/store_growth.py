@@ -41,13 +41,13 @@ SESSION = b"x" * 200
 MB = 1_000_000
 
 
-def tombstone_gc_prefix(kept: int, age_s: float) -> tuple[str, ...]:
-    """Return a daemon prefix that overrides the number and the age of retained tombstones."""
-    if (kept, age_s) == (TOMBSTONES_KEPT, TOMBSTONE_AGE_S):
+def tombstone_gc_prefix(kept: int, age_s: float, patch: str = "") -> tuple[str, ...]:
+    """Return a daemon prefix that overrides the number and the age of retained tombstones, and runs `patch`."""
+    if (kept, age_s, patch) == (TOMBSTONES_KEPT, TOMBSTONE_AGE_S, ""):
         return ()
     return patched(
         "from functools import partial\nfrom peernode.daemon import serve\n"
-        f"serve.Config = partial(serve.Config, tombstones_kept={kept}, tombstone_age_s={age_s})\n"
+        f"serve.Config = partial(serve.Config, tombstones_kept={kept}, tombstone_age_s={age_s})\n{patch}"
     )
 
 

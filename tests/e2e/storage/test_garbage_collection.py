@@ -23,6 +23,14 @@ from ..redis.resp import RespClient
 from ..redis.servers import free_port
 
 TOMBSTONES_KEPT, AGE_S = 10, 2.0
+LOSE_DELETES = """
+from peernode.protocol.replica.replica import Replica
+def merge_batch(self, turn, author, batch, merge=Replica.merge_batch):
+    is_lost = any(it.value is None and it.key in (b"leaves", b"idle", b"setting") for it in batch.rows)
+    return not is_lost and merge(self, turn, author, batch)
+Replica.merge_batch = merge_batch
+"""
+"""Discards the batches of three deletes. After a short partition, TCP or gossip could still deliver them."""
 
 
 def churn(node: Client, name: str) -> None:
@@ -53,7 +61,7 @@ def test_active_site_reconciles_after_partition_beyond_gc_horizon(daemons: Daemo
         daemon.faults.write_text("{}")
         daemon.start(
             *(("--seed", a.address) if daemon is b else ()),
-            prefix=tombstone_gc_prefix(TOMBSTONES_KEPT, AGE_S),
+            prefix=tombstone_gc_prefix(TOMBSTONES_KEPT, AGE_S, LOSE_DELETES),
         )
     daemons.await_links()
     with a.connect() as centre, b.connect() as site:
