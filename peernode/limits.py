@@ -272,7 +272,7 @@ BRIDGE_RETRY_S = 10.0
 """How long a bridge may retry after errors before `health` reports that."""
 BRIDGE_SILENT_S = 30.0
 """How long a bridge may send no request before `health` reports it as stuck. An idle one sends one every 2 s."""
-KEPT_FILE_BYTES_MAX = 2 << 30
+KEPT_FILE_BYTES_MAX = 4 << 30
 """The size of a SQLite file under `sql keep`. Every member stores all its pages, and the bridge reads all of them
 when it starts."""
 KEPT_FILE_FREE_BYTES_MIN = 64 << 20
