@@ -14,7 +14,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
 from itertools import count, cycle, islice
@@ -76,13 +76,16 @@ def coordinated(bench: Bench) -> list[Table]:
 
 
 def latencies_ms(connection: DrivenConnection) -> list[float]:
-    driver = LoadDriver([connection])
+    with closing(LoadDriver([connection])) as driver:
+        return sample_latencies_ms(driver)
+
+
+def sample_latencies_ms(driver: LoadDriver) -> list[float]:
     times = []
     for _ in range(LATENCY_SAMPLES):
         began_s = time.perf_counter()
         driver.run_once()
         times.append((time.perf_counter() - began_s) * 1000)
-    driver.close()
     return times
 
 
@@ -106,7 +109,7 @@ class PeernodeVoters:
     wire = MessagePackRpc()
 
     def __init__(self, name: str, nodes: list[Node]) -> None:
-        self.name, self._nodes = name, nodes
+        self.name, self.nodes = name, nodes
 
     def single(self, number: int, *, hot: bool = False) -> DrivenConnection:
         keys = [b"hot"] if hot else [key_of(key) for key in range(KEYS)]
@@ -130,13 +133,13 @@ class PeernodeVoters:
         ring = islice(
             cycle(request.payload for request in requests), start_offset(number, len(requests)), None
         )
-        return Connection(self._nodes[0].path, requests[0], ring, 1)
+        return Connection(self.nodes[0].path, requests[0], ring, 1)
 
 
 @contextmanager
-def voters(home: Path) -> Iterator[PeernodeVoters]:
+def voters(home: Path, kind: Peernode | None = None) -> Iterator[PeernodeVoters]:
     home.mkdir()
-    kind = Peernode("peernode", ROOT)
+    kind = kind or Peernode("peernode", ROOT)
     nodes: list[Node] = []
     try:
         kind.start(home, 3, nodes)  # type: ignore[arg-type]
