@@ -329,6 +329,33 @@ ERASE_RETRY_S = 1.0
 """The shortest time between two attempts to erase the traces of dropped replicas."""
 ERASE_READER_WAIT_MS = 20
 """How long one attempt to erase dropped replicas from the write-ahead log waits for readers to finish."""
+JOURNAL_SEGMENT_BYTES = 32 << 20
+"""The size at which a journal file is applied to the database: about 70,000 writes of 100 bytes. A larger
+transaction rewrites fewer pages for each row, but takes more memory and longer to replay."""
+JOURNAL_ROW_BYTES = 256
+"""What each row counts towards `JOURNAL_SEGMENT_BYTES` in addition to its bytes in the file, for its memory."""
+JOURNAL_FILL_MAX = 1.5
+"""The multiple of its capacity at which a journal file accepts no more commits until the other one is applied."""
+JOURNAL_THROTTLE_FACTOR = 8
+"""Scales the delay of commits to a journal file that is over its capacity. The delay is this factor, times the
+commit's share of the capacity, times the time that SQLite has spent on the other file so far. Commits therefore stop
+only if SQLite is some fifty times slower than the writers."""
+JOURNAL_AGE_MAX_S = 5.0
+"""How long after its first commit a journal file is applied to the database and emptied, even if it is not full."""
+JOURNAL_SKIPPED_ROWS_MAX = 2048
+"""Outdated database rows that scans may skip, and at least two for each journaled key, before the journal is applied
+early. Without this limit, repeatedly reading and deleting the first key of a range would take quadratic time."""
+JOURNAL_SPACE_FACTOR = 64
+"""The capacity of a journal file is at most the free disk space divided by this number, because each of its rows can
+add several pages to the WAL."""
+JOURNAL_FREE_BYTES_MIN = 8 << 20
+"""With less free disk space, commits bypass the journal."""
+JOURNAL_RETRY_S = 1.0
+"""How long after a full disk has prevented it the journal is applied again, unless space is freed earlier."""
+JOURNAL_PREALLOCATED_BYTES_MAX = 64 << 10
+"""The zeros that are written after a small journal record, so that the next records do not change the file size."""
+JOURNAL_SMALL_RECORD_BYTES = 16 << 10
+"""The largest journal record after which space is preallocated."""
 CHECKPOINT_PAGES = 1024
 """Pages (4 MiB) after which the write-ahead log (WAL) is checkpointed. A longer WAL slows down reads and crash
 recovery, and a shorter one syncs the database more often."""

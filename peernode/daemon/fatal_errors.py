@@ -14,7 +14,8 @@ from peernode.protocol.replica.store import CorruptRow
 
 from ..runtime.runtime import Halted
 from ..store.schema import WrongSchema
-from ..store.writer import StorageFull, StoreFilesReplaced
+from ..store.wal import StorageFull
+from ..store.writer import StoreFilesReplaced
 
 HALTS = {
     CloseReason.CLONED: (1, "stop the other daemon, or give this daemon its own data directory"),
@@ -109,6 +110,6 @@ def corrupt_store_hint(data_dir: Path) -> str:
     """Return the hint for a corrupt database: how to start without it and remain the same member."""
     store = f"{data_dir}/store.sqlite"
     return (
-        f"move {store} and its -wal and -shm files away, "
+        f"move {store} and its -wal, -shm and journal files away, "
         "then restart the daemon: it will fetch the data that other members hold"
     )

@@ -25,7 +25,10 @@ from ..limits import FREE_SPACE_POLL_S
 from ..runtime.runtime import Runtime
 from ..runtime.time_and_random import Environment
 from ..store.reader import StoreReader
-from ..store.writer import StorageFull, StoreWriter
+from ..store.wal import StorageFull
+from ..store.writer import StoreWriter
+
+RECOVERED_SEGMENT = 1
 
 
 class Startup:
@@ -43,6 +46,8 @@ class Startup:
         self._config, self._keys, self._location = config, keys, location
         self._reader, self._writer, self._environment = reader, writer, environment
         self._random: Random = environment.random()
+        # If the disk was too full to replay the journal, its rows are served from memory until the first commit.
+        reader.on_durable(writer.recovery.changes, RECOVERED_SEGMENT)
 
     def create_node(self, *, is_read_only: bool = False) -> Node:
         """Store a new run id and return a node that uses it. Raises `StorageFull`.
@@ -55,6 +60,7 @@ class Startup:
         )
         if not is_read_only:
             self._writer.apply([Stage(CommitNumber(0), rows)])
+            self._reader.on_applied(RECOVERED_SEGMENT)
         return Node(self._config, self._keys, self._reader, self._random, identity, self._environment.now())
 
 

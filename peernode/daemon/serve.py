@@ -43,7 +43,6 @@ from ..net.listener import PeerListener
 from ..net.server_certificate import ServerCertificate
 from ..net.tls import TlsContexts
 from ..runtime.data_dir import DataDir
-from ..runtime.data_loss_log import DataLossLog
 from ..runtime.fault_injection import FaultInjector
 from ..runtime.inbound import InboundHandler
 from ..runtime.integrity_checks import IntegrityChecker
@@ -52,7 +51,8 @@ from ..runtime.runtime import Runtime
 from ..runtime.time_and_random import Environment
 from ..store.committer import CommitOutcome, Committer
 from ..store.reader import StoreReader
-from ..store.writer import StorageFull, StoreWriter
+from ..store.wal import StorageFull
+from ..store.writer import StoreWriter
 from ..version import VERSION
 from .advertise import follow_own_address
 from .http_frontend import start_http
@@ -60,6 +60,7 @@ from .join_progress import show_join_progress
 from .node_factory import ReadOnlyRuntime, Startup, wait_for_disk_space
 from .sd_notify import keep_notified, notify
 from .secret_start import resolve_seeds
+from .store_repair import report_recovery
 from .store_thread import start_thread
 
 
@@ -137,10 +138,7 @@ async def serve(
         checks = IntegrityChecker(setup.data_dir.database, environment)
         checks.check_at_startup()
         reader.on_corruption = checks.on_corrupt_row
-        if writer.commits_lost:
-            DataLossLog(setup.data_dir, log).record(
-                commits_lost(writer.commits_lost), environment.now().wall_ms
-            )
+        report_recovery(writer, setup.data_dir, log, environment.now().wall_ms)
         node: Node | None
         try:
             node = startup.create_node()
@@ -168,6 +166,7 @@ async def serve(
             runtime.committer = (setup.new_committer or start_thread)(
                 writer, runtime.on_commit_outcome, nursery
             )
+            reader.on_slow_scans = runtime.committer.hurry_journal
             start_tasks(runtime, setup, nursery, stop, on_ready)
             await runtime.stopped.wait()
             nursery.cancel_scope.cancel()
@@ -181,13 +180,6 @@ async def serve(
         reader.close()
         if runtime is not None:
             runtime.close()
-
-
-def commits_lost(count: int) -> str:
-    return (
-        f"the last {count} commits are gone from the store, "
-        "with their writes: the database was damaged, deleted, or replaced by an older copy"
-    )
 
 
 def start_tasks(

@@ -1,4 +1,4 @@
-"""Rebuilds or quarantines a corrupt database before the daemon restarts."""
+"""Rebuilds or quarantines a corrupt database before the daemon restarts, and reports what a start has recovered."""
 
 from __future__ import annotations
 
@@ -6,17 +6,32 @@ from sqlite3 import DatabaseError
 
 from peernode.protocol.replica.store import CorruptRow
 
+from ..log import Log
 from ..runtime.data_dir import DataDir
 from ..runtime.data_loss_log import DataLossLog
 from ..store.check import check
 from ..store.rebuild import rebuild
 from ..store.schema import NO_SPACE_ERRNOS
 from ..store.wal import DISK_FULL_CODES
+from ..store.writer import StoreWriter
 from .fatal_errors import StartError
 
 RECORDS_LOST = (
     "this node's records of members, tickets and pending transactions were damaged, and some may be lost"
 )
+
+
+def report_recovery(writer: StoreWriter, data_dir: DataDir, log: Log, wall_ms: int) -> None:
+    """Log the replay of the journal, and record the loss of acknowledged commits for `health`."""
+    recovery = writer.recovery
+    is_corrupt = recovery.has_gap or (recovery.has_invalid_tail and writer.commits_lost > 0)
+    if recovery.replayed_count or recovery.has_invalid_tail or is_corrupt:
+        end = "corrupt" if is_corrupt else "torn" if recovery.has_invalid_tail else "complete"
+        log.event("store.replayed", commits=str(recovery.replayed_count), journal=end)
+    if writer.commits_lost:
+        cause = "the database or its journal was damaged, deleted, or replaced by an older copy"
+        loss = f"the last {writer.commits_lost} commits are gone from the store, with their writes: {cause}"
+        DataLossLog(data_dir, log).record(loss, wall_ms)
 
 
 def repair_store(data_dir: DataDir, why: BaseException, wall_ms: int) -> str | None:

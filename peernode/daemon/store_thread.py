@@ -1,15 +1,16 @@
-"""Runs SQLite commits in a separate thread, and delivers their results to the trio thread."""
+"""Runs commits in a separate thread, and delivers their results to the trio thread."""
 
 from __future__ import annotations
 
 import socket
+import threading
 from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 
 import trio
 
-from ..store.committer import CommitOutcome, Committer, ThreadCommitter
+from ..store.committer import CommitOutcome, Committer, JournalApplied, ThreadCommitter
 from ..store.writer import StoreWriter
 
 WAKES_READ = 4096
@@ -27,7 +28,24 @@ class StoreThread(ThreadCommitter):
             end.setblocking(False)
         self._on_outcome = deliver
         self._outcomes: deque[CommitOutcome] = deque()
+        self._applied_segment = 0
+        self._reported_segment: float = 0
+        """The last applied segment of which the main thread knows, or infinity once that thread reads no more."""
+        self._reported = threading.Condition()
         super().__init__(writer, self._enqueue_outcome)
+
+    def on_applied(self, segment: int) -> None:
+        self._applied_segment = segment
+        super().on_applied(segment)
+
+    def wait_for_reader(self) -> None:
+        with self._reported:
+            self._reported.wait_for(lambda: self._reported_segment >= self._applied_segment)
+
+    def _on_reported(self, segment: float) -> None:
+        with self._reported:
+            self._reported_segment = segment
+            self._reported.notify()
 
     def _enqueue_outcome(self, outcome: CommitOutcome) -> None:
         self._outcomes.append(outcome)
@@ -40,10 +58,13 @@ class StoreThread(ThreadCommitter):
             with suppress(BlockingIOError):
                 self._ours.recv(WAKES_READ)
             while self._outcomes:
-                self._on_outcome(self._outcomes.popleft())
+                self._on_outcome(outcome := self._outcomes.popleft())
+                if isinstance(outcome, JournalApplied):
+                    self._on_reported(outcome.segment)
 
     def close(self) -> None:
         """Stop the commit thread. Queued commits still complete, but their results are no longer delivered."""
+        self._on_reported(float("inf"))
         try:
             super().close()
         finally:

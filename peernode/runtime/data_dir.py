@@ -4,7 +4,7 @@
     cluster.key     only on the node that created the cluster; keep a copy elsewhere (0600)
     chain.pem       the node's certificate chain, from leaf to root
     issuing.pem     the chain of its issuing certificate, which lets it invite nodes
-    store.sqlite    all other state
+    store.sqlite    all other state, with the latest commits in store.sqlite.journal-0 and -1
     seeds           the members' addresses when the node joined
     others          the members' last known addresses
     from-secret     present if the node issued its own certificates from a cluster secret
@@ -33,8 +33,10 @@ from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncState
 from peernode.protocol.types import Grant, NodeId
 
+from ..store.journal.files import JOURNAL_SUFFIXES
 from ..store.rollback_detection import counter_files
 from ..store.schema import open_reader
+from ..store.wal import StorageFull
 from ..store.writer import StoreWriter
 
 T = TypeVar("T")
@@ -153,7 +155,7 @@ class DataDir:
         """Return (whether this node's cluster has or may have had other members, whether it stores keys)."""
         if self.has_lost_store:
             return self.known_peers() != (), False
-        with closing(StoreWriter(self.database)), closing(open_reader(self.database)) as store:
+        with closing(self._open_replayed()), closing(open_reader(self.database)) as store:
             members, has_lost_state, keys = store.execute(
                 "SELECT EXISTS (SELECT 1 FROM record WHERE kind = 'member'),"
                 " EXISTS (SELECT 1 FROM mark WHERE name = ? AND value = ?),"
@@ -169,7 +171,7 @@ class DataDir:
             return False
         if not self.database.exists():
             return True
-        with closing(StoreWriter(self.database)), closing(open_reader(self.database)) as store:
+        with closing(self._open_replayed()), closing(open_reader(self.database)) as store:
             (is_used,) = store.execute(
                 "SELECT EXISTS (SELECT 1 FROM mark WHERE name = ? AND value != ?)"
                 " OR EXISTS (SELECT 1 FROM entry)",
@@ -265,13 +267,21 @@ class DataDir:
         corrupt_path = self.path / "store.sqlite.damaged"
         if corrupt_path.exists() or not self.has_peers:
             return None
-        for suffix in ("-wal", "-shm", ""):
+        for suffix in ("-wal", "-shm", *JOURNAL_SUFFIXES, ""):
             with suppress(FileNotFoundError):
                 (self.path / f"store.sqlite{suffix}").rename(f"{corrupt_path}{suffix}")
         return corrupt_path
 
     def close(self) -> None:
         os.close(self._lock)
+
+    def _open_replayed(self) -> StoreWriter:
+        """Open the store, with all commits in its database. Raises `StorageFull`."""
+        writer = StoreWriter(self.database)
+        if writer.recovery.changes.stores:
+            writer.close()
+            raise StorageFull("there is not enough disk space to replay the journal")
+        return writer
 
     def _read_addresses(self, name: str) -> tuple[str, ...] | None:
         try:

@@ -6,12 +6,18 @@ completed sync also clears it, because there is no way to know whether the peers
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
+
+from peernode.protocol.core.effects import StoreAltered
+from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
+from peernode.protocol.types import FullKey
 
 from ..limits import LOSSES_MAX
 from ..log import Log
 from .data_dir import DataDir
+from .integrity_checks import IntegrityResult, is_corruption
 
 PEER_RECOVERY_SUFFIX = "; this node can recover only the data that other members hold"
 
@@ -32,6 +38,30 @@ class DataLossLog:
             # A failed start may have recorded it already.
             timestamp = datetime.fromtimestamp(wall_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
             self._save((*self.incidents, f"{timestamp}: {description}")[-LOSSES_MAX:])
+
+    def on_altered(
+        self, altered: StoreAltered, corrupt_keys: set[FullKey], wall_ms: int, *, has_members: bool
+    ) -> Callable[[IntegrityResult], None]:
+        """Record the loss that a scrub has found, and return the callback for the integrity check that follows.
+
+        Missing keys that are not known to be corrupt are either hidden by a corrupt index or lost. Peers detect a
+        loss by comparing digests, and repair it. A node without peers records the loss immediately, because the
+        digests are being corrected now: if the daemon exited before the integrity check finished, no trace would
+        remain. `has_members` says whether the store has rows of collections, which are hashed but not counted.
+        """
+        lost_keys = -altered.keys - sum(keyspace != MEMBERS_KEYSPACE for keyspace, _ in corrupt_keys)
+        loss = f"{lost_keys} keys are gone from the disk"
+        lacks_members = has_members and not (altered.keys or corrupt_keys)
+        if lacks_members:
+            loss = "the database was changed on disk: members of hashes, sets or sorted sets may be lost"
+        if (lost_keys > 0 or lacks_members) and (altered.is_only_replica or not self._data_dir.has_peers):
+            self.record(loss, wall_ms, is_only_copy=altered.is_only_replica)
+
+        def on_checked(result: IntegrityResult) -> None:
+            if is_corruption(result):  # the rebuild reports the rows that it cannot recover
+                self.retract(loss)
+
+        return on_checked
 
     def retract(self, description: str) -> None:
         self._save(tuple(line for line in self.incidents if not line.endswith(f": {description}")))

@@ -47,7 +47,6 @@ from peernode.protocol.forwarding.inputs import ServeRequest
 from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Durable, Input, LinkDown, LinkUp, PersistFailed, Received, Tick
-from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.access.cert_renewal import CertificatesInstalled, InstallCertificates
 from peernode.protocol.membership.detector.evidence import TcpAckState
@@ -65,8 +64,17 @@ from ..net.link import Link, TrafficCounters
 from ..net.read_loop import ReadLoop
 from ..net.tls import TlsContexts, credential_of
 from ..net.tls_stream import TlsStream
-from ..store.committer import CommitDurable, CommitFailed, CommitOutcome, Committer, StoreFailed
-from ..store.reader import StoreReader, TableReader
+from ..store.committer import (
+    CommitDurable,
+    CommitFailed,
+    CommitOutcome,
+    Committer,
+    JournalApplied,
+    JournalStalled,
+    StoreFailed,
+)
+from ..store.reader import StoreReader
+from ..store.reads.table_reader import TableReader
 from .blobs.service import BlobService
 from .bulk import BulkTransport
 from .certificate_install import install_certificates
@@ -75,7 +83,7 @@ from .data_loss_log import DataLossLog
 from .disk_health import DiskHealth
 from .fault_injection import FaultInjector
 from .foreign_cluster import ForeignDials
-from .integrity_checks import IntegrityChecker, IntegrityResult, is_corruption
+from .integrity_checks import IntegrityChecker
 from .keepalives import Keepalives
 from .link_quality import LinkQuality
 from .outbound import OutboundConnector
@@ -171,7 +179,7 @@ class Runtime:
         self.row_id, self.key_of_row = reader.row_id, reader.key_of_row
         self.traffic = TrafficCounters()
         self.bulk = BulkTransport(self)
-        self.blobs = BlobService(self, reader.connection)
+        self.blobs = BlobService(self, reader)
         self.snapshots = SnapshotService(node.components, self.bulk, reader, keys, self.dispatch)
         self.stopped = trio.Event()
         self.should_restart = False
@@ -226,7 +234,7 @@ class Runtime:
             ServeRequest: self._notify,
             ShardChanges: self._notify,
             ShardRolesChanged: self._notify,
-            EmitLog: self._log_line,
+            EmitLog: lambda line: log.event(line.event, **dict(line.fields)),
             InstallCertificates: lambda effect: self._nursery.start_soon(self._install_certificates, effect),
             Shutdown: lambda _: self.stopped.set(),
             Restart: lambda _: self.restart(),
@@ -369,11 +377,10 @@ class Runtime:
         if self.committer is None:
             return  # the runtime is closed, so nothing waits for the outcome
         match outcome:
-            case CommitDurable(stages, size, sync_s):
-                self.disk.on_durable(size, sync_s)
+            case CommitDurable(stages, changes, segment, sync_s):
+                self.disk.on_durable(changes.size, sync_s)
                 self.disk.on_finished(stages[-1].commit_number)
-                reader = self._reader
-                (reader.on_bulk_durable if self.node.unsynced_error else reader.on_durable)(stages)
+                self._reader.on_durable(changes, segment, is_bulk=bool(self.node.unsynced_error))
                 self.write_trace.on_durable(stages)
                 self.blobs.on_durable(stages)
                 for listener in self.on_durable:
@@ -383,6 +390,10 @@ class Runtime:
                 self.disk.on_commit_failed(size, why)
                 self.committer.acknowledge_failure()
                 self.dispatch(PersistFailed(why))
+            case JournalApplied(segment):
+                self._reader.on_applied(segment)
+            case JournalStalled(why):
+                self.disk.on_commit_failed(0, why)
             case StoreFailed(error):
                 self._nursery.start_soon(raise_fatal, error)
 
@@ -460,29 +471,12 @@ class Runtime:
         self.losses.on_synced()
 
     def _store_altered(self, altered: StoreAltered) -> None:
-        """Handle a mismatch between the stored rows and their digests: record data loss, and check the database.
-
-        Missing keys that are not known to be corrupt are either hidden by a corrupt index or lost. Peers detect a
-        loss by comparing digests, and repair it. A node without peers records the loss immediately, because the
-        digests are being corrected now: if the daemon exited before the integrity check finished, no trace would
-        remain.
-        """
+        """Handle a mismatch between the stored rows and their digests: record data loss, and check the database."""
         self.blobs.on_entries_lost()
-        lost_keys = -altered.keys - sum(keyspace != MEMBERS_KEYSPACE for keyspace, _ in self.corrupt_keys)
-        loss = f"{lost_keys} keys are gone from the disk"
-        # Members of collections are in the digest, but are not counted.
-        lacks_members = not (altered.keys or self.corrupt_keys) and self.node.collections.has_rows
-        if lacks_members:
-            loss = "the database was changed on disk: members of hashes, sets or sorted sets may be lost"
-        if (lost_keys > 0 or lacks_members) and (altered.is_only_replica or not self.data_dir.has_peers):
-            self.losses.record(loss, self.environment.now().wall_ms, is_only_copy=altered.is_only_replica)
-
-        def listener(result: IntegrityResult) -> None:
-            if is_corruption(result):  # the rebuild reports the rows that it cannot recover
-                self.losses.retract(loss)
-
+        wall_ms, has_members = self.environment.now().wall_ms, self.node.collections.has_rows
+        on_checked = self.losses.on_altered(altered, self.corrupt_keys, wall_ms, has_members=has_members)
         if self.integrity_checker is not None:
-            self.integrity_checker.request(listener, force=True)
+            self.integrity_checker.request(on_checked, force=True)
 
     def _notify(self, effect: Notification) -> None:
         for callback in self._subscribers[type(effect)]:
@@ -496,9 +490,6 @@ class Runtime:
         # A node that was asked to stop must not restart itself.
         self.should_restart = not self.node.is_leaving
         self.stopped.set()
-
-    def _log_line(self, line: EmitLog) -> None:
-        self.log.event(line.event, **dict(line.fields))
 
     # Links
 

@@ -1,9 +1,9 @@
-"""Removes the last traces of purged shard replicas from the database file and its WAL. Runs in the store thread.
+"""Removes the last traces of purged shard replicas from the database file and its WAL. Runs in the SQLite thread.
 
 Shard rows are always written with `secure_delete`, so SQLite overwrites each deleted or replaced row with zeros
 (https://sqlite.org/pragma.html#pragma_secure_delete). Two kinds of copies survive that: old pages in the WAL, and
 stale bytes in the unused middle of a page whose rows SQLite has moved to balance a B-tree. The first are removed by
-truncating the WAL. The second are removed by rewriting the remaining shard rows, which blocks commits. If there are
+truncating the WAL. The second are removed by rewriting the remaining shard rows in one transaction. If there are
 too many for that, the database is compacted at the next start instead (vacuum.py).
 
 A metadata value records that traces may remain, so that the work resumes after a crash.
@@ -29,7 +29,7 @@ REWRITTEN_COLUMNS = {
 
 
 class Eraser:
-    """Finishes the erasure of purged replicas between commits, on the writing connection."""
+    """Finishes the erasure of purged replicas between transactions, on the writing connection."""
 
     def __init__(self, connection: sqlite3.Connection, wal: Wal) -> None:
         self._connection, self._wal = connection, wal

@@ -36,7 +36,8 @@ from peernode.protocol.replica.store import CorruptRow
 from peernode.protocol.shards.supervisor import LAST_REPLICA_META_KEY
 
 from .check import check_structure
-from .replicas import REPLICA_COLUMNS, has_orphan_rows, write_replica
+from .journal.recovery import COMMITS_META_KEY, Recovery
+from .replicas import REPLICA_COLUMNS, has_orphan_rows, read_replicas, write_replica
 from .schema import (
     CHECKSUMMED_COLUMNS,
     ENTRY_COLUMNS,
@@ -50,6 +51,7 @@ from .schema import (
     row_checksum,
     stage_rebuilt,
 )
+from .table_writer import ChangeWriter
 from .tables import ROOT, ROOT_TABLES, SHARD_TABLES, Tables, scope_of, tables_of
 
 Row = tuple[Any, ...]
@@ -89,10 +91,13 @@ def rebuild(path: Path, report_shard_loss: Callable[[str], None] = lambda text: 
                 raise CorruptRow("the table origin is corrupt, so no entry can be verified")
             lost_metadata = _copy_checksummed(old, new, ROOT_TABLES, "mark", {ROOT})
             lost_records = _copy_checksummed(old, new, ROOT_TABLES, "record", {ROOT})
+            EntrySalvager(old, lookup, new, ROOT_TABLES, {ROOT}).copy()
+            shard_losses, damaged = _copy_shards(old, lookup, new) if has_shard_tables(old) else ([], set())
+            _replay_journal(new, path)
             if lost_metadata or lost_records:
                 _set_meta(new, ROOT, LOCATION_META_KEY, b"elsewhere")
-            EntrySalvager(old, lookup, new, ROOT_TABLES, {ROOT}).copy()
-            shard_losses = _copy_shards(old, lookup, new) if has_shard_tables(old) else []
+            for number in damaged & {it.number for it in read_replicas(new)}:
+                _set_meta(new, number, FIRST_SYNC_META_KEY, FirstSyncState.COPIED.value)
             if lost_records and (shard_losses or _has_held_replicas(new)):
                 # The node may have forgotten which shards it founded, and must not found them again, empty. Unlike
                 # the id of a suspected copy, a deleted store id cannot be restored.
@@ -106,6 +111,22 @@ def rebuild(path: Path, report_shard_loss: Callable[[str], None] = lambda text: 
     return not (lost_metadata or lost_records)
 
 
+def _replay_journal(new: sqlite3.Connection, path: Path) -> None:
+    """Apply the journal to the new database. A replay at the next start would overwrite the signs of the rebuild."""
+    recovery = Recovery(new, path)
+    if not recovery.replayed_count:
+        return
+    stores = recovery.changes.stores
+    for lost in stores.keys() - {ROOT, *stores[ROOT].replicas, *(it.number for it in read_replicas(new))}:
+        del stores[lost]
+    for store in stores.values():
+        store.metadata.pop(RESUME_META_KEY, None)
+        if DIGESTS_META_KEY in store.metadata:
+            store.metadata[DIGESTS_META_KEY] = require_recount(store.metadata[DIGESTS_META_KEY])
+    stores[ROOT].metadata[COMMITS_META_KEY] = recovery.last_commit.to_bytes(8, "big")
+    ChangeWriter(new).write(recovery.changes)
+
+
 def _has_held_replicas(new: sqlite3.Connection) -> bool:
     query = "SELECT 1 FROM replica UNION ALL SELECT 1 FROM mark WHERE name = ? LIMIT 1"
     return bool(new.execute(query, (LAST_REPLICA_META_KEY,)).fetchall())
@@ -115,8 +136,10 @@ def _has_shard_entries(old: sqlite3.Connection) -> bool:
     return any(TwoWayScan(old, "SELECT 1 FROM shard_entry", "rowid"))
 
 
-def _copy_shards(old: sqlite3.Connection, lookup: sqlite3.Connection, new: sqlite3.Connection) -> list[str]:
-    """Salvage all shard replicas, and return messages that describe what may be lost."""
+def _copy_shards(
+    old: sqlite3.Connection, lookup: sqlite3.Connection, new: sqlite3.Connection
+) -> tuple[list[str], set[int]]:
+    """Salvage all shard replicas, and return (messages about possible losses, the replicas with damaged metadata)."""
     scan = TwoWayScan(old, f"SELECT {REPLICA_COLUMNS} FROM replica", "number")
     rows = list(scan)
     replicas = [ReplicaRow(*row[1:]) for row in rows if has_valid_checksum(row)]
@@ -128,14 +151,12 @@ def _copy_shards(old: sqlite3.Connection, lookup: sqlite3.Connection, new: sqlit
     losses = [] if is_list_complete else [REPLICAS_LOST]
     stores = {it.number for it in replicas if not it.is_dropped}
     if not stores:
-        return losses if rows or _has_held_replicas(new) or _has_shard_entries(old) else []
+        return losses if rows or _has_held_replicas(new) or _has_shard_entries(old) else [], set()
     damaged = {
         it for table in PRIMARY_KEYS for it in _copy_checksummed(old, new, SHARD_TABLES, table, stores)
     }
-    for number in damaged:
-        _set_meta(new, number, FIRST_SYNC_META_KEY, FirstSyncState.COPIED.value)
     EntrySalvager(old, lookup, new, SHARD_TABLES, stores).copy()
-    return [*losses, REPLICAS_DAMAGED] if damaged else losses
+    return [*losses, REPLICAS_DAMAGED] if damaged else losses, damaged
 
 
 def _copy_checksummed(

@@ -146,6 +146,8 @@ The metadata table `mark` has the columns `name` and `value` in every version.
 SCHEMA = len(MIGRATIONS)
 
 ENTRY_COLUMNS = "keyspace, key, origin, seq, hlc, expires, checksum, value, renews, source"
+Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int, bytes]
+"""The column values of one entry, in the order of `ENTRY_COLUMNS`."""
 CHECKSUMMED_COLUMNS = {
     "origin": "node, lineage, head, beyond, gone",
     "mark": "name, value",

@@ -1,4 +1,4 @@
-"""Merges the staged rows of one transaction, and writes them with few multi-row statements.
+"""Writes the changes of one transaction to the tables, in key order and with few multi-row statements.
 
 The number of statements does not depend on how many shard replicas a transaction touches.
 """
@@ -6,20 +6,28 @@ The number of statements does not depend on how many shard replicas a transactio
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
 from functools import cache
-from itertools import chain
-from operator import itemgetter
+from itertools import chain, islice
 from typing import Any
 
-from peernode.protocol.core.effects import HeadRow, MetaRow
+from msgspec.structs import astuple
+
+from peernode.protocol.core.effects import HeadRow, RowBlock
 from peernode.protocol.replica.seq_ranges import encode_ranges
 from peernode.protocol.replica.store import Origin
-from peernode.protocol.types import FullKey
+from peernode.protocol.types import NodeId
 
-from .row_encoding import EXPIRES, KEY, VALUE, Columns, OriginIds, PreparedBlock, PreparedRows
-from .schema import CHECKSUMMED_COLUMNS, ENTRY_COLUMNS, row_checksum
-from .tables import Tables, scope_of
+from .changes import Changes, StoreChanges
+from .eraser import UNERASED_META_KEY
+from .replicas import purge_replica, write_replica
+from .schema import CHECKSUMMED_COLUMNS, ENTRY_COLUMNS, entry_checksum, row_checksum
+from .tables import ROOT, ROOT_TABLES, SHARD_TABLES, Tables, scope_of
+
+# Avoid sqlite3's search for an adapter, which costs three times as much as the rest of binding a key or value:
+# https://docs.python.org/3/library/sqlite3.html#sqlite3-adapters
+sqlite3.register_adapter(bytes, bytes)
 
 Row = tuple[Any, ...]
 
@@ -35,11 +43,12 @@ gone = excluded.gone, checksum = excluded.checksum"""
 REPLACE_META = "REPLACE INTO {prefix}mark ({column}name, value, checksum) VALUES {rows}"
 REPLACE_RECORD = "REPLACE INTO {prefix}record ({column}kind, key, value, checksum) VALUES {rows}"
 
-BLOCK_ROWS = (2048, 512, 256, 128, 64)
+BLOCK_ROWS = (512, 256, 128, 64)
 """The row counts of multi-row statements. A remainder gets a statement of its exact size.
 
-Statements are large because after each one the store thread may wait up to 5 ms for the GIL
-(https://docs.python.org/3/library/sys.html#sys.setswitchinterval).
+Statements are large because after each one the thread may wait up to 5 ms for the GIL
+(https://docs.python.org/3/library/sys.html#sys.setswitchinterval). They are no larger because the main thread waits
+while their parameters are prepared.
 """
 
 SNAPSHOT_ROWS = (1024, 128, 16, 1)
@@ -47,44 +56,42 @@ SNAPSHOT_ROWS = (1024, 128, 16, 1)
 DELETED_ROWS_MAX = 512
 """The most rows that one statement deletes. SQLite limits a chain of `OR` to 1,000 terms."""
 
-SORTED_ROWS_MIN = 4096
-"""A store's entries are written in key order if a transaction has more, so that each statement modifies and
-journals only a part of the key index.
-"""
+
+class ChangeWriter:
+    """Writes `Changes` in the caller's transaction. It must not be used again after a rollback."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection = connection
+        self._root, self._shards = TableWriter(connection, ROOT_TABLES), TableWriter(connection, SHARD_TABLES)
+
+    def write(self, changes: Changes) -> bool:
+        """Write all changes, and return whether they complete the purge of a shard replica."""
+        root = changes.stores[ROOT]
+        for row in root.replicas.values():
+            write_replica(self._connection, row)
+        self._shards.write({replica: it for replica, it in changes.stores.items() if replica != ROOT})
+        purged = [it.replica for it in changes.purges if purge_replica(self._connection, it)]
+        for replica in purged:
+            self._shards.origin_ids.pop(replica, None)
+            root.metadata[UNERASED_META_KEY] = b""
+        for block in changes.blocks:  # these come first, because any other change to their keys is newer
+            self._root.insert_block(block)
+        self._root.write({ROOT: root})
+        return bool(purged)
 
 
-class StoreChanges:
-    """The net effect of one transaction on the root store or on one shard replica."""
+class OriginIds(dict[Origin, int]):
+    """The integer ids of one store's origins (writers). Looking up an unknown origin assigns the next id."""
 
-    def __init__(self, origins: OriginIds) -> None:
-        self.origins = origins
-        self.origin_count = origins.stored_count
-        """How many of the new origins are in the database once the transaction has committed."""
-        self.entries: dict[FullKey, Columns] = {}
-        self.blocks: list[PreparedBlock] = []
-        self.dropped: list[FullKey] = []
-        self.heads: dict[Origin, HeadRow] = {}
-        self.metadata: dict[str, bytes] = {}
-        self.records: dict[tuple[str, bytes], bytes | None] = {}
+    def __init__(self) -> None:
+        self.last_id = 0
+        self.unstored: dict[Origin, HeadRow] = {}
+        """The rows that must still be written for the assigned ids."""
 
-    def add(self, rows: PreparedRows) -> None:
-        while self.origin_count < rows.new_origin_count:
-            origin = self.origins.new[self.origin_count]
-            self.heads[origin] = HeadRow(*origin, 0)
-            self.origin_count += 1
-        for full_key in rows.dropped:
-            self.entries.pop(full_key, None)
-        self.dropped += rows.dropped
-        self.entries |= rows.entries
-        for row in rows.other_rows:
-            if isinstance(row, MetaRow):
-                self.metadata[row.name] = row.value
-            elif isinstance(row, PreparedBlock):
-                self.blocks.append(row)
-            elif isinstance(row, HeadRow):
-                self.heads[row.node, row.lineage] = row
-            else:
-                self.records[row.kind, row.key] = row.value
+    def __missing__(self, origin: Origin) -> int:
+        self.last_id = self[origin] = self.last_id + 1
+        self.unstored[origin] = HeadRow(*origin, 0)
+        return self.last_id
 
 
 class TableWriter:
@@ -93,6 +100,12 @@ class TableWriter:
     def __init__(self, connection: sqlite3.Connection, tables: Tables) -> None:
         self._connection, self._tables = connection, tables
         self._parameters_max = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
+        self.origin_ids: defaultdict[int, OriginIds] = defaultdict(OriginIds)
+        query = f"SELECT {tables.replica}, node, lineage, id FROM {tables.prefix}origin"
+        for replica, node, lineage, origin_id in connection.execute(query):
+            if isinstance(origin_id, int):  # the integrity check reports any other
+                ids = self.origin_ids[replica]
+                ids[NodeId(node), lineage], ids.last_id = origin_id, max(origin_id, ids.last_id)
 
     def write(self, stores: dict[int, StoreChanges]) -> None:
         """Write the changes of `stores`, which are keyed by replica number."""
@@ -102,17 +115,19 @@ class TableWriter:
         records: list[Row] = []
         deleted_records: list[Row] = []
         for replica, changes in stores.items():
-            scope = scope_of(replica)
-            for origin, head in changes.heads.items():
+            scope, origin_ids = scope_of(replica), self.origin_ids[replica]
+            for origin, head in (origin_ids.unstored | changes.heads).items():
                 row = (*origin, head.head, encode_ranges(head.beyond), head.purged_seq)
-                heads.append((*scope, changes.origins.ids[origin], *row, row_checksum(*row) ^ replica))
+                heads.append((*scope, origin_ids[origin], *row, row_checksum(*row) ^ replica))
+            origin_ids.unstored.clear()
             for item in changes.metadata.items():
                 metadata.append((*scope, *item, row_checksum(*item) ^ replica))
-            for name, value in changes.records.items():
-                if value is None:
-                    deleted_records.append((*scope, *name))
-                else:
-                    records.append((*scope, *name, value, row_checksum(*name, value) ^ replica))
+            for kind, values in changes.records.items():
+                for key, value in values.items():
+                    if value is None:
+                        deleted_records.append((*scope, kind, key))
+                    else:
+                        records.append((*scope, kind, key, value, row_checksum(kind, key, value) ^ replica))
         self._insert(UPSERT_ORIGIN, heads)
         self._insert(REPLACE_META, metadata)
         if deleted_records or records:
@@ -121,36 +136,46 @@ class TableWriter:
 
     def _write_entries(self, stores: dict[int, StoreChanges]) -> None:
         dropped: list[Row] = []
-        replaced: list[Row] = []
-        upserted: list[Row] = []
-        for replica, changes in stores.items():
-            for block in changes.blocks:  # these come first, because any other change to their keys is newer
-                self._insert_block(replica, block)
-            rows = list(changes.entries.values())
-            # Tombstones of expired values get new, adjacent rows, which frees whole pages instead of half of each.
-            if expired := [it for it in rows if it[VALUE] is None and it[EXPIRES]]:
-                replaced += _scoped(replica, expired)
-                rows = [it for it in rows if it[VALUE] is not None or not it[EXPIRES]]
-            if len(rows) > SORTED_ROWS_MIN:
-                rows.sort(key=itemgetter(KEY))
-            upserted += _scoped(replica, rows)
-            if changes.dropped:
-                dropped += _scoped(replica, changes.dropped)
-        if dropped or replaced:
-            self._delete("entry", "keyspace = ? AND key = ?", dropped)
-            self._insert(REPLACE_ENTRY, replaced)
-        self._insert(UPSERT_ENTRY, upserted)
+        expired: list[Row] = []
+        upserted = self._entry_rows(stores, dropped, expired)
+        while rows := list(islice(upserted, BLOCK_ROWS[0])):
+            self._insert(UPSERT_ENTRY, rows)
+        self._delete("entry", "keyspace = ? AND key = ?", dropped)
+        # Tombstones of expired values get new, adjacent rows, which frees whole pages instead of half of each.
+        self._insert(REPLACE_ENTRY, expired)
 
-    def _insert_block(self, replica: int, block: PreparedBlock) -> None:
-        rows = block.rows
-        origin_ids = [*map(block.origin_ids.__getitem__, rows.origin_indexes)]
-        checksums = [it ^ replica for it in rows.checksums] if replica else rows.checksums
+    def _entry_rows(
+        self, stores: dict[int, StoreChanges], dropped: list[Row], expired: list[Row]
+    ) -> Iterator[Row]:
+        """Yield the rows to upsert, and collect the dropped keys and the tombstones of expired values."""
+        for replica, changes in stores.items():
+            scope, origin_ids = scope_of(replica), self.origin_ids[replica]
+            for keyspace, entries in changes.entries.items():
+                for key in sorted(entries):
+                    if (entry := entries[key]) is None:
+                        dropped.append((*scope, keyspace, key))
+                        continue
+                    _, _, hlc, node, lineage, seq, value, expires_ms, renews, source = astuple(entry)
+                    checksum = replica ^ entry_checksum(
+                        keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews, source
+                    )
+                    origin_id = origin_ids[node, lineage]
+                    row = keyspace, key, origin_id, seq, hlc, expires_ms, checksum, value, renews, source
+                    if value is None and expires_ms:
+                        expired.append(scope + row)
+                    else:
+                        yield scope + row
+
+    def insert_block(self, rows: RowBlock) -> None:
+        """Insert a snapshot block into the root store. The next `write` stores its new origins."""
+        ids = [self.origin_ids[ROOT][origin] for origin in rows.origins]
+        origin_ids = [*map(ids.__getitem__, rows.origin_indexes)]
         columns: list[Sequence[object]] = [
             rows.keys,
             origin_ids,
             rows.seqs,
             rows.hlcs,
-            checksums,
+            rows.checksums,
             rows.values,
         ]
         width, done = len(columns), 0
@@ -160,8 +185,8 @@ class TableWriter:
         while remaining := len(rows.keys) - done:
             limit = min(remaining, self._parameters_max // width - 1)
             count = next(size for size in SNAPSHOT_ROWS if size <= limit)
-            parameters = [*scope_of(replica), rows.keyspace, *values[done * width : (done + count) * width]]
-            self._connection.execute(block_statement(self._tables, count), parameters)
+            parameters = [rows.keyspace, *values[done * width : (done + count) * width]]
+            self._connection.execute(block_statement(count), parameters)
             done += count
 
     def _insert(self, template: str, rows: list[Row]) -> None:
@@ -186,10 +211,6 @@ class TableWriter:
         return rows[start : start + next((size for size in BLOCK_ROWS if size <= limit), limit)]
 
 
-def _scoped(replica: int, rows: Sequence[Row]) -> Sequence[Row]:
-    return [scope + row for row in rows] if (scope := scope_of(replica)) else rows
-
-
 @cache
 def insert_statement(tables: Tables, template: str, columns: int, rows: int) -> str:
     row = f"({', '.join('?' * columns)})"
@@ -197,15 +218,15 @@ def insert_statement(tables: Tables, template: str, columns: int, rows: int) -> 
 
 
 @cache
-def block_statement(tables: Tables, rows: int) -> str:
+def block_statement(rows: int) -> str:
     """Return a statement that inserts `rows` rows of a snapshot block.
 
     `OR FAIL` saves SQLite the journal with which it would undo a part of the statement.
     """
-    columns = f"{tables.column}keyspace, key, origin, seq, hlc, checksum, value, expires, renews, source"
+    columns = "keyspace, key, origin, seq, hlc, checksum, value, expires, renews, source"
     values = ", ".join(["(?, ?, ?, ?, ?, ?)"] * rows)
-    select = f"SELECT {tables.placeholder}?, *, 0, 0, x'' FROM (VALUES {values})"
-    return f"INSERT OR FAIL INTO {tables.prefix}entry ({columns}) {select}"
+    select = f"SELECT ?, *, 0, 0, x'' FROM (VALUES {values})"
+    return f"INSERT OR FAIL INTO entry ({columns}) {select}"
 
 
 @cache

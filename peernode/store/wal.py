@@ -25,6 +25,10 @@ READ_LOCKS = range(123, 128)
 """The offsets of the readers' lock bytes in the -shm file (https://sqlite.org/walformat.html#wal_locks)."""
 
 
+class StorageFull(Exception):
+    """The disk is full, and nothing of the group of commits was stored."""
+
+
 class Wal:
     """Checkpoints the WAL of the writing connection, whose automatic checkpoints are disabled.
 
@@ -52,6 +56,11 @@ class Wal:
     def checkpoint_if_due(self) -> None:
         """Checkpoint if the WAL has grown enough, without waiting for readers."""
         if self._has_pages(self._checkpoint_at_pages):
+            self._checkpoint("PASSIVE")
+
+    def finish_checkpoint(self) -> None:
+        """Repeat a checkpoint that a reader has held back, so that the next transaction can reuse the WAL."""
+        if self._checkpoint_at_pages > CHECKPOINT_PAGES:
             self._checkpoint("PASSIVE")
 
     def truncate(self) -> None:

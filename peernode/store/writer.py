@@ -1,6 +1,6 @@
-"""Writes groups of staged rows to SQLite, one transaction per group. Runs in the store thread.
+"""Owns the writable files of the store: opens and recovers them, appends to the journal, and writes to SQLite.
 
-If the disk is full, or the file system refuses a write for another reason, the group is retried once after a
+If the disk is full, or the file system refuses a write for another reason, a transaction is retried once after a
 checkpoint to free space. If it fails again, it is rolled back entirely. A failed fsync is different: the state on
 disk is unknown, and a retry may falsely succeed ("fsyncgate"). Any other error therefore stops the daemon, which
 restarts from the last successful sync. The same rule applies to checkpoints: see wal.py.
@@ -12,171 +12,190 @@ import os
 import sqlite3
 import time
 from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 
-from peernode.protocol.core.effects import PurgeReplica, ReplicaRow, Stage
+from peernode.protocol.core.effects import Stage
 from peernode.protocol.recovery.write_gate import RUN_META_KEY
-from peernode.protocol.replica.store import Origin
-from peernode.protocol.types import NodeId
 
-from .eraser import UNERASED_META_KEY, Eraser
-from .replicas import purge_replica, write_replica
+from ..limits import CHECK_AT_START_BYTES_MAX
+from .changes import Changes
+from .check import check
+from .eraser import Eraser
+from .journal.files import JournalFile, journal_paths
+from .journal.records import ID_BYTES, encode_record
+from .journal.recovery import COMMITS_META_KEY, JOURNAL_ID_META_KEY, Recovery
 from .rollback_detection import CommitCounter
-from .row_encoding import OriginIds, PreparedRows, PreparedStage, StagePreparer
-from .schema import ReportProgress, open_writer
-from .table_writer import StoreChanges, TableWriter
-from .tables import ROOT, ROOT_TABLES, SHARD_TABLES
+from .schema import ReportProgress, open_writer, sync_directory
+from .table_writer import ChangeWriter
+from .tables import ROOT
 from .vacuum import vacuum_if_needed
-from .wal import DISK_FULL_CODES, Wal
-
-COMMITS_META_KEY = "commits"
-
-# Avoid sqlite3's search for an adapter, which costs three times as much as the rest of binding a key or value:
-# https://docs.python.org/3/library/sqlite3.html#sqlite3-adapters
-sqlite3.register_adapter(bytes, bytes)
-
-
-class StorageFull(Exception):
-    """The disk is full, and the whole group of commits was rolled back."""
+from .wal import DISK_FULL_CODES, StorageFull, Wal
 
 
 class StoreFilesReplaced(Exception):
-    """The database files were deleted, replaced or truncated while open. Further writes would be lost on exit."""
+    """The store's files were deleted, replaced or truncated while open. Further writes would be lost on exit."""
 
 
 class StoreWriter:
-    """Writes staged commits to SQLite. It owns the database's only writing connection."""
+    """Writes to the journal and to the database, on its only writing connection. Opening it replays the journal.
+
+    `append` may run in one thread while `write` runs in another. `CommitPipeline` decides when each is called.
+    """
 
     def __init__(self, path: Path, report: ReportProgress = lambda text: None) -> None:
+        self.path = path
         self._connection = open_writer(path, report)
         self.wal = Wal(self._connection, path)
+        self.journal_files: list[JournalFile] = []
+        self._journal_id = os.urandom(ID_BYTES)
+        self.can_append = False
+        """Whether the journal is usable. The first `commit` makes it so, by storing the journal id."""
         try:
-            self._load(path, report)
+            self._load(report)
         except BaseException:
-            self.wal.close()
+            self._close_files()
             raise
 
-    def _load(self, path: Path, report: ReportProgress) -> None:
-        """Shrink the database if that is due, and read the state that the next commit needs."""
+    def _load(self, report: ReportProgress) -> None:
+        """Replay the journal, shrink the database if that is due, and read the state that the next commit needs."""
         self.eraser = Eraser(self._connection, self.wal)
-        if vacuum_if_needed(self._connection, path, report, force=self.eraser.needs_vacuum()):
-            self.eraser.on_vacuumed()
-            self.wal.truncate()
-        # Keep statement journals in memory: https://sqlite.org/tempfiles.html#statement_journal_files
-        self._connection.execute("PRAGMA temp_store=MEMORY")
-        self._root_tables = TableWriter(self._connection, ROOT_TABLES)
-        self._shard_tables = TableWriter(self._connection, SHARD_TABLES)
-        self._files = str(path), f"{path}-wal"
-        self._inodes: list[int] = []
-        """The inode numbers of the database and its WAL at the first commit."""
+        self._tables = ChangeWriter(self._connection)
+        self._counter = CommitCounter(self.path.parent)
+        self._files = str(self.path), f"{self.path}-wal"
         self._size = 0
         """The size of the database file after the last commit."""
-        self.sync_s = 0.0
-        """How long the last commit waited for the disk."""
-        self._counter = CommitCounter(path.parent)
-        metadata = dict(self._connection.execute("SELECT name, value FROM mark"))
-        stored = metadata.get(COMMITS_META_KEY, b"")
-        commits = int.from_bytes(stored, "big") if isinstance(stored, bytes) else 0
-        self.commits_lost = max(0, self._counter.number - commits)
-        """The number of commits that the `commits.N` file counted, but that the database lacks."""
-        self.is_rolled_back = RUN_META_KEY in metadata and self.commits_lost > 0
-        """Whether the database was replaced by an older copy since its last commit."""
-        self._commits = max(commits, self._counter.number)
-        origins = self._read_origins()
-        self._root_origins, self._preparer = origins[ROOT], StagePreparer(origins)
-        self.prepare = self._preparer.prepare
-        """Converts a staged commit for SQLite.
+        self.recovery = self._open_journal()
+        """What the journal held at the start. Its `changes` are emptied once they are in the database."""
+        names = (*self._files, *(file.path for file in self.journal_files))
+        self._inodes = {name: inode_and_size(name)[0] for name in names}
+        with suppress(StorageFull):  # the first commit tries again
+            self._replay()
+        if vacuum_if_needed(self._connection, self.path, report, force=self.eraser.needs_vacuum()):
+            self.eraser.on_vacuumed()
+            self.wal.truncate()
+            self._size = 0
+        # Keep statement journals in memory: https://sqlite.org/tempfiles.html#statement_journal_files
+        self._connection.execute("PRAGMA temp_store=MEMORY")
+        self.last_commit = max(self.recovery.last_seen_commit, self._counter.number)
+        self.commits_lost = self.last_commit - self.recovery.last_commit
+        """The number of commits that are known to have been made, but could not be recovered."""
+        has_run = self._connection.execute("SELECT 1 FROM mark WHERE name = ?", (RUN_META_KEY,)).fetchall()
+        self.is_rolled_back = bool(has_run) and self.commits_lost > 0
+        """Whether the store has returned to an earlier state, because it was damaged or replaced by an older copy."""
 
-        Not thread-safe: once the store thread runs, only the main thread calls it.
-        """
+    def _open_journal(self) -> Recovery:
+        paths = journal_paths(self.path)
+        if any(it.exists() and it.stat().st_size for it in paths):
+            self._check_before_replay()
+        recovery = Recovery(self._connection, self.path)
+        if recovery.last_seen_commit > self._counter.number and recovery.has_gap:
+            self._counter.set(recovery.last_seen_commit)  # the evidence of the loss must outlast the journal
+        for path in paths:
+            self.journal_files.append(JournalFile(path))
+        sync_directory(self.path.parent)
+        return recovery
 
-    def _read_origins(self) -> dict[int, OriginIds]:
-        ids: dict[int, dict[Origin, int]] = {ROOT: {}}
-        for tables in (ROOT_TABLES, SHARD_TABLES):
-            query = f"SELECT {tables.replica}, node, lineage, id FROM {tables.prefix}origin"
-            for replica, node, lineage, origin_id in self._connection.execute(query):
-                if isinstance(origin_id, int):  # the integrity check reports any other
-                    ids.setdefault(replica, {})[NodeId(node), lineage] = origin_id
-        return {replica: OriginIds(stored_ids) for replica, stored_ids in ids.items()}
+    def _check_before_replay(self) -> None:
+        """Raise if a small database is corrupt. A write through a corrupt index would leave two rows for one key."""
+        if self.path.stat().st_size <= CHECK_AT_START_BYTES_MAX:
+            check(self.path)
+
+    def _replay(self) -> None:
+        """Move the recovered commits into the database, and empty the journal. Raises `StorageFull`."""
+        if self.recovery.changes.stores:
+            self.write(self.recovery.changes, self.recovery.last_commit)
+            self.recovery.changes = Changes()
+        for file in self.journal_files:
+            if self.recovery.has_gap and file.size:
+                file.save_copy()
+            file.clear()
+
+    def append(self, file: JournalFile, changes: Changes) -> float:
+        """Commit `changes` to a journal file, and return the seconds spent in the sync. Raises `StorageFull`."""
+        self._check_database_files()
+        inode, size = inode_and_size(file.path)
+        if inode != self._inodes[file.path] or size != file.size:
+            raise StoreFilesReplaced(f"{file.path} was deleted, replaced or truncated while it was in use")
+        sync_s = file.append(encode_record(self._journal_id, self.last_commit + 1, changes))
+        self._count_commit()
+        return sync_s
 
     def apply(self, stages: Iterable[Stage]) -> None:
-        """Store the rows of all `stages` durably and atomically.
+        """Store the rows of all `stages` like `commit`."""
+        self.commit(Changes(stages))
 
-        Raises `StorageFull` if the disk is full. After any other error, the daemon must exit.
+    def commit(self, changes: Changes) -> float:
+        """Commit `changes` directly to the database, which must contain all that has been appended.
+
+        Returns the seconds spent in the sync. Raises `StorageFull` if the disk is full. After any other error, the
+        daemon must exit.
         """
+        if not self.can_append:
+            if self.recovery.changes.stores:
+                self._replay()
+            changes.stores[ROOT].metadata[JOURNAL_ID_META_KEY] = self._journal_id
+        sync_s = self.write(changes, self.last_commit + 1)
+        self._count_commit()
+        self.can_append = True
+        return sync_s
+
+    def write(self, changes: Changes, last_commit: int) -> float:
+        """Advance the database to `last_commit` in one durable transaction. Returns and raises like `commit`."""
+        changes.stores[ROOT].metadata[COMMITS_META_KEY] = last_commit.to_bytes(8, "big")
         try:
-            self._transact(stages)
+            sync_s = self._transact(changes)
         except StorageFull:
             self.wal.truncate()
-            self._transact(stages)
-        self._check_files()
+            sync_s = self._transact(changes)
+        try:
+            self._check_database_files()
+        except StoreFilesReplaced:
+            if inode_and_size(self._files[1])[0] != self._inodes[self._files[1]]:
+                self.wal.truncate()  # if only the WAL was deleted, this saves its content
+            raise
+        return sync_s
 
     def close(self) -> None:
-        self.wal.close()
+        """Close all files, without applying the journal or checkpointing the WAL."""
+        self._close_files()
 
-    def _check_files(self) -> None:
-        (database, size), (wal, _) = map(inode_and_size, self._files)
-        inodes = [database, wal]
-        self._inodes = self._inodes or inodes
-        if inodes != self._inodes:
-            self.wal.truncate()  # if only the WAL was deleted, this saves its content
-            raise StoreFilesReplaced(
-                f"{self._files[0]} or its WAL was deleted or replaced while it was in use"
-            )
-        if size < self._size:  # the database never shrinks while in use
-            raise StoreFilesReplaced(f"{self._files[0]} was truncated or overwritten while it was in use")
+    def _close_files(self) -> None:
+        self.wal.close()
+        for file in self.journal_files:
+            file.close()
+
+    def _count_commit(self) -> None:
+        self.last_commit += 1
+        self._counter.set(self.last_commit)
+
+    def _check_database_files(self) -> None:
+        (database, wal), earlier_size = self._files, self._size
+        inode, size = inode_and_size(database)
+        if inode != self._inodes[database] or inode_and_size(wal)[0] != self._inodes[wal]:
+            raise StoreFilesReplaced(f"{database} or its WAL was deleted or replaced while it was in use")
+        if size < earlier_size:  # the database never shrinks while in use
+            raise StoreFilesReplaced(f"{database} was truncated or overwritten while it was in use")
         self._size = size
 
-    def _transact(self, stages: Iterable[Stage]) -> None:
+    def _transact(self, changes: Changes) -> float:
         try:
             self._connection.execute("BEGIN IMMEDIATE")
-            written, purged = self._write(stages)
+            if changes.purges or changes.stores.keys() != {ROOT}:
+                self.eraser.enable_secure_delete()
+            has_purged = self._tables.write(changes)
             started_s = time.monotonic()
             self._connection.execute("COMMIT")
-            self.sync_s = time.monotonic() - started_s
-            self._commits += 1
-            for changes in written:
-                changes.origins.stored_count = changes.origin_count
-            for replica in purged:
-                self._preparer.forget(replica)
-                self.eraser.on_purged()
-            self._counter.set(self._commits)
         except sqlite3.OperationalError as error:
             if error.sqlite_errorcode not in DISK_FULL_CODES:
                 raise
             if self._connection.in_transaction:
                 self._connection.execute("ROLLBACK")
+            self._tables = ChangeWriter(self._connection)  # forget the origins that were rolled back
             raise StorageFull(str(error)) from None
-
-    def _write(self, stages: Iterable[Stage]) -> tuple[list[StoreChanges], list[int]]:
-        """Write the rows of `stages` in the open transaction.
-
-        Return the changes to each store, and the numbers of the replicas whose purge is complete.
-        """
-        root = StoreChanges(self._root_origins)
-        root.metadata[COMMITS_META_KEY] = (self._commits + 1).to_bytes(8, "big")
-        stores = {ROOT: root}
-        purges: list[PurgeReplica] = []
-        for submitted in stages:
-            stage = submitted if isinstance(submitted, PreparedStage) else self.prepare(submitted)
-            for part in stage.parts:
-                if isinstance(part, PreparedRows):
-                    if part.replica not in stores:
-                        stores[part.replica] = StoreChanges(part.origins)
-                    stores[part.replica].add(part)
-                elif isinstance(part, ReplicaRow):
-                    write_replica(self._connection, part)
-                else:
-                    purges.append(part)
-        del stores[ROOT]
-        purged = []
-        if stores or purges:
-            self.eraser.enable_secure_delete()
-            self._shard_tables.write(stores)
-            if purged := [it.replica for it in purges if purge_replica(self._connection, it)]:
-                root.metadata[UNERASED_META_KEY] = b""
-        self._root_tables.write({ROOT: root})
-        return [root, *stores.values()], purged
+        if has_purged:
+            self.eraser.on_purged()
+        return time.monotonic() - started_s
 
 
 def inode_and_size(path: str) -> tuple[int, int]:

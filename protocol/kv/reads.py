@@ -385,7 +385,7 @@ def read_page(
     for entry in store.scan_present(keyspace, prefix, after, time_ms, corrupt):
         if scanned >= scanned_max:
             return ScanPage(items, last, corrupt[:corrupt_count])
-        scanned += SLOW_ENTRY_SCAN_COST if entry.is_versioned or 0 < entry.expires_ms <= time_ms else 1
+        scanned += 1 if entry.is_live_at(time_ms) and not entry.is_versioned else SLOW_ENTRY_SCAN_COST
         try:
             visible = visible_entry(entry, store, time_ms, is_hidden)
             if renderer is not None and visible is not None and is_header(visible):

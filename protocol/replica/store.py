@@ -69,7 +69,7 @@ class Store(Protocol):
         The tombstone of a key with siblings is returned, because a concurrent write may have survived it. Of the
         values that have expired by `time_ms`, about one in `SCAN_EXPIRED_SAMPLE` is still returned. The caller must
         discard these, and can stop at one of them instead of waiting for the end of a long stretch of expired
-        values.
+        values. The same holds for the tombstones of the last few seconds.
         """
         ...
 
@@ -150,13 +150,17 @@ class Store(Protocol):
         ...
 
     def next_expiry(self, after_ms: int) -> int | None:
-        """Return the earliest expiry time after `after_ms`, or None if no entry expires later."""
+        """Return the earliest expiry time after `after_ms`, or None if no entry expires later.
+
+        The time may be that of an entry that was replaced in the last few seconds.
+        """
         ...
 
     def next_tombstone_keyspace(self, keyspace: int) -> int | None:
         """Return the first keyspace after `keyspace` that has tombstones, or None.
 
-        Entries without a value and counters with an expiry both count as tombstones.
+        Entries without a value and counters with an expiry both count as tombstones. A keyspace that was written in
+        the last few seconds may be returned although it has none.
         """
         ...
 
@@ -170,7 +174,8 @@ class Store(Protocol):
     def nth_newest_tombstone_ms(self, keyspace: int, until_ms: int, count: int) -> int | None:
         """Skip the `count` newest tombstones up to `until_ms`, and return the next one's `dead_since_ms`.
 
-        Return None if the keyspace has no further tombstone.
+        Return None if the keyspace has no further tombstone. This method and `count_tombstones` may describe the
+        store as it was a few seconds ago, which delays a purge by that long.
         """
         ...
 
@@ -187,7 +192,10 @@ class Store(Protocol):
     def records(self, kind: str) -> dict[bytes, bytes]: ...
 
     def replicas(self) -> list[ReplicaRow]:
-        """Return this node's shard replicas by ascending number, including dropped ones that are not yet purged."""
+        """Return this node's shard replicas by ascending number, including dropped ones that are not yet purged.
+
+        A purge may take effect shortly after its commit is durable.
+        """
         ...
 
     def shard(self, replica: int) -> Store:

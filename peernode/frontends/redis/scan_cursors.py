@@ -3,6 +3,7 @@
 It consists of the key's row ID in the database and a checksum of the key. So it stays valid for as long as that row
 exists, however many other scans there are, and also across a restart. Recent cursors are kept in memory as well,
 because a row is replaced when its value expires, and removed when its tombstone is purged.
+A new key has no row ID while it is only in the journal. Its cursor is a hash of the key, and is kept only in memory.
 
 A cursor is valid only for the user and the database that it was created for.
 """
@@ -10,6 +11,7 @@ A cursor is valid only for the user and the database that it was created for.
 from __future__ import annotations
 
 from collections import OrderedDict
+from hashlib import sha256
 from zlib import crc32
 
 from .database import RedisDatabase
@@ -19,8 +21,10 @@ CACHED_CURSORS_MAX = 10_000
 CHECKSUM_BITS = 16
 """The width of the key checksum in a cursor, which detects a row ID that now belongs to another key.
 
-It leaves 37 bits for the row ID below 2**53, above which some JavaScript clients round a cursor.
+It leaves 36 bits for the row ID below `HASHED_CURSOR_MIN`.
 """
+HASHED_CURSOR_MIN = 1 << 52
+"""The lowest cursor of a key without a row ID. All are below 2**53, above which JavaScript rounds a number."""
 
 
 class ScanCursors:
@@ -58,4 +62,6 @@ class ScanCursors:
 
 
 def _cursor_of(row_id: int, user: str, key: bytes) -> int:
+    if not row_id:
+        return HASHED_CURSOR_MIN + int.from_bytes(sha256(user.encode() + key).digest()) % HASHED_CURSOR_MIN
     return (row_id + 1) << CHECKSUM_BITS | crc32(user.encode() + key) % (1 << CHECKSUM_BITS)

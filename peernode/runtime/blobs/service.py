@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
@@ -18,6 +17,7 @@ from peernode.protocol.types import FullKey
 
 from ...store.blob_references import read_referrer, read_referrers
 from ...store.chunk_holds import HOLD_ALL
+from ...store.reader import StoreReader
 from .auditor import Auditor
 from .collector import Collector
 from .context import BlobContext, BlobOwner
@@ -32,9 +32,9 @@ from .uploads import Uploads
 class BlobService:
     """Keeps the catalog in step with the database, and serves reads. Methods raise `BlobError`."""
 
-    def __init__(self, owner: BlobOwner, database: sqlite3.Connection) -> None:
+    def __init__(self, owner: BlobOwner, reader: StoreReader) -> None:
         self._context = context = BlobContext(owner)
-        self._database, self._catalog, self._disk = database, context.catalog, context.disk
+        self._reader, self._catalog, self._disk = reader, context.catalog, context.disk
         self._is_witness = owner.node.config.is_witness
         self._fetcher = Fetcher(context)
         self._collector = Collector(context, self._fetcher)
@@ -145,7 +145,7 @@ class BlobService:
         if not (is_known or (entry is not None and REF_MAGIC in (entry.value or b""))):
             return
         if has_siblings:
-            refs = read_referrer(self._database, keyspace, referrer[1])
+            refs = read_referrer(self._reader, keyspace, referrer[1])
         else:
             refs = references_of(filter(None, [entry]))
         for blob in self._set_referrer(referrer, refs):
@@ -160,7 +160,7 @@ class BlobService:
 
     def _load(self) -> None:
         context = self._context
-        for referrer, refs in read_referrers(self._database):
+        for referrer, refs in read_referrers(self._reader):
             if self._set_referrer(referrer, refs):
                 context.in_use.set()
         if self.files.root.exists():

@@ -21,7 +21,8 @@ from peernode.protocol.wiring import Components
 
 from ...limits import SNAPSHOT_STEP_ROWS
 from ...net.bulk_connection import BulkError
-from ...store.reader import StoreReader, TableReader
+from ...store.reader import StoreReader
+from ...store.reads.table_reader import TableReader
 
 BULK_KIND = "snapshot"
 SIGNATURE_DOMAIN = b"peernode/snapshot/1\0"

@@ -118,19 +118,19 @@ WHILE_FLAGGED = """
 import pathlib, time
 from peernode.runtime import disk_health
 from peernode.protocol.commit.reconfig.voter_sets import VoterSets
-from peernode.store import writer
+from peernode.store.journal import pipeline
 disk_health.DISK_STUCK_S = 1.0
 disk_health.DISK_ALERT_S = 1.0
-flag, apply, is_voter = pathlib.Path({flag!r}), writer.StoreWriter.apply, VoterSets.is_active_voter
+flag, apply, is_voter = pathlib.Path({flag!r}), pipeline.CommitPipeline.commit, VoterSets.is_active_voter
 def fault():
     return flag.read_text() if flag.exists() else ""
-def apply_unless_flagged(self, stages):
+def apply_unless_flagged(self, changes):
     while fault() == "its disk does not respond":
         time.sleep(0.05)
     if fault() == "its disk is full":
-        raise writer.StorageFull("full")
-    apply(self, stages)
-writer.StoreWriter.apply = apply_unless_flagged
+        raise pipeline.StorageFull("full")
+    return apply(self, changes)
+pipeline.CommitPipeline.commit = apply_unless_flagged
 VoterSets.is_active_voter = lambda self, shard: is_voter(self, shard) and fault() != {unready!r}
 """
 """Makes a daemon unable to vote, for the reason that the flag file contains."""

@@ -363,12 +363,12 @@ def test_reads_that_wait_for_a_write_cost_bounded_memory(daemon: Daemon) -> None
 
 SLOW_DISK = """
 import time
-from peernode.store.writer import StoreWriter
-apply = StoreWriter.apply
-def slowly(self, stages):
+from peernode.store.journal.pipeline import CommitPipeline
+commit = CommitPipeline.commit
+def slowly(self, changes):
     time.sleep(0.02)
-    apply(self, stages)
-StoreWriter.apply = slowly
+    return commit(self, changes)
+CommitPipeline.commit = slowly
 """
 
 

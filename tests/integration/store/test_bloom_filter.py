@@ -10,8 +10,8 @@ import pytest
 
 from peernode.protocol.core.effects import DroppedRow, Entry, Stage
 from peernode.protocol.types import CommitNumber, NodeId
-from peernode.store import bloom_filter
-from peernode.store.bloom_filter import OVERLAP, STEP_KEYS, KeyFilter
+from peernode.store.reads import bloom_filter
+from peernode.store.reads.bloom_filter import OVERLAP, STEP_KEYS, KeyFilter
 from peernode.store.schema import open_reader
 from peernode.store.writer import StoreWriter
 

@@ -7,12 +7,16 @@ from random import Random
 from peernode.limits import ENTRY_OVERHEAD_BYTES
 from peernode.protocol.core.effects import Entry
 from peernode.protocol.types import FullKey, NodeId
-from peernode.store.cache import SEGMENTS, WRITTEN_DIVISOR, EntryCache
+from peernode.store.reads.cache import SEGMENTS, WRITTEN_DIVISOR, EntryCache
 
 KEY_BYTES = 6
 ENTRY_BYTES = ENTRY_OVERHEAD_BYTES + KEY_BYTES
 CAPACITY = 8 * WRITTEN_DIVISOR
 """The capacity of the caches under test, in entries with an empty value."""
+
+
+def write(cache: EntryCache, written: Entry) -> None:
+    cache.replace(written.keyspace, {written.key: written})
 
 
 def entry(number: int, value: bytes | None = b"", keyspace: int = 1, seq: int = 1) -> Entry:
@@ -33,7 +37,7 @@ def test_cache_returns_the_latest_entry_or_none() -> None:
         full_key, draw = (new.keyspace, new.key), random.random()
         if draw < 0.3:
             stored[full_key] = new
-            cache.replace(new)
+            write(cache, new)
         elif draw < 0.35:
             stored.pop(full_key, None)
             cache.discard(*full_key)
@@ -54,7 +58,7 @@ def test_oldest_entries_are_evicted_first() -> None:
     cache = EntryCache(CAPACITY * ENTRY_BYTES)
     entries = [entry(0, keyspace=2), *map(entry, range(5 * CAPACITY))]
     for it in entries:
-        cache.replace(it)
+        write(cache, it)
 
     assert cached_among(cache, entries[:CAPACITY]) == []
     assert cached_among(cache, entries[-CAPACITY // 8 :]) == entries[-CAPACITY // 8 :]
@@ -67,8 +71,8 @@ def test_overwrites_and_tombstones_evict_nothing() -> None:
     for it in quiet:
         cache.add(it)
     for number in range(5 * CAPACITY):
-        cache.replace(entry(CAPACITY + number % 20, bytes(number % 50)))
-        cache.replace(entry(2 * CAPACITY + number, None))
+        write(cache, entry(CAPACITY + number % 20, bytes(number % 50)))
+        write(cache, entry(2 * CAPACITY + number, None))
 
     assert cached_among(cache, quiet) == quiet
 
@@ -77,6 +81,6 @@ def test_entry_larger_than_a_segment_is_not_cached() -> None:
     """An entry larger than a cache segment is not cached, and the entry that it supersedes is removed."""
     cache, large = EntryCache(CAPACITY * ENTRY_BYTES), entry(1, bytes(CAPACITY * ENTRY_BYTES // SEGMENTS))
     cache.add(entry(1))
-    cache.replace(large)
+    write(cache, large)
 
     assert cache.get(large.keyspace, large.key) is None

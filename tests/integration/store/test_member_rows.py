@@ -24,6 +24,7 @@ from peernode.protocol.core.effects import Stage, StoreRow
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.replica.store import CorruptRow
 from peernode.protocol.types import CommitNumber
+from peernode.store.changes import Changes
 from peernode.store.check import check
 from peernode.store.reader import StoreReader
 from peernode.store.rebuild import rebuild
@@ -45,7 +46,7 @@ class Database(StoreReader):
     def apply(self, rows: tuple[StoreRow, ...]) -> None:
         stages = [Stage(CommitNumber(1), rows)]
         self.writer.apply(stages)
-        self.on_durable(stages)
+        self.on_durable(Changes(stages))
 
     def close(self) -> None:
         super().close()

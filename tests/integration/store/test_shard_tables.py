@@ -33,13 +33,17 @@ from peernode.protocol.recovery.write_gate import next_identity
 from peernode.protocol.replica.store import CorruptRow, Store
 from peernode.protocol.types import CommitNumber, NodeId
 from peernode.runtime.write_trace import WriteTrace
-from peernode.store import eraser, reader
+from peernode.store import eraser
+from peernode.store.changes import Changes
 from peernode.store.check import check
 from peernode.store.committer import CommitOutcome, ThreadCommitter
 from peernode.store.reader import StoreReader
+from peernode.store.reads import table_reader
 from peernode.store.rebuild import REPLICAS_DAMAGED, REPLICAS_LOST, rebuild
 from peernode.store.writer import StorageFull, StoreWriter
 from tests.sim.cluster.fakes import Disk
+
+from ...waiting import wait_until
 
 NODE, KEYSPACE, GROUP = NodeId(b"n" * 32), 77, bytes(GROUP_BYTES)
 NUMBERS = (1, 2, 3)
@@ -64,7 +68,7 @@ class Database:
 
     def commit(self, *rows: StoreRow) -> None:
         self.writer.apply([stage(*rows)])
-        self.reader.on_durable([stage(*rows)])
+        self.reader.on_durable(Changes([stage(*rows)]))
 
     def repair(self) -> list[str]:
         losses: list[str] = []
@@ -75,7 +79,7 @@ class Database:
         return losses
 
     def traces(self, number: int) -> int:
-        files = (self.path, Path(f"{self.path}-wal"))
+        files = (self.path, Path(f"{self.path}-wal"), *self.path.parent.glob("*.journal-?"))
         return sum(file.read_bytes().count(b"secret%d" % number) for file in files)
 
 
@@ -200,7 +204,7 @@ def test_statements_and_memory_do_not_grow_with_replicas(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A commit to 1,024 replicas takes a few statements, and their entries share one bounded cache."""
-    monkeypatch.setattr(reader, "CACHE_BYTES_MAX", 100_000)
+    monkeypatch.setattr(table_reader, "CACHE_BYTES_MAX", 100_000)
     database.close()
     database.open()
     statements: list[str] = []
@@ -219,9 +223,9 @@ def test_shard_rows_are_counted_and_traced(database: Database) -> None:
     staged = stage(
         ShardRows(1, (entry(b"key", bytes(9)), DroppedRow(KEYSPACE, b"key"))), PurgeReplica(2, 500)
     )
-    prepared, trace = database.writer.prepare(staged), WriteTrace(NODE, lambda: 0, lambda: False)
+    changes, trace = Changes([staged]), WriteTrace(NODE, lambda: 0, lambda: False)
     trace.on_durable([staged])
-    assert (prepared.size, prepared.row_count) == (9, 504)
+    assert (changes.size, changes.row_count) == (9, 504)
     assert [it.action for it in trace.search(b"key")] == ["stored", "dropped"]
 
 
@@ -274,10 +278,10 @@ def test_a_purged_replica_leaves_no_trace(database: Database) -> None:
         for rows in ((DROP, PurgeReplica(2, 500)), (PurgeReplica(2, 500),), ()):
             committer.submit(stage(*rows))
             outcomes.get(timeout=60)
-        traces = database.traces(2)
+        wait_until(lambda: database.traces(2) == 0)
     database.reader.close()
     database.open()
-    assert (traces, check(database.path), database.writer.eraser.due_in_s()) == (0, 0, None)
+    assert (database.traces(2), check(database.path), database.writer.eraser.due_in_s()) == (0, 0, None)
     assert database.execute(others).fetchall() == before
 
 

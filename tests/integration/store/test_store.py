@@ -14,7 +14,6 @@ from peernode.protocol.core.effects import DroppedRow, Entry, MetaRow, Stage
 from peernode.protocol.types import CommitNumber, NodeId
 from peernode.store.committer import CommitGroup
 from peernode.store.reader import StoreReader
-from peernode.store.table_writer import SORTED_ROWS_MIN
 from peernode.store.writer import StoreFilesReplaced, StoreWriter
 
 
@@ -32,24 +31,19 @@ def test_duplicate_sequence_number_keeps_both_entries(tmp_path: Path) -> None:
 
 
 def test_sorted_group_commit_equals_its_stages_in_order(tmp_path: Path) -> None:
-    """A group commit that is large enough to be sorted has the same result as applying its stages in order.
-
-    An origin whose id was assigned in a stage that was never stored is written with the next stage.
-    """
-    lost, node = NodeId(b"l" * 32), NodeId(bytes(32))
-    many = [Entry(1, b"%d" % -seq, 1, node, 7, seq, b"v") for seq in range(1, SORTED_ROWS_MIN + 9)]
-    back = Entry(1, many[0].key, 2, lost, 7, 2, b"back")
+    """A group commit that takes several statements has the same result as applying its stages in order."""
+    other, node = NodeId(b"l" * 32), NodeId(bytes(32))
+    many = [Entry(1, b"%d" % -seq, 1, node, 7, seq, b"v") for seq in range(1, 1200)]
+    back = Entry(1, many[0].key, 2, other, 7, 2, b"back")
     stages = [many, [DroppedRow(1, it.key) for it in many[:3]], [back]]
     with closing(StoreWriter(tmp_path / "s")) as writer, closing(StoreReader(tmp_path / "s")) as reader:
-        writer.prepare(Stage(CommitNumber(1), (Entry(1, b"lost", 1, lost, 7, 1, b"v"),)))
-        writer.apply([writer.prepare(Stage(CommitNumber(2), tuple(rows))) for rows in stages])
+        writer.apply([Stage(CommitNumber(2), tuple(rows)) for rows in stages])
         assert set(reader.scan(1, b"", None)) == {back, *many[3:]}
 
 
-def test_group_commit_lingers_only_while_no_client_waits(tmp_path: Path) -> None:
+def test_group_commit_lingers_only_while_no_client_waits() -> None:
     """A group commit waits for announced stages. Once it has a client's write, it adds only queued ones."""
-    with closing(StoreWriter(tmp_path / "s")) as writer:
-        first, *others = (writer.prepare(Stage(CommitNumber(1), (), it)) for it in (True, True, False, True))
+    first, *others = (Stage(CommitNumber(1), (), it) for it in (True, True, False, True))
     waits_s: list[float] = []
     CommitGroup(first, lambda wait_s: waits_s.append(wait_s) or (others.pop(0) if others else None))
     assert waits_s == [NEXT_CHUNK_WAIT_S, NEXT_CHUNK_WAIT_S, 0, 0]

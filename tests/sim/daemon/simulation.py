@@ -9,7 +9,6 @@ scheduler is seeded, and the clock jumps forward whenever all tasks are waiting.
 from __future__ import annotations
 
 import io
-from collections import deque
 from collections.abc import Awaitable, Callable
 from contextvars import copy_context
 from pathlib import Path
@@ -26,7 +25,7 @@ from peernode.daemon.serve import DaemonSetup, serve
 from peernode.log import Log
 from peernode.net.address import join_address
 from peernode.net.listener import open_listener
-from peernode.protocol.core.effects import Entry, Stage
+from peernode.protocol.core.effects import Entry
 from peernode.protocol.identity.cluster_secret import ClusterSecret
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.identity.tickets import Ticket, id_of
@@ -36,16 +35,16 @@ from peernode.protocol.outcomes import TicketCreated, Written
 from peernode.protocol.types import Instant, NodeId
 from peernode.runtime.data_dir import DataDir
 from peernode.runtime.runtime import Runtime
-from peernode.store.committer import CommitFailed, CommitGroup, CommitOutcome, StoreFailed
+from peernode.store.committer import CommitOutcome
 from peernode.store.writer import StoreWriter
 
+from .committer import InlineCommitter, SyncFailed
 from .network import HOST, Network
 
 EPOCH_MS = 1_700_000_000_000
 PORT = 7755
 TIMEOUT_S = 30.0
 POLL_S = 0.01
-DISK_LATENCY_S = (0.0002, 0.008)
 
 
 class Simulation:
@@ -102,54 +101,6 @@ class SimEnvironment:
 
     async def run_blocking(self, work: Callable[[], None]) -> None:
         work()
-
-
-class SyncFailed(Exception):
-    """The error with which a simulated fsync failure stops a daemon."""
-
-
-class InlineCommitter:
-    """Commits in a trio task instead of a thread, with simulated disk latency. A crash loses the queued commits."""
-
-    def __init__(
-        self, writer: StoreWriter, deliver: Callable[[CommitOutcome], None], host: Host, random: Random
-    ) -> None:
-        self._writer, self._deliver, self._host, self._random = writer, deliver, host, random
-        self._queue: deque[Stage] = deque()
-        self._work = trio.lowlevel.ParkingLot()
-
-    def submit(self, stage: Stage) -> None:
-        self._queue.append(self._writer.prepare(stage))
-        self._work.unpark()
-
-    def acknowledge_failure(self) -> None:
-        pass  # `run` drops the commits queued after a failed one before it notifies the core
-
-    def close(self) -> None:
-        if self._host.is_up:
-            while self._queue:
-                self._next_group().apply(self._writer)
-        self._writer.close()
-
-    async def run(self) -> None:
-        while True:
-            while not self._queue:
-                await self._work.park()
-            await trio.sleep(self._random.uniform(*DISK_LATENCY_S))
-            if self._host.fails_sync:
-                self._host.fails_sync = False
-                if self._random.random() < 0.5:  # the data may have reached the disk anyway
-                    self._next_group().apply(self._writer)
-                self._deliver(StoreFailed(SyncFailed()))
-                continue
-            outcome = self._next_group().apply(self._writer)
-            if isinstance(outcome, CommitFailed):
-                self._queue.clear()
-            self._deliver(outcome)
-            self._writer.wal.checkpoint_if_due()
-
-    def _next_group(self) -> CommitGroup:
-        return CommitGroup(self._queue.popleft(), lambda _: self._queue.popleft() if self._queue else None)
 
 
 class PausedNode:

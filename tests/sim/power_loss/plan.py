@@ -27,7 +27,7 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE, Coverage
 from peernode.protocol.replica.store import Origin
 from peernode.protocol.types import CommitNumber, FullKey, NodeId
-from peernode.store.reader import TableReader
+from peernode.store.reads.table_reader import TableReader
 
 KEYSPACES = (1, (1 << 63) - 1)
 KEYS = 60

@@ -8,11 +8,13 @@ holds no objects that Python's garbage collector tracks, since a collection woul
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from itertools import islice
 
 from peernode.protocol.core.effects import Entry
 
-from ..limits import ENTRY_OVERHEAD_BYTES
+from ...limits import ENTRY_OVERHEAD_BYTES
+from ..changes import KeyspaceChanges
 
 KEYSPACE_BITS = 64
 SEGMENTS = 32
@@ -50,25 +52,40 @@ class EntryCache:
 
     def add(self, entry: Entry, offset: int = 0) -> None:
         """Cache an entry that was read from the database after a miss, evicting old entries if necessary."""
-        self._add(entry.keyspace + offset, entry)
-
-    def _add(self, namespace: int, entry: Entry) -> None:
         segment = self._segments[hash(entry.key) % SEGMENTS]
-        segment.add(namespace, entry)
+        segment.add(entry.keyspace + offset, entry)
         while segment.bytes_left < 0:
             segment.evict()
 
-    def replace(self, entry: Entry, offset: int = 0) -> None:
-        """Cache a newly committed entry. Tombstones are kept only briefly, since deleted keys are rarely read."""
+    def get_many(self, namespace: int, keys: Iterable[bytes]) -> list[Entry | None]:
+        written, segments = self._written.entries[namespace].get, self._segments
+        return [written(key) or segments[hash(key) % SEGMENTS].entries[namespace].get(key) for key in keys]
+
+    def replace(self, namespace: int, changes: KeyspaceChanges) -> None:
+        """Cache newly committed entries. Tombstones are kept only briefly, since deleted keys are rarely read."""
         written = self._written
-        written.add(entry.keyspace + offset if offset else entry.keyspace, entry)
+        entries, size = written.entries[namespace], 0
+        for key, entry in changes.items():
+            if entry is None:
+                self.discard(namespace, key)
+            else:  # a replaced entry stays counted, which only empties this segment sooner
+                entries[key] = entry
+                size += ENTRY_OVERHEAD_BYTES + len(key) + len(entry.value or b"")
+        written.bytes_left -= size
         if written.bytes_left < 0:
-            for namespace, entries in written.pop_all().items():
-                for key, moved in entries.items():
-                    if moved.value is None:
-                        self._segments[hash(key) % SEGMENTS].discard(namespace, key)
-                    else:
-                        self._add(namespace, moved)
+            for item in written.pop_all().items():
+                self._move_written(*item)
+
+    def _move_written(self, namespace: int, written: dict[bytes, Entry]) -> None:
+        segments = self._segments
+        for key, entry in written.items():
+            if entry.value is None:
+                segments[hash(key) % SEGMENTS].discard(namespace, key)
+            else:
+                segments[hash(key) % SEGMENTS].add(namespace, entry)
+        for segment in segments:
+            while segment.bytes_left < 0:
+                segment.evict()
 
     def discard(self, namespace: int, key: bytes) -> None:
         self._written.discard(namespace, key)

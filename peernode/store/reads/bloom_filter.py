@@ -10,13 +10,13 @@ scan is complete. Removed keys keep their bits, so the filter is rebuilt when it
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Callable, Collection, Iterable
 from itertools import combinations
 from typing import Any
 
-from ..limits import KEY_FILTER_BYTES_MAX, KEY_FILTER_BYTES_MIN
-from .schema import sizes
-from .tables import ROOT_TABLES, Tables
+from ...limits import KEY_FILTER_BYTES_MAX, KEY_FILTER_BYTES_MIN
+from ..schema import sizes
+from ..tables import ROOT_TABLES, Tables
 
 STEP_MISSES, STEP_KEYS = 16, 512
 """After every `STEP_MISSES` lookup misses, `STEP_KEYS` keys are added to the new filter, which takes 0.3 ms."""
@@ -46,10 +46,18 @@ class BloomBits:
 
 
 class KeyFilter:
-    """A Bloom filter over all keys in one table of entries. Every committed key must be passed to `add`."""
+    """A Bloom filter over all keys in one table of entries. Every committed key must be passed to `add`.
 
-    def __init__(self, connection: sqlite3.Connection, tables: Tables = ROOT_TABLES) -> None:
-        self._connection = connection
+    `journaled_keys` returns the committed keys that may not be in the table yet.
+    """
+
+    def __init__(
+        self,
+        connection: sqlite3.Connection,
+        tables: Tables = ROOT_TABLES,
+        journaled_keys: Callable[[], Iterable[bytes]] = tuple,
+    ) -> None:
+        self._connection, self._journaled_keys = connection, journaled_keys
         columns = f"{tables.column}keyspace, key"
         self._next_keys = (
             f"SELECT {columns} FROM {tables.prefix}entry WHERE ({columns}) > ({tables.placeholder}?, ?) "
@@ -80,7 +88,7 @@ class KeyFilter:
             key for key in keys if not MASKS[(hashed := hash(key)) % MASK_COUNT] & ~bits[(hashed >> 8) % size]
         }
 
-    def add(self, keys: list[bytes]) -> None:
+    def add(self, keys: Collection[bytes]) -> None:
         for bits in filter(None, (self._active, self._building)):
             bits.add(keys)
 
@@ -112,6 +120,7 @@ class KeyFilter:
         if self._building is None:
             size = sizes(self._connection)[1] // STORE_BYTES_PER_FILTER_BYTE
             self._building = BloomBits(min(max(size, KEY_FILTER_BYTES_MIN), KEY_FILTER_BYTES_MAX))
+            self._building.add(self._journaled_keys())
             self._last_keys = []
         full_keys = self._connection.execute(
             self._next_keys, self._last_keys[0] if self._last_keys else self._before_all

@@ -1,0 +1,231 @@
+"""Moves commits through the journal into SQLite.
+
+The commits in one journal file are a *segment*. When the active segment is full or old, it is *sealed*, and new
+commits go to the other file. A worker applies the sealed segment to SQLite in one transaction, and then empties
+its file. The database therefore always holds a prefix of the commits, and the journal holds the rest.
+
+Some commits bypass the journal, once it has been applied completely: the blocks of a new node's snapshot, and all
+commits while the disk is nearly full, so that nothing is accepted that SQLite could not store.
+"""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Protocol
+
+from ...limits import (
+    JOURNAL_AGE_MAX_S,
+    JOURNAL_FILL_MAX,
+    JOURNAL_FREE_BYTES_MIN,
+    JOURNAL_RETRY_S,
+    JOURNAL_ROW_BYTES,
+    JOURNAL_SEGMENT_BYTES,
+    JOURNAL_SPACE_FACTOR,
+    JOURNAL_THROTTLE_FACTOR,
+)
+from ..changes import Changes
+from ..wal import StorageFull
+from ..writer import StoreFilesReplaced, StoreWriter
+from .files import JournalFile
+
+NO_SEGMENT = 0
+"""The segment number of a commit that went directly to SQLite."""
+
+
+class Worker(Protocol):
+    """Runs one job at a time in the background."""
+
+    def start(self, job: Callable[[], None]) -> None: ...
+
+    def wait(self, timeout_s: float | None) -> bool:
+        """Wait for the started job, and return whether it has finished. Raises the exception that it raised."""
+        ...
+
+
+class JournalListener(Protocol):
+    """The owner of a `CommitPipeline`, which keeps the reader informed."""
+
+    def on_applied(self, segment: int) -> None:
+        """Report that the database contains the segments up to this one."""
+
+    def on_stalled(self, reason: str) -> None:
+        """Report that the disk has no space to apply a segment."""
+
+    def wait_for_reader(self) -> None:
+        """Return once the reader knows of all applied segments. Their rows would shadow those of a direct commit."""
+
+
+class Segment:
+    """The commits in one journal file. `capacity` is in bytes, and each row counts `JOURNAL_ROW_BYTES` extra."""
+
+    def __init__(self, number: int, file: JournalFile, capacity: int, due_s: float) -> None:
+        self.number, self.file, self.capacity = number, file, capacity
+        self.changes = Changes()
+        self.last_commit = 0
+        self.due_s = due_s
+        """When the segment is to be applied."""
+
+    @property
+    def fill(self) -> float:
+        """The used share of the capacity."""
+        return (self.file.size + JOURNAL_ROW_BYTES * self.changes.row_count) / self.capacity
+
+
+class CommitPipeline:
+    """Commits changes, and schedules the work that follows. One thread calls all methods.
+
+    The owner calls `maintain` after each commit, when the worker has finished, and when `due_in_s` has passed.
+    After any error other than `StorageFull`, the daemon must exit.
+    """
+
+    def __init__(
+        self, writer: StoreWriter, worker: Worker, listener: JournalListener, now_s: Callable[[], float]
+    ) -> None:
+        self._writer, self._worker, self._listener, self._now_s = writer, worker, listener, now_s
+        self._active: Segment | None = None
+        self._sealed: Segment | None = None
+        self._last_segment = NO_SEGMENT
+        self._job_started_s: float | None = None
+        """When the worker's job started, or None if it has none. The SQLite connection belongs to that job."""
+        self._stall_reason, self._free_at_stall = "", 0
+        self._needs_checkpoint = True  # a crash or a migration may have left a long WAL
+
+    def commit(self, changes: Changes) -> tuple[int, float]:
+        """Store `changes` durably and atomically, and return (their segment, the seconds spent in the sync).
+
+        Raises `StorageFull` if nothing was stored.
+        """
+        if (segment := self._segment_for(changes)) is not None:
+            try:
+                return segment.number, self._append(segment, changes)
+            except StorageFull:
+                pass  # applying the journal frees its space, and the database may have free pages
+            except StoreFilesReplaced:
+                self.finish()  # if the database itself remains, this saves the acknowledged commits
+                raise
+        self._drain()
+        self._listener.wait_for_reader()
+        self._needs_checkpoint = True
+        return NO_SEGMENT, self._writer.commit(changes)
+
+    def hurry(self) -> None:
+        """Apply the active segment as soon as the worker is free."""
+        if self._active is not None:
+            self._active.due_s = -inf
+
+    def due_in_s(self) -> float | None:
+        """Return how soon `maintain` has work, or None if only a commit or the worker can bring some."""
+        if self._job_started_s is not None:
+            return None
+        segment = self._sealed or self._active
+        wait_s = inf if segment is None else max(0.0, segment.due_s - self._now_s())
+        if self._sealed is None and (erase_s := self._writer.eraser.due_in_s()) is not None:
+            wait_s = min(wait_s, erase_s)
+        return None if wait_s == inf else wait_s
+
+    def maintain(self) -> None:
+        """Collect the result of the worker's job, and start the next job if one is due."""
+        if not self._collect(0):
+            return
+        if self._needs_checkpoint:
+            self._needs_checkpoint = False
+            self._writer.wal.checkpoint_if_due()
+        if self.due_in_s() == 0:
+            self._start_job()
+
+    def finish(self) -> None:
+        """Leave all data in the database file, and the journal and the WAL empty, unless the disk is full."""
+        if self._sealed is not None:
+            self._sealed.due_s = -inf
+        with suppress(StorageFull):
+            self._drain()
+        self._writer.eraser.erase()
+        self._writer.wal.truncate()
+
+    def _segment_for(self, changes: Changes) -> Segment | None:
+        """Return the segment to which `changes` are to be appended, or None if they must bypass the journal."""
+        if changes.blocks or not self._writer.can_append:
+            return None
+        if self._active is not None and self._active.fill >= 1:
+            self._throttle(self._active, changes)
+        if self._stall_reason:
+            return None
+        if self._active is None and (free_bytes := self._free_bytes()) >= JOURNAL_FREE_BYTES_MIN:
+            self._last_segment = number = self._last_segment + 1
+            capacity = min(JOURNAL_SEGMENT_BYTES, free_bytes // JOURNAL_SPACE_FACTOR)
+            file = self._writer.journal_files[number % 2]
+            self._active = Segment(number, file, capacity, self._now_s() + JOURNAL_AGE_MAX_S)
+        return self._active
+
+    def _append(self, segment: Segment, changes: Changes) -> float:
+        sync_s = self._writer.append(segment.file, changes)
+        segment.changes.update(changes)
+        segment.last_commit = self._writer.last_commit
+        if changes.purges or segment.fill >= 1:
+            self.hurry()
+        return sync_s
+
+    def _throttle(self, active: Segment, changes: Changes) -> None:
+        """Delay a commit to a full segment while the worker is busy, so that writes slow down instead of stopping."""
+        if self._job_started_s is not None:
+            share = (changes.size + JOURNAL_ROW_BYTES * changes.row_count) / active.capacity
+            delay_s = JOURNAL_THROTTLE_FACTOR * share * (self._now_s() - self._job_started_s)
+            self._collect(delay_s if active.fill < JOURNAL_FILL_MAX else None)
+        self.maintain()
+
+    def _drain(self) -> None:
+        """Apply the whole journal, and leave the worker idle. Raises `StorageFull`."""
+        self._collect(None)
+        while self._sealed is not None or self._active is not None:
+            is_early = self._sealed is not None and self._now_s() < self._sealed.due_s
+            if not is_early or self._free_bytes() > self._free_at_stall:
+                self._start_job()
+                self._collect(None)
+            if self._stall_reason:
+                raise StorageFull(self._stall_reason)
+
+    def _start_job(self) -> None:
+        if self._sealed is None:
+            self._sealed, self._active = self._active, None
+        self._job_started_s = self._now_s()
+        self._worker.start(partial(self._run_job, self._sealed))
+
+    def _run_job(self, segment: Segment | None) -> None:
+        """Apply a segment, empty its file, and maintain the database. Runs in the worker."""
+        if segment is not None:
+            if segment.last_commit:
+                self._writer.wal.finish_checkpoint()
+                self._writer.write(segment.changes, segment.last_commit)
+            segment.file.clear()
+            self._writer.wal.checkpoint_if_due()
+        if self._writer.eraser.due_in_s() == 0:
+            self._writer.eraser.erase()
+
+    def _collect(self, timeout_s: float | None) -> bool:
+        """Wait for the worker's job and report its result. Return whether the worker is now idle."""
+        if self._job_started_s is None:
+            return True
+        try:
+            if not self._worker.wait(timeout_s):
+                return False
+        except StorageFull as full:
+            assert self._sealed is not None
+            self._sealed.due_s = self._now_s() + JOURNAL_RETRY_S
+            self._stall_reason, self._free_at_stall = str(full), self._free_bytes()
+            self._listener.on_stalled(self._stall_reason)
+        else:
+            if self._sealed is not None:
+                self._listener.on_applied(self._sealed.number)
+            self._sealed, self._stall_reason = None, ""
+        self._job_started_s = None
+        return True
+
+    def _free_bytes(self) -> int:
+        try:
+            return shutil.disk_usage(self._writer.path.parent).free
+        except OSError:
+            return 0  # the direct commit reports what is wrong with the directory

@@ -1,0 +1,513 @@
+"""The queries of one store, which combine the rows in SQLite with those that are only in the journal.
+
+Each range query has two forms that must select the same entries: one in SQL, and one for the overlay of journaled
+rows (journal/indexes.py).
+"""
+
+from __future__ import annotations
+
+import heapq
+import sqlite3
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext
+from functools import partial
+from itertools import chain, islice, repeat
+from operator import attrgetter, itemgetter
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from peernode.protocol.core.effects import (
+    Entry,
+    ReplicaRow,
+)
+from peernode.protocol.expiry_encoding import COUNTER_REFRESHES_MIN, TIME_MS_MAX
+from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
+from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
+from peernode.protocol.replica.seq_ranges import NO_COVERAGE, Coverage, decode_ranges
+from peernode.protocol.replica.store import CorruptRow, Origin
+from peernode.protocol.types import FullKey, NodeId
+
+from ...limits import CACHE_BYTES_MAX, CORRUPT_KEYS_MAX, MISSING_MAX
+from ..changes import StoreChanges
+from ..journal.indexes import BY_DOT, BY_EXPIRY, BY_KEY, MEMBERS, PRESENT, TOMBSTONES, Position
+from ..journal.overlay import Overlay, interleave
+from ..replicas import read_replicas
+from ..schema import (
+    CHECKSUMMED_COLUMNS,
+    DEAD_SINCE_MS,
+    ENTRY_COLUMNS,
+    IS_COUNTER,
+    IS_MEMBER_ROW,
+    IS_PRESENT,
+    IS_TOMBSTONE,
+    ROW_GROUP,
+    ROW_POSITION,
+    Columns,
+    entry_checksum,
+    has_valid_checksum,
+    open_reader,
+    sizes,
+)
+from ..tables import ROOT, ROOT_TABLES, SHARD_TABLES, Tables, scope_of, tables_of
+from .bloom_filter import KeyFilter
+from .cache import KEYSPACE_BITS, EntryCache
+
+AFTER_FULL_KEY = "(keyspace, key) > (?, ?) ORDER BY keyspace, key"
+FULL_KEY = attrgetter("keyspace", "key")
+FULL_KEY_OF_ROW = itemgetter(0, 1)
+UNKNOWN_ORIGIN: Origin = (NodeId(b""), 0)
+"""The placeholder for an unknown origin id. No checksum matches it, so a row with such an id counts as corrupt."""
+
+
+class SharedReadState:
+    """What the readers of all stores of a node share, so that memory does not grow with the number of replicas."""
+
+    def __init__(
+        self, path: Path, on_corruption: Callable[[], None], on_slow_scans: Callable[[], None]
+    ) -> None:
+        self.connection = open_reader(path)
+        self.cache = EntryCache(CACHE_BYTES_MAX)
+        self.filters = {
+            it: KeyFilter(self.connection, it, partial(self._journaled_keys, it))
+            for it in (ROOT_TABLES, SHARD_TABLES)
+        }
+        self.missing: set[tuple[int, bytes]] = set()
+        """A negative cache of keys that were looked up and have no row, with their cache namespaces."""
+        self.shards: dict[int, TableReader] = {}
+        self.overlays: dict[int, Overlay] = {}
+        self.on_corruption, self.on_slow_scans = on_corruption, on_slow_scans
+
+    def _journaled_keys(self, tables: Tables) -> Iterator[bytes]:
+        overlays = (it for replica, it in self.overlays.items() if tables_of(replica) is tables)
+        return chain.from_iterable(rows for it in overlays for layers in it.rows.values() for rows in layers)
+
+
+class TableReader:
+    """Reads the committed rows of the root store or of one shard replica, and verifies their checksums.
+
+    Implements the core's `Store` interface.
+    """
+
+    def __init__(self, shared: SharedReadState, replica: int) -> None:
+        self._shared, self._replica = shared, replica
+        self._connection, self._cache, self._missing = shared.connection, shared.cache, shared.missing
+        self._tables, self._scope, self._offset = (
+            tables_of(replica),
+            scope_of(replica),
+            replica << KEYSPACE_BITS,
+        )
+        self._filter = shared.filters[self._tables]
+        self.overlay = shared.overlays[replica] = Overlay(shared.on_slow_scans)
+        self._by_full_key = self._query(ENTRY_COLUMNS, "keyspace = ? AND key = ?")
+        self._origins: dict[int, Origin] = {}
+        self._ids: dict[Origin, int] = {}
+        self.corrupt_keys: set[FullKey] = set()
+        """The keys of this store whose rows were found to be corrupt and have not been overwritten since."""
+
+    def replicas(self) -> list[ReplicaRow]:
+        rows = {it.number: it for it in read_replicas(self._connection)} if self._replica == ROOT else {}
+        for changes in self.overlay.changes:
+            rows |= changes.replicas
+        return [rows[number] for number in sorted(rows)]
+
+    def shard(self, replica: int) -> TableReader:
+        assert replica != ROOT, "shard replicas are numbered from 1"
+        if replica not in self._shared.shards:
+            self._shared.shards[replica] = TableReader(self._shared, replica)
+        return self._shared.shards[replica]
+
+    def get(self, keyspace: int, key: bytes) -> Entry | None:
+        namespace = keyspace + self._offset if self._offset else keyspace
+        if (cached := self._cache.get(namespace, key)) is not None:
+            return cached
+        if self._filter.is_absent(key) or (namespace, key) in self._missing:
+            return None
+        if (journaled := self.overlay.find(keyspace, key)) is not None:
+            return journaled[key]
+        row = self._connection.execute(self._by_full_key, (*self._scope, keyspace, key)).fetchone()
+        if row is None:
+            if len(self._missing) == MISSING_MAX:
+                self._missing.clear()
+            self._missing.add((namespace, key))
+            self._filter.record_miss()
+            return None
+        entry = self._entry(row)
+        self._cache.add(entry, self._offset)
+        return entry
+
+    def get_many(self, keyspace: int, keys: Sequence[bytes]) -> list[Entry | None]:
+        entries = self._cache.get_many(keyspace + self._offset, keys)
+        if all(entries):
+            return entries
+        wanted = self._filter.may_hold([key for key, it in zip(keys, entries, strict=True) if it is None])
+        if not wanted:
+            return entries
+        # Without a snapshot, each query locks and unlocks the file.
+        with self.snapshot() if len(wanted) > 2 else nullcontext():
+            return [
+                self.get(keyspace, key) if key in wanted else it
+                for key, it in zip(keys, entries, strict=True)
+            ]
+
+    def may_hold(self, entries: Sequence[Entry]) -> set[bytes]:
+        return self._filter.may_hold([it.key for it in entries])
+
+    def scan(
+        self, keyspace: int, prefix: bytes, after: bytes | None, corrupt: list[bytes] | None = None
+    ) -> Iterator[Entry]:
+        in_range, bounds = _key_range(prefix, after)
+        rows = self._rows(f"{in_range} ORDER BY key", (keyspace, *bounds))
+        return self._merge(rows, self.overlay.select(BY_KEY, keyspace, *bounds), BY_KEY.position, corrupt)
+
+    def scan_present(
+        self, keyspace: int, prefix: bytes, after: bytes | None, time_ms: int, corrupt: list[bytes]
+    ) -> Iterator[Entry]:
+        in_range, bounds = _key_range(prefix, after)
+        is_wanted = f"(expires NOT BETWEEN 1 AND ? OR rowid % {SCAN_EXPIRED_SAMPLE} = 0)"
+        where = f"{IS_PRESENT} AND {in_range} AND {is_wanted} ORDER BY key"
+        rows = self._rows(where, (keyspace, *bounds, time_ms), "present")
+        journaled = (
+            it
+            for count, it in enumerate(self.overlay.select(PRESENT, keyspace, *bounds), start=1)
+            if not 0 < it.expires_ms <= time_ms or count % SCAN_EXPIRED_SAMPLE == 0
+        )
+        return self._merge(rows, journaled, PRESENT.position, corrupt, samples_deleted=True)
+
+    def member_rows(
+        self,
+        groups: Sequence[bytes],
+        after: bytes,
+        up_to: bytes,
+        time_ms: int,
+        corrupt: list[bytes] | None = None,
+        *,
+        descending: bool = False,
+    ) -> Iterator[Entry]:
+        # With `IN` instead of one query per group, SQLite 3.40 sorts all matching rows before it returns the first.
+        where = (
+            f"{IS_MEMBER_ROW} AND {ROW_GROUP} = ? "
+            f"AND {ROW_POSITION} > ? AND {ROW_POSITION} <= ? AND expires NOT BETWEEN 1 AND ? "
+            f"ORDER BY {ROW_POSITION} {'DESC' if descending else 'ASC'}"
+        )
+        for group in sorted(groups):
+            low, high = (group, after + b"\0"), (group, up_to + b"\0")
+            journaled = self.overlay.select(MEMBERS, MEMBERS_KEYSPACE, low, high, descending=descending)
+            live = (it for it in journaled if not 0 < it.expires_ms <= time_ms)
+            rows = self._rows(where, (group, after, up_to, time_ms), "member")
+            yield from self._merge(rows, live, MEMBERS.position, corrupt, descending=descending)
+
+    def entries_after(self, full_key: FullKey) -> Iterator[Entry]:
+        rows = self._rows(AFTER_FULL_KEY, full_key)
+        return self._merge(rows, self.overlay.entries_after(full_key), FULL_KEY, corrupt=[])
+
+    def checksummed_after(self, full_key: FullKey) -> Generator[tuple[Entry, int]]:
+        """Yield each entry after `full_key` in key order, with the checksum that it has in a root store.
+
+        Raises `CorruptRow` at the first corrupt row.
+        """
+        with closing(self._rows(AFTER_FULL_KEY, full_key)) as rows:
+            for it in interleave(rows, FULL_KEY_OF_ROW, self.overlay.entries_after(full_key), FULL_KEY):
+                if isinstance(it, Entry):
+                    columns = it.seq, it.hlc, it.expires_ms, it.value, it.refreshes, it.source
+                    yield it, entry_checksum(it.keyspace, it.key, it.node, it.lineage, *columns)
+                elif self.overlay.find(it[0], it[1]) is None:
+                    yield self._entry(it), it[6] ^ self._replica
+
+    def full_keys_after(self, full_key: FullKey) -> Iterator[FullKey]:
+        rows = self._execute(self._query("keyspace, key", AFTER_FULL_KEY), full_key)  # from the index alone
+        merged = interleave(rows, FULL_KEY_OF_ROW, self.overlay.entries_after(full_key), FULL_KEY)
+        return (
+            FULL_KEY(it) if isinstance(it, Entry) else it
+            for it in merged
+            if isinstance(it, Entry) or self.overlay.find(*it) is None
+        )
+
+    def by_origin(
+        self, origin: Origin, after_seq: int, corrupt: list[bytes] | None = None
+    ) -> Iterator[Entry]:
+        rows = self._rows("origin = ? AND seq > ? ORDER BY seq", (self._origin_id(origin), after_seq))
+        return self._merge(rows, self._journaled_by(origin, after_seq), attrgetter("seq"), corrupt)
+
+    def seqs(self, origin: Origin, after_seq: int, limit: int) -> list[int]:
+        if self.overlay.rows:
+            return list(islice(self._merged_seqs(origin, after_seq), limit))
+        query = self._query("seq", "origin = ? AND seq > ? AND typeof(seq) = 'integer' ORDER BY seq LIMIT ?")
+        arguments = (self._origin_id(origin), after_seq, limit)
+        # Fetching one string avoids a SQLite step and a tuple per row. Its order is arbitrary:
+        # https://sqlite.org/lang_aggfunc.html
+        (text,) = self._execute(f"SELECT group_concat(seq) FROM ({query})", arguments).fetchone()
+        return sorted(msgspec.json.decode(f"[{text or ''}]", type=list[int]))
+
+    def has_untraceable_rows(self) -> bool:
+        # A rebuild gives such rows the origin id 0, which no origin has.
+        rows = self._execute(self._query("keyspace, key", "origin = 0"), ())
+        return any(self.overlay.find(*it) is None for it in rows)
+
+    def max_seq(self, origin: Origin) -> int:
+        return next(self._merged_seqs(origin, 0, descending=True), 0)
+
+    def expiring(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
+        return self._by_expiry(after_ms, until_ms, "value IS NOT NULL", lambda it: it.value is not None)
+
+    def purgeable_values(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
+        def is_purgeable(entry: Entry) -> bool:
+            return entry.value is not None and entry.refreshes < COUNTER_REFRESHES_MIN
+
+        return self._by_expiry(after_ms, until_ms, f"value IS NOT NULL AND NOT {IS_COUNTER}", is_purgeable)
+
+    def expired_entries(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
+        return self._by_expiry(after_ms, until_ms, "1", bool)
+
+    def next_expiry(self, after_ms: int) -> int | None:
+        query = self._query("min(expires)", "expires > ? AND expires > 0")
+        (stored_ms,) = self._execute(query, (after_ms,)).fetchone()
+        journaled = next(self.overlay.select(BY_EXPIRY, None, (after_ms + 1,)), None)
+        return _lowest(stored_ms, journaled and journaled.expires_ms)
+
+    def next_tombstone_keyspace(self, keyspace: int) -> int | None:
+        where = f"{IS_TOMBSTONE} AND keyspace > ? ORDER BY keyspace LIMIT 1"
+        stored = self._execute(self._query("keyspace", where, "marker"), (keyspace,)).fetchone() or ()
+        return _lowest(*stored, *(it for it in self.overlay.rows if it > keyspace))
+
+    def tombstones(self, keyspace: int, from_ms: int, until_ms: int) -> Iterator[Entry]:
+        if until_ms < from_ms:
+            return iter(())
+        where = (
+            f"{IS_TOMBSTONE} AND keyspace = ? AND {DEAD_SINCE_MS} BETWEEN ? AND ? ORDER BY {DEAD_SINCE_MS}"
+        )
+        rows = self._rows(where, (keyspace, from_ms, until_ms), "marker")
+        journaled = self.overlay.select(TOMBSTONES, keyspace, (from_ms,), (until_ms + 1,))
+        return self._merge(rows, journaled, TOMBSTONES.position, corrupt=[])
+
+    def nth_newest_tombstone_ms(self, keyspace: int, until_ms: int, count: int) -> int | None:
+        where = (
+            f"{IS_TOMBSTONE} AND keyspace = ? AND {DEAD_SINCE_MS} <= ? "
+            f"ORDER BY {DEAD_SINCE_MS} DESC LIMIT 1 OFFSET ?"
+        )
+        rows = self._execute(self._query(DEAD_SINCE_MS, where, "marker"), (keyspace, until_ms, count))
+        (dead_since_ms,) = rows.fetchone() or (None,)
+        return dead_since_ms if isinstance(dead_since_ms, int) else None
+
+    def count_tombstones(self, keyspace: int, from_ms: int, until_ms: int) -> int:
+        query = self._query(
+            "count(*)", f"{IS_TOMBSTONE} AND keyspace = ? AND {DEAD_SINCE_MS} BETWEEN ? AND ?", "marker"
+        )
+        return int(self._execute(query, (keyspace, from_ms, until_ms)).fetchone()[0])
+
+    def count(self, keyspace: int, time_ms: int, excluded: Iterable[bytes]) -> tuple[int, int]:
+        """Return (keys live at `time_ms`, those of them with an expiry) for a keyspace of a small store.
+
+        The keys in `excluded` are not counted. They have writes in flight, which may be in the database before
+        their commit is reported.
+        """
+        where = "keyspace = ? AND value IS NOT NULL AND (expires = 0 OR expires > ?)"
+        expiries = dict(self._execute(self._query("key, expires", where), (keyspace, time_ms)))
+        for key, entry in (self.overlay.of_keyspace(keyspace) | dict.fromkeys(excluded)).items():
+            if entry is not None and entry.is_live_at(time_ms):
+                expiries[key] = entry.expires_ms
+            else:
+                expiries.pop(key, None)
+        return len(expiries), sum(isinstance(it, int) and 0 < it <= TIME_MS_MAX for it in expiries.values())
+
+    def row_id(self, keyspace: int, key: bytes) -> int:
+        """Return a key's SQLite rowid, or 0 if the database lacks the key. Later writes do not change it."""
+        query = self._query("rowid", "keyspace = ? AND key = ?")
+        (rowid,) = self._execute(query, (keyspace, key)).fetchone() or (0,)
+        return rowid if isinstance(rowid, int) else 0
+
+    def key_of_row(self, row_id: int) -> bytes | None:
+        """Return the key that currently has this SQLite rowid, in any keyspace, or None."""
+        (key,) = self._execute(self._query("key", "rowid = ?"), (row_id,)).fetchone() or (None,)
+        return key if isinstance(key, bytes) else None
+
+    def sizes(self) -> tuple[int, int]:
+        """Return (total bytes, bytes in use) of the database, including an estimate for the journaled keys."""
+        total, used = sizes(self._connection)
+        used += sum(layer.estimated_bytes for it in self._shared.overlays.values() for layer in it.layers)
+        return max(total, used), used
+
+    @contextmanager
+    def snapshot(self) -> Iterator[None]:
+        if self._connection.in_transaction:  # all stores share the connection, and thus the snapshot
+            yield
+            return
+        self._connection.execute("BEGIN")
+        try:
+            yield
+        finally:
+            self._connection.execute("COMMIT")
+
+    def coverage(self) -> dict[Origin, Coverage]:
+        rows = self._verified_rows("origin")
+        coverage = {
+            (NodeId(node), lineage): Coverage(head, decode_ranges(beyond), gone)
+            for node, lineage, head, beyond, gone in rows
+        }
+        for changes in self.overlay.changes:
+            origins = (it.origin for rows in changes.entries.values() for it in rows.values() if it)
+            coverage |= {origin: NO_COVERAGE for origin in origins if origin not in coverage}
+            coverage |= {
+                origin: Coverage(it.head, it.beyond, it.purged_seq) for origin, it in changes.heads.items()
+            }
+        return coverage
+
+    def get_meta(self, name: str) -> bytes | None:
+        for changes in reversed(self.overlay.changes):
+            if name in changes.metadata:
+                return changes.metadata[name]
+        return dict(self._verified_rows("mark", "name = ?", name)).get(name)
+
+    def records(self, kind: str) -> dict[bytes, bytes]:
+        rows = self._verified_rows("record", "kind = ? ORDER BY key", kind)
+        records = {key: value for _, key, value in rows}
+        for changes in self.overlay.changes:
+            records |= changes.records.get(kind, {})
+        return {key: value for key, value in sorted(records.items()) if value is not None}
+
+    def add_committed(self, changes: StoreChanges, segment: int, *, is_cached: bool) -> None:
+        """Make this store's durable changes visible. `segment` is their journal segment, or 0 if they have none."""
+        if segment:
+            self.overlay.add(segment, changes)
+        for keyspace, entries in changes.entries.items():
+            if is_cached:
+                self._cache.replace(keyspace + self._offset, entries)
+            self._filter.add(entries)
+            if self._missing:
+                self._missing.difference_update(zip(repeat(keyspace + self._offset), entries))
+            if self.corrupt_keys:
+                self.corrupt_keys.difference_update(zip(repeat(keyspace), entries))
+
+    def _journaled_by(self, origin: Origin, after_seq: int, *, descending: bool = False) -> Iterator[Entry]:
+        low, high = (*origin, after_seq + 1), (origin[0], origin[1] + 1)
+        return self.overlay.select(BY_DOT, None, low, high, descending=descending)
+
+    def _merged_seqs(self, origin: Origin, after_seq: int, *, descending: bool = False) -> Iterator[int]:
+        where = f"origin = ? AND seq > ? AND typeof(seq) = 'integer' ORDER BY seq {'DESC' * descending}"
+        rows = self._execute(self._query("keyspace, key, seq", where), (self._origin_id(origin), after_seq))
+        stored = (seq for keyspace, key, seq in rows if self.overlay.find(keyspace, key) is None)
+        journaled = (it.seq for it in self._journaled_by(origin, after_seq, descending=descending))
+        with closing(rows):
+            yield from heapq.merge(stored, journaled, reverse=descending)
+
+    def _by_expiry(
+        self, after_ms: int, until_ms: int, condition: str, is_wanted: Callable[[Entry], bool]
+    ) -> Iterator[Entry]:
+        where = f"expires > ? AND expires <= ? AND expires > 0 AND {condition} ORDER BY expires"
+        journaled = filter(is_wanted, self.overlay.select(BY_EXPIRY, None, (after_ms + 1,), (until_ms + 1,)))
+        return self._merge(self._rows(where, (after_ms, until_ms)), journaled, BY_EXPIRY.position, corrupt=[])
+
+    def _query(self, columns: str, where: str, index: str = "", table: str = "entry") -> str:
+        """Return a query that is restricted to this store's rows, to be run with `_execute`."""
+        table = self._tables.prefix + table
+        source = f"{table} INDEXED BY {table}_{index}" if index else table
+        return f"SELECT {columns} FROM {source} WHERE {self._tables.condition}{where}"
+
+    def _execute(self, query: str, arguments: tuple[object, ...]) -> sqlite3.Cursor:
+        return self._connection.execute(query, self._scope + arguments)
+
+    def _verified_rows(self, table: str, where: str = "1", *arguments: str) -> Iterator[tuple[Any, ...]]:
+        """Verify and yield the rows of a metadata table, without their checksum column. Raises `CorruptRow`."""
+        query = self._query(f"checksum, {CHECKSUMMED_COLUMNS[table]}", where, table=table)
+        for row in self._execute(query, arguments):
+            if not has_valid_checksum(row, self._replica):
+                raise CorruptRow(f"the database row {row[1]!r} {row[2]!r} fails its checksum")
+            yield row[1:]
+
+    def _rows(self, where: str, arguments: tuple[object, ...], index: str = "") -> Generator[Columns]:
+        """Yield unverified rows of the table of entries. The query starts when the first row is requested."""
+        yield from self._execute(self._query(ENTRY_COLUMNS, where, index), arguments)
+
+    def _merge(
+        self,
+        rows: Generator[Columns],
+        journaled: Iterator[Entry],
+        position: Callable[[Entry], Position],
+        corrupt: list[bytes] | None,
+        *,
+        descending: bool = False,
+        samples_deleted: bool = False,
+    ) -> Iterator[Entry]:
+        """Yield the journaled entries, and the verified `rows` that the journal has not replaced, by `position`.
+
+        With `samples_deleted`, a few of the journaled tombstones that replace such rows are yielded too.
+        """
+        overlay, skipped = self.overlay, 0
+        merged = interleave(
+            rows, lambda it: position(_unverified(it)), journaled, position, descending=descending
+        )
+        try:
+            for row in merged if overlay.rows else rows:
+                if isinstance(row, Entry):
+                    yield row
+                elif row[0] in overlay.rows and (newer := overlay.find(row[0], row[1])) is not None:
+                    overlay.record_skip()
+                    if samples_deleted and (entry := newer[row[1]]) and not PRESENT.includes(entry):
+                        skipped += 1
+                        yield from () if skipped % SCAN_EXPIRED_SAMPLE else (entry,)
+                else:
+                    try:
+                        yield self._entry(row)
+                    except CorruptRow:
+                        if corrupt is None:
+                            raise
+                        corrupt.append(row[1])
+        finally:
+            rows.close()
+
+    def _entry(self, row: Columns) -> Entry:
+        keyspace, key, origin_id, seq, hlc, expires_ms, checksum, value, renews, source = row
+        if origin_id not in self._origins:
+            self._load_origins()
+        node, lineage = self._origins.get(origin_id, UNKNOWN_ORIGIN)
+        if checksum != self._replica ^ entry_checksum(
+            keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews, source
+        ):
+            self._record_corruption((keyspace, key))
+            raise CorruptRow(f"key {key!r} fails its checksum")
+        return Entry(keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews, source)
+
+    def _record_corruption(self, full_key: FullKey) -> None:
+        stores = [self] if self._replica == ROOT else self._shared.shards.values()
+        if (
+            full_key not in self.corrupt_keys
+            and sum(len(it.corrupt_keys) for it in stores) < CORRUPT_KEYS_MAX
+        ):
+            if isinstance(full_key[0], int) and isinstance(full_key[1], bytes):
+                self.corrupt_keys.add(full_key)
+            self._shared.on_corruption()
+
+    def _origin_id(self, origin: Origin) -> int | None:
+        if origin not in self._ids:
+            self._load_origins()
+        return self._ids.get(origin)
+
+    def _load_origins(self) -> None:
+        """Load the origins (writer identities) that were added since the last call. Their ids only increase."""
+        query = self._query("id, node, lineage", "id > ? ORDER BY id", table="origin")
+        for origin_id, node, lineage in self._execute(query, (next(reversed(self._origins), 0),)):
+            self._origins[origin_id] = (NodeId(node), lineage)
+            self._ids[NodeId(node), lineage] = origin_id
+
+
+def _unverified(row: Columns) -> Entry:
+    """Return an entry from which the position of a database row can be computed. It lacks the origin."""
+    return Entry(row[0], row[1], row[4], *UNKNOWN_ORIGIN, row[3], row[7], row[5])
+
+
+def _lowest(*numbers: object) -> int | None:
+    return min((it for it in numbers if isinstance(it, int)), default=None)
+
+
+def _key_range(prefix: bytes, after: bytes | None) -> tuple[str, tuple[bytes, ...]]:
+    """Return the SQL condition and the half-open bounds for the keys that start with `prefix` and follow `after`."""
+    low, end = prefix if after is None else max(prefix, after + b"\0"), _prefix_end(prefix)
+    condition = "keyspace = ? AND key >= ?"
+    return (condition, (low,)) if end is None else (f"{condition} AND key < ?", (low, end))
+
+
+def _prefix_end(prefix: bytes) -> bytes | None:
+    """Return the smallest key that sorts after all keys with `prefix`, or None if there is no such key."""
+    stripped = prefix.rstrip(b"\xff")
+    return stripped[:-1] + bytes([stripped[-1] + 1]) if stripped else None
