@@ -20,6 +20,7 @@ from itertools import count as count_from
 from pathlib import Path
 
 from . import page_checksums
+from .base_image import chunk_ranges, fingerprint
 from .file_permissions import PERMISSIONS, FileOwner, assign_owner, copy_owner
 from .page_checksums import (
     CHANGE_COUNTER_OFFSET,
@@ -29,6 +30,7 @@ from .page_checksums import (
     VALID_FOR_OFFSET,
     PageChecksums,
     PageReader,
+    checksums_of,
     header_word,
     page_checksum,
     with_header,
@@ -79,6 +81,8 @@ class SqliteFile:
         self._recent: dict[int, None] = {}
         """The most recently changed pages. An older backup is most likely to differ in these."""
         self._audited = 0
+        self._fingerprints: dict[range, bytes] = {}
+        """For the pages of each chunk, their `fingerprint` when the whole file was last read."""
         self._created: tuple[int, int] | None = None
         """The size and modification time with which `create` left the file, until it is first opened."""
 
@@ -160,6 +164,20 @@ class SqliteFile:
             self.is_overwritten = True
             self.check()
         return page
+
+    def verified_range(self, numbers: range, read_verified: PageReader) -> bytes:
+        """Return the concatenated pages of one chunk of the current snapshot. Raises FileTampered.
+
+        If the database file has the very bytes from which the current checksums were computed, those are the pages.
+        Otherwise they are read one by one with `read_verified`.
+        """
+        pages = self._read_file_range(numbers, self.page_bytes)
+        # The checksum of page 1 omits header fields, so it does not identify the content.
+        if 1 not in numbers and fingerprint(
+            pages, self.checksums.of_range(numbers)
+        ) == self._fingerprints.get(numbers):
+            return pages
+        return b"".join(map(read_verified, numbers))
 
     def audit(self) -> None:
         """Compare the next few pages with their checksums, to find changes that have left no other trace."""
@@ -304,8 +322,7 @@ class SqliteFile:
 
     def read_file_page(self, number: int) -> bytes:
         """Read a page directly from the main database file, ignoring any newer version in the WAL."""
-        size = self.page_bytes
-        return os.pread(self._file, size, (number - 1) * size).ljust(size, b"\0")
+        return self._read_file_range(range(number, number + 1), self.page_bytes)
 
     def move_aside(self) -> Path | None:
         """Rename whatever is at the path, and close the database. Return the new name, or None if nothing was there.
@@ -353,6 +370,7 @@ class SqliteFile:
         self.checksums, self.first_page, self.is_overwritten = PageChecksums(), b"", False
         self.page_count, self._created, self._frames = 0, None, PageMap()
         self.changed.clear()
+        self._fingerprints.clear()
 
     def _connect(self) -> sqlite3.Connection:
         if self._connection is None:
@@ -407,18 +425,36 @@ class SqliteFile:
         ) and header_word(first_page, PAGE_COUNT_OFFSET):
             count = min(header_word(first_page, PAGE_COUNT_OFFSET), max(count, now.pages if now else 0))
         self.page_count = count
-        if written is not None:
+        if written is None:
+            found = self._checksum_all(read, count, size)
+        else:
             written.update(range(len(self.checksums) + 1, count + 1))
+            found = ((it, page_checksum(it, read(it))) for it in self._reading(written, size) if it <= count)
         checksums = PageMap(
-            (number, new)
-            for number in self._reading(range(1, count + 1) if written is None else written, size)
-            if number <= count and (new := page_checksum(number, read(number))) != self.checksums.get(number)
+            (it for it in found if it[1] != self.checksums.get(it[0])) if self.checksums else found
         )
         self.check()  # last, so that all frames that were read precede any tampering
         self._record_pages(first_page, checksums, count)
         self.changed.update(checksums)
         self._last_index, self._checkpointed, self._signature = now, checkpointed, signature
         return read
+
+    def _checksum_all(self, read: PageReader, count: int, size: int) -> Iterator[tuple[int, int]]:
+        """Yield the number and the checksum of every page, and record the fingerprints."""
+        self._fingerprints.clear()
+        has_frames = bool(self._frames)
+        for numbers in chunk_ranges(count, size) if count else ():
+            if done := numbers.start - 1:
+                self.on_progress(Transfer("reading", done * size, (count - done) * size))
+            is_in_wal = has_frames and any(it in self._frames for it in numbers)
+            pages = b"".join(map(read, numbers)) if is_in_wal else self._read_file_range(numbers, size)
+            checksums = checksums_of(numbers, pages)
+            self._fingerprints[numbers] = fingerprint(pages, checksums)
+            yield from zip(numbers, checksums, strict=True)
+
+    def _read_file_range(self, numbers: range, page_bytes: int) -> bytes:
+        size = len(numbers) * page_bytes
+        return os.pread(self._file, size, (numbers.start - 1) * page_bytes).ljust(size, b"\0")
 
     def _reading(self, numbers: PageSet | range, page_bytes: int) -> Iterable[int]:
         return with_progress(numbers, len(numbers), page_bytes, "reading", self.on_progress)

@@ -171,6 +171,14 @@ def page_checksum(number: int, page: bytes) -> int:
     return int.from_bytes(blake2b(page, digest_size=8, salt=number.to_bytes(8)).digest())
 
 
+def checksums_of(numbers: range, pages: bytes) -> array[int]:
+    """Return the checksums of consecutive pages, given their concatenated content."""
+    size = len(pages) // len(numbers)
+    return array(
+        "Q", map(page_checksum, numbers, [pages[at : at + size] for at in range(0, len(pages), size)])
+    )
+
+
 def header_word(first_page: bytes, offset: int) -> int:
     return int.from_bytes(first_page[offset : offset + WORD.size])
 

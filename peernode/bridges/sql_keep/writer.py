@@ -252,7 +252,7 @@ class PageShipper:
                     if (chunk := known.get(totals[-1])) and not upload.missing([chunk]):
                         upload.add_known(chunk)
                     else:
-                        upload.add(pack_chunk(map(read, numbers), sums))
+                        upload.add(pack_chunk([self._file.verified_range(numbers, read)], sums))
                 listener(Transfer("storing", numbers[-1] * size, (count - numbers[-1]) * size))
             ref = upload.finish(
                 progress=lambda done, remaining: listener(Transfer("sending", done, remaining))

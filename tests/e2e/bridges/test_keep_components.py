@@ -1,5 +1,6 @@
 """Unit tests of the `sql keep` components that need no cluster."""
 
+import os
 import sqlite3
 import tracemalloc
 from contextlib import closing
@@ -8,8 +9,10 @@ from random import Random
 import pytest
 
 from peernode.bridges import child_command
+from peernode.bridges.sql_keep.base_image import chunk_ranges
 from peernode.bridges.sql_keep.database import SqliteFile
 from peernode.bridges.sql_keep.page_collections import PageMap, PageSet
+from peernode.bridges.sql_keep.tamper_detection import FileTampered
 from peernode.bridges.sql_keep.wal import checksum, running_checksums
 
 from .keep import rows, write
@@ -28,6 +31,22 @@ def test_a_process_name_that_is_not_utf_8_does_not_hide_the_command(tmp_path, mo
         (tmp_path / f"{pid}/environ").touch()
     monkeypatch.setattr(child_command, "PROC_DIR", tmp_path)
     assert child_command.running_pids("mark", 7) == {7, 8}
+
+
+def test_a_chunk_is_verified_by_page_unless_it_is_unchanged_since_the_first_pass(tmp_path):
+    """A fingerprint hides neither a commit that is only in the WAL nor a write that bypassed SQLite."""
+    path = tmp_path / "a.db"
+    write(path, "CREATE TABLE t (a); INSERT INTO t VALUES (zeroblob(3000000)); CREATE TABLE u (a)")
+    with closing(SqliteFile(path)) as file:
+        file.use_wal()
+        write(path, "INSERT INTO u VALUES (1)")
+        with file.snapshot() as read:
+            _, unchanged, damaged, committed = chunk_ranges(file.page_count, file.page_bytes)
+            assert file.verified_range(unchanged, lambda _: b"not read") == b"".join(map(read, unchanged))
+            assert file.verified_range(committed, read) == b"".join(map(read, committed))
+            os.pwrite(file._file, b"damage", damaged.start * file.page_bytes + 100)
+            with pytest.raises(FileTampered):
+                file.verified_range(damaged, lambda it: file.verified(it, read(it)))
 
 
 def test_sqlite_finds_frames_in_every_block_of_the_wal_index(tmp_path):
