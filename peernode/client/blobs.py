@@ -8,11 +8,13 @@ A blob is stored as chunks, and lives as long as a value in its keyspace starts 
             upload.add(data)
         client.put("cat", upload.finish().packed, keyspace="photos")
 
-Requests are pipelined on the client's connection, so only a few chunks are in memory at a time.
+Requests are pipelined on the client's connection, so only a few chunks are in memory at a time. A client that
+may open the daemon's chunk files reads and verifies them itself, which costs far less than the socket.
 """
 
 from __future__ import annotations
 
+import os
 import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
@@ -36,6 +38,7 @@ from .calls.requests import RpcRequest
 from .errors import NoDaemon, NotAllowed, PeernodeError, TimedOut
 from .limits import CHUNK_BYTES_MAX, CHUNKS_IN_FLIGHT_MAX, OFFERED_CHUNKS_MAX
 from .transport.channel import Channel
+from .transport.connection import is_from_signal_handler
 from .transport.virtual_socket_paths import TUNNELS
 
 __all__ = [
@@ -134,14 +137,36 @@ class Blobs:
 
     def chunks(self, ref: BlobRef) -> list[Chunk]:
         """Return the chunk list of a blob, waiting for the daemon to fetch it if necessary."""
-        params = {"ref": ref.packed, "wait_ms": _wait_ms(self._calls.stall_s)}
-        return unpack_chunk_list(self._when_fetched(ref, "blob.list", params)["chunks"])
+        return unpack_chunk_list(self._list(ref)["chunks"])
 
     def read(self, ref: BlobRef, chunks: Iterable[Chunk] | None = None) -> Generator[bytes, None, None]:
-        """Yield the content of a blob's chunks, or only of the given ones. The daemon verifies each.
+        """Yield the verified content of a blob's chunks, or only of the given ones.
 
         The read follows a transfer that is still in progress. Close the generator if you do not exhaust it.
         """
+        with self.pinned(ref):
+            listing = self._list(ref)
+            directory = b"" if self._calls.is_remote else listing["directory"]
+            chunks = unpack_chunk_list(listing["chunks"]) if chunks is None else chunks
+            if directory and _read_file(directory, Chunk(ref.hash, len(listing["chunks"]))):
+                yield from self._read_files(ref, chunks, directory)
+            else:
+                yield from self._request_chunks(ref, chunks)
+
+    def _list(self, ref: BlobRef) -> Any:
+        return self._when_fetched(
+            ref, "blob.list", {"ref": ref.packed, "wait_ms": _wait_ms(self._calls.stall_s)}
+        )
+
+    def _read_files(self, ref: BlobRef, chunks: Iterable[Chunk], directory: bytes) -> Iterator[bytes]:
+        """Read chunks from the daemon's files. Requesting a missing or corrupt one makes the daemon fetch it."""
+        for chunk in chunks:
+            if (data := _read_file(directory, chunk)) is None:
+                self.state(ref, min(POLL_S, self._calls.stall_s))  # let a running transfer get ahead
+                data = _read_file(directory, chunk)
+            yield from self._request_chunks(ref, [chunk]) if data is None else [data]
+
+    def _request_chunks(self, ref: BlobRef, chunks: Iterable[Chunk]) -> Iterator[bytes]:
         pending: deque[tuple[int, dict[str, object]]] = deque()
         common = {"ref": ref.packed, "wait_ms": _wait_ms(self._calls.stall_s)}
 
@@ -149,17 +174,16 @@ class Blobs:
             msgid, params = pending.popleft()
             return bytes(self._when_fetched(ref, "blob.get", params, msgid)["data"])
 
-        with self.pinned(ref):
-            try:
-                for chunk in self.chunks(ref) if chunks is None else chunks:
-                    params = {**common, "hash": chunk.hash, "size": chunk.size}
-                    pending.append((self._calls.send("blob.get", **params), params))
-                    if len(pending) >= CHUNKS_IN_FLIGHT_MAX:
-                        yield next_chunk()
-                while pending:
+        try:
+            for chunk in chunks:
+                params = {**common, "hash": chunk.hash, "size": chunk.size}
+                pending.append((self._calls.send("blob.get", **params), params))
+                if len(pending) >= CHUNKS_IN_FLIGHT_MAX:
                     yield next_chunk()
-            finally:
-                self._calls.discard(msgid for msgid, _ in pending)
+            while pending:
+                yield next_chunk()
+        finally:
+            self._calls.discard(msgid for msgid, _ in pending)
 
     def _when_fetched(self, ref: BlobRef, method: str, params: dict[str, object], msgid: int = 0) -> Any:
         """Return the result of a read, repeating it while the blob arrives. `msgid` is an attempt already sent."""
@@ -327,6 +351,23 @@ class _StallTimer:
         if count != self._count:
             self._count, self._changed_s = count, time.monotonic()
         return time.monotonic() - self._changed_s >= self._stall_s
+
+
+def _read_file(directory: bytes, chunk: Chunk) -> bytes | None:
+    """Return a chunk from the daemon's directory, or None if its file is inaccessible or has other content."""
+    try:
+        file = os.open(
+            b"%b/%b" % (directory, chunk.hash.hex().encode()), os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+        )
+        try:
+            data = os.pread(file, min(chunk.size, CHUNK_BYTES_MAX) + 1, 0)
+        finally:
+            os.close(file)
+    except OSError as error:
+        if is_from_signal_handler(error):
+            raise
+        return None
+    return data if chunk_of(data) == chunk else None
 
 
 def _wait_ms(limit_s: float) -> int:

@@ -25,7 +25,7 @@ from ..limits import (
     BULK_REQUESTS_MAX,
 )
 from .link import TrafficCounters
-from .tls_stream import TCP_NOTSENT_LOWAT, TlsStream
+from .tls_stream import RECORD_BYTES_MAX, TCP_NOTSENT_LOWAT, TlsStream
 
 BULK_PREFIX = b"B"
 """The byte that precedes the TLS handshake of a bulk connection."""
@@ -77,7 +77,6 @@ class BulkConnection:
         self._serving: set[int] = set()
         self._large_responses = trio.Semaphore(BULK_LARGE_RESPONSES_MAX)
         self._writing = trio.StrictFIFOLock()
-        self._received = memoryview(b"")
         self._active_s = trio.current_time()
         self._scope = trio.CancelScope()
         self.close_reason = ""
@@ -95,7 +94,7 @@ class BulkConnection:
             self._free_ids.release()
             raise BulkError(self.close_reason)
         if not self._pending:
-            self._active_s = trio.current_time()
+            self._on_activity()
         request_id = next(number for number in range(BULK_REQUESTS_MAX) if number not in self._pending)
         self._pending[request_id] = pending = PendingRequest()
         try:
@@ -166,18 +165,14 @@ class BulkConnection:
             raise BulkError("the peer sent a frame with an unexpected request id")
 
     async def _read(self, size: int) -> bytes:
-        pieces = []
-        while size:
-            if not self._received:
-                self._received = memoryview(await self._stream.receive_some())
-                if not self._received:
-                    raise BulkError("the peer closed the bulk connection")
-                self._traffic.received += len(self._received)
-                self._active_s = trio.current_time()
-            pieces.append(self._received[:size])
-            self._received = self._received[size:]
-            size -= len(pieces[-1])
-        return b"".join(pieces)
+        data = await self._stream.receive_exactly(size, self._on_activity)
+        self._traffic.received += len(data)
+        if len(data) < size:
+            raise BulkError("the peer closed the bulk connection")
+        return data
+
+    def _on_activity(self) -> None:
+        self._active_s = trio.current_time()
 
     async def _serve(self, request_id: int, kind: str, body: bytes) -> None:
         service = self._services.get(kind)
@@ -202,9 +197,11 @@ class BulkConnection:
         header = HEADER.pack(frame_type, request_id, len(kind), len(body)) + kind
         self._traffic.sent += len(header) + len(body)
         try:
-            await self._stream.send_all(header + body[:BULK_PIECE_BYTES])
-            for start in range(BULK_PIECE_BYTES, len(body), BULK_PIECE_BYTES):
-                await self._stream.send_all(body[start : start + BULK_PIECE_BYTES])
-                self._active_s = trio.current_time()
+            first = RECORD_BYTES_MAX - len(header)
+            if not self._stream.send_now(header + body[:first]):
+                await self._stream.send_all(b"")
+            for start in range(first, len(body), BULK_PIECE_BYTES):
+                await self._stream.send_all(memoryview(body)[start : start + BULK_PIECE_BYTES])
+                self._on_activity()
         except trio.BrokenResourceError as error:
             self._on_broken(error)

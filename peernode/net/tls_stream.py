@@ -77,6 +77,27 @@ class TlsStream:
             except ssl.SSLError as error:
                 raise trio.BrokenResourceError from error
 
+    async def receive_exactly(self, size: int, on_input: Callable[[], None]) -> bytes:
+        """Return `size` bytes, or fewer at the end of the stream. `on_input` is called after each read of the socket.
+
+        If this call is cancelled, the bytes that it has read are lost.
+        """
+        records, read = list[bytes](), self.tls.read
+        while size:
+            try:
+                if not (record := read(size if size < RECORD_BYTES_MAX else RECORD_BYTES_MAX)):
+                    break
+                records.append(record)
+                size -= len(record)
+                continue
+            except ssl.SSLWantReadError:
+                pass
+            except ssl.SSLError as error:
+                raise trio.BrokenResourceError from error
+            await self._receive()
+            on_input()
+        return b"".join(records)
+
     async def receive_all(self, read_loop: ReadLoop, on_chunk: Callable[[bytes], None]) -> None:
         """Pass all received plaintext to `on_chunk`, and b"" at the end of the stream, until it raises."""
         while True:
@@ -84,7 +105,7 @@ class TlsStream:
             if self._can_read_directly:
                 await read_loop.listen(self.socket, lambda: self._receive_now(on_chunk))
 
-    async def send_all(self, data: bytes) -> None:
+    async def send_all(self, data: bytes | memoryview) -> None:
         """Send `data`, after any bytes that earlier writes left unsent.
 
         If this call is cancelled, the next write sends the remainder.
@@ -96,7 +117,7 @@ class TlsStream:
         except OSError as error:
             raise trio.BrokenResourceError from error
 
-    def send_now(self, data: bytes) -> bool:
+    def send_now(self, data: bytes | memoryview) -> bool:
         """Send as much as the kernel accepts without blocking. Return False if `send_all` must send the rest.
 
         This is safe to call while another task is in `send_all`.
@@ -126,7 +147,7 @@ class TlsStream:
     def _write(self) -> None:
         self._unsent = self._unsent[os.write(self.socket.fileno(), self._unsent) :]
 
-    def _encrypt(self, data: bytes) -> None:
+    def _encrypt(self, data: bytes | memoryview) -> None:
         if data:
             try:
                 self.tls.write(data)

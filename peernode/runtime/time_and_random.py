@@ -57,4 +57,14 @@ class RealEnvironment:
         return random.Random(os.urandom(16))
 
     async def run_blocking(self, work: Callable[[], None]) -> None:
-        await trio.to_thread.run_sync(work)
+        """Call `work` in a thread. A call that has begun is not cancelled, and callers must limit their number.
+
+        A transfer makes several calls for each megabyte. This omits the limiter, the context variables and the
+        renaming of the thread, which make up most of the cost of `trio.to_thread.run_sync`.
+        """
+        await trio.lowlevel.checkpoint_if_cancelled()
+        token, task = trio.lowlevel.current_trio_token(), trio.lowlevel.current_task()
+        trio.lowlevel.start_thread_soon(
+            work, lambda result: token.run_sync_soon(trio.lowlevel.reschedule, task, result)
+        )
+        await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)

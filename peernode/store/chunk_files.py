@@ -7,12 +7,11 @@ that no chunk is deleted while it is being written.
 Every system call hands the GIL to another thread, so the methods make as few as they can.
 """
 
-# ruff: noqa: PTH105, PTH116, PTH123 - building a Path costs more than these system calls
+# ruff: noqa: PTH105, PTH116 - building a Path costs more than these system calls
 
 from __future__ import annotations
 
 import errno
-import io
 import os
 import re
 import shutil
@@ -68,8 +67,7 @@ class ChunkFiles:
         """Return a chunk, or None if it is not stored. Raises `CorruptChunk`."""
         path = self._name(keyspace, chunk_hash)
         try:
-            with open(path, "rb", buffering=io.DEFAULT_BUFFER_SIZE) as file:
-                data = file.read(CHUNK_BYTES_MAX + 1)
+            data = _read_file(path)
         except FileNotFoundError:
             return None
         except OSError as error:
@@ -136,6 +134,18 @@ class ChunkFiles:
             raise
         finally:
             os.close(descriptor)
+
+
+def _read_file(path: str) -> bytes:
+    """Read a file into a buffer of its exact size, because shrinking a larger one fragments the heap."""
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        data, size = b"", min(os.fstat(descriptor).st_size, CHUNK_BYTES_MAX + 1)
+        while len(data) < size and (rest := os.read(descriptor, size - len(data))):
+            data += rest
+        return data
+    finally:
+        os.close(descriptor)
 
 
 def names_in(directory: Path, pattern: str) -> Iterator[str]:

@@ -133,6 +133,7 @@ class StateResponse(TypedDict):
 
 class ListResponse(TypedDict):
     chunks: bytes
+    directory: bytes
 
 
 class ChunkResponse(TypedDict):
@@ -245,12 +246,15 @@ def state(api: Api, params: BlobQuery, respond: Responder[StateResponse]) -> Non
     _run(api, params.keyspace, work, respond)
 
 
-def list_chunks(api: Api, params: BlobQuery, respond: Responder[ListResponse]) -> None:
-    """Read the chunk list of a blob."""
+def list_chunks(
+    api: Api, params: BlobQuery, respond: Responder[ListResponse], sink: NotificationSink
+) -> None:
+    """Read the chunk list of a blob. A client that has named no user also learns where the chunks are stored."""
 
     async def work(keyspace: int) -> ListResponse:
         chunks = await api.runtime.blobs.chunk_list(keyspace, _parse_ref(params.ref), params.wait_ms / 1000)
-        return {"chunks": pack_chunk_list(chunks)}
+        directory = b"" if sink.login else bytes(api.runtime.blobs.files.root.absolute() / str(keyspace))
+        return {"chunks": pack_chunk_list(chunks), "directory": directory}
 
     _run(api, params.keyspace, work, respond)
 

@@ -37,16 +37,17 @@ LINK_PREFIX = b"/peernode-large-file/"
 
 
 def read_chunks(file: int, offset: int = 0) -> Iterator[bytes]:
-    """Yield the chunks of an open file from `offset`, which must be a chunk boundary. Each byte is read once."""
-    window = b""
-    while True:
-        while data := os.pread(file, LARGEST_CHUNK_BYTES - len(window), offset):
-            window, offset = window + data, offset + len(data)
-        if not window:
-            return
-        end = chunk_end(window)
-        yield window[:end]
-        window = window[end:]
+    """Yield the chunks of an open file from `offset`, which must be a chunk boundary."""
+    while window := os.pread(file, LARGEST_CHUNK_BYTES, offset):
+        while (size := len(window)) < LARGEST_CHUNK_BYTES and (
+            rest := os.pread(file, LARGEST_CHUNK_BYTES - size, offset + size)
+        ):
+            window += rest
+        window = window[
+            : chunk_end(window)
+        ]  # reading the remainder again costs less than joining it to the next read
+        offset += len(window)
+        yield window
 
 
 def chunk_end(window: bytes) -> int:

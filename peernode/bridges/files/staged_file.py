@@ -45,9 +45,9 @@ class StagedFile:
                 else:
                     file.write(chunk)
                 if written - synced >= FILE_UNSYNCED_BYTES_MAX:
-                    os.fsync(self.fd)
+                    self._sync()
                     synced = written
-        os.fsync(self.fd)
+        self._sync()
         self._reopen_read_only()
 
     def link(self, parent: int, name: bytes) -> None:
@@ -64,6 +64,13 @@ class StagedFile:
             with suppress(OSError):  # it has been renamed, or the next process removes it
                 os.unlink(self._name, dir_fd=self._directory)
         os.close(self._directory)
+
+    def _sync(self) -> None:
+        """Sync the file and drop it from the page cache, whose memory the next writes then reuse."""
+        os.fsync(self.fd)
+        if hasattr(os, "posix_fadvise"):
+            with suppress(OSError):  # it is only advice
+                os.posix_fadvise(self.fd, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def _reopen_read_only(self) -> None:
         """Give up write access, because a program that is open for writing cannot be executed (ETXTBSY)."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import partial
 from os import urandom
+from unittest.mock import patch
 
 import pytest
 
@@ -62,6 +63,20 @@ def test_blob_written_on_one_node_is_read_on_the_other(a: Client, b: Client) -> 
     assert Blobs(b).state(ref, DEADLINE_S) == (ref.size, ref.size, True, "")
 
 
+def test_local_client_requests_only_the_chunks_whose_files_are_wrong(pair: Daemons, a: Client) -> None:
+    """The client verifies the files that it reads, and the daemon repairs a corrupt or missing one."""
+    chunks = [urandom(1000) for _ in range(3)]
+    ref = store(a, "direct", "k", chunks, b"", acks=1, acks_wait_ms=60_000)
+    (corrupt,), (missing,) = (files_of(pair.all[0], it) for it in chunks[1:])
+    corrupt.write_bytes(bytes(1000))
+    missing.unlink()
+    blobs = Blobs(a, "direct")
+    with patch.object(blobs._calls, "send", wraps=blobs._calls.send) as send:
+        assert list(blobs.read(ref)) == chunks
+    assert chunk_of(chunks[0]).hash not in [it.kwargs.get("hash") for it in send.call_args_list]
+    assert [corrupt.read_bytes(), missing.read_bytes()] == chunks[1:]
+
+
 def test_client_with_a_ticket_sends_only_missing_chunks(a: Client) -> None:
     """A remote user resumes an abandoned upload without sending its chunks again, and reads the blob back."""
     add_user(a, "remote", "write --keyspace remote")
@@ -79,6 +94,9 @@ def test_client_with_a_ticket_sends_only_missing_chunks(a: Client) -> None:
             client.put("k", upload.finish().packed, keyspace="remote")
         assert upload.bytes_sent == 6 * CHUNK_BYTES_MAX
         assert load(client, "remote", "k") == chunks
+        assert not client.call("blob.list", ref=reference_of(upload.chunks).packed, keyspace="remote")[
+            "directory"
+        ]
 
 
 def test_acknowledged_write_has_its_chunks_on_the_other_member(pair: Daemons, a: Client, b: Client) -> None:
