@@ -43,6 +43,14 @@ CLIENTS_BATCH_S = 0.05
 """The longest pass over the ready clients. A client can send a thousand requests at once that take milliseconds each,
 and peers must still hear from this node. The time is long enough to keep fast requests together: the puts from one
 read of a socket take 25 ms, and share one commit."""
+WRITE_BATCH_KEYS = 256
+"""The number of client writes at which a batch is passed to the core. Handling that many takes a few milliseconds."""
+WRITE_BATCH_BYTES = 256 * 1024
+"""The size of the values at which a batch of client writes is passed to the core. The queue of rows for the disk is
+checked once for each batch, so it can exceed its limit by one batch."""
+INCREMENTAL_STAGED_BYTES_MAX = 64 * 1024
+"""While more than this waits for the disk, `FLUSHDB` pauses after each step until that step is durable. Otherwise it
+could fill the queue, and the writes of other clients would wait or fail."""
 PAUSE_THRESHOLD_S = 0.5
 """A daemon that has read no request for this long was paused. A client that disconnected in that time is assumed to
 have abandoned its requests."""

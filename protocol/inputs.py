@@ -6,6 +6,7 @@ outcomes.py). Its `ref` is an opaque handle that the node copies into the `Reply
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Literal
 
 import msgspec
@@ -117,7 +118,7 @@ class AddressChanged(Input, frozen=True):
 class Put(Input, frozen=True, gc=False):
     """Write a key. Answered by `Written` or `RequestError`. Conditions are checked only on this node.
 
-    `KeyWriter.put` handles this input.
+    `KeyWriter.write` handles this input.
 
     The response waits until `acks` other members hold the write durably, and is an error after `acks_wait_ms`.
     `request_id` is an idempotency key: a repeated request gets the first response and is not executed again.
@@ -147,12 +148,6 @@ class Put(Input, frozen=True, gc=False):
     An `OwnerDisconnected` for that client deletes the key, unless the key has been overwritten.
     """
 
-    @property
-    def has_options(self) -> bool:
-        """Whether the request uses any option other than a TTL, such as a condition or acknowledgements."""
-        is_unconditional = self.if_version is None and self.request_id is None and self.context is None
-        return not is_unconditional or self.if_absent or self.acks > 0 or self.in_memory or self.while_alive
-
 
 class OwnerDisconnected(Input, frozen=True):
     """The client `ref`, which owned ephemeral keys, has disconnected. There is no response."""
@@ -169,20 +164,37 @@ class Touch(Input, frozen=True):
     ttl_ms: int
 
 
-class Overwrite(Input, frozen=True, gc=False):
-    """Replace a key of an lww keyspace that the caller has just read with `Queries.latest`.
+class WriteKeys(Input, frozen=True):
+    """Write keys of an lww keyspace unconditionally and in order. Answered by `Written` or `RequestError`.
 
-    Answered by `Written` or `RequestError`. A `value` of None deletes the key. `expires_ms` is the expiry in
-    cluster time, or 0 for none. `is_refresh` means that only the expiry changes, so the request cannot undo a
-    concurrent write.
+    The frontends combine the writes of many clients into one such batch, which `KeyWriter.write_keys` accepts or
+    rejects as a whole. The three sequences have the same length, which is at least 1, and a key may occur repeatedly.
+    A value of None deletes its key. An expiry is in cluster time, or 0 for none.
+    """
+
+    ref: object
+    keyspace: str
+    keys: Sequence[bytes]
+    values: Sequence[bytes | None]
+    expiries_ms: Sequence[int]
+
+    @staticmethod
+    def single(ref: object, keyspace: str, key: bytes, value: bytes | None, expires_ms: int = 0) -> WriteKeys:
+        """Return a batch of one write."""
+        return WriteKeys(ref, keyspace, (key,), (value,), (expires_ms,))
+
+
+class SetExpiry(Input, frozen=True, gc=False):
+    """Change the expiry of an lww key that the caller has just read with `Queries.latest`.
+
+    Answered by `Written`, `KeyAbsent` or `RequestError`. `expires_ms` is in cluster time, or 0 for none. The value
+    keeps its timestamp, so the request cannot undo a concurrent write.
     """
 
     ref: object
     keyspace: str
     key: bytes
-    value: bytes | None
-    expires_ms: int = 0
-    is_refresh: bool = False
+    expires_ms: int
 
 
 class WriteMembers(Input, frozen=True):

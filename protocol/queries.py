@@ -19,6 +19,7 @@ from .errors import RequestError
 from .events.replay_buffer import ReplayBuffer, StreamId
 from .identity.tickets import TicketRow
 from .keyspaces.definitions import (
+    LWW,
     PRIMARY,
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
@@ -326,6 +327,17 @@ class Queries:
     def has_staged(self) -> bool:
         """Whether any entry is staged but not durable yet."""
         return self._data.replica.has_staged
+
+    def accepts_write_batch(self, keyspace: str) -> bool:
+        """Return whether a `WriteKeys` with valid keys and values would be staged immediately."""
+        resolved = self._data.keyspaces.resolve(keyspace)
+        return (
+            isinstance(resolved, KeyspaceDefinition)
+            and resolved.policy == LWW
+            and self._data.startup_queue.is_open
+            and not self._data.replica.is_backlogged
+            and self.new_origin_error is None
+        )
 
     def check_writable(self, since: int = 1) -> RequestError | None:
         """Return the error that a write would get now, or None if writes are allowed.

@@ -15,6 +15,8 @@ from ..api.access.control import ACCESS
 from ..api.access.method_needs import METHOD_NEEDS, needs_of
 from ..api.access.user_requests import responder_for, with_private_request_id
 from ..api.api import Api
+from ..api.data.kv import KvPut
+from ..api.data.put_buffer import PutBuffer
 from ..api.rpc_types import Params, Responder
 from ..api.session_tokens import with_session
 from ..api.sharding.methods import with_shards
@@ -86,12 +88,15 @@ def call(
     params: object,
     respond: Responder[Any],
     sink: NotificationSink,
+    puts: PutBuffer,
     is_owner: bool = True,
 ) -> None:
     """Look up an RPC method, check permissions and parameters, and call it.
 
     The result or error goes to `respond`, and notifications go to `sink`. `is_owner` is True if the client runs as
     root or as the daemon's user. If `sink` has a login, only that user's grants count.
+
+    A `kv.put` may only be added to `puts`, which the caller must submit.
     """
     method = (METHODS if api.runtime.faults is None else METHODS_WITH_FAULTS).get(name)
     if method is None:
@@ -123,6 +128,9 @@ def call(
             with_private_request_id(login, checked),
             responder_for(login, name, checked, respond),
         )
+    if type(checked) is KvPut and puts.add(checked, respond):
+        return
+    puts.submit()
     if method.takes_sink:
         method.call(api, checked, respond, sink)
     else:

@@ -22,7 +22,6 @@ from ..inputs import (
     ExpireCollection,
     Increment,
     KeepKeyspace,
-    Overwrite,
     OwnerDisconnected,
     Put,
     PutMany,
@@ -31,11 +30,13 @@ from ..inputs import (
     ReadFresh,
     ReadRepair,
     Resolve,
+    SetExpiry,
     SetPrimary,
     SetVoters,
     Touch,
     Transact,
     WaitUntilWritable,
+    WriteKeys,
     WriteMembers,
 )
 from ..keyspaces.definitions import FWW, Keyspaces
@@ -61,7 +62,8 @@ GATED_REQUESTS = frozenset(
         Put,
         PutMany,
         Touch,
-        Overwrite,
+        WriteKeys,
+        SetExpiry,
         WriteMembers,
         ExpireCollection,
         Resolve,
@@ -108,6 +110,11 @@ class StartupQueue(Component):
         if not self._waiting:
             return float("inf")
         return self._first_sync.wait_until_s if self._is_writable else self._write_gate.wait_until_s
+
+    @property
+    def is_open(self) -> bool:
+        """Whether a write that does not depend on the stored data would be handled without waiting."""
+        return self._is_writable and not self._waiting
 
     def when_writable(self, handler: InputHandler) -> InputHandler:
         """Wrap an input handler so that its requests are queued until the node is writable."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import starmap
 
 from ..collections.layout import HEADER_MAGIC
@@ -106,6 +106,14 @@ def check_request_id(request_id: bytes | None) -> RequestError | None:
     if request_id is not None and not REQUEST_ID_BYTES_MIN <= len(request_id) <= REQUEST_ID_BYTES_MAX:
         text = f"a request_id must have {REQUEST_ID_BYTES_MIN} to {REQUEST_ID_BYTES_MAX} random bytes"
         return RequestError("invalid", text)
+    return None
+
+
+def check_items(keys: Sequence[bytes], values: Sequence[bytes | None]) -> RequestError | None:
+    """Return the error of the first invalid write of a batch, or None. A value of None stands for a delete."""
+    for key, value in zip(keys, values, strict=True):
+        if error := check_item(key, value or b"", None):
+            return error
     return None
 
 

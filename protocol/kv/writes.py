@@ -25,7 +25,7 @@ from ..core.effects import Entry, Reply
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..expiry_encoding import ephemeral_expiry
-from ..inputs import Delete, Overwrite, Put, PutMany, Touch, WaitForReplicas
+from ..inputs import Delete, Put, PutMany, SetExpiry, Touch, WaitForReplicas, WriteKeys
 from ..keyspaces.definitions import (
     LWW,
     MANUAL,
@@ -50,6 +50,7 @@ from .write_validation import (
     Write,
     check_conditions,
     check_item,
+    check_items,
     check_write,
     contexts_of,
     keys_exist_error,
@@ -123,11 +124,12 @@ class KeyWriter(Component):
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {
-            Put: self.put,
+            WriteKeys: self.write_keys,
+            Put: self.write,
             PutMany: self.write,
             Delete: self.write,
             Touch: self.touch,
-            Overwrite: self.overwrite,
+            SetExpiry: self.set_expiry,
             WaitForReplicas: self.wait_for_replicas,
         }
 
@@ -143,20 +145,22 @@ class KeyWriter(Component):
         """Whether a request is waiting for replication, so peers should acknowledge our entries immediately."""
         return bool(self._waiting)
 
-    def put(self, turn: Turn, put: Put) -> None:
-        """Handle a `Put`, with a fast path for `lww` writes that have no conditions or other options."""
-        keyspace = self._keyspaces.resolve(put.keyspace)
-        if isinstance(keyspace, RequestError) or keyspace.policy != LWW or put.has_options:
-            self.write(turn, put)
-        elif error := check_item(put.key, put.value, put.ttl_ms) or self.check_available():
-            turn.reply_after_commit(put.ref, error)
+    def write_keys(self, turn: Turn, write: WriteKeys) -> None:
+        """Validate and stage a batch of unconditional writes to an `lww` keyspace."""
+        keyspace = self._keyspaces.resolve(write.keyspace)
+        if isinstance(keyspace, RequestError):
+            turn.reply_after_commit(write.ref, keyspace)
+        elif keyspace.policy != LWW:
+            text = f"the keyspace {keyspace.name!r} is {keyspace.policy}: its keys cannot be overwritten directly"
+            turn.reply_after_commit(write.ref, RequestError("invalid", text, "use an lww keyspace"))
+        elif error := check_items(write.keys, write.values) or self.check_available():
+            turn.reply_after_commit(write.ref, error)
         else:
-            expires_ms = self._time.time_ms(turn.now) + put.ttl_ms if put.ttl_ms else 0
             record_keyspace_name(turn, self._replica, self._keyspaces, keyspace)
-            turn.reply_after_commit(
-                put.ref,
-                Written((self._counter_reset.put(turn, (keyspace.id, put.key), put.value, expires_ms),)),
+            entries = self._counter_reset.put_many(
+                turn, keyspace.id, write.keys, write.values, write.expiries_ms
             )
+            turn.reply_after_commit(write.ref, Written(tuple(entries)))
 
     def write(self, turn: Turn, write: Write) -> None:
         """Validate a write and apply it locally, or pass it to the coordinator if its keyspace has voters."""
@@ -203,30 +207,22 @@ class KeyWriter(Component):
             written = self._replica.put(turn, full_key, *refresh_fields(entry, time_ms + touch.ttl_ms))
             turn.reply_after_commit(touch.ref, Written((written,)))
 
-    def overwrite(self, turn: Turn, write: Overwrite) -> None:
-        """Write a value that the caller has computed from the latest state of an `lww` key.
-
-        If the input is a TTL refresh, only the expiry changes, and no concurrent write is undone.
-        """
+    def set_expiry(self, turn: Turn, write: SetExpiry) -> None:
+        """Change only the expiry of a key, so that no concurrent write is undone."""
         keyspace = self._keyspaces.resolve(write.keyspace)
         if isinstance(keyspace, RequestError):
             turn.reply_after_commit(write.ref, keyspace)
             return
         full_key = (keyspace.id, write.key)
-        newest = self._replica.newest(full_key) if write.is_refresh else None
-        error = check_item(write.key, write.value or b"", None)
-        if write.is_refresh or keyspace.policy != LWW:
-            error = error or self._check_refresh(keyspace, newest)
-        error = error or self.check_available()
-        if error is not None:
+        newest = self._replica.newest(full_key)
+        if error := check_item(write.key, b"", None) or self._check_refresh(keyspace, newest):
             turn.reply_after_commit(write.ref, error)
-            return
-        record_keyspace_name(turn, self._replica, self._keyspaces, keyspace)
-        if newest is None:
-            written = self._counter_reset.put(turn, full_key, write.value, write.expires_ms)
+        elif newest is None:
+            turn.reply_after_commit(write.ref, KeyAbsent())
         else:
+            record_keyspace_name(turn, self._replica, self._keyspaces, keyspace)
             written = self._replica.put(turn, full_key, *refresh_fields(newest, write.expires_ms))
-        turn.reply_after_commit(write.ref, Written((written,)))
+            turn.reply_after_commit(write.ref, Written((written,)))
 
     def check_available(self, min_version: int = 1) -> RequestError | None:
         """Return an error if the disk is backlogged or a member lacks the protocol version `min_version`."""
@@ -328,7 +324,7 @@ class KeyWriter(Component):
             turn.reply_after_commit(write.ref, prepared)
         else:
             record_keyspace_name(turn, self._replica, self._keyspaces, keyspace)
-            staged = self._stage(turn, write, full_keys, time_ms) if prepared is None else prepared(turn)
+            staged = self._stage(turn, write, keyspace.id, time_ms) if prepared is None else prepared(turn)
             entries = tuple(staged)
             if write.request_id is not None:
                 self.idempotency_cache.record(turn, write.request_id, entries, time_ms)
@@ -400,19 +396,18 @@ class KeyWriter(Component):
                 live_entries.append(entry)
         return keys_exist_error(write.keyspace, live_entries, len(full_keys)) if live_entries else None
 
-    def _stage(self, turn: Turn, write: Write, full_keys: list[FullKey], time_ms: int) -> list[Entry]:
+    def _stage(self, turn: Turn, write: Write, keyspace: int, time_ms: int) -> list[Entry]:
         if isinstance(write, Put):
             expires_ms = time_ms + write.ttl_ms if write.ttl_ms else 0
             if write.while_alive:
                 expires_ms = ephemeral_expiry(self._run, write.silence_s)
-                self._ephemeral_keys.bind(turn, full_keys[0], write.owner)
-            return [self._counter_reset.put(turn, full_keys[0], write.value, expires_ms)]
+                self._ephemeral_keys.bind(turn, (keyspace, write.key), write.owner)
+            return [self._counter_reset.put(turn, (keyspace, write.key), write.value, expires_ms)]
         if isinstance(write, Delete):
-            return [self._counter_reset.put(turn, full_keys[0], None, 0)]
-        return [
-            self._counter_reset.put(turn, full_key, value, time_ms + ttl_ms if ttl_ms else 0)
-            for full_key, (_, value, ttl_ms) in zip(full_keys, write.items, strict=True)
-        ]
+            return [self._counter_reset.put(turn, (keyspace, write.key), None, 0)]
+        values = [value for _, value, _ in write.items]
+        expiries_ms = [time_ms + ttl_ms if ttl_ms else 0 for _, _, ttl_ms in write.items]
+        return self._counter_reset.put_many(turn, keyspace, keys_of(write), values, expiries_ms)
 
     def _respond(self, turn: Turn, write: Write, outcome: Written) -> None:
         if isinstance(write, Put) and write.in_memory and write.acks == 0:

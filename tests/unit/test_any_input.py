@@ -40,7 +40,6 @@ from peernode.protocol.inputs import (
     KeepKeyspace,
     LinkDown,
     LinkUp,
-    Overwrite,
     OwnerDisconnected,
     PersistFailed,
     Probed,
@@ -52,6 +51,7 @@ from peernode.protocol.inputs import (
     ReadRepair,
     Received,
     Resolve,
+    SetExpiry,
     SetPrimary,
     SetVoters,
     SkipFirstSync,
@@ -64,6 +64,7 @@ from peernode.protocol.inputs import (
     WaitForReplicas,
     WaitUntilDurable,
     WaitUntilWritable,
+    WriteKeys,
     WriteMembers,
 )
 from peernode.protocol.invalidation import Invalidate
@@ -101,6 +102,8 @@ def new_peers() -> list[Peer]:
 
 addresses = st.sampled_from(["b:1", "c:1", "me:1", "moved:1"])
 seeds = st.lists(addresses, max_size=2).map(tuple)
+written_keys = st.sampled_from([b"", b"a", b"counter"])
+expiries = st.sampled_from((0, 1, EPOCH_MS + 200_000))
 some_keys = st.sampled_from([b"", b"a", b"b"])
 any_payload = st.deferred(lambda: payloads)
 """A strategy for any message. It is deferred because its full repr is too long for Hypothesis to print."""
@@ -149,15 +152,12 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     )
     | st.builds(Put, st.just(IN_MEMORY), keyspace, some_keys, st.binary(max_size=2), in_memory=st.just(True)),
     Touch: st.builds(Touch, ref, keyspace, some_keys, st.sampled_from((0, 1, 5_000))),
-    Overwrite: st.builds(
-        Overwrite,
-        ref,
+    WriteKeys: st.builds(
+        lambda name, writes: WriteKeys(None, name, *zip(*writes, strict=True)),
         keyspace,
-        st.sampled_from([b"", b"a", b"counter"]),
-        ref | st.just(b"7"),
-        st.sampled_from((0, 1, EPOCH_MS + 200_000)),
-        st.booleans(),
+        st.lists(st.tuples(written_keys, ref | st.just(b"7"), expiries), min_size=1, max_size=4),
     ),
+    SetExpiry: st.builds(SetExpiry, ref, keyspace, written_keys, expiries),
     WriteMembers: st.builds(
         WriteMembers,
         ref,

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peernode.protocol.core.effects import Reply, Stage
-from peernode.protocol.inputs import Increment, Overwrite
+from peernode.protocol.inputs import Increment, WriteKeys
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.savepoint import Savepoint
 
@@ -18,7 +18,7 @@ from .fixtures.node import Rig, effects_of
 KEYS = (b"a", b"b")
 keys = st.sampled_from(KEYS)
 writes = st.lists(
-    st.builds(Overwrite, st.just(""), st.just("app"), keys, st.sampled_from((None, b"7", b"text")))
+    st.builds(WriteKeys.single, st.just(""), st.just("app"), keys, st.sampled_from((None, b"7", b"text")))
     | st.builds(Increment, st.just(""), st.just("app"), keys, st.integers(1, 3)),
     max_size=4,
 )
@@ -91,7 +91,7 @@ def test_a_rollback_that_keeps_its_sequence_numbers_is_caught(name, kept, monkey
 
     `kept` is the number of writes that precede the savepoint in its turn.
     """
-    write = Overwrite("", "app", b"a", b"7")
+    write = WriteKeys.single("", "app", b"a", b"7")
     history = [write], [], [write] * kept, [write], []
     outcome(*history)
     monkeypatch.setattr(Savepoint, "_restore_coverage", COVERAGE_MUTANTS[name])

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from contextlib import closing
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -11,12 +13,14 @@ import trio
 from peernode.protocol.errors import RequestError
 
 from ...api.api import Api, FeatureState
+from ...api.data.put_buffer import PutBuffer
 from ...api.subscriptions import NotificationSink
 from ...text.duration import parse_ms
 from ..dispatch import METHODS, call
 from ..params import scalar_fields
 from .messages import HttpError, HttpRequest, invalid
 
+BATCHED_METHODS = frozenset(("kv.put", "kv.mput", "kv.delete", "kv.incr", "kv.touch"))
 BOOLEANS = {"": True, "1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 INTEGER_PARAMS = ("acks", "fence")
 """The integer parameters that some methods declare as a literal or a union."""
@@ -24,6 +28,28 @@ INTEGER_PARAMS = ("acks", "fence")
 
 HTTP_PACING: FeatureState[trio.Lock] = FeatureState(lambda _: trio.Lock())
 """Lets one HTTP request at a time build a page, so that peers and timers are served between them."""
+
+
+class PendingWrites:
+    """Lets the writes of all HTTP connections that are ready together share one turn of the core."""
+
+    def __init__(self, api: Api) -> None:
+        self._batch = api.runtime.batch
+        self._starts: list[Callable[[], None]] = []
+        self.puts = PutBuffer(api)
+
+    async def start_together(self, start: Callable[[], None]) -> None:
+        """Let the other runnable tasks add their requests, and then start all requests that are still waiting."""
+        self._starts.append(start)
+        await trio.lowlevel.cancel_shielded_checkpoint()
+        starts, self._starts = self._starts, []
+        with self._batch:
+            for start_request in starts:
+                start_request()
+            self.puts.submit()
+
+
+PENDING_WRITES = FeatureState(PendingWrites)
 
 
 async def call_for(api: Api, request: HttpRequest, method: str, params: dict[str, Any]) -> Any:
@@ -40,7 +66,12 @@ async def call_method(api: Api, method: str, params: dict[str, Any], sink: Notif
         outcomes.append(outcome)
         done.set()
 
-    call(api, method, params, respond, sink, is_owner=False)
+    writes = PENDING_WRITES.get(api)
+    start = partial(call, api, method, params, respond, sink, writes.puts, is_owner=False)
+    if method in BATCHED_METHODS:
+        await writes.start_together(start)
+    else:
+        start()
     await done.wait()
     outcome = outcomes.pop()
     if callable(outcome):

@@ -9,7 +9,9 @@ import socket
 from collections import deque
 from collections.abc import Callable
 
-from ...limits import CLIENT_BYTES_MAX, CLIENTS_BYTES_MAX, RECEIVE_BYTES_MAX
+from peernode.protocol.inputs import Barrier, WaitUntilDurable
+
+from ...limits import CLIENT_BYTES_MAX, CLIENTS_BYTES_MAX, INCREMENTAL_STAGED_BYTES_MAX, RECEIVE_BYTES_MAX
 from ...system.epoll import HANG_UP, READ, WRITE
 from ..poll_loop import PollLoop
 from ..tls_socket import TlsSocket
@@ -18,7 +20,7 @@ from .context import GroupCommit
 from .database import to_command_error
 from .dispatch import CommandDispatcher
 from .interfaces import DeferredReply, IncrementalWork, PolledClient
-from .resp.encoder import CommandError, error
+from .resp.encoder import OK, CommandError, error
 from .resp.parser import OversizedRequest, RespError, RespParser
 from .session import RedisSession
 
@@ -58,6 +60,8 @@ class RedisConnection:
         `_uncommitted` holds the indexes of those that must wait for the iteration's commit.
         """
         self._uncommitted: list[int] = []
+        self._has_buffered_writes = False
+        """Whether the `SetBuffer` may hold writes of this client, which its next GET must see."""
         self._is_executing = False
         self._deferred_pushes: deque[bytes] = deque()
         """Push messages to send after the reply to the request that is being executed."""
@@ -79,6 +83,8 @@ class RedisConnection:
         self._work: IncrementalWork | None = None
         """The incremental command, if any, that is running for this client across several poll iterations."""
         self._is_work_silent = False
+        self._work_commit = GroupCommit()
+        """Records whether a commit of the incremental command's earlier slices has failed."""
         self._retry_request: list[bytes] | None = None
         """A request that could not start yet, and is retried in the next poll iteration."""
         self._unread: list[bytes] | OversizedRequest | RespError | None = None
@@ -202,10 +208,21 @@ class RedisConnection:
             if self._context.now_s >= deadline_s:
                 if self._is_executing:
                     self._is_work_silent = bool(self.session.replies_to_skip)
+                    self._work_commit = GroupCommit()
                 self._work = work
                 self._deferred = DeferredReply(self.enqueue)
-                self._loop.resume_later(self)
+                self._schedule_next_slice()
                 return self._deferred
+
+    def _schedule_next_slice(self) -> None:
+        """Continue an incremental command soon. If it writes, keep it from getting far ahead of the disk."""
+        context = self._context
+        if context.needs_commit:
+            context.api.dispatch(WaitUntilDurable(self._work_commit.on_outcome))
+        if context.needs_commit and context.api.runtime.staged_bytes > INCREMENTAL_STAGED_BYTES_MAX:
+            context.api.dispatch(Barrier(lambda _: self.wake()))
+        else:
+            self.wake()
 
     def _continue_work(self, work: IncrementalWork) -> None:
         """Run the next time slice of an incremental command.
@@ -213,7 +230,11 @@ class RedisConnection:
         The final reply always waits for a commit, because the writes of earlier slices may not be durable yet.
         """
         self._work = self._deferred = None
+        self.session.frontend.sets.submit()
+        self._context.needs_commit = False
         try:
+            if self._work_commit.error is not None:
+                raise to_command_error(self._work_commit.error)
             reply = self.run_slice(work)
         except CommandError as exc:
             reply = error(str(exc))
@@ -277,7 +298,7 @@ class RedisConnection:
             return
         replies = self._replies
         try:
-            retry = self._pop_retry_request()
+            retry = self._pop_retry_request() if self._unread or self._retry_request else None
             while self._deferred is None and not self._is_closing:
                 request, retry = retry or self._next_request(), None
                 if request is None:
@@ -286,6 +307,7 @@ class RedisConnection:
                 self._is_executing = True
                 reply = self._dispatcher.execute(request)
                 self._is_executing = False
+                self._has_buffered_writes |= context.needs_commit
                 if self._retry_request is not None:
                     break
                 session.frontend.requests += 1
@@ -303,8 +325,9 @@ class RedisConnection:
         except RespError as exc:
             self.enqueue(error(f"ERR Protocol error: {exc}"))
             self.close_after_flush()
-        if not self._is_closed:
-            self._set_request_bytes(parser.pending_bytes + session.transaction_bytes)
+        request_bytes = parser.pending_bytes + session.transaction_bytes
+        if (request_bytes or self._request_bytes) and not self._is_closed:
+            self._set_request_bytes(request_bytes)
         self._loop.flush_later(self)
 
     def _pop_retry_request(self) -> list[bytes] | OversizedRequest | None:
@@ -319,19 +342,40 @@ class RedisConnection:
         return request
 
     def _next_request(self) -> list[bytes] | OversizedRequest | None:
-        """Serve any leading GETs on the fast path, and return the request that follows them.
+        """Serve any leading runs of GETs and SETs, and return the request that follows them.
 
-        Returns None if no complete request is buffered, or if too much output is unsent.
+        Returns None if no complete request is buffered, too much output is unsent, or the time slice has ended.
         """
+        parser = self.parser
         while True:
             self._is_throttled = self._unsent_bytes > UNSENT_ALLOWANCE_BYTES and not self._has_output_capacity
             if self._is_throttled:
                 return None
-            if not ((keys := self.parser.peek_gets()) and self._serve_gets(keys)):
-                return self.parser.next()
+            if keys := parser.peek_gets():
+                if not self._serve_gets(keys):
+                    return parser.next()
+            elif not self._serve_sets():
+                return parser.next()
+            if not parser.unparsed_bytes or (self._loop.is_iteration_over() and self._yield_to_others()):
+                return None
+
+    def _serve_sets(self) -> bool:
+        """Add the run of SETs that comes next to the batch of writes. Return whether any were added."""
+        if (run := self.parser.peek_sets()) is None or not self._dispatcher.buffer_sets(*run):
+            return False
+        self.parser.consume_sets()
+        self._has_buffered_writes = True
+        first, count = len(self._replies), len(run[0])
+        self._uncommitted += range(first, first + count)
+        self._replies += [OK] * count
+        self._add_unsent_bytes(len(OK) * count)
+        return True
 
     def _serve_gets(self, keys: list[bytes]) -> bool:
         """Serve pipelined GETs for `keys` on the fast path. Return whether at least one was served."""
+        if self._has_buffered_writes:
+            self._has_buffered_writes = False
+            self.session.frontend.sets.submit()
         if replies := self._dispatcher.serve_gets(keys, UNSENT_ALLOWANCE_BYTES):
             self.parser.consume_gets(len(replies), len(keys))
             self._replies.append(joined := b"".join(replies))
@@ -356,14 +400,15 @@ class RedisConnection:
             )
             self.close()
         elif self._replies:
-            commit = self._context.commit
+            commit, self._has_buffered_writes = self._context.commit, False
             replies, self._replies = self._replies, []
             uncommitted, self._uncommitted = self._uncommitted, []
             if uncommitted or self._queued_batches:
                 self._queued_batches.append((commit if uncommitted else None, replies, uncommitted))
                 if uncommitted and not commit.is_done:
                     commit.waiters.append(self)
-                self._release_batches()
+                else:
+                    self._release_batches()
             else:
                 self._send_buffer += b"".join(replies)
         self._send()

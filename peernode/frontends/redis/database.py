@@ -7,7 +7,7 @@ interruption, so each command and each transaction is atomic on this node.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import blake2b
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -17,7 +17,7 @@ from peernode.protocol.collections.layout import HEADER_MAGIC, HEADERS, Collecti
 from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.core.effects import Entry
 from peernode.protocol.errors import RequestError
-from peernode.protocol.inputs import ExpireCollection, Increment, Overwrite, WriteMembers
+from peernode.protocol.inputs import ExpireCollection, Increment, SetExpiry, WriteKeys, WriteMembers
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LWW
 from peernode.protocol.kv.write_validation import DISK_BACKLOGGED
 from peernode.protocol.limits import KEY_BYTES_MAX, STAGED_BYTES_MAX, VALUE_BYTES_MAX
@@ -26,6 +26,7 @@ from peernode.protocol.replica.store import corrupt_row_error
 from peernode.protocol.types import FullKey
 
 from ...api.access.needs import key_need
+from ...limits import WRITE_BATCH_KEYS
 from ...runtime.replica_store import LocalStore, ReplicaStore
 from .context import RequestContext
 from .keyspace_events import ADDED, EXPIRES, PERSISTS, KeyspaceEvent
@@ -88,7 +89,7 @@ class PackedCollections(Protocol):
     def replace(
         self, database: RedisDatabase, key: bytes, kind: CollectionKind, members: list[MemberUpdate]
     ) -> None: ...
-    def remove_session(self, keyspace: int, key: bytes) -> None: ...
+    def remove_sessions(self, keyspace: int, keys: Iterable[bytes]) -> None: ...
 
 
 class RowWriteObserver(Protocol):
@@ -244,9 +245,15 @@ class RedisDatabase:
         `min_protocol` is the peer protocol version that all nodes must support in order to read the value.
         """
         self.check_storable(key, value)
-        if min_protocol > 1:
-            self._prepare_write(min_protocol)
-        self._write(key, value, expires_ms)
+        self.prepare_write(min_protocol)
+        self.write_prepared((key,), (value,), (expires_ms,))
+
+    def write_many(self, keys: Sequence[bytes], values: Sequence[bytes | None]) -> None:
+        """Write values that pass `check_storable`, without a TTL. A value of None deletes its key."""
+        for start in range(0, len(keys), WRITE_BATCH_KEYS):
+            batch = keys[start : start + WRITE_BATCH_KEYS]
+            self.prepare_write()
+            self.write_prepared(batch, values[start : start + WRITE_BATCH_KEYS], [0] * len(batch))
 
     def check_storable(self, key: bytes, value: bytes) -> None:
         """Raise `CommandError` if the key or value has an invalid size, or the value has a reserved prefix."""
@@ -265,7 +272,8 @@ class RedisDatabase:
         """
         if reference_in(entry.value) is not None:
             raise CommandError(BLOB_VALUE)
-        self._write(entry.key, entry.value, expires_ms, is_refresh=True)
+        self.prepare_write(REFRESH_SINCE)
+        self.store.dispatch(SetExpiry(self.context.commit.on_outcome, self.name, entry.key, expires_ms))
 
     def expire(self, key: bytes, state: KeyState, deadline_ms: int) -> None:
         """Set the expiry time of a key of any type, or remove its TTL if `deadline_ms` is 0."""
@@ -342,7 +350,7 @@ class RedisDatabase:
         The check precedes the dispatch, because a later rejection would fail every reply that waits for the same
         commit.
         """
-        self._prepare_write(1)
+        self.prepare_write()
         error, entry = (
             self.node.collections.check_write(write, self.context.time_ms),
             self.node.newest(self.id, write.key),
@@ -367,14 +375,15 @@ class RedisDatabase:
             exists = collections.state(full_key, self.context.time_ms) is not None
             self.context.needs_commit |= collections.is_staged(full_key)
         if exists or entry is not None:
-            self._write(key, None)
+            self.prepare_write()
+            self.write_prepared((key,), (None,), (0,))
         return exists
 
     def increment(self, key: bytes, delta: int) -> None:
         """Add to a counter. Concurrent increments on other nodes are not lost."""
         if (error := self.node.increment_error) is not None:
             raise self._write_failure(error)
-        self._prepare_write(1)
+        self.prepare_write()
         self.store.dispatch(Increment(self.context.commit.on_outcome, self.name, key, delta))
 
     def key_counts(self) -> tuple[int, int] | None:
@@ -420,22 +429,21 @@ class RedisDatabase:
         items |= {key: live for key in staged if (live := self.find(key)) is not None}
         return [items[key] for key in sorted(items)], page.next
 
-    def _write(
-        self, key: bytes, value: bytes | None, expires_ms: int = 0, *, is_refresh: bool = False
-    ) -> None:
-        self._prepare_write(REFRESH_SINCE if is_refresh else 1)
-        if not is_refresh:
-            self.packed.remove_session(self.id, key)
-        write = Overwrite(self.context.commit.on_outcome, self.name, key, value, expires_ms, is_refresh)
-        self.store.dispatch(write)
-
-    def _prepare_write(self, min_protocol: int) -> None:
+    def prepare_write(self, min_protocol: int = 1) -> None:
+        """Raise an error unless the node accepts a write now, and make the current reply wait for the commit."""
         error = (self.id and self._write_error) or self.node.check_writable(min_protocol)
         if error is not None:
             raise self._write_failure(error)
         self.context.budget.checkpoint()
         self.store.admit_at_once()
         self.context.needs_commit = True
+
+    def write_prepared(
+        self, keys: Sequence[bytes], values: Sequence[bytes | None], expiries_ms: Sequence[int]
+    ) -> None:
+        """Stage a batch of valid writes. Nothing else may have been written since the call of `prepare_write`."""
+        self.packed.remove_sessions(self._id, keys)
+        self.store.dispatch(WriteKeys(self.context.commit.on_outcome, self.name, keys, values, expiries_ms))
 
     def _write_failure(self, error: RequestError) -> CommandError | RequestStopped:
         """Return the exception to raise for a rejected write.

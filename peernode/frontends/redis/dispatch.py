@@ -14,7 +14,7 @@ from .collections.index_preload import load_indexes
 from .database import TYPE_TAG, RedisDatabase
 from .interfaces import DeferredReply
 from .request_budget import RequestStopped
-from .resp.encoder import EXCERPT_BYTES_MAX, QUEUED, CommandError, error, excerpt
+from .resp.encoder import EXCERPT_BYTES_MAX, OK, QUEUED, CommandError, error, excerpt
 from .resp.parser import OversizedRequest
 from .session import Command, RedisSession
 
@@ -40,6 +40,7 @@ class RequestRouter(Protocol):
 
     def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase | DeferredReply: ...
     def plain_values(self, keys: list[bytes]) -> Iterable[bytes | None]: ...
+    def is_unsharded(self) -> bool: ...
     def record_write(self, shard: ReplicaStore) -> None: ...
 
 
@@ -52,6 +53,7 @@ class CommandDispatcher:
         self._session, self._commands, self._router = session, session.commands, router
         self._needs_routing = session.is_cluster or session.context.api.node.shards.definitions
         """True on the cluster port, and otherwise a live view that is empty unless some keyspace is sharded."""
+        self._sets = session.frontend.sets
         self._is_iteration_over = is_iteration_over
         self._index_loader: Iterator[bool] | None = None
         """The generator that is loading the collection indexes for the current request, or None if no load is in
@@ -91,6 +93,9 @@ class CommandDispatcher:
             return self._reject(f"ERR Can't execute '{command.name}': {allowed}")
         if session.login is not None and (refusal := self._refusal(command, arguments)):
             return refusal
+        if command.as_write is not None and self._buffer_write(command, arguments):
+            return OK
+        self._sets.submit()
         if self._needs_routing:
             return self._route(command, arguments)
         if len(arguments) <= 3 and command.indexed is None and session.queue is None:
@@ -104,6 +109,34 @@ class CommandDispatcher:
         except CommandError as failure:
             return self._reject(str(failure))
         return None
+
+    def _buffer_write(self, command: Command, arguments: list[bytes]) -> bool:
+        """Add an authorized request to the batch of writes. Return False if its handler has to run instead."""
+        assert command.as_write is not None
+        session, key = self._session, arguments[1]
+        if (
+            session.queue is not None
+            or (session.locks and session.locks.has_lock([key]))
+            or (self._needs_routing and not self._router.is_unsharded())
+        ):
+            return False
+        database, changes = session.database, session.frontend.changes
+        try:
+            if (write := command.as_write(session, arguments)) is None:
+                return False
+            value, expires_ms = write
+            database.check_storable(key, value)
+            if changes.observes_commands:
+                changes.clear_row_writes()
+                observer = partial(changes.after_command, session, command, arguments)
+                self._sets.add_observed(database, key, value, expires_ms, observer)
+            else:
+                self._sets.add(database, [key], [value], expires_ms)
+        except CommandError:
+            return False  # the handler reports the error
+        session.context.needs_commit = True
+        session.context.counts.calls[command.name] += 1
+        return True
 
     def _route(self, command: Command, arguments: list[bytes]) -> bytes | DeferredReply:
         """Run a request on the database that the router chooses, unless the router replies to it."""
@@ -166,13 +199,7 @@ class CommandDispatcher:
         """
         session = self._session
         frontend, null, replies = session.frontend, session.null, list[bytes]()
-        needs_slow_path = (
-            session.queue is not None
-            or session.subscriptions
-            or session.replies_to_skip
-            or not session.is_authenticated
-        )
-        if needs_slow_path or session.locks or frontend.changes.observes_commands:
+        if self._needs_single_requests():
             return replies
         if session.login is not None and not session.may_read(session.database, b""):
             keys = list(takewhile(partial(session.may_read, session.database), keys))
@@ -190,6 +217,34 @@ class CommandDispatcher:
             counts.hits += len(replies) - misses
             counts.misses += misses
         return replies
+
+    def buffer_sets(self, keys: list[bytes], values: list[bytes]) -> bool:
+        """Add a run of SETs from `RespParser.peek_sets` to the batch. Return False if each must pass `execute`."""
+        session = self._session
+        if (
+            session.login is not None
+            or self._needs_single_requests()
+            or (self._needs_routing and not self._router.is_unsharded())
+        ):
+            return False
+        try:
+            self._sets.add(session.database, keys, values)
+        except CommandError:
+            return False
+        session.last_command = "set"
+        session.frontend.requests += len(keys)
+        session.context.counts.calls["set"] += len(keys)
+        return True
+
+    def _needs_single_requests(self) -> bool:
+        """Return whether the client's state or an enabled feature requires each request to pass `execute`."""
+        session = self._session
+        return (
+            session.queue is not None
+            or not session.is_authenticated
+            or session.frontend.changes.observes_commands
+            or bool(session.subscriptions or session.replies_to_skip or session.locks)
+        )
 
     def _queue_command(self, command: Command, arguments: list[bytes]) -> bytes:
         session = self._session

@@ -87,6 +87,7 @@ class RedisFrontend(PollLoop[PolledClient]):
         self.context.commit = GroupCommit()
 
     def end_iteration(self) -> None:
+        self.state.sets.submit()
         if any(connection.needs_commit for connection in self._to_flush):
             self.api.dispatch(WaitUntilDurable(self.context.commit.finish))
 

@@ -295,6 +295,11 @@ class Command:
 
     See collections/index_preload.py.
     """
+    as_write: Callable[[RedisSession, list[bytes]], tuple[bytes, int] | None] | None = None
+    """Returns (value, expiry time or 0) if a request only stores a string under its key and replies OK, else None.
+
+    Such requests are batched (see set_buffer.py). The function has no side effects, and may raise `CommandError`.
+    """
     summary: str = ""
     allows_no_auth: bool = False
     """Whether the command is allowed before the client has authenticated."""

@@ -16,6 +16,7 @@ from .database import RedisDatabase
 from .lua.script_cache import ScriptCache
 from .pubsub_broker import PubSubBroker, Subscriber
 from .scan_cursors import ScanCursors
+from .set_buffer import SetBuffer
 from .tracking import TrackingClient
 
 DATABASE_COUNT = 16
@@ -52,6 +53,7 @@ class FrontendState:
         """Counters for INFO: all connections accepted, that count at the last CONFIG RESETSTAT, and the requests
         handled since that reset.
         """
+        self.sets = SetBuffer()
         self.cursors = ScanCursors()
         self.rng = context.api.runtime.environment.random()
         self.pubsub = PubSubBroker(context, sessions, nursery)

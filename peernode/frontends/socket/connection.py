@@ -275,7 +275,11 @@ class SocketConnection:
                 if self._has_large_request:
                     self._has_large_request = False
                     self._server.end_large_request(self)
-                fast_response = fast_get.try_handle(message, self._sink.login) if self._is_admitted else None
+                fast_response = (
+                    fast_get.try_handle(message, self._sink.login, self._in_flight > 0)
+                    if self._is_admitted
+                    else None
+                )
                 if fast_response is not None:
                     if not self._enqueue(fast_response, is_optional=True):
                         self._enqueue(response(message[1], OVERLOADED))
@@ -316,7 +320,7 @@ class SocketConnection:
                 if self._has_failed_login and name not in ANONYMOUS_METHODS:
                     respond(LOGIN_FAILED)
                     return
-                call(self._loop.api, name, params, respond, self._sink, self._is_owner)
+                call(self._loop.api, name, params, respond, self._sink, self._server.puts, self._is_owner)
                 return
         match message:
             case [2, str() | bytes() as method, _]:

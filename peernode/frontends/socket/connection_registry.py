@@ -6,6 +6,7 @@ from typing import Generic, Protocol, TypeVar
 
 import trio
 
+from ...api.data.put_buffer import PutBuffer
 from ...limits import CLOSE_S, UNREAD_BYTES_MAX
 from ..poll_loop import PolledConnection, PollLoop
 from .fast_get import FastGetHandler
@@ -29,7 +30,8 @@ class ClientRegistry(Generic[C]):
     def __init__(self, loop: PollLoop[C], nursery: trio.Nursery) -> None:
         self.loop = loop
         self._nursery = nursery
-        self.fast_get = FastGetHandler(loop.api)
+        self.puts = PutBuffer(loop.api)
+        self.fast_get = FastGetHandler(loop.api, self.puts)
         self.held_bytes = 0
         self.sending_large: set[C] = set()
         """The clients that may send the rest of a large request."""

@@ -19,6 +19,7 @@ from ...api.access.control import Login
 from ...api.access.needs import key_need
 from ...api.api import Api
 from ...api.data.kv import read_local
+from ...api.data.put_buffer import PutBuffer
 from ...api.diagnostics.metrics import OK
 from ...api.response_cache import ResponseCache
 from ...api.rpc_types import GetResponse
@@ -29,39 +30,39 @@ from .rpc import RESPONSE, Message, encode, response
 class FastGetHandler:
     """Caches encoded `kv.get` responses, and serves simple `kv.get` requests without the dispatcher."""
 
-    def __init__(self, api: Api) -> None:
+    def __init__(self, api: Api, puts: PutBuffer) -> None:
+        self._puts = puts
         self._cache: ResponseCache[msgspec.Raw] = ResponseCache(api)
         self._api, api.on_read = api, self._cache_response
         self.misses = 0
         """The number of requests that missed the response cache and needed a slower read from the store."""
 
-    def try_handle(self, message: Any, login: Login | None = None) -> Message | None:
+    def try_handle(self, message: Any, login: Login | None, has_pending: bool) -> Message | None:
         """Return the response to a `kv.get` without options, in the form that peernode's own clients send.
 
         Return None if the message must go through regular dispatch instead, which also reports refusals.
+        `has_pending` means that the client has unanswered requests, whose writes the read must see.
         """
         try:
             kind, request_id, method, (params,) = message
             if method != "kv.get" or kind != 0 or len(params) > 2:
                 return None
             keyspace, key = DEFAULT_KEYSPACE if len(params) == 1 else params["keyspace"], params["key"]
-            if login is not None and not self._may_read(login, keyspace, key):
-                return None
-            cached = self._cache.get(keyspace, key)
         except (TypeError, ValueError, KeyError, AttributeError):
             return None  # regular dispatch will interpret or reject the message
+        if type(key) is not bytes or type(keyspace) is not str:
+            return None
+        if login is not None and not login.rights.allows(key_need(self._api, Level.READ, keyspace, key)):
+            return None
+        if has_pending:
+            self._puts.submit()
+        cached = self._cache.get(keyspace, key)
         if cached is None:
-            has_exact_types = type(key) is bytes and type(keyspace) is str and type(request_id) is int
-            return self._read(request_id, keyspace, key) if has_exact_types else None
+            return self._read(request_id, keyspace, key) if type(request_id) is int else None
         self._api.requests += 1
         if self._api.metrics is not None:
             self._api.metrics.cached_calls[method] += 1
         return RESPONSE, request_id, None, cached
-
-    def _may_read(self, login: Login, keyspace: object, key: object) -> bool:
-        if type(keyspace) is not str or type(key) is not bytes:
-            return False
-        return login.rights.allows(key_need(self._api, Level.READ, keyspace, key))
 
     def _read(self, request_id: int, keyspace: str, key: bytes) -> Message | None:
         api = self._api

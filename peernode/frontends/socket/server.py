@@ -84,6 +84,9 @@ class SocketServer(PollLoop[SocketConnection]):
         self.api.runtime.attach_remote_client = self.admit_remote
         await super().serve()
 
+    def end_iteration(self) -> None:
+        self.registry.puts.submit()
+
     def close(self) -> None:
         self.api.runtime.attach_remote_client = None
         for client in list(self.registry.open):

@@ -11,6 +11,7 @@ does so immediately, and other nodes only if the increments are still hidden aft
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 from ...antientropy.write_readiness import Readiness
@@ -80,6 +81,20 @@ class CounterReset(Component, MergeObserver):
         self._quota = replica.memory.quota(
             "counter checks", COUNTER_CHECKS_MAX, lambda: len(self._pending_checks)
         )
+
+    def put_many(
+        self,
+        turn: Turn,
+        keyspace: int,
+        keys: Sequence[bytes],
+        values: Sequence[bytes | None],
+        expiries_ms: Sequence[int],
+    ) -> list[Entry]:
+        """Stage several writes with the same result as a `put` for each, and return their entries."""
+        return [
+            self.put(turn, (keyspace, key), value, expires_ms)
+            for key, value, expires_ms in zip(keys, values, expiries_ms, strict=True)
+        ]
 
     def put(self, turn: Turn, full_key: FullKey, value: bytes | None, expires_ms: int) -> Entry:
         """Stage a write of a key, or a delete if `value` is None, and reset any counter under that key."""

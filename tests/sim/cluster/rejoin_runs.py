@@ -17,7 +17,7 @@ from collections import Counter
 from itertools import count
 from random import Random
 
-from peernode.protocol.inputs import Increment, Overwrite
+from peernode.protocol.inputs import Increment, WriteKeys
 from peernode.protocol.limits import RESERVED_MS
 
 from .checks import Violation, require
@@ -175,7 +175,7 @@ class RejoinSwarm(ScriptedCluster):
         """Read the key and send the request in the same instant."""
         seen, on_response = _split(key, self.value(host, key)), self._history.begin(key, operation)
         if key in COUNTERS:
-            request = Overwrite(on_response, "default", key, operation.value)
+            request = WriteKeys.single(on_response, "default", key, operation.value)
         else:
             request = operation.request(on_response, key)
         self.handle(host, request)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from peernode.protocol.inputs import Increment, Overwrite
+from peernode.protocol.inputs import Increment, SetExpiry
 from peernode.protocol.kv.counters.layout import with_stored_sum
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import CountResult
@@ -51,9 +51,7 @@ class CounterClients:
                 # Also change the counter's TTL, without ever letting it expire.
                 if self._random.random() < 0.2 and shown:
                     ends_ms = self._random.choice((0, FAR_MS))
-                    self._swarm.handle(
-                        host, Overwrite(lambda _: None, "default", b"counter", None, ends_ms, True)
-                    )
+                    self._swarm.handle(host, SetExpiry(lambda _: None, "default", b"counter", ends_ms))
         self._swarm.at(INTERVAL_S, self._increment)
 
     def _on_response(self, outcome: object) -> None:

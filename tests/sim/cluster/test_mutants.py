@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from peernode.protocol.antientropy.pull_session import PullSession
-from peernode.protocol.core.effects import Effect
+from peernode.protocol.core.effects import Effect, Entry
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import RequestError
-from peernode.protocol.inputs import Delete, Input, Put
+from peernode.protocol.inputs import Delete, Input, Put, WriteKeys
 from peernode.protocol.node import Node
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.replica.replica import DIGESTS_META_KEY, HLC_META_KEY
@@ -44,6 +44,19 @@ class RepliesMidBatch(Node):
         turn.effects += turn.after_commit
         turn.after_commit = []
         super().handle_input(turn, input_)
+
+
+class ReversesBatches(Node):
+    """Mutant that applies the writes of a batch in reverse order, so that the first write of a key wins."""
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        put_many = self.components.counter_reset.put_many
+
+        def put_reversed(turn: Turn, keyspace: int, *columns: Any) -> list[Entry]:
+            return put_many(turn, keyspace, *(column[::-1] for column in columns))[::-1]
+
+        self.components.counter_reset.put_many = put_reversed  # type: ignore[method-assign, assignment]
 
 
 class AdvertisesStaged(Node):
@@ -248,9 +261,9 @@ class RefusesAll(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self._handlers |= dict.fromkeys((Put, Delete), self._refuse)
+        self._handlers |= dict.fromkeys((Put, Delete, WriteKeys), self._refuse)
 
-    def _refuse(self, turn: Turn, write: Put | Delete) -> None:
+    def _refuse(self, turn: Turn, write: Put | Delete | WriteKeys) -> None:
         turn.reply_after_commit(write.ref, RequestError("overloaded", "no"))
 
 
@@ -326,6 +339,7 @@ class ErasesNothing(Node):
 MUTANTS: list[Mutant] = [
     (RepliesBeforeDurable, "D1", plan_of),
     (RepliesMidBatch, "D1", plan_of),
+    (ReversesBatches, "D3", plan_of),
     (AdvertisesStaged, "S2", plan_of),
     (CutsAtTheEnd, "S2", flaky_links_plan),
     (JumpsGaps, "S2", plan_of),

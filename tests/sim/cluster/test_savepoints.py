@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from peernode.protocol.core.effects import Entry
-from peernode.protocol.inputs import Increment, Input, Overwrite, WaitUntilWritable
+from peernode.protocol.inputs import Increment, Input, WaitUntilWritable, WriteKeys
 from peernode.protocol.node import Node
 from peernode.protocol.savepoint import Savepoint
 
@@ -76,7 +76,9 @@ class SwarmWithRollbacks(Swarm):
         on_response = partial(require, False, "P1: a write that was rolled back is answered")
         if self._random.random() < 0.2:
             return Increment(lambda _: on_response(), "default", DISCARDED)
-        return Overwrite(lambda _: on_response(), "default", b"k%d" % self._random.randrange(6), DISCARDED)
+        return WriteKeys.single(
+            lambda _: on_response(), "default", b"k%d" % self._random.randrange(6), DISCARDED
+        )
 
     def store(self, host: Any, stage: Any) -> None:
         for row in stage.rows:

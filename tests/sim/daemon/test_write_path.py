@@ -59,6 +59,7 @@ def test_write_visits_files_in_the_documented_order(tmp_path: Path) -> None:
             client = SocketConnection(theirs, clients.registry)
             ours.send(request("kv.put", {"key": b"k", "value": b"v"}))
             client.on_ready(READ)
+            clients.end_iteration()
             await simulation.until(lambda: bool(readable.poll(0)), "the answer")
             client.close()
             assert "version" in msgpack.unpackb(ours.recv(1000))[3]

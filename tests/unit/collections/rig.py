@@ -5,7 +5,7 @@ from __future__ import annotations
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.effects import Entry, Stage
 from peernode.protocol.errors import RequestError
-from peernode.protocol.inputs import ExpireCollection, Input, Overwrite, WriteMembers
+from peernode.protocol.inputs import ExpireCollection, Input, WriteKeys, WriteMembers
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID
 
 from ...sim.cluster.fakes import Disk
@@ -29,8 +29,8 @@ def expire(deadline_ms: int) -> ExpireCollection:
     return ExpireCollection("", "default", KEY, deadline_ms)
 
 
-def overwrite(value: bytes | None, expires_ms: int = 0) -> Overwrite:
-    return Overwrite("", "default", KEY, value, expires_ms)
+def overwrite(value: bytes | None, expires_ms: int = 0) -> WriteKeys:
+    return WriteKeys.single("", "default", KEY, value, expires_ms)
 
 
 class Site(Rig):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.collections.layout import CollectionKind, is_header, written_of
 from peernode.protocol.core.effects import Entry, Stage
-from peernode.protocol.inputs import CreateKeyspace, DropKeyspace, Overwrite, Tick, WriteMembers
+from peernode.protocol.inputs import CreateKeyspace, DropKeyspace, Tick, WriteKeys, WriteMembers
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.limits import REPAIR_STEP_ROWS_MAX
 from peernode.protocol.outcomes import KeyspaceDropped
@@ -96,7 +96,7 @@ def test_the_rows_of_a_dropped_keyspace_are_swept() -> None:
     site = Site()
     (created,) = site.run(CreateKeyspace("", "other", "lww"))
     site.run(WriteMembers("", "other", KEY, CollectionKind.SET, ((b"a", b"", 0),)))
-    site.run(Overwrite("", "other", KEY, None))
+    site.run(WriteKeys.single("", "other", KEY, None))
     assert isinstance(
         site.run(DropKeyspace("", "other", created.definition.id))[0], KeyspaceDropped
     ) and stored_rows(site)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from peernode.protocol.core.effects import Reply
 from peernode.protocol.errors import RequestError
-from peernode.protocol.inputs import Increment, Overwrite, WaitForReplicas, WaitUntilDurable
+from peernode.protocol.inputs import Increment, SetExpiry, WaitForReplicas, WaitUntilDurable, WriteKeys
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.outcomes import CountResult, Done
 
@@ -26,10 +26,10 @@ def test_staged_writes_are_visible_immediately() -> None:
     rig = Rig().start()
     seen = []
     for event in (
-        Overwrite("", "default", KEY, b"5"),
+        WriteKeys.single("", "default", KEY, b"5"),
         Increment("", "default", KEY, 2),
         Increment("", "default", KEY, 3),
-        Overwrite("", "default", KEY, None),
+        WriteKeys.single("", "default", KEY, None),
     ):
         rig.handle(event)
         seen.append(value(rig))
@@ -40,10 +40,13 @@ def test_wait_until_durable_reports_commit_result() -> None:
     """`WaitUntilDurable` returns once all staged writes are stored, or with the error of the failed commit."""
     rig = Rig().start()
     assert (
-        effects_of(rig.handle(Overwrite("write", "default", KEY, b"v"), WaitUntilDurable("all")), Reply) == []
+        effects_of(
+            rig.handle(WriteKeys.single("write", "default", KEY, b"v"), WaitUntilDurable("all")), Reply
+        )
+        == []
     )
     stored = {reply.ref: reply.outcome for reply in effects_of(rig.commit(), Reply)}
-    rig.handle(Overwrite("write", "default", KEY, b"w"), WaitUntilDurable("all"))
+    rig.handle(WriteKeys.single("write", "default", KEY, b"w"), WaitUntilDurable("all"))
     failed = {reply.ref: reply.outcome for reply in effects_of(rig.fail(), Reply)}
     assert Done() == stored["all"]
     assert isinstance(failed["all"], RequestError) and value(rig) == b"v"
@@ -54,9 +57,7 @@ def test_counter_keeps_its_value_when_expiry_changes() -> None:
     rig = Rig().start()
     numbers = []
     for expires_ms in (rig.node.queries.time_ms(rig.now) + 5000, rig.node.queries.time_ms(rig.now) + 9000, 0):
-        rig.handle(
-            Increment("", "default", KEY, 2), Overwrite("", "default", KEY, None, expires_ms, is_refresh=True)
-        )
+        rig.handle(Increment("", "default", KEY, 2), SetExpiry("", "default", KEY, expires_ms))
         rig.commit()
         numbers.append(value(rig))
     assert numbers == [b"2", b"4", b"6"]
@@ -66,7 +67,7 @@ def test_increment_preserves_expiry() -> None:
     """An incremented key still expires on time, and then restarts from zero."""
     rig = Rig().start()
     expires_ms = rig.node.queries.time_ms(rig.now) + 5000
-    rig.handle(Overwrite("", "default", KEY, b"40", expires_ms), Increment("", "default", KEY, 2))
+    rig.handle(WriteKeys.single("", "default", KEY, b"40", expires_ms), Increment("", "default", KEY, 2))
     rig.commit()
     assert value(rig) == b"42"
     rig.wait(6)
@@ -80,7 +81,7 @@ def test_wait_for_replicas_returns_replica_count() -> None:
     rig = Rig().start()
     b = Peer("b")
     rig.join(b)
-    rig.handle(Overwrite("", "default", KEY, b"v"))
+    rig.handle(WriteKeys.single("", "default", KEY, b"v"))
     rig.commit()
     assert effects_of(rig.handle(WaitForReplicas("wait", 1, 500)), Reply) == []
     head = (*rig.node.origin, rig.node.components.replica.versions.own_head)

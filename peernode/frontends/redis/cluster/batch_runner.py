@@ -111,6 +111,7 @@ class BatchRunner:
 
     def resume(self) -> None:
         self._loop.flush_later(self)
+        self._primaries.state.sets.submit()
         self._refresh_login()
         database = self._primaries.database(self._shard)
         self._session.database = database or self._session.database
@@ -140,6 +141,9 @@ class BatchRunner:
 
     def plain_values(self, keys: list[bytes]) -> Iterable[bytes | None]:
         return self._session.database.plain_values(keys)
+
+    def is_unsharded(self) -> bool:
+        return False
 
     def record_write(self, shard: ReplicaStore) -> None:
         self._written = shard.origin, shard.node.next_seq - 1

@@ -79,6 +79,10 @@ class ShardRouter:
             return self._local_values(keyspace, keys)
         return () if self._session.is_cluster else self._session.database.plain_values(keys)
 
+    def is_unsharded(self) -> bool:
+        """Return whether commands on keys run directly on the database that the client has selected."""
+        return not self._session.is_cluster and self._keyspace() is None
+
     def record_write(self, shard: ReplicaStore) -> None:
         self._client.written[shard.replica.shard] = shard.origin, shard.node.next_seq - 1
 

@@ -9,7 +9,7 @@ deleted, is replaced or expires. A deleted field is kept as a tombstone for a wh
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
 import msgspec
@@ -106,12 +106,13 @@ class PackedWriter:
         fields = {name: PackedField(self._context.time_ms, value) for name, value, _ in members}
         database.put(key, encode_checked(fields, kind), min_protocol=SETS_SINCE)
 
-    def remove_session(self, keyspace: int, key: bytes) -> None:
-        """Forget the fields written to a key, so that they are never restored.
+    def remove_sessions(self, keyspace: int, keys: Iterable[bytes]) -> None:
+        """Forget the fields written to some keys, so that they are never restored.
 
-        Called when a client of this node deletes or overwrites the key.
+        Called when a client of this node deletes or overwrites the keys.
         """
-        self._recent_writes.pop((keyspace, key), None)
+        for key in keys if self._recent_writes else ():
+            self._recent_writes.pop((keyspace, key), None)
 
     def _read(self, database: RedisDatabase, key: bytes) -> Fields:
         current = database.find(key)

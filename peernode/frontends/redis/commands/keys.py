@@ -25,11 +25,8 @@ PAGE_SIZE = 100
 
 Other clients are served between steps.
 """
-DELETE_PAGE_SIZE = 16
-"""The number of keys that FLUSHDB and FLUSHALL delete in one step.
-
-Deleting a key takes twenty times as long as listing it.
-"""
+DELETE_PAGE_SIZE = 100
+"""The number of keys that FLUSHDB and FLUSHALL delete in one step, as one batch."""
 SCAN_COUNT = 10
 """The default COUNT of SCAN."""
 EMBEDDED_BYTES_MAX = 44
@@ -254,8 +251,7 @@ def _flush(databases: list[RedisDatabase]) -> IncrementalWork:
             database.delete(key)
             yield
         for page in iter_key_pages(database, size=DELETE_PAGE_SIZE):
-            for entry in page:
-                database.delete(entry.key)
+            database.write_many([entry.key for entry in page], [None] * len(page))
             yield
     return OK
 

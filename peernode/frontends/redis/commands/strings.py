@@ -83,6 +83,16 @@ def set_(session: RedisSession, arguments: list[bytes]) -> bytes:
     return _set(session, arguments[1], arguments[2], options.flags, expires_ms)
 
 
+def set_as_write(session: RedisSession, arguments: list[bytes]) -> tuple[bytes, int] | None:
+    """Return the value and expiry time of a SET that has no option other than an expiry in the future."""
+    if len(arguments) == 3:
+        return arguments[2], 0
+    if len(arguments) != 5 or (unit := EXPIRY_OPTIONS.get(arguments[3].upper())) is None:
+        return None
+    expires_ms = parse_deadline_ms(session, "set", arguments[4], *unit)
+    return (arguments[2], expires_ms) if expires_ms > session.context.time_ms else None
+
+
 def _set(session: RedisSession, key: bytes, value: bytes, flags: frozenset[bytes], expires_ms: int) -> bytes:
     database = session.database
     old = database.string_entry(key) if b"GET" in flags else database.find(key) if flags else None
@@ -102,16 +112,17 @@ def setnx(session: RedisSession, arguments: list[bytes]) -> bytes:
     return ONE
 
 
-def setex(session: RedisSession, arguments: list[bytes]) -> bytes:
-    expires_ms = parse_deadline_ms(session, "setex", arguments[2], 1000, False)
-    session.database.put(arguments[1], arguments[3], expires_ms)
-    return OK
+def setex_command(name: str, unit_ms: int) -> Command:
+    """Build the command definition for SETEX or PSETEX."""
 
+    def as_write(session: RedisSession, arguments: list[bytes]) -> tuple[bytes, int]:
+        return arguments[3], parse_deadline_ms(session, name, arguments[2], unit_ms, False)
 
-def psetex(session: RedisSession, arguments: list[bytes]) -> bytes:
-    expires_ms = parse_deadline_ms(session, "psetex", arguments[2], 1, False)
-    session.database.put(arguments[1], arguments[3], expires_ms)
-    return OK
+    def run(session: RedisSession, arguments: list[bytes]) -> bytes:
+        session.database.put(arguments[1], *as_write(session, arguments))
+        return OK
+
+    return Command(name, 4, run, (1, 1, 1), writes=True, as_write=as_write)
 
 
 def getset(session: RedisSession, arguments: list[bytes]) -> bytes:
@@ -164,11 +175,10 @@ def msetnx(session: RedisSession, arguments: list[bytes]) -> bytes:
 def _put_all(session: RedisSession, arguments: list[bytes], name: str) -> None:
     if len(arguments) % 2 == 0:
         raise CommandError(f"ERR wrong number of arguments for '{name}' command")
-    items = list(zip(arguments[1::2], arguments[2::2], strict=True))
-    for item in items:
-        session.database.check_storable(*item)
-    for item in items:
-        session.database.put(*item)
+    keys, values = arguments[1::2], arguments[2::2]
+    for key, value in zip(keys, values, strict=True):
+        session.database.check_storable(key, value)
+    session.database.write_many(keys, values)
 
 
 def strlen(session: RedisSession, arguments: list[bytes]) -> bytes:
@@ -257,10 +267,10 @@ def incrbyfloat(session: RedisSession, arguments: list[bytes]) -> bytes:
 
 COMMANDS = (
     Command("get", 2, get, (1, 1, 1)),
-    Command("set", -3, set_, (1, 1, 1), writes=True),
+    Command("set", -3, set_, (1, 1, 1), writes=True, as_write=set_as_write),
     Command("setnx", 3, setnx, (1, 1, 1), writes=True),
-    Command("setex", 4, setex, (1, 1, 1), writes=True),
-    Command("psetex", 4, psetex, (1, 1, 1), writes=True),
+    setex_command("setex", 1000),
+    setex_command("psetex", 1),
     Command("getset", 3, getset, (1, 1, 1), writes=True),
     Command("getdel", 2, getdel, (1, 1, 1), writes=True),
     Command("getex", -2, getex, (1, 1, 1), writes=True),

@@ -43,6 +43,14 @@ MATCH_GETS = re.compile(rb"(?:\*2\r\n\$3\r\n(?:GET|get)\r\n\$\d{1,3}\r\n[^\r]{1,
 
 The caller must still verify the declared key lengths.
 """
+MATCH_SETS = re.compile(
+    rb"(?:\*3\r\n\$3\r\n(?:SET|set)\r\n\$\d{1,3}\r\n[^\r]{1,999}+\r\n"
+    rb"\$\d{1,3}\r\n(?![\x80-\xff])[^\r]{0,999}+\r\n){1,128}"
+).match
+"""Like `MATCH_GETS`, for SETs without options, of seven lines each.
+
+All keys and values that match can be stored: they are short, and no reserved prefix begins with an ASCII character.
+"""
 BULK_HEADERS = [b"$%d" % length for length in range(1000)]
 ESCAPES = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
 
@@ -70,8 +78,8 @@ class RespParser:
     def __init__(self, *, is_authenticated: bool = True) -> None:
         self.is_authenticated = is_authenticated
         self._buffer, self._offset = b"", 0
-        self._gets_end = 0
-        """The buffer offset up to which `peek_gets` has already scanned."""
+        self._peeked_end = 0
+        """The buffer offset up to which `peek_gets` or `peek_sets` has already scanned."""
         self._arguments: list[bytes] = []
         self._missing_arguments = 0
         """The number of arguments of the current request that have not been read yet."""
@@ -90,8 +98,10 @@ class RespParser:
     @property
     def pending_bytes(self) -> int:
         """The memory used by unparsed input and by the arguments of an incomplete request."""
-        return self.unparsed_bytes + (
-            REQUEST_BYTES_MAX - max(0, self._allowance_bytes) if self._missing_arguments else 0
+        return (
+            len(self._buffer)
+            - self._offset
+            + (REQUEST_BYTES_MAX - max(0, self._allowance_bytes) if self._missing_arguments else 0)
         )
 
     @property
@@ -105,7 +115,7 @@ class RespParser:
             self._discard_bytes -= dropped
             chunk = chunk[dropped:]
         self._buffer = self._buffer[self._offset :] + chunk if self._offset < len(self._buffer) else chunk
-        self._offset = self._gets_end = 0
+        self._offset = self._peeked_end = 0
 
     def peek_gets(self) -> list[bytes]:
         """Return the keys of the consecutive GET requests that come next, without consuming them.
@@ -114,20 +124,44 @@ class RespParser:
         """
         if (
             self._missing_arguments
-            or self._offset < self._gets_end
+            or self._offset < self._peeked_end
             or (match := MATCH_GETS(self._buffer, self._offset)) is None
         ):
             return []
-        self._gets_end, lines = match.end(), match[0].split(b"\r\n")
+        self._peeked_end, lines = match.end(), match[0].split(b"\r\n")
         keys = lines[4::5]
         return keys if [*map(BULK_HEADERS.__getitem__, map(len, keys))] == lines[3::5] else []
 
     def consume_gets(self, count: int, total: int) -> None:
         """Consume the first `count` of the `total` GET requests that `peek_gets` returned."""
         if count == total:
-            self._offset = self._gets_end
+            self._offset = self._peeked_end
         for _ in range(count if count < total else 0):
             self.next()
+
+    def peek_sets(self) -> tuple[list[bytes], list[bytes]] | None:
+        """Return the keys and values of the consecutive short SET requests that come next, if there are any.
+
+        Unless `consume_sets` is called, these requests are later returned by `next`.
+        """
+        if (
+            self._missing_arguments
+            or self._offset < self._peeked_end
+            or (match := MATCH_SETS(self._buffer, self._offset)) is None
+        ):
+            return None
+        self._peeked_end, lines = match.end(), match[0].split(b"\r\n")
+        for at in range(3, len(lines), 7):
+            if (
+                lines[at] != BULK_HEADERS[len(lines[at + 1])]
+                or lines[at + 2] != BULK_HEADERS[len(lines[at + 3])]
+            ):
+                return None
+        return lines[4::7], lines[6::7]
+
+    def consume_sets(self) -> None:
+        """Consume all requests that `peek_sets` returned."""
+        self._offset = self._peeked_end
 
     def next(self) -> list[bytes] | OversizedRequest | None:
         """Return the next request, or None if it has not fully arrived. Raises `RespError` if it is malformed."""

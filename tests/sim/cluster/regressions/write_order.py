@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from peernode.protocol.core.effects import Entry
-from peernode.protocol.inputs import Overwrite
+from peernode.protocol.inputs import WriteKeys
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
 from peernode.protocol.kv.counters.layout import RESET_SUFFIX
 
@@ -273,7 +273,7 @@ def reset_arrives_before_counter_row() -> VisibleValues:
     cluster.delete_and_purge(a)
     cluster.isolate(b)
     cluster.increment(a, 100)
-    cluster.handle(a, Overwrite(ignore, DEFAULT_KEYSPACE, KEY, b"5"))
+    cluster.handle(a, WriteKeys.single(ignore, DEFAULT_KEYSPACE, KEY, b"5"))
     cluster.advance(0.5)
     cluster.deliver_entry(
         b, next(it for it in a.disk.scan(COUNTERS_KEYSPACE, b"", None) if it.key.endswith(RESET_SUFFIX))

@@ -23,7 +23,7 @@ from peernode.protocol.collections.layout import (
     written_of,
 )
 from peernode.protocol.errors import RequestError
-from peernode.protocol.inputs import ExpireCollection, Input, Overwrite, WriteMembers
+from peernode.protocol.inputs import ExpireCollection, Input, WriteKeys, WriteMembers
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, MEMBERS_KEYSPACE
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE
 from peernode.protocol.replica.store import Origin
@@ -191,7 +191,7 @@ def _request(command: Command, ref: object) -> Input:
         target = ref, DEFAULT_KEYSPACE, command.key, command.kind
         return WriteMembers(*target, changes, command.clears, command.deadline_ms or 0, command.renews)
     if command.clears:
-        return Overwrite(ref, DEFAULT_KEYSPACE, command.key, command.string)
+        return WriteKeys.single(ref, DEFAULT_KEYSPACE, command.key, command.string)
     return ExpireCollection(ref, DEFAULT_KEYSPACE, command.key, command.deadline_ms)
 
 

@@ -15,7 +15,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from peernode.protocol.core.effects import Entry
-from peernode.protocol.inputs import Increment, Overwrite
+from peernode.protocol.inputs import Increment, SetExpiry, WriteKeys
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import CountResult, Written
@@ -119,7 +119,7 @@ class CounterClients:
         if key.startswith(b"limit") and entry is not None and int(entry.value) == bit:
             history.unacked_ttls += 1
             expires_ms = self._swarm.wall_ms_of(host) + self._random.choice(WINDOWS_MS)
-            self._swarm.handle(host, Overwrite(on_ttl_set, KEYSPACE, key, None, expires_ms, is_refresh=True))
+            self._swarm.handle(host, SetExpiry(on_ttl_set, KEYSPACE, key, expires_ms))
 
     def _reset(self, host: Host, key: bytes) -> None:
         history, entry, value = self._histories[key], self.read(host, key), self._random.choice((b"0", None))
@@ -130,4 +130,4 @@ class CounterClients:
             history.undone |= seen if isinstance(outcome, Written) else 0
 
         if entry is not None or value is not None:
-            self._swarm.handle(host, Overwrite(written, KEYSPACE, key, value))
+            self._swarm.handle(host, WriteKeys.single(written, KEYSPACE, key, value))

@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from functools import partial
+from itertools import groupby
 from typing import TYPE_CHECKING
 
-from peernode.protocol.inputs import Delete, Put
+from peernode.protocol.inputs import Delete, Input, Put, WriteKeys
 from peernode.protocol.outcomes import KeyAbsent, Written
+
+from ..checks import require
 
 if TYPE_CHECKING:
     from ..hosts import Host
@@ -17,7 +21,38 @@ def send_random_writes(swarm: Swarm) -> None:
     """Send one write, or several in one input batch, to a random node."""
     host = swarm.rng.choice(list(swarm.hosts.values()))
     if host.node is not None:
-        swarm.handle(host, *(random_write(swarm, host) for _ in range(swarm.rng.choice((1, 1, 1, 2, 5)))))
+        writes = [random_write(swarm, host) for _ in range(swarm.rng.choice((1, 1, 1, 2, 5)))]
+        swarm.handle(host, *in_batches(writes))
+
+
+def in_batches(writes: list[Put | Delete]) -> Iterator[Input]:
+    """Combine consecutive puts without options into one `WriteKeys`, as the frontends do."""
+    for is_plain, group in groupby(writes, is_plain_put):
+        if is_plain:
+            puts = [it for it in group if isinstance(it, Put)]
+            keys, values = [it.key for it in puts], [it.value for it in puts]
+            yield WriteKeys(partial(respond_to_each, puts), "default", keys, values, [0] * len(puts))
+        else:
+            yield from group
+
+
+def is_plain_put(write: Put | Delete) -> bool:
+    return isinstance(write, Put) and write == Put(write.ref, write.keyspace, write.key, write.value)
+
+
+def respond_to_each(puts: list[Put], outcome: object) -> None:
+    """Pass on the outcome of a batch. Each put must have its own entry, which is newer than those before it (D3)."""
+    outcomes = [outcome] * len(puts)
+    if isinstance(outcome, Written):
+        by_age = sorted(outcome.entries, key=lambda it: it.hlc)
+        require(
+            [(it.key, it.value) for it in by_age] == [(it.key, it.value) for it in puts],
+            "D3: the entries of a batch differ from its writes, or are out of order",
+        )
+        outcomes = [Written((entry,)) for entry in outcome.entries]
+    for put, own_outcome in zip(puts, outcomes, strict=True):
+        assert callable(put.ref)
+        put.ref(own_outcome)
 
 
 def random_write(swarm: Swarm, host: Host) -> Put | Delete:
