@@ -93,7 +93,7 @@ def rebuild(path: Path, report_shard_loss: Callable[[str], None] = lambda text: 
             lost_records = _copy_checksummed(old, new, ROOT_TABLES, "record", {ROOT})
             EntrySalvager(old, lookup, new, ROOT_TABLES, {ROOT}).copy()
             shard_losses, damaged = _copy_shards(old, lookup, new) if has_shard_tables(old) else ([], set())
-            _replay_journal(new, path)
+            _replay_journal(new, Recovery(new, path, may_lack_id=bool(lost_metadata)))
             if lost_metadata or lost_records:
                 _set_meta(new, ROOT, LOCATION_META_KEY, b"elsewhere")
             for number in damaged & {it.number for it in read_replicas(new)}:
@@ -111,9 +111,8 @@ def rebuild(path: Path, report_shard_loss: Callable[[str], None] = lambda text: 
     return not (lost_metadata or lost_records)
 
 
-def _replay_journal(new: sqlite3.Connection, path: Path) -> None:
+def _replay_journal(new: sqlite3.Connection, recovery: Recovery) -> None:
     """Apply the journal to the new database. A replay at the next start would overwrite the signs of the rebuild."""
-    recovery = Recovery(new, path)
     if not recovery.replayed_count:
         return
     stores = recovery.changes.stores

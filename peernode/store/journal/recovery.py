@@ -26,22 +26,27 @@ JOURNAL_ID_META_KEY = "journal"
 
 
 class Recovery:
-    """What the journal of `database` adds to the rows that `connection` reads. Raises `CorruptRow`."""
+    """What the journal of `database` adds to the rows that `connection` reads. Raises `CorruptRow`.
 
-    def __init__(self, connection: sqlite3.Connection, database: Path) -> None:
+    Only records with the database's journal id are replayed. `may_lack_id` accepts any id if the database has none,
+    for a rebuild that has lost metadata.
+    """
+
+    def __init__(self, connection: sqlite3.Connection, database: Path, *, may_lack_id: bool = False) -> None:
         journal_id = _read_meta(connection, JOURNAL_ID_META_KEY)
         stored = int.from_bytes(_read_meta(connection, COMMITS_META_KEY) or b"")
         self.has_invalid_tail = False
-        records = {it.number: it for path in journal_paths(database) for it in self._read(path, journal_id)}
+        found = [it for path in journal_paths(database) for it in self._read(path, journal_id)]
+        accepts_any = may_lack_id and journal_id is None
+        records = {it.number: it for it in found if accepts_any or it.journal_id == journal_id}
         self.changes = Changes()
         self.last_commit = stored
         """The number of the last commit that is recovered."""
-        # A rebuilt database may have lost the id.
-        while (record := records.get(self.last_commit + 1)) and journal_id in (None, record.journal_id):
+        while record := records.get(self.last_commit + 1):
             decode_into(self.changes, record)
             self.last_commit += 1
         self.replayed_count = self.last_commit - stored
-        self.last_seen_commit = max([stored, *records])
+        self.last_seen_commit = max([stored, *(it.number for it in found)])
         """The highest commit number in the database and in the valid records."""
 
     @property
