@@ -10,7 +10,7 @@ from pathlib import Path
 from .cuts import scratch_directory, violation_text, violations
 from .recording import record
 from .stores import STORES
-from .workload import FAULTS, Case, FailedSync
+from .workload import FAULTS, Case, FailedCall
 
 
 def main() -> int:
@@ -37,8 +37,16 @@ def count_violations(case: Case, numbers: Sequence[int], keep: Path | None) -> i
 
 
 def case_of(seed: int, options: argparse.Namespace) -> Case:
-    failed = FailedSync(int(options.fail[0]), options.fail[1], int(options.fail[2])) if options.fail else None
-    return Case(seed, options.commits, tuple(options.faults), options.store, not options.no_readers, failed)
+    failed = FailedCall(int(options.fail[0]), options.fail[1], int(options.fail[2])) if options.fail else None
+    return Case(
+        seed,
+        options.commits,
+        tuple(options.faults),
+        options.store,
+        not options.no_readers,
+        failed,
+        options.direct_share,
+    )
 
 
 def read_options() -> argparse.Namespace:
@@ -56,13 +64,19 @@ def read_options() -> argparse.Namespace:
     parser.add_argument("--commits", type=int, default=120, help="number per recording")
     parser.add_argument("--faults", nargs="*", choices=FAULTS, default=["full", "killed", "torn"])
     parser.add_argument(
-        "--fail", nargs=3, metavar=("LIFE", "CALL", "N"), help="only this sync fails, as in: 0 fdatasync 11"
+        "--fail", nargs=3, metavar=("LIFE", "CALL", "N"), help="only this call fails, as in: 0 fdatasync 11"
     )
     parser.add_argument(
         "--store",
         choices=STORES,
         default="StoreWriter",
         help="use this faulty store, to see which guarantees fail",
+    )
+    parser.add_argument(
+        "--direct-share",
+        type=float,
+        default=Case(0, 0).direct_share,
+        help="1 makes all commits bypass the journal",
     )
     parser.add_argument("--no-readers", action="store_true")
     return parser.parse_args()

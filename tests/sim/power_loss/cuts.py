@@ -2,12 +2,13 @@
 
 Each image must satisfy these guarantees (`acknowledged` is D1 and D2 of the design, `whole` is D3):
 
-- `opens`: `Writer` and `StoreReader` can open it, whatever the wal-index file contains.
+- `opens`: `StoreWriter` and `StoreReader` can open it, whatever the wal-index file contains.
 - `integrity`: SQLite's integrity check passes, the two indexes agree, and no row fails its checksum.
 - `acknowledged`: it has everything that was acknowledged before the cut: rows, heads, timestamps, runs, records.
 - `whole`: it is exactly the result of a prefix of the commits, with none partial or missing. The version vector
   therefore never covers a missing row.
-- `goes on`: the next commit can be stored and read back.
+- `no alarm`: the store reports neither a corrupt journal nor lost commits.
+- `goes on`: the next commit can be stored and read back, and the journal is empty for the commits after it.
 """
 
 from __future__ import annotations
@@ -25,8 +26,10 @@ from random import Random
 import msgspec
 
 from peernode.protocol.replica.store import CorruptRow
+from peernode.store.journal.files import journal_paths
 from peernode.store.reader import StoreReader
 from peernode.store.schema import open_reader
+from peernode.store.writer import StoreWriter
 
 from .disk import SECTORS, Disk, LossModel
 from .plan import Contents, IndexesDiffer, read
@@ -118,7 +121,7 @@ def check(recording: Recording, database: Path, acknowledged: int) -> None:
     try:
         writer = STORES[recording.case.store](database)
         reader = StoreReader(database)
-    except sqlite3.Error as error:
+    except (sqlite3.Error, msgspec.DecodeError, UnicodeDecodeError, CorruptRow) as error:
         if writer is not None:
             writer.close()
         raise Violation("opens", str(error)) from error
@@ -131,6 +134,7 @@ def check(recording: Recording, database: Path, acknowledged: int) -> None:
         if contents.commit < acknowledged:
             raise Violation("acknowledged", f"{acknowledged} was, and the store is at {contents.commit}")
         require_equal("whole", plan.contents[contents.commit], contents)
+        check_recovery(writer)
         if contents.commit < len(plan.stages):
             writer.apply([plan.stages[contents.commit]])
             require_equal("goes on", plan.contents[contents.commit + 1], read(reader))
@@ -139,6 +143,13 @@ def check(recording: Recording, database: Path, acknowledged: int) -> None:
     finally:
         writer.close()
         reader.close()
+
+
+def check_recovery(writer: StoreWriter) -> None:
+    if writer.recovery.has_gap or writer.commits_lost:
+        raise Violation("no alarm", f"{writer.commits_lost} commits are reported as lost")
+    if any(path.stat().st_size for path in journal_paths(writer.path)):
+        raise Violation("goes on", "the journal is not empty after the replay")
 
 
 def check_integrity(database: Path) -> None:
@@ -159,8 +170,9 @@ def require_equal(guarantee: str, expected: Contents, actual: Contents) -> None:
 def violation_text(case: Case, image: DiskImage, violation: Violation) -> str:
     """Return a description of a violation, with the command that reproduces it."""
     options = f"--seed {case.seed} --cut {image.cut.number} --commits {case.commits} --store {case.store}"
+    options += f" --direct-share {case.direct_share}"
     faults = " ".join(("--faults", *case.faults)) if case.faults else "--faults"
-    if (failed := case.failed_sync) is not None:
+    if (failed := case.failed_call) is not None:
         faults = f"--fail {failed.life} {failed.call} {failed.when}"
     readers_option = "" if case.is_read else " --no-readers"
     return f"{violation}\n  after {image.cut}\n  again: python -m {__package__} {options} {faults}{readers_option}"

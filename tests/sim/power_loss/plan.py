@@ -35,7 +35,7 @@ ORIGINS: tuple[Origin, ...] = tuple(
     (NodeId(bytes([number]) * 32), lineage) for number, lineage in ((1, 7), (2, 1), (2, 2), (3, 1))
 )
 COMMIT_META = "commit"
-META_NAMES = (COMMIT_META, "hlc", "tally", "run", "lineage")
+META_NAMES = (COMMIT_META, "hlc", "summary", "run", "lineage")
 RECORD_KINDS = ("member", "ticket")
 
 
@@ -158,7 +158,7 @@ class Plan:
         """Yield the rows of a few client writes on this node."""
         yield from self._entries(ORIGINS[0], self._random.randint(1, 3))
         yield MetaRow("hlc", self._hlc.to_bytes(8, "big"))
-        yield MetaRow("tally", self._random.randbytes(40))
+        yield MetaRow("summary", self._random.randbytes(40))
 
     def _batch(self) -> Iterator[StoreRow]:
         """Yield the rows of another node's next batch of writes, which may close a sequence gap."""

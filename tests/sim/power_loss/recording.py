@@ -18,11 +18,13 @@ import shutil
 import signal
 import subprocess
 import sys
+from collections import Counter
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from ...e2e.harness.system_calls import Call, read_calls, sqlite_sync_call
 from .disk import (
@@ -39,13 +41,15 @@ from .disk import (
     Write,
 )
 from .plan import Plan
-from .workload import ACKNOWLEDGED, EXIT_STORE_FAILED, INDEX, STORE, Case, Fault
+from .workload import ACKNOWLEDGED, EXIT_STORE_FAILED, INDEX, SQLITE_SYNC, STORE, Case, FailedCall, Fault
 
 ROOT = Path(__file__).parents[3]
 CALLS = (
     "open,openat,openat2,creat,lseek,write,writev,pwrite64,pwritev,pwritev2,truncate,ftruncate,fallocate,fsync,fdatasync,"
     "sync_file_range,msync,mmap,rename,renameat,renameat2,unlink,unlinkat,link,linkat,sendfile,splice,copy_file_range"
 )
+CALL_NUMBER_MAX = 65_000
+"""A use of a system call that strace can count to, but that no process run reaches."""
 WRITE_BYTES_MAX = 1 << 24
 """The longest write that strace prints in full. A longer one is truncated and raises `NotModelled`."""
 
@@ -74,6 +78,8 @@ class Recording:
     """How each process run of the store ended: `done`, `killed` or `broken`."""
     indexes: tuple[bytes, ...]
     """Copies of the wal-index file, each of which was valid when it was taken."""
+    calls: dict[FailedCall, str]
+    """The file of each sync and each `pwrite64`, in order, by the fault that would make that call fail."""
 
     @cached_property
     def plan(self) -> Plan:
@@ -94,11 +100,18 @@ def record(case: Case, directory: Path) -> Recording:
     for number, process_run in enumerate(case.process_runs):
         arguments = [msgspec.json.encode(case).decode(), str(number), str(directory)]
         exits.append(run_traced(trace, process_run.fault, arguments))
-        parser.read(trace)
+        parser.read(trace, number)
         parser.check_complete()
     indexes = tuple(path.read_bytes() for path in sorted(directory.glob("index-*")))
     shutil.rmtree(directory)
-    return Recording(case, tuple(parser.steps), tuple(exits), indexes)
+    return Recording(case, tuple(parser.steps), tuple(exits), indexes, parser.calls)
+
+
+def cases_that_fail(case: Case, life: int, directory: Path) -> list[tuple[Case, str]]:
+    """Return a variant of `case` for each write and sync of process run `life`, with the file for which it fails."""
+    never = FailedCall(life, "fsync", CALL_NUMBER_MAX)
+    calls = record(replace(case, failed_call=never), directory).calls
+    return [(replace(case, failed_call=call), name) for call, name in calls.items() if call.life == life]
 
 
 def run_traced(trace: Path, fault: Fault | None, arguments: list[str]) -> str:
@@ -107,7 +120,9 @@ def run_traced(trace: Path, fault: Fault | None, arguments: list[str]) -> str:
     A seccomp filter makes tracing cheap but disables fault injection, so it is used only without a fault.
     """
     faults = (
-        [f"--inject={actual_call(fault.call)}:{fault.action}:when={fault.when}"]
+        [
+            f"--inject={actual_call(fault.call)}:{fault.action}:when={fault.when}..{fault.when + fault.count - 1}"
+        ]
         if fault
         else ["--seccomp-bpf"]
     )
@@ -126,9 +141,9 @@ def run_traced(trace: Path, fault: Fault | None, arguments: list[str]) -> str:
 def actual_call(call: str) -> str:
     """Return the system call into which a fault must be injected for this build of SQLite.
 
-    Faults refer to SQLite's syncs as `fdatasync`. A build without HAVE_FDATASYNC calls `fsync` instead.
+    SQLite syncs with `fdatasync`, but a build without HAVE_FDATASYNC calls `fsync` instead.
     """
-    return sqlite_sync_call() if call == "fdatasync" else call
+    return sqlite_sync_call() if call == SQLITE_SYNC else call
 
 
 # Parsing system calls into steps
@@ -167,15 +182,17 @@ class TraceParser:
 
     def __init__(self, directory: Path) -> None:
         self.steps: list[Step] = []
+        self.calls: dict[FailedCall, str] = {}
         self._directory = directory
         self._path = re.compile(re.escape(hexed(f"{directory}/")) + HEX)
         self._disk = Disk()
         self._positions: dict[str, int] = {}
         """The current offset of each open file, by file descriptor."""
 
-    def read(self, trace: Path) -> None:
-        ended = -1
+    def read(self, trace: Path, life: int = 0) -> None:
+        ended, uses = -1, Counter[str]()
         for call in sorted(read_calls(trace), key=lambda call: call.began):
+            uses[call.name] += 1
             path_match = self._path.search(call.text)
             name = self._name(path_match[0]) if path_match else ""
             if name != ACKNOWLEDGED and (not name.startswith(STORE) or name == INDEX):
@@ -183,6 +200,8 @@ class TraceParser:
             if call.began < ended:
                 raise NotModelled(f"two calls overlap; the later one: {call.name}({call.text[:300]}")
             ended = call.ended
+            if call.name in ("pwrite64", "fsync", "fdatasync"):
+                self.calls[FailedCall(life, call.name, uses[call.name])] = name
             step = self._step(call, name)
             if step is not None:
                 self.steps.append(step)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 
-from peernode.protocol.core.effects import ShardRows, Stage
+from peernode.store.changes import Changes
+from peernode.store.tables import ROOT
 from peernode.store.writer import StoreWriter
+
+from .journal_mutants import JOURNAL_MUTANTS
 
 CHECKPOINT_GROUPS = 4
 DROP_SHARD_TABLES = "".join(
@@ -45,25 +47,20 @@ class GoesBack(StoreWriter):
 
 
 class Sharded(StoreWriter):
-    """A correct store whose commits include shard rows. It erases after each commit, independently of the clock."""
+    """A correct store whose commits include shard rows. It erases after each purge, independently of the clock."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
-        self.eraser.due_in_s = lambda: None  # type: ignore[method-assign]
-
-    def apply(self, stages: Iterable[Stage]) -> None:
-        super().apply(stages)
-        self.eraser.erase()
+        self.eraser.due_in_s = lambda: 0.0 if self.eraser._is_pending else None  # type: ignore[method-assign]
 
 
 class ShardedSeparately(Sharded):
     """Mutant that commits the rows of shard replicas after those of the root store, in a second transaction."""
 
-    def _transact(self, stages: Iterable[Stage]) -> None:
-        for stage in stages:
-            for is_shard in (False, True):
-                rows = tuple(row for row in stage.rows if isinstance(row, ShardRows) == is_shard)
-                super()._transact([Stage(stage.commit_number, rows)])
+    def _transact(self, changes: Changes) -> float:
+        root = Changes()
+        root.stores[ROOT] = changes.stores[ROOT]
+        return super()._transact(root) + super()._transact(changes)
 
 
 class SyncsAtCheckpoints(StoreWriter):
@@ -93,12 +90,13 @@ class CommitsLater(StoreWriter):
         self._commit_pending()
         super().close()
 
-    def _transact(self, stages: Iterable[Stage]) -> None:
+    def _transact(self, changes: Changes) -> float:
+        if not self.can_append:
+            return super()._transact(changes)
         self._commit_pending()
         self._connection.execute("BEGIN IMMEDIATE")
-        written, _ = self._write(stages)
-        for changes in written:
-            changes.origins.stored_count = changes.origin_count
+        self._tables.write(changes)
+        return 0.0
 
     def _commit_pending(self) -> None:
         if self._connection.in_transaction:
@@ -108,27 +106,25 @@ class CommitsLater(StoreWriter):
 class CommitsInHalves(StoreWriter):
     """Mutant that splits each commit into two transactions, and acknowledges it when both are durable."""
 
-    def _transact(self, stages: Iterable[Stage]) -> None:
-        for stage in stages:
-            half = len(stage.rows) // 2
-            for rows in (stage.rows[:half], stage.rows[half:]):
-                super()._transact([Stage(stage.commit_number, rows)])
+    def _transact(self, changes: Changes) -> float:
+        metadata = Changes()
+        metadata.stores[ROOT].metadata = changes.stores[ROOT].metadata
+        return super()._transact(metadata) + super()._transact(changes)
 
 
 class CheckpointsUnsynced(StoreWriter):
     """Mutant that syncs each commit, but does not sync the database at a checkpoint before it reuses the WAL."""
 
-    def __init__(self, path: Path) -> None:
-        super().__init__(path)
-        self._groups = 0
+    _groups = 0
 
-    def _transact(self, stages: Iterable[Stage]) -> None:
-        super()._transact(stages)
+    def _transact(self, changes: Changes) -> float:
+        sync_s = super()._transact(changes)
         self._groups += 1
         if self._groups % CHECKPOINT_GROUPS == 0:
             self._connection.execute("PRAGMA synchronous=OFF")
             self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
             self._connection.execute("PRAGMA synchronous=FULL")
+        return sync_s
 
 
 class StartsClean(StoreWriter):
@@ -158,7 +154,7 @@ class KeepsItsJournalInMemory(StoreWriter):
 
 
 class MovesOften(StoreWriter):
-    """A correct store that checkpoints after every second commit group, so that short runs cover checkpoints."""
+    """A correct store that checkpoints after every second transaction, so that short runs cover checkpoints."""
 
     def __init__(self, path: Path) -> None:
         super().__init__(path)
@@ -199,5 +195,6 @@ STORES: dict[str, type[StoreWriter]] = {
         StartsClean,
         KeepsAJournal,
         KeepsItsJournalInMemory,
+        *JOURNAL_MUTANTS,
     )
 }

@@ -1,10 +1,8 @@
-"""Fails each fsync of the store in turn. The simulated kernel drops the data that it should have written."""
+"""Fails each fsync of the store in turn, and writes to each file. A failed fsync drops the data that it covers."""
 
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterator
-from itertools import count
 from pathlib import Path
 
 import pytest
@@ -12,56 +10,83 @@ import pytest
 from ...e2e.harness.system_calls import sqlite_sync_call
 from .cuts import violation_text, violations
 from .disk import SyncDirectoryFailed, SyncFailed
-from .recording import Recording, record
-from .workload import DATABASE, STORE, WAL, Case, FailedSync
+from .recording import Acknowledged, Recording, cases_that_fail, record
+from .workload import DATABASE, JOURNALS, STORE, WAL, Case
 
 pytestmark = pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 
-SEED, COMMITS = 44, 20
+JOURNALED = Case(44, 20, store="MovesOften")
+DIRECT = Case(44, 20, store="MovesOften", direct_share=1)
 """Chosen so that in the first process a reader interrupts one checkpoint, and two complete ones follow."""
 CUTS = range(10)
-DIRECTORY = STORE
-SYNCED_ON_CREATE = {f"{STORE}/{DATABASE}-journal", f"{STORE}/{DATABASE}", WAL, DIRECTORY}
-SYNCED_ON_RESTART = {f"{WAL}.new", DIRECTORY}
-SQLITE_FILES = (SYNCED_ON_CREATE, {f"{STORE}/{DATABASE}", WAL})
-"""The files that SQLite syncs in each process run. If it calls `fsync`, as the store does, faults hit these too."""
+DIRECTORY, DATABASE_FILE = STORE, f"{STORE}/{DATABASE}"
+DATA_FILES = {DATABASE_FILE, WAL, *JOURNALS}
 
 
-@pytest.mark.parametrize(
-    ("life", "call", "files"),
-    [(0, "fdatasync", SYNCED_ON_CREATE), (0, "fsync", {DIRECTORY}), (1, "fsync", SYNCED_ON_RESTART)],
-    ids=["sqlite", "new", "restarted"],
-)
-def test_nothing_is_lost_whichever_sync_fails(
-    life: int, call: str, files: set[str], scratch_dir: Path
+def test_nothing_is_lost_whichever_sync_fails(scratch_dir: Path) -> None:
+    """The store stops on any failed sync, and restarts. No power cut loses acknowledged data."""
+    cases = failed_syncs(JOURNALED, 0, scratch_dir)
+    assert {name for _, name in cases} == {*DATA_FILES, f"{DATABASE_FILE}-journal", DIRECTORY}
+    check_failed_syncs(cases, scratch_dir)
+
+
+def test_nothing_is_lost_if_a_sync_fails_during_a_replay(scratch_dir: Path) -> None:
+    """A start that cannot sync the rewritten WAL, the replayed commits or the emptied journal can be repeated."""
+    cases = failed_syncs(JOURNALED, 1, scratch_dir)
+    del cases[[name for _, name in cases].index(JOURNALS[1]) + 1 :]
+    assert {name for _, name in cases} == {f"{WAL}.new", WAL, *JOURNALS, DIRECTORY}
+    check_failed_syncs(cases, scratch_dir)
+
+
+def test_nothing_is_lost_if_an_interrupted_checkpoint_fails(scratch_dir: Path) -> None:
+    """A failed sync of the database stops the store, also when commits bypass the journal."""
+    check_failed_syncs(failed_checkpoints(DIRECT, scratch_dir), scratch_dir)
+
+
+@pytest.mark.parametrize(("life", "files"), [(0, DATA_FILES), (1, {WAL})], ids=["running", "replaying"])
+def test_nothing_is_lost_whichever_file_finds_the_disk_full(
+    life: int, files: set[str], scratch_dir: Path
 ) -> None:
-    """The store stops on any failed sync, even in a checkpoint, and restarts.
-
-    No power cut loses acknowledged data.
-    """
-    paths_hit: set[str] = set()
-    is_shared = call == "fsync" == sqlite_sync_call()
-    for recording in recordings(life, call, scratch_dir):
-        if is_shared and paths_hit == files | SQLITE_FILES[life]:
-            break  # the store's own syncs come first, and the remaining ones are SQLite's
-        assert recording.exits[life] == "broken", recording.case
-        paths_hit |= failed_paths(recording)
-        failures = [
-            violation_text(recording.case, *violation)
-            for violation in violations(recording, CUTS, scratch_dir / "image")
-        ]
-        assert not failures, "\n".join(failures)
-    assert paths_hit == (files | SQLITE_FILES[life] if is_shared else files)
+    """The store survives refused writes to each of its files, and stores all commits once there is space."""
+    cases = cases_that_fail(Case(44, 20, store="MovesOften", is_read=False), life, scratch_dir / "recording")
+    for file in sorted(files):
+        writes = [case for case, name in cases if name == file and case.failed_call.call == "pwrite64"]
+        recording = record(writes[1 if life else len(writes) // 2], scratch_dir / "recording")
+        assert recording.calls[recording.case.failed_call] == file
+        assert set(recording.exits) == {"done"} and Acknowledged(20) in recording.steps
+        check_cuts(recording, scratch_dir)
 
 
-def recordings(life: int, call: str, directory: Path) -> Iterator[Recording]:
-    """Yield one recording for each use of the system call in process run `life`, with that use failing."""
-    for when in count(1):
-        case = Case(SEED, COMMITS, store="MovesOften", failed_sync=FailedSync(life, call, when))
+def failed_syncs(case: Case, life: int, directory: Path) -> list[tuple[Case, str]]:
+    cases = cases_that_fail(case, life, directory / "recording")
+    return [(case, name) for case, name in cases if case.failed_call.call != "pwrite64"]
+
+
+def failed_checkpoints(case: Case, directory: Path) -> list[tuple[Case, str]]:
+    _creation, *checkpoints = (it for it in failed_syncs(case, 0, directory) if it[1] == DATABASE_FILE)
+    assert checkpoints
+    return checkpoints
+
+
+def check_failed_syncs(cases: list[tuple[Case, str]], directory: Path) -> None:
+    previous_name = ""
+    for case, name in cases:
         recording = record(case, directory / "recording")
-        if not failed_paths(recording):
-            return
-        yield recording
+        assert failed_paths(recording) == {name}
+        # SQLite syncs the directory after the first sync of its own logs, and ignores a failure. The store does not
+        # rely on those syncs.
+        is_redundant = name == DIRECTORY and previous_name in (WAL, f"{DATABASE_FILE}-journal")
+        is_redundant &= case.failed_call.call == sqlite_sync_call()
+        assert recording.exits[case.failed_call.life] == "broken" or is_redundant, case
+        check_cuts(recording, directory)
+        previous_name = name
+
+
+def check_cuts(recording: Recording, directory: Path) -> None:
+    failures = [
+        violation_text(recording.case, *it) for it in violations(recording, CUTS, directory / "image")
+    ]
+    assert not failures, "\n".join(failures)
 
 
 def failed_paths(recording: Recording) -> set[str]:

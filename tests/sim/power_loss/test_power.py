@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import shutil
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ import pytest
 from .cuts import violation_text, violations
 from .disk import Rename, Resize, Sync, SyncFailed, Write
 from .recording import Recording, Step, record
-from .workload import DATABASE, STORE, WAL, Case
+from .workload import DATABASE, JOURNALS, STORE, WAL, Case
 
 pytestmark = pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 
@@ -33,7 +34,7 @@ def test_a_power_cut_loses_nothing_acknowledged(seed: int, scratch_dir: Path) ->
 
 
 def check_is_eventful(recording: Recording) -> None:
-    """Assert that the recorded store filled and restarted its WAL, and was killed twice.
+    """Assert that the recorded store reused its journal files and its WAL, and was killed twice.
 
     Power cuts on an idle store would prove nothing.
     """
@@ -42,6 +43,15 @@ def check_is_eventful(recording: Recording) -> None:
     assert sum(isinstance(step, Sync) and step.name == f"{STORE}/{DATABASE}" for step in steps) > 2
     assert sum(isinstance(step, Write) and (step.name, step.offset) == (WAL, 0) for step in steps) > 2
     assert Resize(WAL, 0) in steps, "the full disk led to no checkpoint"
+    writes = [(step.name, step.offset) for step in steps if isinstance(step, Write)]
+    assert all(writes.count((journal, 0)) > 1 for journal in JOURNALS)
+    assert any(
+        isinstance(first, Write)
+        and isinstance(second, Write)
+        and first.name in JOURNALS
+        and second.name == WAL
+        for first, second in pairwise(steps)
+    ), "SQLite never ran during an append"
 
 
 def test_the_same_case_makes_the_same_calls(scratch_dir: Path) -> None:
@@ -84,7 +94,7 @@ def test_nothing_is_lost_after_a_sync_that_failed(scratch_dir: Path) -> None:
     """The store stops after a failed sync. Commits acknowledged after its restart survive power cuts as usual."""
     recording = record(Case(1, 60, ("failed",)), scratch_dir / "recording")
     assert recording.exits == ("done", "broken", "done")
-    assert SyncFailed(WAL) in recording.steps
+    assert any(SyncFailed(name) in recording.steps for name in (WAL, *JOURNALS))
 
     failures = [
         violation_text(recording.case, *violation)

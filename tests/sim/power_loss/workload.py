@@ -2,11 +2,11 @@
 
 Several processes run on one store in turn. In some, strace injects a fault into a system call: a full disk (which
 the store must survive), SIGKILL, or a failed sync. The next process continues after the last commit that it finds
-in the store. The thread that would notify the core writes each acknowledgement to a separate file.
+in the store. Each acknowledgement is written to a separate file.
 
-The grouping of commits, and the progress of a checkpoint, would normally depend on the relative speed of two
-threads. After each batch, the store's thread is therefore blocked until the whole next batch is queued. The same
-case then always makes the same system calls.
+The daemon appends to the journal in one thread, and applies it to SQLite in another. Here one thread does both, in
+an order that the seed chooses, so that the same case always makes the same system calls. A SQLite job may also run
+between the write of a record and its sync, so that one power cut tears both the journal and the WAL.
 """
 
 from __future__ import annotations
@@ -16,53 +16,67 @@ import shutil
 import sqlite3
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
-from queue import SimpleQueue
 from random import Random
-from threading import Semaphore
 
 import msgspec
 
+from peernode.limits import JOURNAL_RETRY_S
 from peernode.protocol.core.effects import Stage
-from peernode.store.committer import CommitDurable, CommitOutcome, ThreadCommitter
+from peernode.store.committer import CommitDurable, CommitGroup
+from peernode.store.journal import pipeline
+from peernode.store.journal.files import JOURNAL_SUFFIXES, JournalFile
 from peernode.store.reader import StoreReader
 
-from .plan import Plan, ShardedPlan, read
+from ..stepped_worker import SteppedWorker
+from .plan import COMMIT_META, Plan, ShardedPlan
 from .stores import STORES
 
 STORE = "store"
 DATABASE = "store.sqlite"
 WAL = f"{STORE}/{DATABASE}-wal"
+JOURNALS = tuple(f"{STORE}/{DATABASE}{suffix}" for suffix in JOURNAL_SUFFIXES)
 INDEX = f"{STORE}/{DATABASE}-shm"
 ACKNOWLEDGED = "acknowledged"
 EXIT_STORE_FAILED = 3
 """The exit code of a process that stops because its store failed, as a daemon would."""
-WAIT_S = 60.0
+SEGMENT_BYTES = 100_000
+"""The capacity of a journal file, which a few commits reach."""
+SQLITE_SYNC = "sqlite_sync"
+"""Stands for the system call with which this build of SQLite syncs files."""
+FULL_WRITES = 4
+"""The number of consecutive writes that a full disk refuses. That defeats the immediate retry of a transaction."""
 
 
 class Fault(msgspec.Struct, frozen=True):
-    """A fault that strace injects into each thread's `when`-th use of the system call `call`."""
+    """A fault that strace injects into `count` consecutive uses of the system call `call`, from number `when` on."""
 
     call: str
     action: str
     when: int
+    count: int = 1
 
 
 FAULTS: dict[str, Callable[[Random], Fault]] = {
-    "full": lambda random: Fault("pwrite64", "error=ENOSPC", random.randint(30, 120)),
-    "killed": lambda random: Fault("fdatasync", "signal=KILL", random.randint(1, 8)),
+    "full": lambda random: Fault(
+        "pwrite64", "error=ENOSPC", random.randint(30, 120), random.randint(1, FULL_WRITES)
+    ),
+    "killed": lambda random: Fault(
+        random.choice(["fdatasync", SQLITE_SYNC]), "signal=KILL", random.randint(1, 8)
+    ),
     "torn": lambda random: Fault("pwrite64", "signal=KILL", random.randint(20, 120)),
-    "failed": lambda random: Fault("fdatasync", "error=EIO", random.randint(3, 6)),
+    "failed": lambda random: Fault("fdatasync", "error=EIO", random.randint(3, 8)),
 }
 """Fault generators by name: a full disk, a kill before a sync, a kill between writes, and a failed sync."""
 
 
-class FailedSync(msgspec.Struct, frozen=True):
-    """Fails each thread's `when`-th use of the sync call `call` in process run number `life`.
+class FailedCall(msgspec.Struct, frozen=True):
+    """Fails the `when`-th use of `call` in process run number `life`. For `pwrite64`, the disk is full.
 
-    The earlier process runs, and the single one that follows, have no faults.
+    The earlier process runs leave their journal to be replayed. They, and the one run that follows, have no faults.
     """
 
     life: int
@@ -79,8 +93,10 @@ class Case(msgspec.Struct, frozen=True):
     store: str = "StoreWriter"
     is_read: bool = True
     """Whether a reader sometimes holds a snapshot, which prevents a checkpoint from finishing and grows the WAL."""
-    failed_sync: FailedSync | None = None
-    """A specific sync to fail. If set, it replaces the faults that the seed would choose."""
+    failed_call: FailedCall | None = None
+    """A specific call to fail. If set, it replaces the faults that the seed would choose."""
+    direct_share: float = 0.15
+    """The share of the batches that find the disk nearly full, and bypass the journal unless a segment is open."""
 
     @property
     def plan(self) -> Plan:
@@ -99,8 +115,10 @@ class Case(msgspec.Struct, frozen=True):
 
     def _faults(self) -> list[Fault | None]:
         """Return the fault of each process run, or None. With random faults, the first and last runs have none."""
-        if (failed := self.failed_sync) is not None:
+        if (failed := self.failed_call) is not None:
             fault = Fault(failed.call, "error=EIO", failed.when)
+            if failed.call == "pwrite64":
+                fault = Fault(failed.call, "error=ENOSPC", failed.when, FULL_WRITES)
             return [fault if life == failed.life else None for life in range(failed.life + 2)]
         random = Random(f"{self.seed}/lives")
         names = random.sample(self.faults, len(self.faults))
@@ -131,7 +149,7 @@ def waits_for_readers(fault: Fault | None) -> bool:
 
 
 def commit_batches(stages: tuple[Stage, ...], random: Random) -> Iterator[CommitBatch]:
-    """Split the commits into random batches. The first has one commit, as the store's thread is not blocked yet."""
+    """Split the commits into random batches. The first has one commit, as in a daemon that starts."""
     first, size = 0, 1
     while first < len(stages):
         yield CommitBatch(stages[first : first + size], random.random() < 0.3)
@@ -141,76 +159,77 @@ def commit_batches(stages: tuple[Stage, ...], random: Random) -> Iterator[Commit
 class Session:
     """The open store of one process run. Raises sqlite3.Error or OSError if the store cannot be opened."""
 
-    def __init__(self, case: Case, directory: Path) -> None:
+    def __init__(self, case: Case, number: int, directory: Path) -> None:
         (directory / STORE).mkdir(exist_ok=True)
+        self._case, self._number = case, number
         self._ack_fd = os.open(directory / ACKNOWLEDGED, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
-        self.writer = STORES[case.store](directory / STORE / DATABASE)
-        self.reader = StoreReader(directory / STORE / DATABASE)
-        self._checkpoint, self.writer.wal.checkpoint_if_due = self.writer.wal.checkpoint_if_due, self._shorten  # type: ignore[method-assign]
-        self._is_stored: SimpleQueue[bool] = SimpleQueue()
-        self._queued = Semaphore(0)
-        self._stored = self._last = 0
+        self._writer = STORES[case.store](directory / STORE / DATABASE)
+        self._reader = StoreReader(directory / STORE / DATABASE)
+        self._reader.on_durable(self._writer.recovery.changes, 1)
+        self._random, self._worker = Random(f"{case.seed}/schedule/{number}"), SteppedWorker()
+        self._now_s, self._free_bytes = 0.0, 0
+        self._pipeline = pipeline.CommitPipeline(self._writer, self._worker, self, lambda: self._now_s)
+        self._pipeline._free_bytes = lambda: self._free_bytes  # type: ignore[method-assign]
+        for file in self._writer.journal_files:
+            file._sync = partial(self._sync_after_job, file, file._sync)  # type: ignore[method-assign]
 
-    def run(self, stages: tuple[Stage, ...], process_run: ProcessRun, random: Random) -> bool:
-        """Store the commits in batches, close the store, and return whether all of them succeeded."""
-        committer = ThreadCommitter(self.writer, self._deliver)
-        try:
-            return all(
-                self._store(committer, batch, batch.has_reader and process_run.has_reader)
-                for batch in commit_batches(stages, random)
-            )
-        finally:
-            self._queued.release()
-            committer.close()
-            self.reader.close()
+    def run(self) -> None:
+        """Store the remaining commits of this process run in batches, and close the store."""
+        case, process_run = self._case, self._case.process_runs[self._number]
+        done = int.from_bytes(self._reader.get_meta(COMMIT_META) or b"")
+        stages = case.plan.stages[done : process_run.last_commit]
+        with closing(self._reader), closing(self._writer):
+            self._pipeline.maintain()
+            for batch in commit_batches(stages, Random(f"{case.seed}/{self._number}")):
+                with (
+                    self._reader.snapshot() if batch.has_reader and process_run.has_reader else nullcontext()
+                ):
+                    self._reader.connection.execute("SELECT 1 FROM mark").fetchall()
+                    self._store(batch.stages)
+            if case.failed_call is None or self._number >= case.failed_call.life:
+                self._pipeline.finish()
 
-    def _store(self, committer: ThreadCommitter, batch: CommitBatch, has_reader: bool) -> bool:
-        with self.reader.snapshot() if has_reader else nullcontext():
-            self.reader.get_meta("hlc")
-            is_first, self._last = self._last == 0, batch.stages[-1].commit_number
-            for stage in batch.stages:
-                committer.submit(stage)
-            if not is_first:
-                self._queued.release()
-            return self._is_stored.get(timeout=WAIT_S)
+    def on_applied(self, segment: int) -> None:
+        pass
 
-    def _deliver(self, outcome: CommitOutcome) -> None:
-        """Acknowledge a successful commit, or report a failure to the main thread. Runs in the store's thread."""
-        if isinstance(outcome, CommitDurable):
-            self._acknowledge(outcome.stages)
-            self._stored = outcome.stages[-1].commit_number
-        else:
-            self._is_stored.put(False)
+    def on_stalled(self, reason: str) -> None:
+        pass
 
-    def _shorten(self) -> None:
-        """Checkpoint the WAL if needed and, at the end of a batch, block until the next batch is queued.
+    def wait_for_reader(self) -> None:
+        pass
 
-        Runs in the store's thread after each commit group.
-        """
-        self._checkpoint()
-        if self._stored and self._stored == self._last:
-            self._is_stored.put(True)
-            self._queued.acquire()
+    def _store(self, stages: tuple[Stage, ...]) -> None:
+        """Commit `stages` in groups. A group that finds the disk full is repeated."""
+        self._free_bytes = 0 if self._random.random() < self._case.direct_share else 1 << 40
+        while stages:
+            queued = iter(stages)
+            group = CommitGroup(next(queued), lambda _, queued=queued: next(queued, None))
+            if isinstance(group.commit(self._pipeline), CommitDurable):
+                os.write(self._ack_fd, b"%d\n" % group.stages[-1].commit_number)
+                stages = stages[len(group.stages) :]
+            self._now_s += JOURNAL_RETRY_S
+            self._pipeline.maintain()
+            while self._random.random() < 0.4:
+                self._worker.step()
+                self._pipeline.maintain()
 
-    def _acknowledge(self, stages: tuple[Stage, ...]) -> None:
-        os.write(self._ack_fd, b"%d\n" % stages[-1].commit_number)
+    def _sync_after_job(self, file: JournalFile, sync: Callable[[], None]) -> None:
+        if file.size and self._random.random() < 0.5:  # an empty file is synced by the job itself
+            self._worker.step()
+        sync()
 
 
 def run_process(case: Case, number: int, directory: Path) -> int:
     """Execute process run `number` of `case`, and return the exit code."""
-    process_run = case.process_runs[number]
+    pipeline.JOURNAL_SEGMENT_BYTES = SEGMENT_BYTES
     try:
-        session = Session(case, directory)
-        done = read(session.reader).commit
-        succeeded = session.run(
-            case.plan.stages[done : process_run.last_commit], process_run, Random(f"{case.seed}/{number}")
-        )
+        Session(case, number, directory).run()
     except (sqlite3.Error, OSError) as error:
         print(error, file=sys.stderr)
         return EXIT_STORE_FAILED
     if (directory / INDEX).exists():
         shutil.copy(directory / INDEX, directory / f"index-{number}")
-    return 0 if succeeded else EXIT_STORE_FAILED
+    return 0
 
 
 if __name__ == "__main__":
