@@ -3,8 +3,8 @@
     python -m tests.soak.bit_flips --flips 300
 
 The node must never return a wrong value, or an incomplete listing without reporting the loss. With a peer it must
-also recover all data. Half of the flips are at random positions, and half are in SQLite page headers and cell
-pointers.
+also recover all data. A third of the flips are at random positions, a third are in SQLite page headers and cell
+pointers, and a third are in the records of the journal.
 """
 
 from __future__ import annotations
@@ -20,13 +20,24 @@ from tempfile import TemporaryDirectory
 from peernode.client import Client, Conflict, PeernodeError
 
 from ..e2e.harness.daemons import Daemon, Daemons, daemons_in
+from ..e2e.harness.journal import NEVER_APPLIES
+from ..e2e.harness.patched_daemon import patched
 from ..waiting import wait_until
 
 CONTENTS = {b"key/%04d" % number: b"value %d" % number for number in range(3000)}
-WAL_ONLY_KEYS = 100
-"""The number of keys that are written last, one by one, so that they exist only in the WAL."""
+LATE_KEYS = 100
+"""The number of keys that exist only in the WAL, and also the number of those that exist only in the journal."""
+JOURNALS = ("store.sqlite.journal-0", "store.sqlite.journal-1")
 PAGE_BYTES = 4096
-FILES = ("store.sqlite", "store.sqlite-wal", "store.sqlite-shm", "node.key", "chain.pem", "issuing.pem")
+FILES = (
+    "store.sqlite",
+    "store.sqlite-wal",
+    "store.sqlite-shm",
+    *JOURNALS,
+    "node.key",
+    "chain.pem",
+    "issuing.pem",
+)
 """The files to corrupt. Those with addresses are excluded, or a daemon could dial a host outside the test."""
 
 
@@ -38,13 +49,16 @@ class BitFlipHarness:
         self.node = daemons.start("ab" if has_peer else "a")[0]
         pairs = list(CONTENTS.items())
         with self.node.connect() as client:
-            client.put_many(pairs[:-WAL_ONLY_KEYS], acks=int(has_peer))
+            client.put_many(pairs[: -2 * LATE_KEYS], acks=int(has_peer))
         self.node.terminate()
-        self.node.start(listen=self.node.address)
-        daemons.await_links()
-        with self.node.connect() as client:
-            for key, value in pairs[-WAL_ONLY_KEYS:]:
-                client.put(key, value, acks=int(has_peer))
+        # The second start moves the first group of keys from the journal to the WAL.
+        for late_pairs in (pairs[-2 * LATE_KEYS : -LATE_KEYS], pairs[-LATE_KEYS:]):
+            self.node.start(listen=self.node.address, prefix=patched(NEVER_APPLIES))
+            daemons.await_links()
+            with self.node.connect() as client:
+                for key, value in late_pairs:
+                    client.put(key, value, acks=int(has_peer))
+            self.node.kill()
         for daemon in daemons.all:
             daemon.kill()
         self._files = {
@@ -55,6 +69,10 @@ class BitFlipHarness:
     def choose_bit(self, random: Random) -> tuple[str, int]:
         """Return a random file name and a bit offset in that file."""
         files = self._files[self.node]
+        if random.random() < 1 / 3:
+            sizes = {name: len(files[name].rstrip(b"\0")) for name in JOURNALS}
+            (name,) = random.choices(JOURNALS, [size**0.5 for size in sizes.values()])
+            return name, random.randrange(8 * sizes[name])
         if random.random() < 0.5:
             page = random.randrange(len(files[FILES[0]]) // PAGE_BYTES)
             return FILES[0], 8 * page * PAGE_BYTES + random.randrange(8 * random.choice((12, 200)))
@@ -117,7 +135,7 @@ class BitFlipHarness:
                     lambda: self._read_by_scan(client) == CONTENTS, 30, "the peer to give everything back"
                 )
                 is_intact, is_reported = True, False
-        log = self.node.log.read_text()
+        log = self.node.log.read_text().replace("store.replayed", "")
         if is_intact:
             return "mended" if "store." in log or "damaged" in log else "no harm"
         return "tells of lost commits" if is_reported else "tells of damaged keys"
@@ -160,7 +178,7 @@ def run_flips(home: Path, flips: int, seed: int, *, has_peer: bool) -> Counter[s
         for _ in range(flips):
             name, bit = bench.choose_bit(random)
             try:
-                outcomes[bench.flip(name, bit)] += 1
+                outcomes[f"{name}: {bench.flip(name, bit)}"] += 1
             except (AssertionError, PeernodeError) as error:
                 outcomes[f"WRONG: bit {bit} of {name}: {error}\n{bench.node.log.read_text()[-1500:]}"] += 1
     return outcomes

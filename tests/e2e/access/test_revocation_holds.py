@@ -11,6 +11,7 @@ from peernode.protocol.access.rows import KEY_PREFIX, decode_row
 
 from ...waiting import wait_until
 from ..harness.daemons import cut
+from ..harness.journal import replay_journal
 from ..harness.ordering import await_first_syncs
 from .users import PATIENT, add_user, grant_params, login_outcome, settled_login_outcome
 
@@ -92,6 +93,7 @@ def test_removal_holds_after_restores_and_damage(daemons):
 
 def corrupt_removal(daemon):
     path = daemon.directory / "store.sqlite"
+    replay_journal(path)
     with closing(sqlite3.connect(path)) as database, database:
         rows = database.execute("SELECT key, value FROM entry WHERE keyspace = 0").fetchall()
         (key,) = (key for key, value in rows if key.startswith(KEY_PREFIX) and decode_row(value).is_removal)

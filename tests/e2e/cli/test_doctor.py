@@ -19,6 +19,7 @@ from peernode.runtime.link_quality import degradation_reason
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
 from ..harness.hostile_peer import dial
+from ..harness.journal import await_applied
 from ..harness.network_namespaces import hosts
 from ..harness.patched_daemon import patched
 from ..harness.wrong_clock import Clock
@@ -241,8 +242,9 @@ def test_reader_that_pins_the_wal_is_reported(daemons: Daemons) -> None:
         a.connect() as node,
     ):
         reader.execute("BEGIN").execute("SELECT 1 FROM mark").fetchall()
-        for _ in range(WAL_BYTES_PINNED // 200_000 + 1):
-            node.put("k", os.urandom(200_000))
+        for number in range(WAL_BYTES_PINNED // 200_000 + 1):
+            node.put(f"k{number}", os.urandom(200_000))
+        await_applied(a)
         assert findings(daemons)["disk"]["mend"].startswith(f"stop process {os.getpid()},")
         reader.rollback()
         assert node.health()["healthy"]

@@ -12,6 +12,7 @@ import pytest
 from peernode.client import PeernodeError
 from tests.e2e.harness.daemons import Daemon, daemons_in
 from tests.e2e.harness.full_disk import small_disk
+from tests.e2e.harness.journal import await_applied
 from tests.e2e.harness.patched_daemon import patched
 from tests.e2e.sharding.zoned_cluster import is_placed
 from tests.waiting import wait_until
@@ -23,6 +24,8 @@ import os, trio
 from functools import partial
 from peernode.daemon import serve
 from peernode.runtime.snapshots import donor
+from peernode.store.journal import pipeline
+pipeline.JOURNAL_AGE_MAX_S = 0.2
 serve.Config = partial(serve.Config, snapshot_keys_min=100, silence_s=30.0, {settings})
 donor.SYNC_ROWS_MAX = 100
 PAUSE = os.environ["PEERNODE_HOME"] + "/pause"
@@ -59,6 +62,7 @@ def paused(donor: Daemon) -> Iterator[None]:
 
 
 def query(daemon: Daemon, statement: str, *arguments: object) -> list[tuple[object, ...]]:
+    await_applied(daemon)
     with closing(sqlite3.connect(daemon.directory / "store.sqlite", timeout=60)) as database, database:
         return database.execute(statement, arguments).fetchall()
 

@@ -4,6 +4,7 @@ import sqlite3
 from contextlib import closing
 
 from ...waiting import wait_until
+from ..harness.journal import await_applied
 from ..harness.ordering import await_first_syncs
 from ..harness.shard_deadlines import TOLERATES_STALLS
 from .zoned_cluster import is_placed
@@ -21,6 +22,7 @@ def test_rows_lost_on_another_member_fail_a_backup(daemons, tmp_path):
         # An empty replica is scrubbed in the turn that opens it, so no scrub notices the loss in this run.
         wait_until(lambda: is_placed(node, "big"), what="the replica")
         holder.put_many({b"k%d" % number: b"v" for number in range(10)}, keyspace="big")
+    await_applied(a)
     with closing(sqlite3.connect(a.directory / "store.sqlite", timeout=60)) as database, database:
         database.execute("DELETE FROM shard_entry WHERE key IN (?, ?)", (b"k1", b"k2"))
 

@@ -1,4 +1,4 @@
-"""Single-bit corruption that row checksums do not cover: in an index, a page header or the WAL."""
+"""Single-bit corruption that row checksums do not cover: in an index, a page header, the journal or the WAL."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ from ...soak import bit_flips
 from ...soak.bit_flips import CONTENTS, PAGE_BYTES
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
+from ..harness.journal import BYPASSES_JOURNAL, KEEPS_JOURNAL
 from ..harness.patched_daemon import patched
 from ..replication.test_divergence import edit
 
@@ -247,23 +248,25 @@ def test_missing_set_members_are_reported(daemons: Daemons) -> None:
         wait_until(lambda: "sorted sets may be lost" in str(node.health()))
 
 
-def test_single_node_reports_commits_lost_from_wal(daemons: Daemons) -> None:
+@pytest.mark.parametrize("suffix", [".journal-1", "-wal"])
+def test_single_node_reports_lost_commits(daemons: Daemons, suffix: str) -> None:
     """Lost commits are logged once, and `health` reports them across restarts until `health --seen`."""
     a = filled_node(daemons)
-    with a.start().connect() as node:
+    with a.start(prefix=patched(BYPASSES_JOURNAL if suffix == "-wal" else KEEPS_JOURNAL)).connect() as node:
         for number in range(100):
             node.put(f"last/{number}", "answered")
     a.kill()
-    wal = a.directory / "store.sqlite-wal"
-    content = bytearray(wal.read_bytes())
+    file = a.directory / f"store.sqlite{suffix}"
+    content = bytearray(file.read_bytes())
     content[content.index(b"last/0")] ^= 1
-    wal.write_bytes(content)
+    file.write_bytes(content)
     for _ in range(2):
         a.start()
         result = daemons.command("health")
         assert (result.returncode, "the last 100 commits are gone" in result.stdout) == (8, True)
         a.kill()
     assert a.log.read_text().count("store.loss") == 1
+    assert a.log.read_text().count("journal=corrupt") == (suffix != "-wal")
     a.start()
     assert daemons.command("health", "--seen").stdout == "healthy\n"
     a.kill()

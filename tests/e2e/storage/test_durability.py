@@ -20,6 +20,7 @@ from peernode.runtime.disk_health import DiskHealth
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
 from ..harness.full_disk import fill, small_disk
+from ..harness.journal import BYPASSES_JOURNAL, KEEPS_JOURNAL, journal_bytes, journal_files, replay_journal
 from ..harness.patched_daemon import patched
 from ..harness.system_calls import Call, read_calls, traced
 from ..harness.wrong_clock import Clock
@@ -34,24 +35,29 @@ def hasty(path, say):
     return connection
 writer.open_writer = hasty
 """
+JOURNAL_UNSYNCED = "from peernode.store.journal import files; files._sync_data = lambda file: None"
 
 
 # The order of system calls
 
 
-def test_every_acknowledgement_follows_a_sync(daemons: Daemons) -> None:
-    """Between the last write of a row to the WAL and the reply, a sync of the WAL began and ended."""
+@pytest.mark.parametrize("patch", ["", BYPASSES_JOURNAL], ids=["journal", "direct"])
+def test_every_acknowledgement_follows_a_sync(daemons: Daemons, patch: str) -> None:
+    """Between the last write of a commit to the journal or WAL and the reply, a sync of that file began and ended."""
     a = daemons("a")
-    with traced(a, CALLS) as trace:
+    with traced(a, CALLS, prefix=patched(patch)) as trace:
         values = write_one_by_one(a)
 
     assert unsynced(read_calls(trace), values) == []
 
 
-def test_the_check_of_syncs_can_fail(daemons: Daemons) -> None:
-    """The system call check flags every put of a daemon that runs SQLite with synchronous=OFF."""
+@pytest.mark.parametrize(
+    "patch", [JOURNAL_UNSYNCED, BYPASSES_JOURNAL + SYNCHRONOUS_OFF], ids=["journal", "direct"]
+)
+def test_the_check_of_syncs_can_fail(daemons: Daemons, patch: str) -> None:
+    """The system call check flags every put of a daemon that does not sync its commits."""
     a = daemons("a")
-    with traced(a, CALLS, prefix=patched(SYNCHRONOUS_OFF)) as trace:
+    with traced(a, CALLS, prefix=patched(patch)) as trace:
         values = write_one_by_one(a)
 
     assert unsynced(read_calls(trace), values) == values
@@ -67,7 +73,7 @@ def write_one_by_one(daemon: Daemon) -> list[str]:
 
 
 def unsynced(calls: list[Call], values: list[str]) -> list[str]:
-    """Return the values that were acknowledged before their WAL write was successfully synced."""
+    """Return the values that were acknowledged before their write was successfully synced."""
     return [value for value in values if not is_synced(calls, value)]
 
 
@@ -76,17 +82,25 @@ def is_synced(calls: list[Call], value: str) -> bool:
     client = request.text.split(",")[0]
     response = next(call for call in calls if is_response(call, client) and call.began > request.ended)
     between = [call for call in calls if request.ended < call.began and call.ended < response.began]
-    written = [call for call in between if call.name in ("pwrite64", "write") and "-wal>" in call.text]
-    assert any(value in call.text for call in written), f"{value} was acknowledged and never written"
-    return any(is_sync(call) and call.began > written[-1].ended for call in between)
+    written = [
+        call for call in between if call.name in ("pwrite64", "write") and "/store.sqlite" in call.text
+    ]
+    file = next((call.text.split(",")[0] for call in written if value in call.text), None)
+    assert file, f"{value} was acknowledged and never written"
+    *_, last = (call for call in written if call.text.startswith(file))
+    return any(is_sync(call, file) and call.began > last.ended for call in between)
 
 
 def is_response(call: Call, client: str) -> bool:
     return call.name in ("sendto", "sendmsg", "write") and call.text.startswith(f"{client},")
 
 
-def is_sync(call: Call) -> bool:
-    return call.name in ("fdatasync", "fsync") and "-wal>" in call.text and call.text.rstrip().endswith("= 0")
+def is_sync(call: Call, file: str) -> bool:
+    return (
+        call.name in ("fdatasync", "fsync")
+        and call.text.startswith(file)
+        and call.text.rstrip().endswith("= 0")
+    )
 
 
 # A full disk
@@ -182,7 +196,7 @@ def test_a_start_on_a_full_disk_serves_reads(end: Callable[[Daemon], object], da
 def test_slow_disk_is_reported(daemons: Daemons) -> None:
     """Slow syncs are reported in the log and by `health`, and `status` shows their latency."""
     a = daemons("a")
-    slow = ("-e", "inject=fdatasync,fsync:delay_exit=300ms", "-P", f"{a.directory}/store.sqlite-wal")
+    slow = ("-e", "inject=fdatasync,fsync:delay_exit=300ms", *(f"-P{file}" for file in journal_files(a)))
     with traced(a, "fdatasync,fsync", prefix=slow), a.connect(timeout_s=30) as node:
         for _ in range(3):
             node.put("k", "v")
@@ -375,6 +389,23 @@ def test_nothing_is_acknowledged_in_a_deleted_store(daemons: Daemons, suffix: st
         assert (client.get("before") is not None) == bool(suffix)
 
 
+def test_nothing_is_acknowledged_in_a_deleted_journal(daemons: Daemons) -> None:
+    """A daemon whose journal is deleted saves the acknowledged writes in its database, and stops."""
+    a = daemons("a").start(prefix=patched(KEEPS_JOURNAL))
+    with a.connect() as client:
+        client.put("before", "1")
+        for file in journal_files(a):
+            file.unlink()
+        with pytest.raises(PeernodeError):
+            client.put("behind", "1")
+
+    assert a.wait() == 1
+    assert "journal-1 was deleted, replaced or truncated while it was in use" in a.log.read_text()
+    with a.start().connect() as client:
+        assert contents(client) == {b"before": b"1"}
+    assert "store.loss" not in a.log.read_text()
+
+
 def test_deleted_data_dir_is_reported(daemons: Daemons) -> None:
     """The daemon warns that its data directory is gone, because a restart would create a new cluster."""
     a = daemons("a").start()
@@ -411,12 +442,13 @@ def test_invalid_database_file_is_reported(daemons: Daemons) -> None:
 
 
 def test_a_stopped_daemon_leaves_its_store_in_one_file(daemons: Daemons) -> None:
-    """A clean shutdown checkpoints the WAL, so a copy of `store.sqlite` alone has all data."""
+    """A clean shutdown empties the journal and the WAL, so a copy of `store.sqlite` alone has all data."""
     a = daemons("a").start()
     with a.connect() as client:
         client.put("k", "v")
     a.terminate()
-    for suffix in ("-wal", "-shm"):
+    assert journal_bytes(a) == b""
+    for suffix in ("-wal", "-shm", ".journal-0", ".journal-1"):
         a.directory.joinpath(f"store.sqlite{suffix}").unlink(missing_ok=True)
     a.start()
 
@@ -426,6 +458,7 @@ def test_a_stopped_daemon_leaves_its_store_in_one_file(daemons: Daemons) -> None
 
 def flip_bit(database: Path, value: bytes) -> None:
     """Flip one bit of a stored value in the database of a stopped daemon."""
+    replay_journal(database)
     connection = sqlite3.connect(database)
     connection.execute("PRAGMA wal_checkpoint(TRUNCATE)")
     connection.close()

@@ -13,6 +13,7 @@ from ...soak.primary_failover import STOCK
 from ...soak.witness_failover import BANK, TIMEOUT_S, await_available, run_failovers, start_cluster
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import cut
+from ..harness.journal import await_applied
 from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
 
@@ -47,6 +48,7 @@ def test_commit_on_one_member_and_witness_survives_that_member(daemons):
         assert two.get("plain") is None
         a.start()
         wait_until(lambda: two.get("plain") and two.sync_status()["in_sync"])
+    await_applied(w)
     with closing(sqlite3.connect(w.directory / "store.sqlite")) as store:
         assert tuple(
             it in "".join(store.iterdump()) for it in (b"decided".hex().upper(), b"only on a".hex().upper())

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import sqlite3
-from collections.abc import Iterable
 from pathlib import Path
 from typing import Any
 
@@ -16,10 +16,13 @@ from peernode.client.calls.requests import RpcRequest
 from peernode.client.transport.channel import Channel
 from peernode.protocol.core.effects import MetaRow, Stage
 from peernode.protocol.types import CommitNumber
+from peernode.store.changes import Changes
 from peernode.store.committer import CommitOutcome, StoreFailed, ThreadCommitter
+from peernode.store.journal.files import JournalFile
 from peernode.store.writer import StoreWriter
 
 from ...e2e.harness.daemons import Daemons
+from ...e2e.harness.journal import APPLIES_AT_ONCE, KEEPS_JOURNAL
 from ...e2e.harness.patched_daemon import patched
 from ...e2e.harness.system_calls import sqlite_sync_call
 
@@ -27,17 +30,17 @@ FAIL_AT_SHUTDOWN = """
 from threading import Event
 from sqlite3 import OperationalError
 from peernode.store.committer import ThreadCommitter
-from peernode.store.writer import StorageFull, StoreWriter
-apply, close, closing = StoreWriter.apply, ThreadCommitter.close, Event()
-def fail_last(self, stages):
-    if any(getattr(row, "key", b"") == b"last" for stage in stages for row in stage.rows):
+from peernode.store.journal.pipeline import CommitPipeline, StorageFull
+commit, close, closing = CommitPipeline.commit, ThreadCommitter.close, Event()
+def fail_last(self, changes):
+    if any(b"last" in keys for keys in changes.stores[0].entries.values()):
         closing.wait()
         raise {error}
-    apply(self, stages)
+    return commit(self, changes)
 def close_and_fail(self):
     closing.set()
     close(self)
-StoreWriter.apply, ThreadCommitter.close = fail_last, close_and_fail
+CommitPipeline.commit, ThreadCommitter.close = fail_last, close_and_fail
 """
 FAILED_SYNC = sqlite3.OperationalError("disk I/O error")
 
@@ -47,16 +50,26 @@ class FailOnceWriter(StoreWriter):
 
     groups = 0
 
-    def apply(self, stages: Iterable[Stage]) -> None:
+    def append(self, file: JournalFile, changes: Changes) -> float:
+        self._count_group()
+        return super().append(file, changes)
+
+    def commit(self, changes: Changes) -> float:
+        self._count_group()
+        return super().commit(changes)
+
+    def _count_group(self) -> None:
         self.groups += 1
         if self.groups == 1:
             raise FAILED_SYNC
-        super().apply(stages)
 
 
-def test_nothing_is_acknowledged_after_a_failed_fsync(tmp_path: Path) -> None:
+@pytest.mark.parametrize("is_journaled", [False, True])
+def test_nothing_is_acknowledged_after_a_failed_fsync(tmp_path: Path, is_journaled: bool) -> None:
     """No commit follows a failed fsync, since its success would also acknowledge the lost commit."""
     writer, outcomes = FailOnceWriter(tmp_path / "store.sqlite"), list[CommitOutcome]()
+    if is_journaled:
+        StoreWriter.commit(writer, Changes())
     committer = ThreadCommitter(writer, outcomes.append)
     rows = (MetaRow("name", b"value"),) * 400  # two such stages fill a group commit
     for number in range(1, 9):
@@ -71,27 +84,30 @@ def test_nothing_is_acknowledged_after_a_failed_fsync(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("strace") is None, reason="strace makes the sync fail")
 @pytest.mark.parametrize(
-    ("file", "when", "value"), [("store.sqlite-wal", "12+", "x"), ("store.sqlite", "1", "x" * 100_000)]
+    ("file", "when", "size"),
+    [("store.sqlite.journal-1", "12+", 1), ("store.sqlite-wal", "12+", 1), ("store.sqlite", "1", 100_000)],
 )
 def test_failed_fsync_stops_the_daemon_with_an_error(
-    daemons: Daemons, file: str, when: str, value: str
+    daemons: Daemons, file: str, when: str, size: int
 ) -> None:
-    """If fsync fails in a commit or checkpoint, the daemon logs why and exits with 1.
+    """If fsync fails for the journal, the WAL or the database, the daemon logs why and exits with 1.
 
     All acknowledged writes are present after a restart.
     """
     a = daemons("a").start()
     a.terminate()
-    call = sqlite_sync_call()
+    call, patch, reason = sqlite_sync_call(), APPLIES_AT_ONCE, "disk I/O error"
+    if "journal" in file:
+        call, patch, reason = "fdatasync", KEEPS_JOURNAL, "cannot sync the journal"
     inject = ("strace", "-f", "-qq", "-o", "/dev/null", "-P", str(a.directory / file), "-e", f"trace={call}")
-    a.start(prefix=(*inject, "-e", f"inject={call}:error=EIO:when={when}"))
+    a.start(prefix=(*inject, "-e", f"inject={call}:error=EIO:when={when}", *patched(patch)))
     acknowledged: dict[str, Any] = {}
     with a.connect() as node, pytest.raises(PeernodeError):
-        for number in range(100):
-            acknowledged[f"{number}"] = node.put(f"{number}", value)
+        for number in range(10_000):
+            acknowledged[f"{number}"] = node.put(f"{number}", "x" * size)
 
     assert a.wait() == 1
-    assert "peernode: error: the daemon had to stop: disk I/O error" in a.log.read_text()
+    assert re.search(f"peernode: error: the daemon had to stop: .*{reason}", a.log.read_text())
     a.start()
     with a.connect() as node:
         assert {item.key.decode() for item in node.scan()} >= set(acknowledged)

@@ -21,6 +21,7 @@ from peernode.runtime.blobs.promises import Promises
 from peernode.runtime.blobs.types import BlobError
 from peernode.runtime.blobs.uploads import NOT_HELD, NOT_REPLICATED
 
+from ...e2e.harness.journal import replay_journal
 from ..daemon.simulation import simulate
 from .cluster import KEYSPACE, PIECES, BlobCluster, ref_of, short_delays, stalled_disk
 from .random_faults import run_seed
@@ -262,6 +263,7 @@ async def corrupt_entry(cluster):
     (a,) = await cluster.start("a")
     await cluster.write(a)
     await a.kill()
+    replay_journal(a.runtime.data_dir.database)
     with closing(sqlite3.connect(a.runtime.data_dir.database)) as database, database:
         database.execute("UPDATE entry SET value = x'', checksum = -1 WHERE key = ?", (b"k",))
     await a.start()
