@@ -567,7 +567,7 @@ BULK_REQUESTS_MAX = 32
 """A node's unanswered requests on one bulk connection. Further requests wait."""
 BULK_LARGE_RESPONSES_MAX = 3
 """Chunks or snapshot blocks that a node holds in memory for one peer while it reads and sends them."""
-BULK_PIECE_BYTES = 512 * 1024
+BULK_PIECE_BYTES = 256 * 1024
 """How much is encrypted or decrypted for a bulk connection before the event loop serves links and clients again."""
 BULK_IDLE_S = 60.0
 """A bulk connection that carries no data for this long is closed, and its unanswered requests fail."""
@@ -575,10 +575,13 @@ BLOB_THREADS_MAX = 4
 """Threads that hash, read, write and sync chunks at the same time."""
 BLOB_PACED_COMMITS_PER_S = 8
 """From this rate of small writes on, a node slows its transfers. The status reports of bridges stay below it."""
-BLOB_PACED_REST = 0.5
+BLOB_PACED_REST = 3
 """The pause after each chunk of a slowed transfer, as a multiple of the time that the disk took for it."""
 BLOB_PACED_REST_MAX_S = 0.05
-"""The longest pause after a chunk of a slowed transfer."""
+"""The longest pause after a chunk of a slowed transfer, and the pause of a client that reads chunk files."""
+
+BLOB_PACED_SYNC_BYTES = 256 * 1024
+"""How much of a chunk a slowed transfer writes between two syncs. A commit may wait for the disk behind that much."""
 BLOB_FETCHES_MAX = 4
 """Blobs that a node fetches at the same time in the background."""
 BLOB_URGENT_FETCHES_MAX = 16

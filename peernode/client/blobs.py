@@ -61,6 +61,8 @@ STALL_S = 30.0
 """The default time without progress after which a transfer fails."""
 POLL_S = 0.1
 """The longest time for which one request waits for other members, and thus the interval of progress reports."""
+PACE_CHECK_CHUNKS = 16
+"""How many chunk files are read before the daemon is asked again whether to pause between them."""
 
 Progress = Callable[[int, int], object]
 """Receives the bytes done and the bytes remaining. It may raise an exception to cancel the transfer."""
@@ -160,11 +162,21 @@ class Blobs:
 
     def _read_files(self, ref: BlobRef, chunks: Iterable[Chunk], directory: bytes) -> Iterator[bytes]:
         """Read chunks from the daemon's files. Requesting a missing or corrupt one makes the daemon fetch it."""
-        for chunk in chunks:
+        for chunk in self._paced(ref, chunks):
             if (data := _read_file(directory, chunk)) is None:
                 self.state(ref, min(POLL_S, self._calls.stall_s))  # let a running transfer get ahead
                 data = _read_file(directory, chunk)
             yield from self._request_chunks(ref, [chunk]) if data is None else [data]
+
+    def _paced(self, ref: BlobRef, chunks: Iterable[Chunk]) -> Iterator[Chunk]:
+        """Yield the chunks with the pauses that the daemon asks for while it serves many small writes."""
+        pause_ms = 0
+        for index, chunk in enumerate(chunks):
+            if index % PACE_CHECK_CHUNKS == 1:
+                pause_ms = self._calls.call("blob.state", ref=ref.packed)["pause_ms"]
+            if pause_ms:
+                time.sleep(pause_ms / 1000)
+            yield chunk
 
     def _request_chunks(self, ref: BlobRef, chunks: Iterable[Chunk]) -> Iterator[bytes]:
         pending: deque[tuple[int, dict[str, object]]] = deque()

@@ -78,20 +78,20 @@ class ChunkFiles:
             raise CorruptChunk(f"{path} does not match its hash")
         return data
 
-    def write(self, keyspace: int, chunk_hash: bytes, data: bytes) -> None:
-        """Store a chunk whose hash the caller has computed. Raises `NoSpace`.
+    def write(self, keyspace: int, chunk_hash: bytes, data: bytes, sync_bytes: int | None = None) -> None:
+        """Store a chunk whose hash the caller has computed, with a sync after every `sync_bytes`. Raises `NoSpace`.
 
-        If the sync fails, the file is discarded, so another attempt never repeats a failed sync.
+        If a sync fails, the file is discarded, so another attempt never repeats a failed sync.
         """
         if len(data) > self.available_bytes():
             raise NoSpace(f"the disk of {self.root.parent} is almost full")
         try:
             try:
-                self._write(self._name(keyspace, chunk_hash), data)
+                self._write(self._name(keyspace, chunk_hash), data, sync_bytes)
             except FileNotFoundError:
                 for directory in (self.root, self._temporary, self.root / str(keyspace)):
                     directory.mkdir(0o700, exist_ok=True)
-                self._write(self._name(keyspace, chunk_hash), data)
+                self._write(self._name(keyspace, chunk_hash), data, sync_bytes)
         except OSError as error:
             if error.errno not in NO_SPACE_ERRNOS:
                 raise
@@ -121,12 +121,14 @@ class ChunkFiles:
     def _name(self, keyspace: int, chunk_hash: bytes) -> str:
         return f"{self.root}/{keyspace}/{chunk_hash.hex()}"
 
-    def _write(self, name: str, data: bytes) -> None:
+    def _write(self, name: str, data: bytes, sync_bytes: int | None) -> None:
         temporary, unwritten = f"{self._temporary}/{next(self._numbers)}", memoryview(data)
         descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         try:
             while unwritten:
-                unwritten = unwritten[os.write(descriptor, unwritten) :]
+                unwritten = unwritten[os.write(descriptor, unwritten[:sync_bytes]) :]
+                if unwritten:
+                    os.fsync(descriptor)
             os.fsync(descriptor)
             os.replace(temporary, name)
         except OSError:

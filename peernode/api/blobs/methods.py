@@ -24,7 +24,7 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
-from ...limits import BLOB_WAIT_MS_MAX
+from ...limits import BLOB_PACED_REST_MAX_S, BLOB_WAIT_MS_MAX
 from ...runtime.blobs.types import BlobError
 from ...runtime.blobs.uploads import Upload
 from ..api import Api
@@ -129,6 +129,7 @@ class StateResponse(TypedDict):
     bytes_held: int
     is_complete: bool
     error: str
+    pause_ms: int
 
 
 class ListResponse(TypedDict):
@@ -241,6 +242,7 @@ def state(api: Api, params: BlobQuery, respond: Responder[StateResponse]) -> Non
             "bytes_held": held.bytes_held,
             "is_complete": held.is_complete,
             "error": held.error,
+            "pause_ms": round(1000 * BLOB_PACED_REST_MAX_S) if api.runtime.blobs.pacer.is_active else 0,
         }
 
     _run(api, params.keyspace, work, respond)

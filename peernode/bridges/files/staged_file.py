@@ -44,10 +44,12 @@ class StagedFile:
                     file.truncate(file.seek(written))  # a hole, so that a sparse file stays sparse
                 else:
                     file.write(chunk)
+                    self._evict()
                 if written - synced >= FILE_UNSYNCED_BYTES_MAX:
-                    self._sync()
+                    os.fsync(self.fd)
                     synced = written
-        self._sync()
+        os.fsync(self.fd)
+        self._evict()
         self._reopen_read_only()
 
     def link(self, parent: int, name: bytes) -> None:
@@ -65,9 +67,8 @@ class StagedFile:
                 os.unlink(self._name, dir_fd=self._directory)
         os.close(self._directory)
 
-    def _sync(self) -> None:
-        """Sync the file and drop it from the page cache, whose memory the next writes then reuse."""
-        os.fsync(self.fd)
+    def _evict(self) -> None:
+        """Start writing new data, and free the cache of older data. A large sync would delay other commits."""
         if hasattr(os, "posix_fadvise"):
             with suppress(OSError):  # it is only advice
                 os.posix_fadvise(self.fd, 0, 0, os.POSIX_FADV_DONTNEED)

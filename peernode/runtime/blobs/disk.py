@@ -16,7 +16,7 @@ import trio
 from peernode.protocol.blobs.format import BlobRef, Chunk, unpack_chunk_list
 from peernode.protocol.errors import RequestError
 
-from ...limits import BLOB_THREADS_MAX
+from ...limits import BLOB_PACED_SYNC_BYTES, BLOB_THREADS_MAX
 from ...log import Log
 from ...store.chunk_files import NO_SPACE_ERRNOS, ChunkFiles, CorruptChunk, NoSpace
 from ...text.progress import size_text
@@ -107,18 +107,19 @@ class ChunkDisk:
     async def read_list(self, keyspace: int, ref: BlobRef) -> list[Chunk] | None:
         """Claim and return a blob's chunk list, or return None if it is missing or corrupt."""
         await self.claim([ref.hash])
-        data = await self.read(keyspace, ref.hash)
+        data = await self.read(keyspace, ref.hash) if self.has_file(keyspace, ref.hash) else None
         return None if data is None else parse_list(ref, data)
 
     async def write(self, keyspace: int, chunk_hash: bytes, data: bytes) -> None:
         """Claim a chunk, and store it unless its file has this content. It is durable only after `sync`."""
+        sync_bytes = BLOB_PACED_SYNC_BYTES if self.pacer.is_active else None
 
         def replace() -> int:
             before = self.files.size(keyspace, chunk_hash) or 0
             with suppress(CorruptChunk):
                 if before and self.files.read(keyspace, chunk_hash, verify=False) == data:
                     return 0
-            self.files.write(keyspace, chunk_hash, data)
+            self.files.write(keyspace, chunk_hash, data, sync_bytes)
             return len(data) - before
 
         async with self.pacer.paced():

@@ -20,13 +20,17 @@ class Pacer:
         self._lock = trio.StrictFIFOLock()
         self._resume_s = -inf
 
+    @property
+    def is_active(self) -> bool:
+        return self._commits_s[0] + 1 >= trio.current_time()
+
     def on_small_write(self) -> None:
         self._commits_s.append(trio.current_time())
 
     @asynccontextmanager
     async def paced(self) -> AsyncIterator[None]:
         """Wait until one chunk may be read or written."""
-        if self._commits_s[0] + 1 < trio.current_time():
+        if not self.is_active:
             yield
             return
         async with self._lock:

@@ -42,7 +42,7 @@ class BlobService:
         self._promises = Promises(context, self._fetcher)
         uploads = Uploads(context, self._collector)
         self.handoff = Handoff(context, uploads, self._promises)
-        self.files, self.counters = self._disk.files, self._disk.counters
+        self.files, self.counters, self.pacer = self._disk.files, self._disk.counters, self._disk.pacer
         self.unsupported, self.is_complete = context.rules.unsupported, self._catalog.is_complete
         self.open_upload, self.admit_write = uploads.open_upload, uploads.admit_write
         self.collection_paused, self.on_entries_lost = self._collector.paused, self._collector.begin_recovery

@@ -207,12 +207,13 @@ class TableReader:
 
         Raises `CorruptRow` at the first corrupt row.
         """
-        with closing(self._rows(AFTER_FULL_KEY, full_key)) as rows:
+        with closing(self._execute(self._query(ENTRY_COLUMNS, AFTER_FULL_KEY), full_key)) as rows:
+            journaled_keyspaces = self.overlay.rows
             for it in interleave(rows, FULL_KEY_OF_ROW, self.overlay.entries_after(full_key), FULL_KEY):
-                if isinstance(it, Entry):
+                if not isinstance(it, tuple):
                     columns = it.seq, it.hlc, it.expires_ms, it.value, it.refreshes, it.source
                     yield it, entry_checksum(it.keyspace, it.key, it.node, it.lineage, *columns)
-                elif self.overlay.find(it[0], it[1]) is None:
+                elif it[0] not in journaled_keyspaces or self.overlay.find(it[0], it[1]) is None:
                     yield self._entry(it), it[6] ^ self._replica
 
     def full_keys_after(self, full_key: FullKey) -> Iterator[FullKey]:

@@ -48,3 +48,12 @@ def test_failed_sync_leaves_no_file(tmp_path, monkeypatch, code, raised):
     with pytest.raises(raised):
         ChunkFiles(tmp_path).write(7, HASH, DATA)
     assert not any(path.is_file() for path in tmp_path.rglob("*"))
+
+
+def test_a_paced_write_syncs_each_part_before_the_chunk_has_its_name(tmp_path, monkeypatch):
+    """No sync has more than `sync_bytes` to write, and the last one covers the whole chunk."""
+    files, data, syncs = ChunkFiles(tmp_path), bytes(range(10)), []
+    monkeypatch.setattr(os, "fsync", lambda file: syncs.append((os.fstat(file).st_size, files.size(7, HASH))))
+    files.write(7, HASH, data, sync_bytes=4)
+    assert syncs == [(4, None), (8, None), (10, None)]
+    assert files.read(7, HASH, verify=False) == data

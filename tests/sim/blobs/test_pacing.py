@@ -36,6 +36,7 @@ def test_chunks_are_written_one_at_a_time_during_small_writes(tmp_path):
         host.environment.run_blocking = run_slowly
         for _ in range(BLOB_PACED_COMMITS_PER_S):
             await host.put(b"small", b"value")
+        assert host.runtime.blobs.pacer.is_active
         assert await concurrent_writes() == 1
         await trio.sleep(1)
         for _ in range(BLOB_PACED_COMMITS_PER_S):
