@@ -210,6 +210,10 @@ class HybridClock:
         self.last = max(self.last + 1, self.time.time_ms(now) << COUNTER_BITS)
         return self.last
 
+    def catch_up(self, now: Instant) -> None:
+        """Advance the clock so that each increment of `last` gives the timestamp that `tick(now)` would."""
+        self.last = max(self.last, (self.time.time_ms(now) << COUNTER_BITS) - 1)
+
     def tick_above(self, timestamp: int, now: Instant) -> int:
         """Return a new timestamp that exceeds `timestamp`, even if `timestamp` is in the future.
 

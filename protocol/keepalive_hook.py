@@ -7,7 +7,7 @@ heartbeat. Nothing that the core decides depends on these reports.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Iterator
-from itertools import islice
+from itertools import chain, islice
 from typing import TypeVar
 
 T = TypeVar("T")
@@ -28,9 +28,13 @@ class ProgressReporter:
 
     def track(self, items: Collection[T]) -> Iterable[T]:
         """Iterate over `items`. If there are many, call `report` once per `ITEMS_PER_REPORT` items."""
-        return items if len(items) <= ITEMS_PER_REPORT else self._in_chunks(iter(items))
+        if len(items) <= ITEMS_PER_REPORT:
+            return items
+        return chain.from_iterable(self.slices(items, ITEMS_PER_REPORT))
 
-    def _in_chunks(self, rest: Iterator[T]) -> Iterator[T]:
-        while chunk := list(islice(rest, ITEMS_PER_REPORT)):
+    def slices(self, items: Iterable[T], size: int) -> Iterator[list[T]]:
+        """Yield `items` in lists of at most `size`, and call `report` before each list."""
+        rest = iter(items)
+        while part := list(islice(rest, size)):
             self.report()
-            yield from chunk
+            yield part

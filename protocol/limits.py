@@ -401,6 +401,8 @@ SHARD_DIGEST_HISTORY_MAX = 128
 DEFERRED_HASH_BYTES_MAX = 4096
 """The largest replaced value whose removal from the digests is deferred. Larger ones are removed immediately to free
 their memory, because one turn can replace thousands."""
+LOOKUP_KEYS_MAX = 64
+"""Keys of a batch whose current entries are read from the store together. Their values take at most 16 MiB."""
 DEFERRED_HASHES_MAX = 1000
 """Staged entries whose addition to the digests is deferred: about 5 ms of hashing."""
 

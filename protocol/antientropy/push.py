@@ -51,8 +51,11 @@ class EntryPusher(Component):
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         own, heads = self._replica.to_announce
-        for batch in self._replica.versions.make_batches(own, needs_ack=self._needs_ack()):
-            turn.send(self._cluster.links(), batch)
+        if own and (links := tuple(self._cluster.links())):
+            for batch in self._replica.versions.make_batches(own, needs_ack=self._needs_ack()):
+                turn.send(links, batch)
+        else:
+            self._replica.versions.skip_batches(own)
         for origin, head in heads.items():
             if head and self._replica.advertises(origin):
                 self._advanced_origins.add(origin)

@@ -32,6 +32,7 @@ COLLECTIONS_SINCE = 6
 """The protocol version that introduced the row format of collections."""
 
 HEADER_MAGIC = b"\xffrows\xa9\x1d\x83"
+HEADER_BYTES = len(HEADER_MAGIC) + 1
 PREFIX_BYTES = 24
 GROUP_BYTES = PREFIX_BYTES + 1
 ROW_KEY_BYTES = GROUP_BYTES + 16
@@ -78,7 +79,7 @@ _KINDS = {bytes([kind]): kind for kind in CollectionKind}
 
 def header_kind(value: bytes | None) -> CollectionKind | None:
     """Return the collection kind encoded in a header's value, or None if the value is not a header."""
-    return _HEADER_KINDS.get(value) if value is not None and len(value) == len(HEADER_MAGIC) + 1 else None
+    return _HEADER_KINDS.get(value) if value is not None and len(value) == HEADER_BYTES else None
 
 
 def is_header(entry: Entry) -> bool:

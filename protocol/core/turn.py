@@ -67,6 +67,11 @@ class Turn:
         self.rows.append(row)
         self.is_urgent = self.is_urgent or not can_wait
 
+    def stage_many(self, rows: Iterable[StoreRow], *, can_wait: bool = False) -> None:
+        """Add several rows to this turn's commit, like `stage`."""
+        self.rows += rows
+        self.is_urgent = self.is_urgent or not can_wait
+
     def flush_now(self) -> None:
         """Submit all delayed rows to the store at the end of this turn, because a request is waiting for them."""
         self.is_urgent = True

@@ -213,12 +213,12 @@ class StoreDigests:
         self.hash_pending()
         return [*chain.from_iterable(self._in_flight)]
 
-    def add(self, entry: Entry) -> None:
-        """Queue a staged entry for hashing.
+    def add(self, entries: list[Entry]) -> None:
+        """Queue staged entries for hashing.
 
         A large turn is hashed in batches, so that its end does not block for long.
         """
-        self.added.append(entry)
+        self.added += entries
         if len(self.added) >= DEFERRED_HASHES_MAX:
             self._progress.report()
             self.hash_pending()

@@ -24,6 +24,18 @@ class FutureEntries:
         The version vector covers neither that entry nor any later one.
         """
 
+    def admit(self, turn: Turn, origin: Origin, entries: list[Entry]) -> list[Entry]:
+        """Return a peer's entries up to the first with a future timestamp, and advance the clock past them."""
+        clock = self._clock
+        plausible_hlc = 0 if self._retractions.has_any else clock.max_acceptable(turn.now)
+        for index, entry in enumerate(entries):
+            if clock.last < entry.hlc <= plausible_hlc:
+                clock.last = entry.hlc
+            elif entry.hlc > plausible_hlc and not self.is_mergeable(entry, turn.now):
+                self.defer(turn, origin, entry)
+                return entries[:index]  # the author's later entries are even further in the future
+        return entries
+
     def release_deferred(self, now: Instant) -> bool:
         """Stop deferring the entries whose timestamps are no longer in the future.
 

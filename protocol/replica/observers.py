@@ -15,7 +15,11 @@ class MergeObserver:
     """
 
     def on_displaced(self, old: Entry, new: Entry | None) -> None:
-        """Called when a key's entry `old` is replaced by `new`, or is dropped if `new` is None."""
+        """Called when a key's entry `old` is replaced by `new`, or is dropped if `new` is None.
+
+        It is not called for an ordinary overwrite, in which `new` has a value and `old` is neither a refresh nor
+        part of a collection.
+        """
 
     def on_replaced(self, entry: Entry, current: Entry) -> None:
         """Called when `entry` replaces `current`, if different nodes wrote the two entries."""

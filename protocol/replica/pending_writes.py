@@ -12,7 +12,8 @@ from ..core.effects import Entry, RowBlock
 from ..core.turn import Turn
 from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
 from ..types import CommitNumber, FullKey
-from .entry import NEVER_MS
+from .digests import is_version_tombstone
+from .entry import NEVER_MS, ROW_OVERHEAD_BYTES, has_purgeable_value
 from .seq_ranges import Coverage
 from .store import Origin
 
@@ -102,15 +103,19 @@ class StagedEntries:
         """
         return self.get((entry.keyspace, entry.key)) == entry
 
-    def add(self, entry: Entry) -> None:
-        self.by_full_key[entry.keyspace, entry.key] = entry
-        if entry.keyspace == SYSTEM_KEYSPACE:
+    def add(self, entry: Entry) -> Entry | None:
+        """Make `entry` the newest of its key, and return the entry that it replaces in `by_full_key`, if any."""
+        keyspace = entry.keyspace
+        replaced = self.by_full_key.get(full_key := (keyspace, entry.key))
+        self.by_full_key[full_key] = entry
+        if keyspace == SYSTEM_KEYSPACE:
             self.system_keys.add(entry.key)
-        elif entry.keyspace == MEMBERS_KEYSPACE:
+        elif keyspace == MEMBERS_KEYSPACE:
             self.members.setdefault(entry.key[:PREFIX_BYTES], {})[entry.key] = entry
             self.changed_members.append(entry.key)
         elif self._groups is not None:
             _group(self._groups, entry)
+        return replaced
 
     def drop(self, full_key: FullKey, number: CommitNumber) -> None:
         """Hide the entry of a key, which the commit with this number removes from the store."""
@@ -187,6 +192,23 @@ class PendingCommit(msgspec.Struct):
     size: int = 0
     first_expiry_ms: int = NEVER_MS
     """The earliest expiry among the values in this commit. It may already be in the past."""
+
+    def add(self, entries: list[Entry]) -> int:
+        """Add entries to this commit, and return the sum of their `row_bytes`."""
+        size = ROW_OVERHEAD_BYTES * len(entries)
+        for entry in entries:
+            size += len(entry.key) + len(entry.value or b"") + len(entry.source)
+            if 0 < entry.expires_ms < self.first_expiry_ms and has_purgeable_value(entry):
+                self.first_expiry_ms = entry.expires_ms
+        self.size += size
+        self.entries += entries
+        return size
+
+    def record_displaced(self, old: Entry, new: Entry) -> None:
+        """Keep `old`, which `new` replaces, if it belongs in `Replica.displaced_entries`."""
+        is_deleted = new.value is None and (new.keyspace == COUNTERS_KEYSPACE or is_version_tombstone(new))
+        if is_deleted or (new.keyspace == MEMBERS_KEYSPACE and old.value):
+            self.displaced_entries.append(old)
 
     @property
     def new_entries(self) -> list[Entry]:

@@ -44,6 +44,10 @@ class Store(Protocol):
 
     def get(self, keyspace: int, key: bytes) -> Entry | None: ...
 
+    def get_many(self, keyspace: int, keys: Sequence[bytes]) -> list[Entry | None]:
+        """Return the result of `get` for each key. Raises `CorruptRow` if any of the rows is corrupt."""
+        ...
+
     def may_hold(self, entries: Sequence[Entry]) -> Container[bytes]:
         """Return those keys of `entries` that may be stored: false positives are possible, misses are not.
 

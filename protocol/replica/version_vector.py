@@ -19,7 +19,7 @@ from ..limits import LINEAGES_REPORTED_MAX, ORIGINS_KNOWN_MAX, RESERVED_MS, RESE
 from ..types import NodeId
 from .messages import Batch, batches_of
 from .pending_writes import CommitQueue, PendingCommit, SeqReservation
-from .seq_ranges import NO_COVERAGE
+from .seq_ranges import NO_COVERAGE, Coverage
 from .store import Origin, Store
 from .vector_checkpoints import Vector, VectorCheckpoints, is_checkpoint
 
@@ -121,6 +121,20 @@ class VersionVector:
         self._commits.of(turn).reserved = self._reserved
         turn.stage(MetaRow(RESERVED_META_KEY, msgspec.msgpack.encode(self._reserved)))
 
+    def record_written(self, pending: PendingCommit, entries: list[Entry]) -> None:
+        """Cover this node's new entries, which are numbered consecutively from `next_seq`."""
+        origin, seq = self.origin, entries[-1].seq
+        self.next_seq = seq + 1
+        pending.own_entries += entries
+        purged_seq = self.staged_coverage.get(origin, NO_COVERAGE).purged_seq
+        pending.covered[origin] = self.staged_coverage[origin] = Coverage(seq, (), purged_seq)
+        self.origins_ahead[origin] = None
+
+    def skip_batches(self, own: list[Entry]) -> None:
+        """Pass over this node's durable entries, instead of `make_batches`, if there is no peer to push them to."""
+        for entry in own:
+            self._last_written_seqs[entry.lineage] = entry.seq
+
     def make_batches(self, own: list[Entry], *, needs_ack: bool = False) -> list[Batch]:
         """Return the `Batch` messages that push this node's newly durable entries to its peers.
 
@@ -183,6 +197,14 @@ class VersionVector:
             max_seqs[origin] = max(seq, max_seqs.get(origin, 0))
         if seq > self.vector.get(origin, 0):
             self.origins_ahead[origin] = None
+
+    def record_purged(self, turn: Turn, purged_seqs: Mapping[Origin, int]) -> None:
+        """Record, for each origin, the sequence number up to which tombstones may have been purged."""
+        pending = self._commits.of(turn)
+        for origin, seq in purged_seqs.items():
+            self.advance(turn, origin, 0)
+            if seq > (old := self.staged_coverage[origin]).purged_seq:
+                pending.covered[origin] = self.staged_coverage[origin] = Coverage(old.head, old.ranges, seq)
 
     def adopt(self, turn: Turn, cut: Vector) -> None:
         """Advance all heads to a peer's version vector, which may refer to vector checkpoints."""

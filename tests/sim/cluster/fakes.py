@@ -169,6 +169,9 @@ class Disk:
     def get(self, keyspace: int, key: bytes) -> Entry | None:
         return self.entries.get((keyspace, key))
 
+    def get_many(self, keyspace: int, keys: Sequence[bytes]) -> list[Entry | None]:
+        return [self.get(keyspace, key) for key in keys]
+
     def may_hold(self, entries: Sequence[Entry]) -> set[bytes]:
         return {it.key for it in entries if (it.keyspace, it.key) in self.entries}
 

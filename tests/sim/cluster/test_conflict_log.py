@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from peernode.protocol.core.effects import Entry
-from peernode.protocol.core.turn import Turn
 from peernode.protocol.inputs import Put
 from peernode.protocol.kv.conflicts import lww_log
 from peernode.protocol.node import Node
@@ -50,16 +49,16 @@ class Writers:
         self._swarm.at(INTERVAL_S, self._write)
 
     def _note_replaced(self, replica: Replica) -> None:
-        if "_stage" in vars(replica):
+        if "record_replacement" in vars(replica):
             return
-        stage = replica._stage
+        record = replica.record_replacement
 
-        def noted(turn: Turn, entry: Entry, current: Entry | None, *others: bool) -> object:
-            if current is not None and entry.node == replica.origin[0]:
+        def noted(pending: object, entry: Entry, current: Entry) -> None:
+            if entry.node == replica.origin[0]:
                 self.predecessors[entry.version] = current.version
-            return stage(turn, entry, current, *others)
+            record(pending, entry, current)
 
-        replica._stage = noted  # type: ignore[method-assign]
+        replica.record_replacement = noted  # type: ignore[method-assign]
 
     def _on_response(self, outcome: object) -> None:
         if isinstance(outcome, Written):

@@ -11,7 +11,7 @@ from peernode.protocol.core.effects import Entry
 from peernode.protocol.inputs import Delete, Put, Touch
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import Written
-from peernode.protocol.replica import replica
+from peernode.protocol.replica import merge
 
 from .hosts import Plan
 from .mutation import assert_some_seed_violates
@@ -67,5 +67,5 @@ def test_ttl_refresh_never_wins_against_a_later_write() -> None:
 def test_ordering_by_timestamp_alone_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
     """The checks catch a mutant that orders entries by timestamp alone, so that a TTL refresh can undo a delete."""
     by_timestamp: Callable[[Entry, Entry], bool] = lambda entry, other: entry.version > other.version  # noqa: E731
-    monkeypatch.setattr(replica, "outranks", by_timestamp)
+    monkeypatch.setattr(merge, "outranks", by_timestamp)
     assert_some_seed_violates("ByStamp", "S2", range(20), run_seed)

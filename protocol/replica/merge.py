@@ -1,0 +1,108 @@
+"""Decides which of a peer's entries replace the local ones, a batch at a time. `Replica.merge` stages the winners."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import chain, groupby
+from operator import attrgetter
+from typing import Protocol
+
+import msgspec
+
+from ..core.effects import Entry, EntrySuperseded
+from ..core.turn import Turn
+from ..keepalive_hook import ProgressReporter
+from .digests import StoreDigests
+from .entry import has_purgeable_value, is_inverted, outranks
+from .gc_horizon import GcHorizons
+from .observers import MergeObservers
+from .pending_writes import CommitQueue, PendingCommit, StagedEntries
+from .retractions import Retractions
+
+
+class MergeTarget(Protocol):
+    """The parts of a `Replica` that a merge reads and updates."""
+
+    commits: CommitQueue
+    digests: StoreDigests
+    horizons: GcHorizons
+    observers: MergeObservers
+    progress: ProgressReporter
+    retractions: Retractions
+    set_aside: list[Entry]
+    staging: StagedEntries
+    values_purged_ms: int
+
+    def newest_many(self, keyspace: int, keys: Sequence[bytes]) -> Iterable[Entry | None]: ...
+    def would_resurrect(self, entry: Entry) -> bool: ...
+    def record_new_write(self, entry: Entry) -> None: ...
+    def record_purged(self, turn: Turn, tombstone: Entry) -> None: ...
+    def record_replacement(self, pending: PendingCommit, entry: Entry, current: Entry) -> None: ...
+
+
+def choose_winners(
+    replica: MergeTarget, turn: Turn, entries: list[Entry], include_covered: bool
+) -> list[Entry]:
+    """Put those of a peer's entries that win against the local ones into `staging`, and return them."""
+    winners, staging, has_retractions = [], replica.staging, replica.retractions.has_any
+    lookups = (
+        replica.newest_many(keyspace, [it.key for it in adjacent])
+        for keyspace, adjacent in groupby(entries, attrgetter("keyspace"))
+    )
+    for entry, found in zip(replica.progress.track(entries), chain.from_iterable(lookups), strict=True):
+        if 0 < entry.expires_ms <= replica.values_purged_ms and has_purgeable_value(entry):
+            entry = msgspec.structs.replace(entry, value=None)
+        current = staging.by_full_key.get((entry.keyspace, entry.key), found)
+        # Without refreshes and retractions, the later timestamp wins.
+        if entry.refreshes or (
+            current and (current.hlc >= entry.hlc or current.refreshes or has_retractions)
+        ):
+            if not _resolve(replica, turn, entry, current, include_covered):
+                continue
+        elif current is None:
+            replica.record_new_write(entry)
+        staging.add(entry)
+        winners.append(entry)
+        if current is not None:
+            replica.record_replacement(replica.commits.open or replica.commits.of(turn), entry, current)
+            if current.expires_ms and current.is_counter:
+                for observer in replica.observers.counter_replaced:
+                    observer.on_counter_replaced((entry.keyspace, entry.key))
+    return winners
+
+
+def _resolve(
+    replica: MergeTarget, turn: Turn, entry: Entry, current: Entry | None, include_covered: bool
+) -> bool:
+    """Return whether a peer's `entry` replaces `current`. If not, set it aside or report that it has lost."""
+    is_misordered = current is not None and is_inverted(entry, current)
+    if not include_covered and (is_misordered or (entry.source and replica.would_resurrect(entry))):
+        replica.set_aside.append(entry)
+        return False
+    if current is None or (entry.is_lifted and entry.write_hlc > current.write_hlc):
+        replica.record_new_write(entry)
+    if current is None or _supersedes(replica, turn, entry, current):
+        return True
+    turn.emit(EntrySuperseded(entry, current))
+    for observer in replica.observers.outranked:
+        observer.on_outranked(entry, current)
+    for observer in replica.observers.compared:
+        observer.on_compared(entry, current)
+    return False
+
+
+def _supersedes(replica: MergeTarget, turn: Turn, entry: Entry, other: Entry) -> bool:
+    """Return whether `entry` replaces `other`, an entry of the same key.
+
+    The higher rank wins, with two exceptions. A retracted entry loses against any that is not retracted. An old
+    tombstone can lose against a new counter, and is then recorded as purged.
+    """
+    if replica.retractions.has_any and (
+        is_other_retracted := replica.retractions.is_retracted(other)
+    ) != replica.retractions.is_retracted(entry):
+        return is_other_retracted
+    for counter, tombstone in ((entry, other), (other, entry)) if entry.refreshes or other.refreshes else ():
+        if replica.horizons.counter_supersedes(counter, tombstone, replica.digests.swept_ms):
+            replica.record_purged(turn, tombstone)
+            return counter is entry
+    return outranks(entry, other)
