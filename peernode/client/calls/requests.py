@@ -9,6 +9,7 @@ so that its error still reaches the client.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from functools import partial
 from operator import itemgetter
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
@@ -88,7 +89,21 @@ def get(
     """Build a `kv.get` request. The daemon responds with `NotFound` if the key does not exist."""
     max_lag_ms = None if max_lag is None else round(max_lag * 1000)
     params = {"key": key, "keyspace": keyspace, "level": level, "after": after, "max_lag_ms": max_lag_ms}
-    return RpcRequest("kv.get", params, lambda fields: as_item({"key": to_bytes(key), **fields}))
+    return RpcRequest("kv.get", params, partial(item_of, key))
+
+
+def item_of(key: Bytes, response: dict[str, Any]) -> Item:
+    """Convert the response to a `kv.get` of `key` to an `Item`."""
+    field = response.get
+    return Item(
+        to_bytes(key),
+        response["value"],
+        response["version"],
+        field("modified_ms"),
+        field("origin"),
+        field("expires_in_ms"),
+        field("lag_ms"),
+    )
 
 
 def get_batch(

@@ -43,6 +43,8 @@ class RpcClientState:
         self.responses: dict[int, Any] = {}
         self._pending: set[int] = set()
         self.last_msgid = last_msgid
+        self._packer: msgpack.Packer | None = None
+        """Reused because creating a packer is slow. It is None while in use, in case a signal handler makes a call."""
         self._unpacker = msgpack.Unpacker(
             raw=False, read_size=BUFFER_BYTES, max_buffer_size=RESPONSE_BYTES_MAX, max_ext_len=0
         )
@@ -57,15 +59,20 @@ class RpcClientState:
         sent_params = {name: value for name, value in params.items() if value is not None}
         if self._session_tracker is not None:
             sent_params = self._session_tracker.attach_token(self.last_msgid, method, sent_params)
+        packer, self._packer = self._packer, None
+        if packer is None:
+            packer = msgpack.Packer()
         try:
-            request = msgpack.packb((REQUEST, self.last_msgid, method, [sent_params]))
+            request = packer.pack((REQUEST, self.last_msgid, method, [sent_params]))
         except OverflowError:
             raise PeernodeError(
                 f"{method}: cannot encode an integer of more than 64 bits", code="invalid"
             ) from None
         except UnicodeEncodeError:
             raise PeernodeError(f"{method}: a name is not valid UTF-8", code="invalid") from None
-        if len(request) > REQUEST_BYTES_MAX:
+        if len(request) <= BUFFER_BYTES:  # a packer never shrinks its buffer
+            self._packer = packer
+        elif len(request) > REQUEST_BYTES_MAX:
             text = f"the request has {len(request)} bytes; the limit is {REQUEST_BYTES_MAX}"
             raise PeernodeError(
                 text, code="too_large", hint=f"a value may have at most {VALUE_BYTES_MAX} bytes"
@@ -104,9 +111,9 @@ class RpcClientState:
         self._unpacker.feed(chunk)
         for message in self._unpacker:
             match message:
-                case [1, 0, dict(error), _]:
-                    raise error_from_response(error)
-                case [1, int(msgid), error, result]:
+                case [1, msgid, error, result] if type(msgid) is int:
+                    if msgid == 0 and isinstance(error, dict):
+                        raise error_from_response(error)
                     if self._near is not None:
                         self._near.on_response(msgid, error, result)
                     if self._session_tracker is not None:

@@ -48,6 +48,8 @@ class FastGetHandler:
             if method != "kv.get" or kind != 0 or len(params) > 2:
                 return None
             keyspace, key = DEFAULT_KEYSPACE if len(params) == 1 else params["keyspace"], params["key"]
+            if type(key) is str:
+                key = key.encode()
         except (TypeError, ValueError, KeyError, AttributeError):
             return None  # regular dispatch will interpret or reject the message
         if type(key) is not bytes or type(keyspace) is not str:
