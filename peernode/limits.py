@@ -39,6 +39,10 @@ BLOB_WAIT_MS_MAX = 10_000
 """How long one request waits for a blob to arrive or to be copied. A client repeats the request to wait longer."""
 CLIENTS_TURN_S = 0.0001
 """How long the daemon serves clients before it turns to links and timers. This is enough for about five requests."""
+READ_STREAK_S = 0.001
+"""How long an otherwise idle daemon may wait for and serve consecutive reads before it runs timers and other tasks."""
+READ_STREAK_PAUSE_S = 0.01
+"""How long the daemon does not wait for consecutive reads after it had other work, or waited in vain."""
 CLIENTS_BATCH_S = 0.05
 """The longest pass over the ready clients. A client can send a thousand requests at once that take milliseconds each,
 and peers must still hear from this node. The time is long enough to keep fast requests together: the puts from one

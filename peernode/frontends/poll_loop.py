@@ -26,6 +26,7 @@ from ..limits import ACCEPT_RETRY_S, CLIENTS_BATCH_S, CLIENTS_TURN_S, PAUSE_THRE
 from ..log import Log
 from ..net.tcp_info import received_ago_s
 from ..system.epoll import HANG_UP, READ, READ_HANG_UP, Poller
+from .read_streak import ReadStreaks
 
 ACCEPTS_MAX = 64
 """The maximum number of new connections accepted in one poll iteration."""
@@ -105,13 +106,18 @@ class PollLoop(ABC, Generic[C]):
         )
         if self._listener is not None:
             self.listen(self._listener, self.on_accept)
+        fd = self._readiness.fileno()
+        streaks = ReadStreaks(fd, self.api.runtime, self._now)
+        self.api.runtime.poller_fds.append(fd)
         try:
             while True:
-                await trio.lowlevel.wait_readable(self._readiness.fileno())
-                until_s = self._now() + CLIENTS_TURN_S
-                while self._poll_once() and self._now() < until_s:
+                await trio.lowlevel.wait_readable(fd)
+                woken_s = self._now()
+                while self._poll_once() and self._now() < woken_s + CLIENTS_TURN_S:
                     pass
+                streaks.serve(woken_s, self._poll_once)
         finally:
+            self.api.runtime.poller_fds.remove(fd)
             self.api.runtime.after_turn.remove(self.flush)
             self.close()
             self._readiness.close()
@@ -141,6 +147,8 @@ class PollLoop(ABC, Generic[C]):
 
         Notifications that are queued because this frees buffer space are sent in the next poll iteration.
         """
+        if not self._to_flush:
+            return
         to_flush, self._to_flush = self._to_flush, {}
         for client in to_flush:
             client.flush()
@@ -159,7 +167,7 @@ class PollLoop(ABC, Generic[C]):
                     on_ready(
                         self._with_hang_up(sock, events & ~READ_HANG_UP) if events & READ_HANG_UP else events
                     )
-                if self.is_iteration_over():
+                if self._now() >= self._iteration_deadline_s:
                     break  # the remaining sockets stay ready, and epoll reports them first
             self.end_iteration()
         self.flush()

@@ -35,6 +35,10 @@ class ReadLoop:
         self._poller = Poller()
         self._registrations: dict[int, ReadRegistration] = {}
 
+    def fileno(self) -> int:
+        """Return a file descriptor that is readable whenever a link is."""
+        return self._poller.fileno()
+
     async def serve(self) -> None:
         """Call the read callbacks of ready sockets until cancelled."""
         while True:

@@ -187,6 +187,9 @@ class Runtime:
         self.first_sync_from: NodeId | None = None
         self.batch = InputBatch(self._end_turn, environment.now)
         self.read_loop = ReadLoop(self.batch)
+        self.poller_fds = [self.read_loop.fileno()]
+        """The epoll descriptors of the links and of each frontend's poll loop."""
+        self.last_turn_s = 0.0
         self.after_turn: list[Callable[[], None]] = []
         """Callbacks for the end of each turn. The socket frontend uses one to flush its buffered responses."""
         self.attach_remote_client: (
@@ -323,19 +326,21 @@ class Runtime:
         turn, self._turn = self._turn, None
         self._is_busy = True
         self._perform_all(self.core.finish(turn))
-        self._is_busy = False
+        self._is_busy, self.last_turn_s = False, turn.now.mono_s
+        # Peers come first, because the store's thread competes for the interpreter once it has a commit.
+        to_flush, self._to_flush = self._to_flush, {}
+        for link in to_flush:
+            link.flush()
         assert self.committer is not None
         for stage in self._stages:
             self.disk.on_submitted(stage.commit_number)
             self.committer.submit(stage)
         self._stages.clear()
-        deadline_s = self.core.deadline_s
-        if deadline_s < self._sleep.deadline:  # setting a deadline is expensive
-            self._sleep.deadline = deadline_s
-        to_flush, self._to_flush = self._to_flush, {}
-        for link in to_flush:
-            link.flush()
         self.flush_clients()
+        deadline_s, wake_s = self.core.deadline_s, self._sleep.deadline
+        # A wake-up that is already due stays, because the event loop's lag is measured from it.
+        if deadline_s < wake_s or turn.now.mono_s < wake_s < deadline_s:
+            self._sleep.deadline = deadline_s
 
     def flush_clients(self) -> None:
         """Run the `after_turn` callbacks. A task that responds to a client outside a turn must call this."""

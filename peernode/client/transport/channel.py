@@ -234,7 +234,7 @@ class Channel:
             raise
 
     def _queue(self, method: str, params: dict[str, Any]) -> int:
-        if self.is_lost():
+        if self._connection.is_lost:
             self.reconnect()
         return self._connection.queue(method, params)
 
@@ -247,12 +247,12 @@ class Channel:
             self._connection.close_with(interrupted_error(self.path))
 
     def _wait_response(self, msgid: int, extra_s: float = 0.0) -> Any:
-        connection, responses = self._connection, self._connection.rpc.responses
+        connection = self._connection
         if not connection.rpc.is_pending(msgid):
             text = f"the connection to {self.path} on which this request was sent is closed"
             raise NoDaemon(text, hint="retry the request")
         try:
-            if not connection.wait(lambda: msgid in responses, time.monotonic() + self.timeout_s + extra_s):
+            if not connection.wait_response(msgid, self.timeout_s + extra_s):
                 text = f"no answer from {self.path} within {self.timeout_s + extra_s:g} s"
                 raise TimedOut(text, hint="the request may still be carried out", retryable=True)
         except BaseException:

@@ -123,6 +123,9 @@ class DaemonConnection:
         """
         self._sleeping: dict[object, threading.Lock] = {}
         """The waiters that sleep while another thread reads, each mapped to the lock whose release wakes it."""
+        self._response_poller = select.poll()
+        """Waits for the socket to be readable. Only a thread that found no other waiter uses it."""
+        self._response_poller.register(sock, select.POLLIN)
         self._failure: PeernodeError | None = None
 
     @property
@@ -190,6 +193,32 @@ class DaemonConnection:
                 self._remove_waiter(waiter)
             raise
 
+    def wait_response(self, msgid: int, timeout_s: float) -> bool:
+        """Like `wait`, for the response to request `msgid`.
+
+        Usually no other thread is waiting, the request takes one write, and the response takes one read. That case
+        is tried first, with less bookkeeping.
+        """
+        rpc, waiter, deadline_s = self.rpc, object(), time.monotonic() + timeout_s
+        try:
+            with self._lock:
+                if msgid in rpc.responses:
+                    return True
+                self.send()
+                if is_alone := not (self._polling or rpc.unsent or self._failure or msgid in rpc.responses):
+                    self._polling[waiter] = threading.get_ident()
+            if is_alone:
+                self._response_poller.poll(max(0.0, min(timeout_s, POLL_S_MAX)) * 1000)
+                with self._lock:
+                    if self._failure is None:
+                        self._read()
+                    self._remove_waiter(waiter)
+        except BaseException:
+            with self._lock:
+                self._remove_waiter(waiter)
+            raise
+        return msgid in rpc.responses or self.wait(lambda: msgid in rpc.responses, deadline_s)
+
     def poll(self) -> None:
         """Process any data that has already arrived on the socket."""
         with self._lock:
@@ -244,11 +273,13 @@ class DaemonConnection:
 
     def _remove_waiter(self, waiter: object) -> None:
         """Unregister `waiter`, so that another thread can become the reader. Idempotent."""
-        if waiter in self._polling:
-            self._wake()
-            del self._polling[waiter]
-        self._sleeping.pop(waiter, None)
-        self._close_if_unused()
+        if self._sleeping:
+            if waiter in self._polling:
+                self._wake()
+            self._sleeping.pop(waiter, None)
+        self._polling.pop(waiter, None)
+        if self._failure is not None:
+            self._close_if_unused()
 
     def _wake(self) -> None:
         for wakeup in self._sleeping.values():
@@ -256,7 +287,7 @@ class DaemonConnection:
                 wakeup.release()
 
     def _close_if_unused(self) -> None:
-        if self._failure is not None and not self._polling:
+        if not self._polling:
             self._sock.close()
 
     def _read(self) -> None:
