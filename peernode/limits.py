@@ -40,7 +40,7 @@ BLOB_WAIT_MS_MAX = 10_000
 CLIENTS_TURN_S = 0.0001
 """How long the daemon serves clients before it turns to links and timers. This is enough for about five requests."""
 READ_STREAK_S = 0.001
-"""How long an otherwise idle daemon may wait for and serve consecutive reads before it runs timers and other tasks."""
+"""How long an otherwise idle daemon may serve consecutive reads before it runs timers and other tasks."""
 READ_STREAK_PAUSE_S = 0.01
 """How long the daemon does not wait for consecutive reads after it had other work, or waited in vain."""
 CLIENTS_BATCH_S = 0.05

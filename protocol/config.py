@@ -247,10 +247,17 @@ class Config(msgspec.Struct, frozen=True):
     """How long a voter blocks a read on an in-doubt transaction. After that, the reader has to retry."""
     read_retry_s: float = 0.25
     """How long to wait for a voter's response to a read before resending the request."""
-    batch_delay_s: float = 0.001
+    batch_delay_s: float = 0.002
     """How long the rows of a decided transaction may wait for other rows, so that they share one disk sync."""
+    long_batch_delay_s: float = 0.01
+    """Replaces `batch_delay_s` for a voter's record of an outcome, and for values that precede a commit."""
     outcome_delay_s: float = 0.003
     """How long a commit's outcome message is delayed after its values were sent, unless a request waits for it."""
+    busy_outcome_delay_s: float = 0.01
+    """Replaces `outcome_delay_s` while the coordinator runs another transaction.
+
+    A further `Prepare` is then likely to follow, and carries the outcome at no extra cost.
+    """
     state_transfer_retry_s: float = 0.1
     """The interval at which a new voter requests state from the previous voters and checks if it has caught up."""
     reconfig_check_s: float = 0.25

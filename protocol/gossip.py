@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping
+from math import inf
 from typing import TYPE_CHECKING, Annotated
 
 import msgspec
@@ -179,7 +180,7 @@ class Gossip(Component):
 
     @property
     def deadline_s(self) -> float:
-        return min(gap.request_at_s for gap in self._gaps.values()) if self._gaps else float("inf")
+        return min(gap.request_at_s for gap in self._gaps.values()) if self._gaps else inf
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {

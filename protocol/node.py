@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from .config import Config
-from .core.component import Component, InputHandler, components_overriding
+from .core.component import Component, InputHandler, components_overriding, deadline_getters
 from .core.durability_queue import DurabilityQueue
 from .core.effects import Effect, Halt, Reply
 from .core.turn import AfterCommit, Outgoing, Turn
@@ -66,10 +66,8 @@ class Node:
             self._links.version_of,
         )
         self._after_commit: DurabilityQueue[AfterCommit] = DurabilityQueue()
-        self._batcher = WriteBatcher(config.batch_delay_s)
-        self._with_deadline = tuple(
-            component for component in order if type(component).deadline_s is not Component.deadline_s
-        )
+        self._batcher = WriteBatcher(config.batch_delay_s, config.long_batch_delay_s)
+        self._deadline_getters = deadline_getters(order)
         self._tick_listeners = components_overriding(order, Component.tick)
         self._durable_listeners = components_overriding(order, Component.on_durable)
         self._failure_listeners = components_overriding(order, Component.on_commit_failed)
@@ -105,7 +103,11 @@ class Node:
     @property
     def deadline_s(self) -> float:
         """The monotonic time by which `handle(Tick(), now)` must be called."""
-        return min([self._batcher.deadline_s, *[component.deadline_s for component in self._with_deadline]])
+        earliest_s = self._batcher.deadline_s
+        for get_deadline_s in self._deadline_getters:
+            if (deadline_s := get_deadline_s()) < earliest_s:
+                earliest_s = deadline_s
+        return earliest_s
 
     def handle(self, input_: Input, now: Instant) -> list[Effect]:
         """Handle one input in a turn of its own, and return the effects, which must be performed in order."""
@@ -177,8 +179,10 @@ class Node:
         """Return the turn's effects with messages signed, holding back those that must wait for durability."""
         if turn.rows:
             self._after_commit.stage(turn.commit_number)
-        effects = [*turn.effects, *self._batcher.end_turn(turn), *self._after_commit.put(turn.after_commit)]
-        return self._signer.sign_all(effects, self.components.replica.progress)
+        effects = [*turn.effects, *self._batcher.end_turn(turn)]
+        if turn.after_commit:
+            effects += self._after_commit.put(turn.after_commit)
+        return self._signer.sign_all(effects, self.components.replica.progress) if effects else []
 
     # Time and commits
 

@@ -18,7 +18,7 @@ from ..limits import HEARTBEAT_HEADS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.messages import Batch, DurableAck
 from ..replica.replica import Replica
-from ..types import CommitNumber, Payload
+from ..types import CommitNumber, NodeId, Payload
 from ..wire.fields import Head
 from .receiver import SyncReceiver
 
@@ -45,6 +45,8 @@ class EntryPusher(Component):
         """Returns whether a request is waiting for peers to acknowledge the entries that are sent now."""
         self._advanced_origins = Announcements(config.head_announce_s, HEARTBEAT_HEADS_MAX)
         """The origins whose head has advanced since it was last announced in a heartbeat."""
+        self.precedes_commit: Callable[[NodeId, Batch], bool] = lambda author, batch: False
+        """Returns whether a batch may wait for the disk sync of a transaction that its author has already begun."""
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {Batch: self._on_batch}
@@ -74,7 +76,10 @@ class EntryPusher(Component):
                 CloseReason.MALFORMED, "a batch of replicated writes contains rows outside its sequence range"
             )
         author, lineage = envelope.author, batch.lineage
+        can_wait = not turn.is_urgent and self.precedes_commit(author, batch)
         if not self._replica.merge_batch(turn, author, batch):
             self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
         elif batch.needs_ack and link.peer == author and self._replica.advertises((author, lineage)):
             turn.send_after_commit((link.id,), DurableAck([(author, lineage, batch.last)]))
+        elif can_wait:
+            turn.is_urgent, turn.expects_commit = False, True

@@ -164,7 +164,7 @@ class SyncSender(Component):
         Each peer is served once per turn, because a chunk costs about 10 ms and hundreds of requests may arrive at
         once.
         """
-        if self._has_lost_state():
+        if not self._requests or self._has_lost_state():
             return
         requests, self._requests = self._requests, {}
         for link, pull in requests.items():

@@ -98,6 +98,11 @@ class Coordinator:
         """The headers of the undecided transactions that this node coordinates."""
         return [attempt.header for attempt in self._attempts.values()]
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether this node coordinates an undecided transaction."""
+        return bool(self._attempts)
+
     def participants(self, txid: TxnId) -> set[NodeId]:
         """Return the voters that were sent `Prepare` for a transaction, and so may have voted on it.
 
@@ -135,11 +140,13 @@ class Coordinator:
 
     def flush_batches(self, turn: Turn) -> bool:
         """Start transactions for the writes batched in this turn. Return whether there were any."""
+        if not self._batched:
+            return False
         batched, self._batched = self._batched, {}
         self._batched_keys.clear()
         for batch in split_into_batches(batched):
             self._prepare(turn, batch, self._voter_groups_of(batch[0].task), {})
-        return bool(batched)
+        return True
 
     # Before an attempt: check that a quorum is reachable and that the preconditions hold
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from heapq import heappop, heappush
-from math import floor
+from math import floor, inf
 from typing import Protocol
 
 from ..core.effects import Entry
@@ -124,7 +124,7 @@ class Timers:
     def deadline_s(self) -> float:
         while self._heap and self._heap[0][3]():
             heappop(self._heap)
-        return self._heap[0][0] if self._heap else float("inf")
+        return self._heap[0][0] if self._heap else inf
 
     def after(
         self,

@@ -72,12 +72,12 @@ class StepOutbox:
         """
         if not self._ready and not self._needs_durability:
             return
-        if self._needs_durability:
-            turn.flush_now()
         steps_by_peer: dict[NodeId, list[Step]] = {}
         while self._ready or self._needs_durability:
-            self._ready += self._awaiting_disk.put(self._needs_durability)
-            self._needs_durability = []
+            if self._needs_durability:
+                turn.flush_now()
+                self._ready += self._awaiting_disk.put(self._needs_durability)
+                self._needs_durability = []
             ready, self._ready = self._ready, []
             for to, step in ready:
                 if to == self.me:

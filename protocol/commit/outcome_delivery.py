@@ -62,6 +62,7 @@ class OutcomeDelivery:
         self._config, self._outbox, self._timers, self._has_run_ended = config, outbox, timers, has_run_ended
         self._pending: OrderedDict[TxnId, PendingOutcome] = OrderedDict()
         self._delayed: list[TxnId] = []
+        self._delayed_until_s = 0.0
         self._acks_to_send: dict[NodeId, list[TxnId]] = {}
         self._forgets_to_send: dict[NodeId, list[TxnId]] = {}
         self._is_flush_scheduled = self._is_resend_scheduled = False
@@ -75,19 +76,19 @@ class OutcomeDelivery:
     def deliver(self, turn: Turn, header: TxnHeader, committed: bool, to: OutcomeRecipients) -> None:
         self._send_outcome(self._track(turn, PendingOutcome(header, committed, to)))
 
-    def deliver_later(self, turn: Turn, header: TxnHeader, to: OutcomeRecipients) -> None:
+    def deliver_later(self, turn: Turn, header: TxnHeader, to: OutcomeRecipients, *, is_busy: bool) -> None:
         """Deliver a commit outcome after a short delay, or together with the next `Prepare` if sooner.
 
-        The outcome thus follows the transaction's replicated values.
+        The outcome thus follows the transaction's replicated values. `is_busy` is whether another transaction is
+        running, which makes a further `Prepare` likely.
         """
         self._track(turn, PendingOutcome(header, True, to))
         self._delayed.append(header.txid)
-        if len(self._delayed) == 1:
+        delay_s = self._config.busy_outcome_delay_s if is_busy else self._config.outcome_delay_s
+        if len(self._delayed) == 1 or turn.now.mono_s + delay_s < self._delayed_until_s:
+            self._delayed_until_s = turn.now.mono_s + delay_s
             self._timers.after(
-                turn.now,
-                self._config.outcome_delay_s,
-                lambda _: self.flush_delayed(),
-                unless=lambda: not self._delayed,
+                turn.now, delay_s, lambda _: self.flush_delayed(), unless=lambda: not self._delayed
             )
 
     def _track(self, turn: Turn, pending: PendingOutcome) -> PendingOutcome:

@@ -145,7 +145,10 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
             self._awaiting_forget.setdefault(txid, turn.now.mono_s)
         self._index_request_id(record)
         row = RecordRow(TXN_RECORD, _key(txid), msgspec.msgpack.encode(record))
-        turn.stage(row, can_wait=record.outcome is not None)
+        if record.outcome is None:
+            turn.stage(row)
+        else:
+            turn.stage_bookkeeping(row)
         self._outbox.note_staged(turn)
 
     def forget(self, turn: Turn, txid: TxnId) -> None:
@@ -216,7 +219,7 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         del self._records[txid]
         if request_id is not None and self._txid_by_request.get(request_id) == txid:
             del self._txid_by_request[request_id]
-        turn.stage(RecordRow(TXN_RECORD, _key(txid), None), can_wait=True)
+        turn.stage_bookkeeping(RecordRow(TXN_RECORD, _key(txid), None))
         self._forgotten[_key(txid)] = msgspec.msgpack.encode(record)
         if len(self._forgotten) > TXNS_FINISHED_MAX:
             self._forgotten.popitem(last=False)

@@ -8,6 +8,7 @@ ignores incoming steps meanwhile, and the other nodes resend them.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -37,6 +38,7 @@ from ..membership.membership import Membership
 from ..membership.table import MemberState
 from ..outcomes import Done
 from ..recovery.write_gate import RunIdentity, WriteGate
+from ..replica.messages import Batch
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import CommitNumber, FullKey, NodeId, Payload
@@ -124,7 +126,7 @@ class Transactions(Component):
     def deadline_s(self) -> float:
         if self._is_started:
             return self.commit.deadline_s
-        return self._write_gate.wait_until_s if self._has_pending_work else float("inf")
+        return self._write_gate.wait_until_s if self._has_pending_work else inf
 
     # Client requests, handled once the node is writable
 
@@ -252,6 +254,21 @@ class Transactions(Component):
         if self._write_gate.try_open(turn):
             self._ensure_started(turn)
             self.commit.receive(turn, sender, steps)
+
+    def precedes_commit(self, author: NodeId, batch: Batch) -> bool:
+        """Return whether `author` coordinates a later, undecided transaction in the keyspaces of all rows of `batch`.
+
+        Such rows are durable in the voters' records, and this voter is about to sync its disk again.
+        """
+        header = self.commit.voter.last_prepared
+        if header is None or header.txid.node != author:
+            return False
+        record, keyspaces = self.commit.voter.records.get(header.txid), dict(header.voter_groups)
+        return (
+            record is not None
+            and record.outcome is None
+            and all(row.keyspace in keyspaces and row.hlc < header.timestamp for row in batch.rows)
+        )
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self.commit.on_link_up(link.peer)

@@ -211,7 +211,9 @@ class CommitProtocol:
             if self.coordinator.has_waiters(full_keys):
                 self.outcome_delivery.deliver(turn, header, True, recipients)
             else:
-                self.outcome_delivery.deliver_later(turn, header, recipients)
+                self.outcome_delivery.deliver_later(
+                    turn, header, recipients, is_busy=self.coordinator.is_busy
+                )
             self.coordinator.release(turn, full_keys)
 
     def on_commit_failed(self, turn: Turn, stored_records: Iterable[bytes]) -> None:
@@ -328,7 +330,11 @@ class CommitProtocol:
             recipients = OutcomeRecipients(attempt.participants, best_effort=self._voters(header))
         self._learn(turn, header, committed)
         if committed:
-            if attempt.is_internal or self.coordinator.has_waiters(attempt.full_keys):
+            if (
+                attempt.is_internal
+                or turn.has_only_bookkeeping
+                or self.coordinator.has_waiters(attempt.full_keys)
+            ):
                 turn.flush_now()
             self._unannounced.stage(turn.commit_number)
             self._unannounced.put([(header, recipients, attempt.full_keys)])

@@ -114,6 +114,8 @@ class LocalVoter:
         self.blobs: BlobCatalog | None = None
         """The blobs of this node, or None on a witness, which votes without them."""
         self.locks = LockTable()
+        self.last_prepared: TxnHeader | None = None
+        """The latest transaction on which this voter has voted YES."""
         self._queue: dict[WaiterId, QueuedStep] = {}
         self._waiters: dict[TxnId, list[WaiterId]] = {}
         """For each transaction, the steps that are waiting for its locks, in arrival order."""
@@ -272,7 +274,7 @@ class LocalVoter:
         return record.header
 
     def _prepare(self, turn: Turn, step: Prepare, index: int) -> None:
-        header = step.header
+        header = self.last_prepared = step.header
         self._clock.try_observe(header.timestamp, turn.now)
         instance = msgspec.structs.replace(self.records.instance(header, index), vote=True)
         self._store_instance(turn, header, index, instance, step.ops)

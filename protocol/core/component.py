@@ -6,7 +6,9 @@ A component overrides only the methods that it needs. node.py calls the hooks, i
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from inspect import getattr_static
 from math import inf
+from types import MethodType
 from typing import TYPE_CHECKING, Any
 
 from ..errors import RequestError
@@ -77,6 +79,17 @@ def components_overriding(
 ) -> tuple[Component, ...]:
     """Return the components whose class overrides `hook`, a method of `Component`."""
     return tuple(component for component in components if getattr(type(component), hook.__name__) is not hook)
+
+
+def deadline_getters(components: Iterable[Component]) -> tuple[Callable[[], float], ...]:
+    """Return the bound getter of `deadline_s` for each component that overrides it.
+
+    All deadlines are read after every turn, and these calls are faster than reading a property of many classes.
+    """
+    properties = [(component, getattr_static(component, "deadline_s")) for component in components]
+    return tuple(
+        MethodType(it.fget, component) for component, it in properties if it is not Component.deadline_s
+    )
 
 
 def by_link(handler: Callable[[Turn, LinkId, Any], None]) -> MessageHandler:

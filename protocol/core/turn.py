@@ -40,8 +40,12 @@ class Turn:
         self.commit_number = commit_number
         self.effects: list[Effect | Outgoing | SendAndClose] = []
         self.rows: list[StoreRow] = []
+        self.bookkeeping_rows = 0
+        """How many of `rows` were added with `stage_bookkeeping`."""
         self.is_urgent = False
         """Whether this turn's rows, and all delayed rows, must be stored now (see write_batching.py)."""
+        self.expects_commit = False
+        """Whether another commit is imminent, so that rows which can wait may wait longer to share its sync."""
         self.more_follows = False
         """Whether similar commits are coming, so that the store may briefly delay this one to batch them."""
         self.after_commit: list[AfterCommit] = []
@@ -71,6 +75,15 @@ class Turn:
         """Add several rows to this turn's commit, like `stage`."""
         self.rows += rows
         self.is_urgent = self.is_urgent or not can_wait
+
+    def stage_bookkeeping(self, row: StoreRow) -> None:
+        """Add a row that can wait longer than others, because no client reads it and a crash may safely lose it."""
+        self.rows.append(row)
+        self.bookkeeping_rows += 1
+
+    @property
+    def has_only_bookkeeping(self) -> bool:
+        return len(self.rows) == self.bookkeeping_rows
 
     def flush_now(self) -> None:
         """Submit all delayed rows to the store at the end of this turn, because a request is waiting for them."""

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Mapping
+from math import inf
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -116,7 +117,7 @@ class EventBus(Component):
         self._peers: dict[LinkId, StreamId] = {}
         """The linked peers that support events. The first one is asked to acknowledge our events."""
         self._waiting: deque[WaitingPublisher] = deque()
-        self._ack_deadline_s = float("inf")
+        self._ack_deadline_s = inf
         """When to request an acknowledgement from the next peer."""
         self._is_link_lost = False
         """Whether a link was lost in this turn. Another one may come up before the turn ends."""
@@ -272,7 +273,7 @@ class EventBus(Component):
             return
         while self._waiting and self._waiting[0].seq <= ack.seq:
             self._reply_to_oldest(turn, Published(self._waiting[0].seq))
-        self._ack_deadline_s = turn.now.mono_s + self._config.event_ack_s if self._waiting else float("inf")
+        self._ack_deadline_s = turn.now.mono_s + self._config.event_ack_s if self._waiting else inf
 
     def _on_relayed_reply(
         self, turn: Turn, _: PeerLink, envelope: UnverifiedEnvelope, reply: RelayedEventReply
@@ -290,7 +291,7 @@ class EventBus(Component):
             self._reply_to_oldest(turn, Published(self._waiting[0].seq))
         while self._waiting and turn.now.mono_s >= self._waiting[0].deadline_s:
             self._reply_to_oldest(turn, ACK_TIMEOUT)
-        self._ack_deadline_s = float("inf")
+        self._ack_deadline_s = inf
         if self._waiting:
             turn.send((next(iter(self._peers)),), EventAck(self._last_seq, is_request=True))
             self._ack_deadline_s = turn.now.mono_s + self._config.event_ack_s

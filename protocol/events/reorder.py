@@ -17,6 +17,8 @@ still applies to publishers that started before this node.
 
 from __future__ import annotations
 
+from math import inf
+
 import msgspec
 
 from ..config import Config
@@ -207,7 +209,7 @@ class ReorderBuffer:
             return
         self._finish_startup(turn)
         peer = self._links[link]
-        if self._gaps.get(peer, float("inf")) < self._requested_at_s.get(link, 0.0):
+        if self._gaps.get(peer, inf) < self._requested_at_s.get(link, 0.0):
             # The gap predates our request, so even the author no longer has the events.
             self._skip_gap(turn, peer)
         if self._pending is not None and self._pending.link == link:
@@ -254,7 +256,7 @@ class ReorderBuffer:
     def _gap_due_s(self) -> float:
         """Return when the next round of replay requests is due, or inf if no events are missing."""
         if not self._gaps:
-            return float("inf")
+            return inf
         return max(min(self._gaps.values()), self._round_started_s) + self._config.event_gap_s
 
     def _skip_expired_gaps(self, turn: Turn) -> None:

@@ -12,6 +12,8 @@ its timeout.
 
 from __future__ import annotations
 
+from math import inf
+
 import msgspec
 
 from ..core.effects import Reply
@@ -112,7 +114,7 @@ class RequestTracker:
 
     @property
     def deadline_s(self) -> float:
-        return min(it.deadline_s for it in self._collectors.values()) if self._collectors else float("inf")
+        return min(it.deadline_s for it in self._collectors.values()) if self._collectors else inf
 
     @property
     def is_full(self) -> bool:

@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import islice
+from math import inf
 from typing import NamedTuple
 
 import msgspec
@@ -167,7 +168,7 @@ class KeyReader(Component):
     @property
     def deadline_s(self) -> float:
         # All waiters have the same timeout.
-        return self._waiting[0].deadline_s if self._waiting else float("inf")
+        return self._waiting[0].deadline_s if self._waiting else inf
 
     def wait_for_token(self, turn: Turn, read: WaitForHeads) -> None:
         """Respond once this node has every entry in the request's session token, or with an error on timeout."""
@@ -191,7 +192,7 @@ class KeyReader(Component):
         if turn.has_early_reply:
             self.mark_staged_exposed()
             self._exposed_commit = turn.commit_number if turn.rows else CommitNumber(turn.commit_number - 1)
-        if any(waiter.is_for_write for waiter in self._waiting):
+        if self._waiting and any(waiter.is_for_write for waiter in self._waiting):
             self.tick(turn)
         if self._waiting:
             turn.flush_now()

@@ -13,6 +13,8 @@ from ..types import Keys, LinkId
 from ..wire.envelope import EnvelopeSigner
 from ..wire.registry import MessageRegistry, MessageStream
 
+_UNSIGNED = (Outgoing, SendAndClose)
+
 
 class MessageSigner:
     """Numbers and signs outgoing messages.
@@ -52,7 +54,7 @@ class MessageSigner:
             ):
                 progress.report()
                 partly_signed[position] = self.sign(effect)
-        return [self.sign(effect) for effect in partly_signed]
+        return [self.sign(it) if isinstance(it, _UNSIGNED) else it for it in partly_signed]
 
     def sign(self, effect: Effect | Outgoing | SendAndClose) -> Effect:
         """Turn an `Outgoing` into a signed `Send`, and a `SendAndClose` into a `Disconnect`.

@@ -44,7 +44,7 @@ class RpcClientState:
         self._pending: set[int] = set()
         self.last_msgid = last_msgid
         self._packer: msgpack.Packer | None = None
-        """Reused because creating a packer is slow. It is None while in use, in case a signal handler makes a call."""
+        """Reused because creating a packer is slow. None while in use, in case a signal handler makes a call."""
         self._unpacker = msgpack.Unpacker(
             raw=False, read_size=BUFFER_BYTES, max_buffer_size=RESPONSE_BYTES_MAX, max_ext_len=0
         )

@@ -105,6 +105,15 @@ def test_checker_detects_stale_responses(daemons: Daemons) -> None:
         play(a, b)
 
 
+def test_text_keys_are_served_from_the_cache(daemons: Daemons) -> None:
+    """A daemon that never invalidates its cache returns the old value for a key, whether it is text or bytes."""
+    with daemons("a").start(prefix=patched(NEVER_INVALIDATES)).connect() as node:
+        node.put("é", b"old")
+        cached = node.get("é")
+        node.put("é", b"new")
+        assert node.get("é") == node.get("é".encode()) == cached
+
+
 def test_cached_keyspace_names_are_bounded(daemons: Daemons) -> None:
     """The response cache stores a bounded number of keyspace names, however many spellings a client uses."""
     with daemons("a").start(prefix=patched(COUNTS_NAMES)).connect() as node:
