@@ -27,7 +27,7 @@ from tempfile import TemporaryDirectory
 from ..waiting import wait_until
 from .coordinated import CLIENTS, LATENCY_SAMPLES, sample_latencies_ms, voters
 from .driver import Connection, LoadDriver, open_driver
-from .measurements import KEYS, MANY_KEYS, SHAPES, Bench, idle_cpu, interleaved, load
+from .measurements import ITEMS, KEYS, MANY_KEYS, SHAPES, Bench, idle_cpu, interleaved, load
 from .protocols import VALUE_BYTES, Request, Resp, key_of, value_of
 from .read_cost import SLICES, cpu_per_request
 from .results import Table
@@ -194,6 +194,9 @@ def reads(run: Run) -> None:
             load(kind, server, KEYS)
             for command, wire, target in (("get", kind.wire, server.path), ("GET", Resp(), port)):
                 requests = [wire.get(key_of(number)) for number in range(KEYS)]
+                with open_driver(target, requests, depth=ITEMS) as warm_up:
+                    for _ in range(KEYS // ITEMS):
+                        warm_up.run_once()
                 for shape in SHAPES[:3]:
                     driver = stack.enter_context(open_driver(target, requests, shape.clients, shape.depth))
                     drivers[f"`{command}`, {shape.label}"].append((kind, server, driver))
