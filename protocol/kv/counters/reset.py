@@ -21,7 +21,7 @@ from ...core.effects import Entry
 from ...core.turn import Turn
 from ...expiry_encoding import EARLIEST_HLC, TIME_MS_MAX, counter_expiry
 from ...keyspaces.definitions import COUNTERS_KEYSPACE, Keyspaces
-from ...limits import COUNTER_CHECKS_MAX
+from ...limits import COUNTER_CHECKS_MAX, LOOKUP_KEYS_MAX
 from ...membership.cluster_view import ClusterView
 from ...replica.messages import COUNTER_RESETS_SINCE, REFRESH_SINCE
 from ...replica.observers import MergeObserver
@@ -91,10 +91,20 @@ class CounterReset(Component, MergeObserver):
         expiries_ms: Sequence[int],
     ) -> list[Entry]:
         """Stage several writes with the same result as a `put` for each, and return their entries."""
-        return [
-            self.put(turn, (keyspace, key), value, expires_ms)
-            for key, value, expires_ms in zip(keys, values, expiries_ms, strict=True)
-        ]
+        replica = self._replica
+        if len(keys) > LOOKUP_KEYS_MAX:
+            entries: list[Entry] = []
+            for start in range(0, len(keys), LOOKUP_KEYS_MAX):
+                part = slice(start, start + LOOKUP_KEYS_MAX)
+                replica.progress.report()
+                entries += self.put_many(turn, keyspace, keys[part], values[part], expiries_ms[part])
+            return entries
+        currents = [*replica.newest_many(keyspace, keys)]
+        for current in currents:
+            if current is not None and current.expires_ms and current.is_counter:
+                writes = zip(keys, values, expiries_ms, strict=True)
+                return [self.put(turn, (keyspace, key), value, expiry) for key, value, expiry in writes]
+        return replica.put_many(turn, keyspace, keys, values, expiries_ms, currents)
 
     def put(self, turn: Turn, full_key: FullKey, value: bytes | None, expires_ms: int) -> Entry:
         """Stage a write of a key, or a delete if `value` is None, and reset any counter under that key."""

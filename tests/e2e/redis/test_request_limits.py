@@ -15,8 +15,8 @@ KILLED = b"-ERR Script killed by user with SCRIPT KILL..."
 ABORTED = b"-EXECABORT Transaction discarded because of: "
 LITTLE_TIME = """
 from peernode import limits
-limits.REQUEST_CPU_S = 0.05
-limits.REQUEST_CPU_S_MAX = 0.05
+limits.REQUEST_CPU_S = 0.02
+limits.REQUEST_CPU_S_MAX = 0.02
 """
 MUCH_TIME = """
 from peernode import limits
