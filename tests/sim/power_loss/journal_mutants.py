@@ -94,7 +94,8 @@ class CountsBeforeSync(StoreWriter):
 
     def append(self, file: JournalFile, changes: Changes) -> float:
         self._counter.set(self.last_commit + 1)
-        return super().append(file, changes)
+        with patch.object(self._counter, "set"):
+            return super().append(file, changes)
 
 
 JOURNAL_MUTANTS = (

@@ -142,6 +142,7 @@ class KeepsAJournal(StoreWriter):
         super().__init__(path)
         self.wal._guard_connection.close()
         self._connection.execute("PRAGMA journal_mode=DELETE")
+        self._inodes[f"{path}-wal"] = 0
 
 
 class KeepsItsJournalInMemory(StoreWriter):
@@ -151,6 +152,7 @@ class KeepsItsJournalInMemory(StoreWriter):
         super().__init__(path)
         self.wal._guard_connection.close()
         self._connection.execute("PRAGMA journal_mode=MEMORY")
+        self._inodes[f"{path}-wal"] = 0
 
 
 class MovesOften(StoreWriter):
