@@ -354,6 +354,10 @@ commit's share of the capacity, times the time that SQLite has spent on the othe
 only if SQLite is some fifty times slower than the writers."""
 JOURNAL_AGE_MAX_S = 5.0
 """How long after its first commit a journal file is applied to the database and emptied, even if it is not full."""
+JOURNAL_DELETES_MAX = 8192
+"""The deletes after which a journal file is applied early. Until then, scans must skip each deleted row."""
+JOURNAL_PURGE_DELAY_S = 0.1
+"""How long a step that purges a dropped shard replica stays in the journal. The next replica waits for it."""
 JOURNAL_SKIPPED_ROWS_MAX = 2048
 """Outdated database rows that scans may skip, and at least two for each journaled key, before the journal is applied
 early. Without this limit, repeatedly reading and deleting the first key of a range would take quadratic time."""
@@ -364,6 +368,8 @@ JOURNAL_FREE_BYTES_MIN = 8 << 20
 """With less free disk space, commits bypass the journal."""
 JOURNAL_RETRY_S = 1.0
 """How long after a full disk has prevented it the journal is applied again, unless space is freed earlier."""
+JOURNAL_RETRY_FACTOR = 20
+"""That pause is also at least this many times as long as the failed attempt, which limits the wear on the disk."""
 JOURNAL_PREALLOCATED_BYTES_MAX = 64 << 10
 """The zeros that are written after a small journal record, so that the next records do not change the file size."""
 JOURNAL_SMALL_RECORD_BYTES = 16 << 10
@@ -372,8 +378,8 @@ CHECKPOINT_PAGES = 1024
 """Pages (4 MiB) after which the write-ahead log (WAL) is checkpointed. A longer WAL slows down reads and crash
 recovery, and a shorter one syncs the database more often."""
 WAL_BYTES_MAX = 16 << 20
-"""The size to which the WAL file is truncated when it is reset. It grows further only while another program holds a
-long read transaction, because writes do not wait for readers. The daemon's own reads finish within one turn."""
+"""The size to which the WAL file is truncated when it is reset. It grows further for a large journal file, and while
+another program holds a long read transaction, because writes do not wait for readers."""
 WAL_BYTES_PINNED = 2 * WAL_BYTES_MAX
 """The size of the WAL at which `health` names the processes that are reading the database."""
 CACHE_BYTES_MAX = 64 << 20

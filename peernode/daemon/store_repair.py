@@ -9,6 +9,7 @@ from peernode.protocol.replica.store import CorruptRow
 from ..log import Log
 from ..runtime.data_dir import DataDir
 from ..runtime.data_loss_log import DataLossLog
+from ..runtime.integrity_checks import CheckFailed
 from ..store.check import check
 from ..store.rebuild import rebuild
 from ..store.schema import NO_SPACE_ERRNOS
@@ -40,7 +41,17 @@ def repair_store(data_dir: DataDir, why: BaseException, wall_ms: int) -> str | N
     Returns a description of what was done, or None if neither was possible. Raises `StartError` if the rebuild only
     lacks disk space, which is no reason to abandon the data.
     """
-    if _is_rebuilt(data_dir, wall_ms):
+    try:
+        check(data_dir.database)
+    except UnicodeDecodeError:  # SQLite's error message quotes a corrupt schema, which no rebuild can read
+        is_rebuilt = False
+    except (CorruptRow, DatabaseError):
+        is_rebuilt = _try_rebuild(data_dir, wall_ms)
+    else:
+        if isinstance(why, CheckFailed):
+            return f"the store was damaged ({why}), but later writes have replaced the damaged rows"
+        is_rebuilt = False  # the check finds no corruption, so a rebuild would change nothing
+    if is_rebuilt:
         return (
             f"the store was damaged ({why}) and has been rebuilt; "
             f"the original file is saved as {data_dir.database}.before"
@@ -51,28 +62,22 @@ def repair_store(data_dir: DataDir, why: BaseException, wall_ms: int) -> str | N
     return f"the store is damaged ({why}) and was moved to {aside}: this node starts with an empty store"
 
 
-def _is_rebuilt(data_dir: DataDir, wall_ms: int) -> bool:
+def _try_rebuild(data_dir: DataDir, wall_ms: int) -> bool:
+    losses: list[str] = []
     try:
-        check(data_dir.database)
-    except UnicodeDecodeError:  # SQLite's error message quotes a corrupt schema, which no rebuild can read
+        is_whole = rebuild(data_dir.database, losses.append)
+    except (CorruptRow, DatabaseError, OSError) as failed:
+        if (
+            getattr(failed, "sqlite_errorcode", None) in DISK_FULL_CODES
+            or getattr(failed, "errno", None) in NO_SPACE_ERRNOS
+        ):
+            text = f"the store is damaged, and there is not enough disk space to rebuild it: {failed}"
+            raise StartError(
+                text, f"free as much space as {data_dir.database} takes, then restart the daemon"
+            ) from None
         return False
-    except (CorruptRow, DatabaseError):
-        losses: list[str] = []
-        try:
-            is_whole = rebuild(data_dir.database, losses.append)
-        except (CorruptRow, DatabaseError, OSError) as failed:
-            if (
-                getattr(failed, "sqlite_errorcode", None) in DISK_FULL_CODES
-                or getattr(failed, "errno", None) in NO_SPACE_ERRNOS
-            ):
-                text = f"the store is damaged, and there is not enough disk space to rebuild it: {failed}"
-                raise StartError(
-                    text, f"free as much space as {data_dir.database} takes, then restart the daemon"
-                ) from None
-            return False
-        if not is_whole:
-            losses.append(RECORDS_LOST)
-        for loss in losses:
-            DataLossLog(data_dir).record(loss, wall_ms)
-        return True
-    return False  # the check finds no corruption, so a rebuild would change nothing
+    if not is_whole:
+        losses.append(RECORDS_LOST)
+    for loss in losses:
+        DataLossLog(data_dir).record(loss, wall_ms)
+    return True

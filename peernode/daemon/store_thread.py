@@ -10,7 +10,7 @@ from contextlib import suppress
 
 import trio
 
-from ..store.committer import CommitOutcome, Committer, JournalApplied, ThreadCommitter
+from ..store.committer import CommitOutcome, Committer, ThreadCommitter
 from ..store.writer import StoreWriter
 
 WAKES_READ = 4096
@@ -28,26 +28,20 @@ class StoreThread(ThreadCommitter):
             end.setblocking(False)
         self._on_outcome = deliver
         self._outcomes: deque[CommitOutcome] = deque()
-        self._applied_segment = 0
-        self._reported_segment: float = 0
-        """The last applied segment of which the main thread knows, or infinity once that thread reads no more."""
-        self._reported = threading.Condition()
+        self._delivered_count = self._handled_count = 0
+        self._awaited_count = 0
+        """The number of outcomes after which `_caught_up` is set. Only one thread waits at a time."""
+        self._caught_up, self._is_closing = threading.Event(), False
         super().__init__(writer, self._enqueue_outcome)
 
-    def on_applied(self, segment: int) -> None:
-        self._applied_segment = segment
-        super().on_applied(segment)
-
     def wait_for_reader(self) -> None:
-        with self._reported:
-            self._reported.wait_for(lambda: self._reported_segment >= self._applied_segment)
-
-    def _on_reported(self, segment: float) -> None:
-        with self._reported:
-            self._reported_segment = segment
-            self._reported.notify()
+        self._awaited_count = self._delivered_count
+        while self._handled_count < self._awaited_count and not self._is_closing:
+            self._caught_up.wait()
+            self._caught_up.clear()
 
     def _enqueue_outcome(self, outcome: CommitOutcome) -> None:
+        self._delivered_count += 1
         self._outcomes.append(outcome)
         with suppress(BlockingIOError):  # the socket is full, so the task will wake anyway
             self._theirs.send(b"\0")
@@ -58,13 +52,15 @@ class StoreThread(ThreadCommitter):
             with suppress(BlockingIOError):
                 self._ours.recv(WAKES_READ)
             while self._outcomes:
-                self._on_outcome(outcome := self._outcomes.popleft())
-                if isinstance(outcome, JournalApplied):
-                    self._on_reported(outcome.segment)
+                self._on_outcome(self._outcomes.popleft())
+                self._handled_count += 1
+                if self._handled_count == self._awaited_count:
+                    self._caught_up.set()
 
     def close(self) -> None:
         """Stop the commit thread. Queued commits still complete, but their results are no longer delivered."""
-        self._on_reported(float("inf"))
+        self._is_closing = True
+        self._caught_up.set()
         try:
             super().close()
         finally:

@@ -27,6 +27,10 @@ RESPONSE_GRACE_S = 0.3
 """How long the node keeps running after finding corruption, so that waiting clients receive the result."""
 
 
+class CheckFailed(CorruptRow):
+    """An integrity check of a running node has found corruption."""
+
+
 def is_corruption(result: IntegrityResult) -> TypeGuard[CorruptRow | DatabaseError]:
     """Return whether a check found corruption. An `OperationalError` only means that it could not run."""
     return not isinstance(result, int | OperationalError)
@@ -79,7 +83,7 @@ class IntegrityChecker:
         self._requested.set()
 
     async def run(self) -> None:
-        """Run requested and periodic integrity checks. Raises `CorruptRow` or `DatabaseError` on corruption."""
+        """Run requested and periodic integrity checks. Raises `CheckFailed` on corruption."""
         try:
             while True:
                 with trio.move_on_after(INTEGRITY_CHECK_INTERVAL_S):
@@ -90,7 +94,7 @@ class IntegrityChecker:
                     on_result(result)
                 if is_corruption(result):
                     await trio.sleep(RESPONSE_GRACE_S)
-                    raise result
+                    raise CheckFailed(str(result)) from result
         finally:
             self._is_stopped = True
 

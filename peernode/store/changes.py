@@ -58,7 +58,7 @@ class StoreChanges:
 class Changes:
     """The changes to all stores of a node. `blocks` are inserted first, and `purges` are performed last."""
 
-    __slots__ = ("blocks", "purges", "row_count", "size", "stores")
+    __slots__ = ("blocks", "deleted_count", "purges", "row_count", "size", "stores")
 
     def __init__(self, stages: Iterable[Stage] = ()) -> None:
         self.stores: defaultdict[int, StoreChanges] = defaultdict(StoreChanges)
@@ -69,6 +69,8 @@ class Changes:
         """The number of rows that were added or may be purged, including those that later rows have replaced."""
         self.size = 0
         """The total length of the values of these rows, in bytes."""
+        self.deleted_count = 0
+        """The number of tombstones and dropped entries among these rows."""
         for stage in stages:
             self.add(stage.rows)
 
@@ -79,7 +81,10 @@ class Changes:
         for row in rows:
             if isinstance(row, Entry):
                 entries[row.keyspace][row.key] = row
-                size += len(row.value or b"")
+                if row.value is None:
+                    self.deleted_count += 1
+                else:
+                    size += len(row.value)
             elif isinstance(row, MetaRow):
                 store.metadata[row.name] = row.value
             elif isinstance(row, HeadRow):
@@ -88,6 +93,7 @@ class Changes:
                 store.records[row.kind][row.key] = row.value
             elif isinstance(row, DroppedRow):
                 entries[row.keyspace][row.key] = None
+                self.deleted_count += 1
             elif isinstance(row, ShardRows):
                 assert row.replica != ROOT, "shard replicas are numbered from 1"
                 self.add(row.rows, row.replica)
@@ -111,6 +117,7 @@ class Changes:
         self.blocks += later.blocks
         self.purges += later.purges
         self.row_count += later.row_count
+        self.deleted_count += later.deleted_count
         self.size += later.size
 
     def _add_block(self, block: RowBlock, replica: int) -> None:

@@ -280,6 +280,9 @@ class EntrySalvager:
         if self._is_intact(row):
             # One flipped bit turns a `renews` of 0 into NULL, which passes the checksum but cannot be inserted.
             replica, *columns, renews, source = row
+            # A write through a corrupt index leaves the key's previous row in the table.
+            older = f"{self._tables.replica} = ? AND keyspace = ? AND key = ? AND hlc < ?"
+            self._new.execute(f"DELETE FROM {self._table} WHERE {older}", (*row[:3], row[5]))
             _insert(self._new, replica, "entry", ENTRY_COLUMNS, (*columns, renews or 0, source))
             self._corrupt_rows.pop(rowid, None)
         elif row[0] in self._stores:

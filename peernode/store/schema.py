@@ -275,7 +275,7 @@ def _migrate(connection: sqlite3.Connection, path: Path, report: ReportProgress)
         hint = "start the node with that version, or a later one"
         if (copy := path.with_name(f"{path.name}.v{SCHEMA}")).exists():
             hint += (
-                "; or remove the database's -wal and -shm files, "
+                "; or remove the database's -wal, -shm and journal files, "
                 f"and replace it with {copy.name}, the copy from before the upgrade"
             )
         raise WrongSchema(f"{written}; {reads}", hint)

@@ -14,7 +14,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from itertools import islice
 from math import inf
 from typing import NamedTuple
 
@@ -50,7 +49,7 @@ from ..outcomes import Done
 from ..replica.entry import row_bytes
 from ..replica.messages import as_truncated_heads, as_vector
 from ..replica.replica import Replica
-from ..replica.store import CorruptRow, Origin, Store, corrupt_row_error
+from ..replica.store import CorruptRow, Origin, Store, corrupt_row_error, first_present
 from ..types import CommitNumber, NodeId
 from ..wire.fields import COUNTER_MAX, Head
 from .conflicts.siblings import MergedEntry, read_merged
@@ -357,7 +356,7 @@ class KeyReader(Component):
 
     def count_keys(self, keyspace: int, time_ms: int) -> int:
         """Return the number of live keys among the first `KEYS_COUNTED_MAX` entries of a keyspace."""
-        first = islice(self._store.scan_present(keyspace, b"", None, time_ms, []), KEYS_COUNTED_MAX)
+        first = first_present(self._store, keyspace, time_ms, KEYS_COUNTED_MAX)
         return sum(self._replica.is_visible(entry, time_ms) for entry in first)
 
 

@@ -179,7 +179,7 @@ class Store(Protocol):
         """Skip the `count` newest tombstones up to `until_ms`, and return the next one's `dead_since_ms`.
 
         Return None if the keyspace has no further tombstone. This method and `count_tombstones` may describe the
-        store as it was a few seconds ago, which delays a purge by that long.
+        store as it was a few seconds ago.
         """
         ...
 
@@ -216,5 +216,11 @@ The check is frequent and only advisory, so a sample suffices.
 
 def holds_keys(store: Store, keyspace: int) -> bool:
     """Return whether any of the first `KEYS_SAMPLED_MAX` entries of a keyspace has a client's value."""
-    first = islice(store.scan_present(keyspace, b"", None, 0, []), KEYS_SAMPLED_MAX)
+    first = first_present(store, keyspace, 0, KEYS_SAMPLED_MAX)
     return any(entry.value is not None and not entry.is_lease for entry in first)
+
+
+def first_present(store: Store, keyspace: int, time_ms: int, count: int) -> Iterable[Entry]:
+    """Return the first `count` entries that `Store.scan_present` finds, not counting its samples of tombstones."""
+    entries = store.scan_present(keyspace, b"", None, time_ms, [])
+    return islice((it for it in entries if it.value is not None or it.is_versioned), count)

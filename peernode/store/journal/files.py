@@ -8,6 +8,7 @@ import time
 from pathlib import Path
 
 from ...limits import JOURNAL_PREALLOCATED_BYTES_MAX, JOURNAL_SMALL_RECORD_BYTES
+from ..schema import sync_directory
 from ..wal import StorageFull
 
 JOURNAL_SUFFIXES = (".journal-0", ".journal-1")
@@ -55,7 +56,8 @@ class JournalFile:
 
     def clear(self) -> None:
         """Empty the file durably, so that no old record can reappear among new ones after a power failure."""
-        os.ftruncate(self._file, 0)
+        if self.size:  # a full copy-on-write file system can refuse even this
+            os.ftruncate(self._file, 0)
         self.size = self._end = 0
         self._sync()
 
@@ -64,6 +66,9 @@ class JournalFile:
         copy = Path(f"{self.path}.damaged")
         try:
             shutil.copy(self.path, copy)
+            with copy.open("rb") as file:
+                os.fsync(file.fileno())
+            sync_directory(copy.parent)
         except OSError:
             copy.unlink(missing_ok=True)
 

@@ -127,6 +127,12 @@ class Overlay:
         for keyspace in sorted(it for it in self.rows if it >= first):
             yield from self.select(BY_KEY, keyspace, after + b"\0" if keyspace == first else b"")
 
+    def skips(self, keyspace: int, key: bytes) -> bool:
+        """Return whether a scan must skip the key's row in the database, and count the row if so."""
+        if is_shadowed := self.find(keyspace, key) is not None:
+            self.record_skip()
+        return is_shadowed
+
     def record_skip(self) -> None:
         """Count a shadowed row that a scan had to skip."""
         self._skipped_count += 1

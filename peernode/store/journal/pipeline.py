@@ -19,8 +19,11 @@ from typing import Protocol
 
 from ...limits import (
     JOURNAL_AGE_MAX_S,
+    JOURNAL_DELETES_MAX,
     JOURNAL_FILL_MAX,
     JOURNAL_FREE_BYTES_MIN,
+    JOURNAL_PURGE_DELAY_S,
+    JOURNAL_RETRY_FACTOR,
     JOURNAL_RETRY_S,
     JOURNAL_ROW_BYTES,
     JOURNAL_SEGMENT_BYTES,
@@ -56,7 +59,10 @@ class JournalListener(Protocol):
         """Report that the disk has no space to apply a segment."""
 
     def wait_for_reader(self) -> None:
-        """Return once the reader knows of all applied segments. Their rows would shadow those of a direct commit."""
+        """Return once the reader knows of all commits and applied segments so far. The worker calls this too.
+
+        Otherwise older journaled rows would hide a part of a commit that the database already shows.
+        """
 
 
 class Segment:
@@ -89,6 +95,8 @@ class CommitPipeline:
         self._active: Segment | None = None
         self._sealed: Segment | None = None
         self._last_segment = NO_SEGMENT
+        self._released_segment = NO_SEGMENT
+        """The last segment whose rows the reader is known to have released."""
         self._job_started_s: float | None = None
         """When the worker's job started, or None if it has none. The SQLite connection belongs to that job."""
         self._stall_reason, self._free_at_stall = "", 0
@@ -108,7 +116,9 @@ class CommitPipeline:
                 self.finish()  # if the database itself remains, this saves the acknowledged commits
                 raise
         self._drain()
-        self._listener.wait_for_reader()
+        if self._released_segment < self._last_segment:
+            self._listener.wait_for_reader()
+            self._released_segment = self._last_segment
         self._needs_checkpoint = True
         return NO_SEGMENT, self._writer.commit(changes)
 
@@ -165,8 +175,10 @@ class CommitPipeline:
         sync_s = self._writer.append(segment.file, changes)
         segment.changes.update(changes)
         segment.last_commit = self._writer.last_commit
-        if changes.purges or segment.fill >= 1:
+        if segment.fill >= 1 or segment.changes.deleted_count >= JOURNAL_DELETES_MAX:
             self.hurry()
+        elif changes.purges:
+            segment.due_s = min(segment.due_s, self._now_s() + JOURNAL_PURGE_DELAY_S)
         return sync_s
 
     def _throttle(self, active: Segment, changes: Changes) -> None:
@@ -198,12 +210,20 @@ class CommitPipeline:
         """Apply a segment, empty its file, and maintain the database. Runs in the worker."""
         if segment is not None:
             if segment.last_commit:
-                self._writer.wal.finish_checkpoint()
-                self._writer.write(segment.changes, segment.last_commit)
+                self._apply(segment)
             segment.file.clear()
             self._writer.wal.checkpoint_if_due()
         if self._writer.eraser.due_in_s() == 0:
             self._writer.eraser.erase()
+
+    def _apply(self, segment: Segment) -> None:
+        self._listener.wait_for_reader()
+        self._writer.wal.finish_checkpoint()
+        try:
+            self._writer.write(segment.changes, segment.last_commit)
+        except StorageFull:
+            self._writer.wal.try_truncate()  # the failed transaction has taken all free space
+            raise
 
     def _collect(self, timeout_s: float | None) -> bool:
         """Wait for the worker's job and report its result. Return whether the worker is now idle."""
@@ -214,7 +234,10 @@ class CommitPipeline:
                 return False
         except StorageFull as full:
             assert self._sealed is not None
-            self._sealed.due_s = self._now_s() + JOURNAL_RETRY_S
+            now_s = self._now_s()
+            self._sealed.due_s = now_s + max(
+                JOURNAL_RETRY_S, JOURNAL_RETRY_FACTOR * (now_s - self._job_started_s)
+            )
             self._stall_reason, self._free_at_stall = str(full), self._free_bytes()
             self._listener.on_stalled(self._stall_reason)
         else:

@@ -39,6 +39,8 @@ class Recovery:
         found = [it for path in journal_paths(database) for it in self._read(path, journal_id)]
         accepts_any = may_lack_id and journal_id is None
         records = {it.number: it for it in found if accepts_any or it.journal_id == journal_id}
+        if not stored:  # a rebuild has lost the number; replaying commits that the database has is harmless
+            stored = min((it.number for it in records.values() if it.journal_id == journal_id), default=1) - 1
         self.changes = Changes()
         self.last_commit = stored
         """The number of the last commit that is recovered."""

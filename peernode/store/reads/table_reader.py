@@ -222,7 +222,7 @@ class TableReader:
         return (
             FULL_KEY(it) if isinstance(it, Entry) else it
             for it in merged
-            if isinstance(it, Entry) or self.overlay.find(*it) is None
+            if isinstance(it, Entry) or not self.overlay.skips(*it)
         )
 
     def by_origin(
@@ -387,7 +387,7 @@ class TableReader:
     def _merged_seqs(self, origin: Origin, after_seq: int, *, descending: bool = False) -> Iterator[int]:
         where = f"origin = ? AND seq > ? AND typeof(seq) = 'integer' ORDER BY seq {'DESC' * descending}"
         rows = self._execute(self._query("keyspace, key, seq", where), (self._origin_id(origin), after_seq))
-        stored = (seq for keyspace, key, seq in rows if self.overlay.find(keyspace, key) is None)
+        stored = (seq for keyspace, key, seq in rows if not self.overlay.skips(keyspace, key))
         journaled = (it.seq for it in self._journaled_by(origin, after_seq, descending=descending))
         with closing(rows):
             yield from heapq.merge(stored, journaled, reverse=descending)

@@ -7,7 +7,9 @@ from itertools import count, islice
 from random import Random
 
 import pytest
+import trio
 
+from peernode.daemon.store_thread import StoreThread
 from peernode.limits import JOURNAL_AGE_MAX_S
 from peernode.protocol.collections.layout import GROUP_BYTES
 from peernode.protocol.core.effects import (
@@ -28,11 +30,16 @@ from peernode.protocol.expiry_encoding import (
 )
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
+from peernode.protocol.replica.store import first_present
 from peernode.store.changes import Changes
+from peernode.store.committer import JournalApplied
 from peernode.store.journal import indexes
 from peernode.store.journal.overlay import Overlay
+from peernode.store.reader import StoreReader
 from peernode.store.reads import table_reader
+from peernode.store.writer import StoreWriter
 
+from ...waiting import wait_until
 from .journaled_store import JournaledStore
 
 ORIGINS = [(b"a" * 32, 1), (b"a" * 32, 2), (b"b" * 32, 1)]
@@ -175,3 +182,37 @@ def test_a_listing_can_stop_within_journaled_deletes(store):
     store.advance(JOURNAL_AGE_MAX_S)
     store.commit(*(entry(it, None) for it in numbers))
     assert [it.value for it in store.reader.scan_present(77, b"", None, 0, [])] == [None] * 3
+
+
+def test_journaled_deletes_do_not_hide_that_a_keyspace_has_keys(store):
+    """The sampled tombstones do not use up a sample of the first keys."""
+    store.commit(*map(entry, range(SCAN_EXPIRED_SAMPLE + 1)))
+    store.advance(JOURNAL_AGE_MAX_S)
+    store.commit(*(entry(it, None) for it in range(SCAN_EXPIRED_SAMPLE)))
+    assert list(first_present(store.reader, 77, 0, 1)) == [entry(SCAN_EXPIRED_SAMPLE)]
+
+
+def test_the_database_waits_for_the_main_thread(tmp_path):
+    """A segment is not applied before the reader has its last commit, of which a scan would otherwise see a part."""
+    writer, outcomes, applied = StoreWriter(tmp_path / "s"), [], trio.Event()
+    writer.apply([])
+
+    def on_outcome(outcome):
+        outcomes.append(outcome)
+        if isinstance(outcome, JournalApplied):
+            applied.set()
+
+    async def handle_outcomes():
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(thread.deliver_outcomes)
+            await applied.wait()
+            nursery.cancel_scope.cancel()
+
+    with closing(StoreThread(writer, on_outcome)) as thread, closing(StoreReader(writer.path)) as database:
+        thread.submit(Stage(1, (entry(0),)))
+        wait_until(lambda: thread._outcomes)
+        thread.hurry_journal()
+        wait_until(lambda: thread._awaited_count or len(thread._outcomes) == 2)
+        assert list(database.scan(77, b"", None)) == []
+        trio.run(handle_outcomes)
+        assert (list(database.scan(77, b"", None)), len(outcomes)) == ([entry(0)], 2)
