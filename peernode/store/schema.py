@@ -15,8 +15,9 @@ import errno
 import os
 import shutil
 import sqlite3
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, suppress
+from itertools import repeat
 from pathlib import Path
 from zlib import crc32
 
@@ -449,6 +450,14 @@ def entry_checksum(
         return crc32(value or b"", crc32(_encode(columns + optional)))
     except TypeError:  # a flipped bit has turned the value into text or a number
         return 1 << 32
+
+
+def plain_checksums(
+    keyspace: int, columns: Iterable[Iterable[object]], values: Iterable[bytes]
+) -> Iterator[int]:
+    """Return the `entry_checksum` of many values without a TTL. `columns` are those from `key` to `hlc`."""
+    heads = zip(repeat(keyspace), *columns, repeat(0), repeat(False), strict=False)
+    return map(crc32, values, map(crc32, map(_encode, heads)))
 
 
 def has_valid_checksum(row: tuple[object, ...], replica: object = ROOT) -> bool:

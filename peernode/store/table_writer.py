@@ -22,7 +22,7 @@ from peernode.protocol.types import NodeId
 from .changes import Changes, StoreChanges
 from .eraser import UNERASED_META_KEY
 from .replicas import purge_replica, write_replica
-from .schema import CHECKSUMMED_COLUMNS, ENTRY_COLUMNS, entry_checksum, row_checksum
+from .schema import CHECKSUMMED_COLUMNS, ENTRY_COLUMNS, Columns, entry_checksum, plain_checksums, row_checksum
 from .tables import ROOT, ROOT_TABLES, SHARD_TABLES, Tables, scope_of
 
 # Avoid sqlite3's search for an adapter, which costs three times as much as the rest of binding a key or value:
@@ -31,10 +31,10 @@ sqlite3.register_adapter(bytes, bytes)
 
 Row = tuple[Any, ...]
 
-UPSERT_ENTRY = f"""INSERT INTO {{prefix}}entry ({{column}}{ENTRY_COLUMNS})
-VALUES {{rows}} ON CONFLICT ({{column}}keyspace, key) DO UPDATE SET origin = excluded.origin,
+OVERWRITE = """ON CONFLICT ({column}keyspace, key) DO UPDATE SET origin = excluded.origin,
 seq = excluded.seq, hlc = excluded.hlc, expires = excluded.expires, checksum = excluded.checksum,
 value = excluded.value, renews = excluded.renews, source = excluded.source"""
+UPSERT_ENTRY = f"INSERT INTO {{prefix}}entry ({{column}}{ENTRY_COLUMNS}) VALUES {{rows}} {OVERWRITE}"
 REPLACE_ENTRY = f"REPLACE INTO {{prefix}}entry ({{column}}{ENTRY_COLUMNS}) VALUES {{rows}}"
 """Unlike an upsert, REPLACE deletes the old row and assigns a new rowid (https://sqlite.org/lang_conflict.html)."""
 UPSERT_ORIGIN = f"""INSERT INTO {{prefix}}origin ({{column}}id, {CHECKSUMMED_COLUMNS["origin"]}, checksum)
@@ -137,34 +137,49 @@ class TableWriter:
     def _write_entries(self, stores: dict[int, StoreChanges]) -> None:
         dropped: list[Row] = []
         expired: list[Row] = []
-        upserted = self._entry_rows(stores, dropped, expired)
-        while rows := list(islice(upserted, BLOCK_ROWS[0])):
-            self._insert(UPSERT_ENTRY, rows)
+        upserted: list[Row] = []
+        for replica, keyspace, keys, entries in _sorted_slices(stores):
+            if len(keys) == BLOCK_ROWS[0] and self._try_upsert_plain(replica, keyspace, entries):
+                continue
+            scope = scope_of(replica)
+            for key, entry in zip(keys, entries, strict=True):
+                if entry is None:
+                    dropped.append((*scope, keyspace, key))
+                else:
+                    rows = expired if entry.value is None and entry.expires_ms else upserted
+                    rows.append(scope + self._columns(replica, entry))
+            if len(upserted) >= BLOCK_ROWS[0]:
+                self._insert(UPSERT_ENTRY, upserted)
+                upserted.clear()
+        self._insert(UPSERT_ENTRY, upserted)
         self._delete("entry", "keyspace = ? AND key = ?", dropped)
         # Tombstones of expired values get new, adjacent rows, which frees whole pages instead of half of each.
         self._insert(REPLACE_ENTRY, expired)
 
-    def _entry_rows(
-        self, stores: dict[int, StoreChanges], dropped: list[Row], expired: list[Row]
-    ) -> Iterator[Row]:
-        """Yield the rows to upsert, and collect the dropped keys and the tombstones of expired values."""
-        for replica, changes in stores.items():
-            scope, origin_ids = scope_of(replica), self.origin_ids[replica]
-            for keyspace, entries in changes.entries.items():
-                for key in sorted(entries):
-                    if (entry := entries[key]) is None:
-                        dropped.append((*scope, keyspace, key))
-                        continue
-                    _, _, hlc, node, lineage, seq, value, expires_ms, renews, source = astuple(entry)
-                    checksum = replica ^ entry_checksum(
-                        keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews, source
-                    )
-                    origin_id = origin_ids[node, lineage]
-                    row = keyspace, key, origin_id, seq, hlc, expires_ms, checksum, value, renews, source
-                    if value is None and expires_ms:
-                        expired.append(scope + row)
-                    else:
-                        yield scope + row
+    def _columns(self, replica: int, entry: Entry) -> Columns:
+        keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews, source = astuple(entry)
+        checksum = entry_checksum(keyspace, key, node, lineage, seq, hlc, expires_ms, value, renews, source)
+        origin_id = self.origin_ids[replica][node, lineage]
+        return keyspace, key, origin_id, seq, hlc, expires_ms, checksum ^ replica, value, renews, source
+
+    def _try_upsert_plain(self, replica: int, keyspace: int, entries: list[Entry | None]) -> bool:
+        """Store the entries with fewer parameters if all are values without a TTL. Return whether it did."""
+        if not all(entries) or 6 * len(entries) + 2 > self._parameters_max:
+            return False
+        _, keys, hlcs, nodes, lineages, seqs, values, *optional = zip(
+            *map(astuple, filter(None, entries)), strict=True
+        )
+        if None in values or any(map(any, optional)):
+            return False
+        origin_ids = map(self.origin_ids[replica].__getitem__, zip(nodes, lineages, strict=True))
+        checksums = map(
+            replica.__xor__, plain_checksums(keyspace, (keys, nodes, lineages, seqs, hlcs), values)
+        )
+        rows = chain.from_iterable(zip(keys, origin_ids, seqs, hlcs, checksums, values, strict=True))
+        self._connection.execute(
+            plain_statement(self._tables, len(keys)), [*scope_of(replica), keyspace, *rows]
+        )
+        return True
 
     def insert_block(self, rows: RowBlock) -> None:
         """Insert a snapshot block into the root store. The next `write` stores its new origins."""
@@ -209,6 +224,27 @@ class TableWriter:
         """Return the rows for the next statement."""
         limit = min(len(rows) - start, rows_max, self._parameters_max // len(rows[0]))
         return rows[start : start + next((size for size in BLOCK_ROWS if size <= limit), limit)]
+
+
+def _sorted_slices(
+    stores: dict[int, StoreChanges],
+) -> Iterator[tuple[int, int, list[bytes], list[Entry | None]]]:
+    """Yield (replica, keyspace, keys, their entries) in key order, with as many keys as one statement takes."""
+    for replica, changes in stores.items():
+        for keyspace, entries in changes.entries.items():
+            remaining = iter(sorted(entries))
+            while keys := list(islice(remaining, BLOCK_ROWS[0])):
+                yield replica, keyspace, keys, [*map(entries.__getitem__, keys)]
+
+
+@cache
+def plain_statement(tables: Tables, rows: int) -> str:
+    """Return a statement that upserts values without a TTL, and binds only the columns that differ among them."""
+    values = ", ".join(["(?, ?, ?, ?, ?, ?)"] * rows)
+    # Without `WHERE`, SQLite takes `ON CONFLICT` for a join condition: https://sqlite.org/lang_upsert.html
+    select = f"SELECT {tables.placeholder}?, *, 0, 0, x'' FROM (VALUES {values}) WHERE 1"
+    columns = f"{tables.column}keyspace, key, origin, seq, hlc, checksum, value, expires, renews, source"
+    return f"INSERT INTO {tables.prefix}entry ({columns}) {select} {OVERWRITE.format(column=tables.column)}"
 
 
 @cache

@@ -216,3 +216,15 @@ def test_the_database_waits_for_the_main_thread(tmp_path):
         assert list(database.scan(77, b"", None)) == []
         trio.run(handle_outcomes)
         assert (list(database.scan(77, b"", None)), len(outcomes)) == ([entry(0)], 2)
+
+
+@pytest.mark.parametrize("replica", [0, 3])
+def test_full_statements_store_every_column(store, replica):
+    """Long runs of plain values, which take a shorter statement, can replace entries with a TTL."""
+    for lifetime in ((9, 5, b"source"), ()):
+        rows = tuple(
+            Entry(77, b"%04d" % it, it, *ORIGINS[it % 3], it, b"%d" % it, *lifetime) for it in range(600)
+        )
+        store.commit(*([ShardRows(replica, rows)] if replica else rows))
+        store.advance(JOURNAL_AGE_MAX_S)
+        assert tuple((store.reader.shard(replica) if replica else store.reader).scan(77, b"", None)) == rows
