@@ -42,7 +42,7 @@ CLIENTS_TURN_S = 0.0001
 READ_STREAK_S = 0.001
 """How long an otherwise idle daemon may serve consecutive reads before it runs timers and other tasks."""
 READ_STREAK_PAUSE_S = 0.01
-"""How long the daemon does not wait for consecutive reads after it had other work, or waited in vain."""
+"""How long the daemon does not wait for consecutive reads after it had other work, or a wait that timed out."""
 CLIENTS_BATCH_S = 0.05
 """The longest pass over the ready clients. A client can send a thousand requests at once that take milliseconds each,
 and peers must still hear from this node. The time is long enough to keep fast requests together: the puts from one
