@@ -26,11 +26,9 @@ class ProgressReporter:
     def __init__(self) -> None:
         self.report: Callable[[], None] = lambda: None
 
-    def track(self, items: Collection[T]) -> Iterable[T]:
-        """Iterate over `items`. If there are many, call `report` once per `ITEMS_PER_REPORT` items."""
-        if len(items) <= ITEMS_PER_REPORT:
-            return items
-        return chain.from_iterable(self.slices(items, ITEMS_PER_REPORT))
+    def track(self, items: Collection[T], per_report: int = ITEMS_PER_REPORT) -> Iterable[T]:
+        """Iterate over `items`. If there are many, call `report` once per `per_report` items."""
+        return items if len(items) <= per_report else chain.from_iterable(self.slices(items, per_report))
 
     def slices(self, items: Iterable[T], size: int) -> Iterator[list[T]]:
         """Yield `items` in lists of at most `size`, and call `report` before each list."""

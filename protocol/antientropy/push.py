@@ -71,7 +71,7 @@ class EntryPusher(Component):
         ]
 
     def _on_batch(self, turn: Turn, link: PeerLink, envelope: UnverifiedEnvelope, batch: Batch) -> None:
-        if batch.last < batch.first or any(not batch.first <= row.seq <= batch.last for row in batch.rows):
+        if batch.last < batch.first or [it for it in batch.rows if not batch.first <= it.seq <= batch.last]:
             raise ProtocolViolation(
                 CloseReason.MALFORMED, "a batch of replicated writes contains rows outside its sequence range"
             )

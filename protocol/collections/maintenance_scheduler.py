@@ -205,7 +205,7 @@ class RepairQueue(Component, MergeObserver):
         for entry in self._replica.committed_entries:
             is_row = entry.keyspace == MEMBERS_KEYSPACE
             has_expired = is_row and 0 < entry.expires_ms <= self._expired_ms
-            if entry.node == self._node_id and not entry.is_lifted and not has_expired:
+            if entry.node == self._node_id and not (entry.refreshes and entry.is_lifted) and not has_expired:
                 continue
             if not is_row:
                 if entry.refreshes or is_header(entry):

@@ -75,9 +75,10 @@ class ExpiredValuePurger(Component):
             it.expires_ms for it in current if it.expires_ms and it.value is not None and not it.is_counter
         ]
         if expiries_ms:
-            self._replica.values_purged_ms = min(self._replica.values_purged_ms, min(expiries_ms) - 1)
-            self._durable_ms = min(self._durable_ms, min(expiries_ms) - 1)
-            self._next_expiry_ms = min(self._next_expiry_ms, *expiries_ms)
+            first_ms = min(expiries_ms)
+            self._replica.values_purged_ms = min(self._replica.values_purged_ms, first_ms - 1)
+            self._durable_ms = min(self._durable_ms, first_ms - 1)
+            self._next_expiry_ms = min(self._next_expiry_ms, first_ms)
         if self._awaited_commit.finish(commit_number):
             self._durable_ms = self._replica.values_purged_ms
             self._rows_max = max(

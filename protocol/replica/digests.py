@@ -21,7 +21,7 @@ from __future__ import annotations
 import struct
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
-from itertools import chain, filterfalse, takewhile
+from itertools import chain, takewhile
 from operator import add, itemgetter
 from zlib import crc32
 
@@ -56,6 +56,8 @@ GROUP_HASHES = struct.Struct(f">{ROW_GROUPS}I")
 GROUP_HASHES_SINCE = 6
 """The first protocol version in which a repair may compare groups instead of buckets."""
 KEY_COUNTS_META_KEY = "key_counts"
+HASHES_PER_REPORT = 64
+"""The number of entries that are hashed between two progress reports: about 30 ms with the largest values."""
 
 
 class StoredDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -81,7 +83,7 @@ def require_recount(stored: bytes) -> bytes:
     return _encode((row.content_digest, row.keys, row.swept_ms))
 
 
-class DigestTotals(msgspec.Struct, frozen=True):
+class DigestTotals(msgspec.Struct, frozen=True, gc=False):
     """The digests and counts of a store, or the amount by which a commit changes them.
 
     `keys` counts live keys. `entries` counts keys and tombstones together.
@@ -232,7 +234,7 @@ class StoreDigests:
         if scrub.is_complete:
             scrub.buckets = list(map(add, scrub.buckets, bucket_sums))
         else:
-            self._add_to_scrub(takewhile(scrub.has_scanned, entries), ())
+            self._add_to_scrub([*takewhile(scrub.has_scanned, entries)], ())
         change, groups = DigestTotals(total, count, total, count), dict(enumerate(fold(bucket_sums)))
         delta = DigestDelta(change, {(keyspace, False): count}, groups)
         self._stage(delta)
@@ -249,7 +251,8 @@ class StoreDigests:
             self._outdated_commits -= 1
         for delta in self._in_flight.popleft():
             self.durable += delta.change
-            self._next_expiry_ms = min(self._next_expiry_ms, delta.content_expiry_ms)
+            if delta.content_expiry_ms != NEVER_MS:
+                self._next_expiry_ms = min(self._next_expiry_ms, delta.content_expiry_ms)
 
     def roll_back(self) -> None:
         """Discard all staged changes after a failed commit, and restart the scrub."""
@@ -332,7 +335,8 @@ class StoreDigests:
 
     def encode(self) -> bytes:
         """Encode the totals including all staged entries, to be stored in the same commit as those."""
-        staged = self.staged
+        self.hash_pending()
+        staged = self._staged
         return _encode(
             StoredDigests(
                 staged.content_digest.to_bytes(16, "big"),
@@ -392,17 +396,14 @@ class StoreDigests:
 
         A running scrub is updated only for the keys that it has already scanned.
         """
-        scrub, track = self._scrub, self._progress.track
+        scrub = self._scrub
         if scrub.is_complete:
-            deltas = [self._compute_delta(track(added), track(removed), scrub.buckets)]
+            deltas = [self._compute_delta(added, removed, scrub.buckets)]
         else:
-            deltas = []
-            scanned = [[*filter(scrub.has_scanned, it)] for it in (added, removed)]
-            if any(scanned):
-                deltas.append(self._add_to_scrub(*map(track, scanned)))
-                added, removed = ([*filterfalse(scrub.has_scanned, it)] for it in (added, removed))
-            if added or removed:
-                deltas.append(self._compute_delta(track(added), track(removed), None))
+            scanned, unscanned = zip(scrub.partition(added), scrub.partition(removed), strict=True)
+            deltas = [self._add_to_scrub(*scanned)] if any(scanned) else []
+            if any(unscanned):
+                deltas.append(self._compute_delta(unscanned[0], unscanned[1], None))
         for delta in deltas:
             self._stage(delta)
         return deltas
@@ -411,7 +412,7 @@ class StoreDigests:
         self._staged += delta.change
         self._subtotals.apply(delta)
 
-    def _add_to_scrub(self, added: Iterable[Entry], removed: Iterable[Entry]) -> DigestDelta:
+    def _add_to_scrub(self, added: Collection[Entry], removed: Collection[Entry]) -> DigestDelta:
         scrub = self._scrub
         delta = self._compute_delta(added, removed, scrub.buckets)
         scrub.totals += delta.change
@@ -419,50 +420,50 @@ class StoreDigests:
         return delta
 
     def _compute_delta(
-        self, added: Iterable[Entry], removed: Iterable[Entry], buckets: list[int] | None
+        self, added: Collection[Entry], removed: Collection[Entry], buckets: list[int] | None
     ) -> DigestDelta:
         """Hash added and removed entries, and return the resulting change to the digests.
 
         Also updates `buckets` in place. Every row passes through this loop, so `is_internal`, the liveness test and
-        `bucket_of` are inlined.
+        `bucket_of` are inlined. Most entries have the same share in both digests, so the loop sums only the row
+        digest, and the amount by which the other entries make the content digest differ from it.
         """
         key_counts: dict[KeyCategory, int] = {}
         groups: dict[int, int] = {}
-        swept_ms, as_of_ms, gc_keyspaces = self.swept_ms, self.as_of_ms, self._gc_keyspaces
-        content_digest = keys = entries = 0
+        content_offset = dead_keys = 0
         content_expiry_ms = row_expiry_ms = NEVER_MS
         for sign, batch in ((1, added), (-1, removed)):
-            for entry in batch:
+            for entry in self._progress.track(batch, HASHES_PER_REPORT):
                 keyspace, expiry_ms, has_value = entry.keyspace, entry.expires_ms, entry.value is not None
-                is_key = keyspace not in INTERNAL_KEYSPACES and entry.key != b""
-                entries += sign * is_key
-                is_live = (
-                    has_value and (is_key or keyspace == MEMBERS_KEYSPACE) and not 0 < expiry_ms <= swept_ms
-                )
-                in_row_digest = (
-                    expiry_ms > as_of_ms if expiry_ms else has_value
-                ) or keyspace not in gc_keyspaces
-                if not (is_live or in_row_digest):
-                    continue
-                item_hash, row_hash = hashes_of(entry, is_live)
-                if is_live:
-                    content_digest += sign * item_hash
-                    if is_key:
-                        keys += sign
-                        category = keyspace, expiry_ms > 0 and entry.has_expiry
-                        key_counts[category] = key_counts.get(category, 0) + sign
-                    if 0 < expiry_ms < content_expiry_ms:
+                is_live = has_value and not (expiry_ms and expiry_ms <= self.swept_ms)
+                if keyspace in INTERNAL_KEYSPACES or not entry.key:
+                    is_live = is_live and keyspace == MEMBERS_KEYSPACE
+                elif is_live:
+                    category = keyspace, expiry_ms > 0 and entry.has_expiry
+                    key_counts[category] = key_counts.get(category, 0) + sign
+                else:
+                    dead_keys += sign
+                if is_live and not expiry_ms:
+                    row_hash = sign * hashes_of(entry)[1]
+                else:
+                    was_live = expiry_ms > self.as_of_ms if expiry_ms else has_value
+                    in_row_digest = was_live or keyspace not in self._gc_keyspaces
+                    if not (is_live or in_row_digest):
+                        continue
+                    item_hash, row_hash = hashes_of(entry, is_live)
+                    row_hash = sign * row_hash if in_row_digest else 0
+                    content_offset += (sign * item_hash if is_live else 0) - row_hash
+                    if is_live and expiry_ms < content_expiry_ms:
                         content_expiry_ms = expiry_ms
-                if in_row_digest:
-                    row_hash *= sign
-                    bucket = crc32(entry.key) % ROW_BUCKETS
-                    group = bucket % ROW_GROUPS
-                    groups[group] = groups.get(group, 0) + row_hash
-                    if buckets is not None:
-                        buckets[bucket] += row_hash
-                    if as_of_ms < expiry_ms < row_expiry_ms:
+                    if self.as_of_ms < expiry_ms < row_expiry_ms:
                         row_expiry_ms = expiry_ms
-        change = DigestTotals(content_digest, keys, sum(groups.values()), entries)
+                bucket = crc32(entry.key) % ROW_BUCKETS
+                group = bucket % ROW_GROUPS
+                groups[group] = groups.get(group, 0) + row_hash
+                if buckets is not None:
+                    buckets[bucket] += row_hash
+        keys, row_digest = sum(key_counts.values()), sum(groups.values())
+        change = DigestTotals(row_digest + content_offset, keys, row_digest, keys + dead_keys)
         return DigestDelta(change, key_counts, groups, content_expiry_ms, row_expiry_ms)
 
 
@@ -540,7 +541,17 @@ class ScrubPass:
     def has_scanned(self, entry: Entry) -> bool:
         return (entry.keyspace, entry.key) <= self._cursor
 
-    def read_next(self, store: Store, staged: Iterable[Entry], dropped: Iterable[FullKey]) -> Iterable[Entry]:
+    def partition(self, entries: Iterable[Entry]) -> tuple[list[Entry], list[Entry]]:
+        """Split entries into those for which `has_scanned` is true, and the others."""
+        scanned: list[Entry] = []
+        others: list[Entry] = []
+        for entry in entries:
+            (scanned if (entry.keyspace, entry.key) <= self._cursor else others).append(entry)
+        return scanned, others
+
+    def read_next(
+        self, store: Store, staged: Iterable[Entry], dropped: Iterable[FullKey]
+    ) -> Collection[Entry]:
         """Return the next batch of entries, with staged changes applied, and advance the cursor.
 
         The entries now count as scanned, so the caller must add them to `totals`.

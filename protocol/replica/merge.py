@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from itertools import chain, groupby
+from itertools import chain, groupby, repeat
 from operator import attrgetter
 from typing import Protocol
 
@@ -12,12 +12,15 @@ import msgspec
 from ..core.effects import Entry, EntrySuperseded
 from ..core.turn import Turn
 from ..keepalive_hook import ProgressReporter
+from ..limits import LOOKUP_KEYS_MAX
 from .digests import StoreDigests
 from .entry import has_purgeable_value, is_inverted, outranks
 from .gc_horizon import GcHorizons
 from .observers import MergeObservers
 from .pending_writes import CommitQueue, PendingCommit, StagedEntries
 from .retractions import Retractions
+
+_keyspace_of = attrgetter("keyspace")
 
 
 class MergeTarget(Protocol):
@@ -45,11 +48,7 @@ def choose_winners(
 ) -> list[Entry]:
     """Put those of a peer's entries that win against the local ones into `staging`, and return them."""
     winners, staging, has_retractions = [], replica.staging, replica.retractions.has_any
-    lookups = (
-        replica.newest_many(keyspace, [it.key for it in adjacent])
-        for keyspace, adjacent in groupby(entries, attrgetter("keyspace"))
-    )
-    for entry, found in zip(replica.progress.track(entries), chain.from_iterable(lookups), strict=True):
+    for entry, found in _with_newest(replica, entries):
         if 0 < entry.expires_ms <= replica.values_purged_ms and has_purgeable_value(entry):
             entry = msgspec.structs.replace(entry, value=None)
         current = staging.by_full_key.get((entry.keyspace, entry.key), found)
@@ -69,6 +68,17 @@ def choose_winners(
                 for observer in replica.observers.counter_replaced:
                     observer.on_counter_replaced((entry.keyspace, entry.key))
     return winners
+
+
+def _with_newest(replica: MergeTarget, entries: list[Entry]) -> Iterable[tuple[Entry, Entry | None]]:
+    """Pair each entry with the newest local entry of its key, which is looked up a few entries in advance."""
+    if len(entries) > LOOKUP_KEYS_MAX:
+        parts = replica.progress.slices(entries, LOOKUP_KEYS_MAX)
+        return chain.from_iterable(map(_with_newest, repeat(replica), parts))
+    found: list[Entry | None] = []
+    for keyspace, adjacent in groupby(entries, _keyspace_of):
+        found += replica.newest_many(keyspace, [it.key for it in adjacent])
+    return zip(entries, found, strict=True)
 
 
 def _resolve(

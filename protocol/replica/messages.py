@@ -222,20 +222,23 @@ def batches_of(lineage: int, first: int, entries: list[Entry], *, needs_ack: boo
     Together the batches cover all sequence numbers from `first` to that of the last entry.
     """
     newest = {(entry.keyspace, entry.key): entry for entry in entries}
+    if len(newest) < len(entries):
+        entries = sorted(newest.values(), key=attrgetter("seq"))
     chunks: list[list[Entry]] = [[]]
     size = 0
-    for entry in sorted(newest.values(), key=attrgetter("seq")):
+    for entry in entries:
         size += (entry_bytes := row_bytes(entry))
         if size > BATCH_BYTES_MAX and chunks[-1]:
             chunks.append([])
             size = entry_bytes
         chunks[-1].append(entry)
-    ends = [*(chunk[-1].seq for chunk in chunks[:-1]), entries[-1].seq]
-    starts = [first, *(end + 1 for end in ends)]
-    return [
-        Batch(lineage, start, end, to_rows(chunk), needs_ack, refreshes_in(chunk), sources_in(chunk))
-        for start, end, chunk in zip(starts, ends, chunks, strict=False)
-    ]
+    batches = []
+    for chunk in chunks:
+        last, refreshes = chunk[-1].seq, refreshes_in(chunk)
+        sources = sources_in(chunk) if refreshes else ()
+        batches.append(Batch(lineage, first, last, to_rows(chunk), needs_ack, refreshes, sources))
+        first = last + 1
+    return batches
 
 
 def group_by_origin(

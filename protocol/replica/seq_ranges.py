@@ -41,6 +41,8 @@ class Coverage(msgspec.Struct, frozen=True, gc=False):
 
         If that would leave more than `RANGES_MAX` gaps, the range is not added, and sync fetches it again later.
         """
+        if not self.ranges and first <= self.head + 1:
+            return Coverage(last, (), self.purged_seq) if last > self.head else self
         ranges: list[SeqRange] = [(0, self.head)]
         for start, end in sorted([*self.ranges, (first, last)]):
             if start <= ranges[-1][1] + 1:

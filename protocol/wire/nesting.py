@@ -6,6 +6,10 @@ Python 3.13. A fixed limit below both makes all nodes accept the same messages.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+import msgspec
+
 from ..limits import NESTING_MAX
 
 _NOT_CONTAINERS = bytes(byte for byte in range(256) if not (0x80 <= byte <= 0x9F or 0xDC <= byte <= 0xDF))
@@ -27,10 +31,20 @@ _SIZES = [_FIXED_SIZES.get(byte, 0) for byte in range(256)]
 _LENGTH_WIDTHS = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xC7: 1, 0xC8: 2, 0xC9: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
 """The width of the length field of the bin, ext and str formats."""
 
+_Scalar = int | bytes | bool | None
+_Row = tuple[_Scalar, ...]
+_Rows = tuple[_Scalar | _Row, ...]
+_Payload = tuple[_Scalar | _Rows, ...]
+_decode_shallow = msgspec.msgpack.Decoder(tuple[_Scalar | _Payload, ...]).decode
+"""Accepts only four levels of arrays, as in a message with replicated rows, and is much faster than a loop."""
+
 
 def is_too_deep(packed: bytes) -> bool:
     """Whether arrays and maps are nested more than NESTING_MAX levels deep. `packed` must be well-formed."""
     if len(packed) <= _COUNTED_BYTES_MAX and len(packed.translate(None, _NOT_CONTAINERS)) <= NESTING_MAX:
+        return False
+    with suppress(msgspec.DecodeError):
+        _decode_shallow(packed)
         return False
     offset, remaining = 0, 1
     outer: list[int] = []  # the number of elements left in each enclosing container
