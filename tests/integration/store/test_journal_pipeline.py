@@ -76,8 +76,8 @@ def test_a_segment_without_space_is_kept(store, restarts):
     store.commit(entry(0))
     store.now_s += JOURNAL_AGE_MAX_S
     assert [store.commit(entry(1)), store.commit(entry(2))] == [1, 2]
-    for _ in range(2):
-        store.advance(JOURNAL_RETRY_S)
+    for wait_s in (0, JOURNAL_RETRY_S):
+        store.advance(wait_s)
         with pytest.raises(StorageFull):
             store.commit(entry(3, b""))
     assert store.stalls and (numbers_in(store.reader), numbers_in_database(store.path)) == ([0, 1, 2], [])

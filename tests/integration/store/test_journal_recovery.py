@@ -22,7 +22,7 @@ from peernode.protocol.core.effects import (
 from peernode.store.changes import Changes
 from peernode.store.journal.files import journal_paths
 from peernode.store.journal.records import decode_into, encode_record, find_records
-from peernode.store.journal.recovery import JOURNAL_ID_META_KEY, Recovery
+from peernode.store.journal.recovery import COMMITS_META_KEY, JOURNAL_ID_META_KEY, Recovery
 from peernode.store.rebuild import rebuild
 
 from .journaled_store import JournaledStore
@@ -172,10 +172,11 @@ def test_database_that_never_had_a_journal_replays_none(store):
     assert restart(store) == (0, COMMITS, True)
 
 
-def test_rebuild_replays_the_journal_despite_a_corrupt_id(store):
-    """The journaled commits are not lost with the row that identifies them."""
+@pytest.mark.parametrize("name", [JOURNAL_ID_META_KEY, COMMITS_META_KEY])
+def test_rebuild_replays_the_journal_despite_corrupt_metadata(store, name):
+    """The journaled commits are not lost with a row that ties them to the database."""
     with closing(sqlite3.connect(store.path)) as database, database:
-        database.execute("UPDATE mark SET value = x'00' WHERE name = ?", (JOURNAL_ID_META_KEY,))
+        database.execute("UPDATE mark SET value = x'00' WHERE name = ?", (name,))
     assert not rebuild(store.path)
     assert restart(store) == (COMMITS, 0, False)
 

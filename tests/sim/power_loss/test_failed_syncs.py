@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import shutil
+from functools import cache
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
 
 from ...e2e.harness.system_calls import sqlite_sync_call
-from .cuts import violation_text, violations
+from .cuts import scratch_directory, violation_text, violations
 from .disk import SyncDirectoryFailed, SyncFailed
 from .recording import Acknowledged, Recording, cases_that_fail, record
 from .workload import DATABASE, JOURNALS, STORE, WAL, Case
@@ -21,26 +23,34 @@ DIRECT = Case(44, 20, store="MovesOften", direct_share=1)
 CUTS = range(10)
 DIRECTORY, DATABASE_FILE = STORE, f"{STORE}/{DATABASE}"
 DATA_FILES = {DATABASE_FILE, WAL, *JOURNALS}
+SYNCED_FILES = (
+    {*DATA_FILES, f"{DATABASE_FILE}-journal", DIRECTORY},
+    {f"{WAL}.new", WAL, *JOURNALS, DIRECTORY},
+)
+"""The files that the first process syncs, and those that the second one syncs until it has replayed the journal."""
 
 
-def test_nothing_is_lost_whichever_sync_fails(scratch_dir: Path) -> None:
-    """The store stops on any failed sync, and restarts. No power cut loses acknowledged data."""
-    cases = failed_syncs(JOURNALED, 0, scratch_dir)
-    assert {name for _, name in cases} == {*DATA_FILES, f"{DATABASE_FILE}-journal", DIRECTORY}
-    check_failed_syncs(cases, scratch_dir)
+@cache
+def syncs_of(life: int) -> list[tuple[Case, str]]:
+    with scratch_directory() as directory:
+        cases = failed_syncs(JOURNALED, life, directory)
+    if life:
+        del cases[[name for _, name in cases].index(JOURNALS[1]) + 1 :]
+    assert {name for _, name in cases} == SYNCED_FILES[life]
+    return cases
 
 
-def test_nothing_is_lost_if_a_sync_fails_during_a_replay(scratch_dir: Path) -> None:
-    """A start that cannot sync the rewritten WAL, the replayed commits or the emptied journal can be repeated."""
-    cases = failed_syncs(JOURNALED, 1, scratch_dir)
-    del cases[[name for _, name in cases].index(JOURNALS[1]) + 1 :]
-    assert {name for _, name in cases} == {f"{WAL}.new", WAL, *JOURNALS, DIRECTORY}
-    check_failed_syncs(cases, scratch_dir)
+@pytest.mark.parametrize(
+    ("life", "file"), [(life, it) for life in (0, 1) for it in sorted(SYNCED_FILES[life])]
+)
+def test_nothing_is_lost_whichever_sync_fails(life: int, file: str, scratch_dir: Path) -> None:
+    """The store stops on a failed sync, even in a replay, and restarts. No power cut loses acknowledged data."""
+    check_failed_syncs(syncs_of(life), file, scratch_dir)
 
 
 def test_nothing_is_lost_if_an_interrupted_checkpoint_fails(scratch_dir: Path) -> None:
     """A failed sync of the database stops the store, also when commits bypass the journal."""
-    check_failed_syncs(failed_checkpoints(DIRECT, scratch_dir), scratch_dir)
+    check_failed_syncs(failed_checkpoints(DIRECT, scratch_dir), DATABASE_FILE, scratch_dir)
 
 
 @pytest.mark.parametrize(("life", "files"), [(0, DATA_FILES), (1, {WAL})], ids=["running", "replaying"])
@@ -68,9 +78,10 @@ def failed_checkpoints(case: Case, directory: Path) -> list[tuple[Case, str]]:
     return checkpoints
 
 
-def check_failed_syncs(cases: list[tuple[Case, str]], directory: Path) -> None:
-    previous_name = ""
-    for case, name in cases:
+def check_failed_syncs(cases: list[tuple[Case, str]], file: str, directory: Path) -> None:
+    for (_, previous_name), (case, name) in pairwise([(None, ""), *cases]):
+        if name != file:
+            continue
         recording = record(case, directory / "recording")
         assert failed_paths(recording) == {name}
         # SQLite syncs the directory after the first sync of its own logs, and ignores a failure. The store does not
@@ -79,7 +90,6 @@ def check_failed_syncs(cases: list[tuple[Case, str]], directory: Path) -> None:
         is_redundant &= case.failed_call.call == sqlite_sync_call()
         assert recording.exits[case.failed_call.life] == "broken" or is_redundant, case
         check_cuts(recording, directory)
-        previous_name = name
 
 
 def check_cuts(recording: Recording, directory: Path) -> None:

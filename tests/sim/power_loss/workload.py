@@ -225,7 +225,7 @@ def run_process(case: Case, number: int, directory: Path) -> int:
     try:
         Session(case, number, directory).run()
     except (sqlite3.Error, OSError) as error:
-        print(error, file=sys.stderr)
+        print(repr(error), file=sys.stderr)  # omits the path, which would look like a write to that file
         return EXIT_STORE_FAILED
     if (directory / INDEX).exists():
         shutil.copy(directory / INDEX, directory / f"index-{number}")
