@@ -90,6 +90,10 @@ def keeping_the_floor(
     return self._replica.put(turn, full_key, value, ends_ms, current.value_hlc if current else EARLIEST_HLC)
 
 
+def one_by_one(self: CounterReset, turn: Turn, keyspace: int, *columns: list) -> list[Entry]:
+    return [self.put(turn, (keyspace, key), *rest) for key, *rest in zip(*columns, strict=True)]
+
+
 def deleting_first(
     original: Callable, self: CollectionWriter, turn: Turn, full_key: FullKey, write: WriteMembers
 ) -> None:
@@ -198,7 +202,7 @@ MUTANTS: dict[str, tuple[Callable[[], None], str, list[Mutation]]] = {
     "delete_sets_no_floor": (
         collection_regressions.added_after_an_unseen_delete,
         "M1",
-        [(CounterReset, "put", keeping_the_floor)],
+        [(CounterReset, "put", keeping_the_floor), (CounterReset, "put_many", one_by_one)],
     ),
     "creation_sets_floor": (
         collection_regressions.created_twice,

@@ -127,6 +127,7 @@ class LastArrivalWins(Node):
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
         self.components.replica.newest = lambda full_key: None  # type: ignore[method-assign]
+        self.components.replica.newest_many = lambda _, keys: [None] * len(keys)  # type: ignore[method-assign]
 
 
 class NeverRedialsDead(Node):

@@ -71,7 +71,10 @@ def as_tombstone(original: Callable, self: Replica, turn: object, entry: Entry) 
     if entry.value is None:
         original(self, turn, entry)
     else:
-        self._stage(turn, replace(entry, value=None, expires_ms=0), entry)
+        tombstone, pending = replace(entry, value=None, expires_ms=0), self.commits.of(turn)
+        self.staging.add(tombstone)
+        self.record_replacement(pending, tombstone, entry)
+        self._stage(turn, pending, [tombstone])
 
 
 def judging_all(original: Callable, self: SyncReceiver, turn: object, session: object, *rest: object) -> None:

@@ -35,3 +35,10 @@ def test_the_limit_is_exact(container: bytes, before: list[object]) -> None:
         for levels in (NESTING_MAX, NESTING_MAX + 1)
     )
     assert (is_too_deep(deepest), is_too_deep(too_deep)) == (False, True)
+
+
+@pytest.mark.parametrize("levels", [0, 1, NESTING_MAX - 4, NESTING_MAX - 3])
+def test_nesting_within_the_last_of_many_rows(levels: int) -> None:
+    """A long message of rows, which is usually not walked, is held to the same limit."""
+    rows = b"\xdc\x04\x01" + b"\x92\x01\xc4\x00" * 1024 + b"\x91"
+    assert is_too_deep(b"\x91\x91" + rows + b"\x91" * levels + b"\xc0") == (4 + levels > NESTING_MAX)
