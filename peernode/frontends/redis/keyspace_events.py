@@ -34,6 +34,8 @@ KeyspaceEvent = str
 
 SET, DELETED, EXPIRES, PERSISTS = "$ set", "g del", "g expire", "g persist"
 NEW = "n new"
+KEY_REMOVALS = (DELETED, "g rename_from", "g move_from")
+"""The events of writes after which the key does not exist."""
 ADDED = {CollectionKind.HASH: "h hset", CollectionKind.SET: "s sadd", CollectionKind.ZSET: "z zadd"}
 REMOVED = {CollectionKind.HASH: "h hdel", CollectionKind.SET: "s srem", CollectionKind.ZSET: "z zrem"}
 
@@ -84,13 +86,16 @@ class KeyspaceNotifier:
     ) -> None:
         """Record the keyspace events of a client's write, to be published once the write is committed.
 
-        `entry` is the key's staged (not yet durable) entry, if it has one.
+        `entry` is the key's staged (not yet durable) entry, if it has one. `is_new` is whether the write creates the
+        key, judging by committed entries alone.
         """
         if not self.is_enabled:
             return
         self._context.budget.restore_on_stop(self._pending, full_key)
         _, pending = self._pending.pop(full_key, (None, []))
-        pending = [*(pending or [(seq, NEW)] * is_new), *((seq, event) for event in events)]
+        if pending:
+            is_new = pending[-1][1] in KEY_REMOVALS and bool(events) and events[-1] not in KEY_REMOVALS
+        pending = [*pending, *[(seq, NEW)] * is_new, *((seq, event) for event in events)]
         self._pending[full_key] = (entry and entry.version, pending[-EVENTS_MAX:])
         if len(self._pending) > PENDING_KEYS_MAX:
             self._pending.popitem(last=False)
