@@ -180,6 +180,9 @@ async def serve(
         reader.close()
         if runtime is not None:
             runtime.close()
+        if any(file.size for file in writer.journal_files):
+            hint = f"keep the journal files in {setup.data_dir.path}: the next start needs them"
+            log.warning("store.journal_kept", hint=hint)
 
 
 def start_tasks(

@@ -48,7 +48,7 @@ def test_journal_outlasts_restarts_on_a_full_disk(daemons: Daemons) -> None:
             with a.start(prefix=patched(KEEPS_JOURNAL)).connect() as node:
                 node.put_many(values)
             fill_disk(ballast := a.directory / "ballast")
-            assert a.terminate() == 0
+            assert (a.terminate(), "store.journal_kept" in a.log.read_text()) == (0, True)
             for _ in range(2):
                 a.kill()
                 assert values[b"9"] in journal_bytes(a)
