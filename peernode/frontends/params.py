@@ -26,6 +26,8 @@ def parse_params(params_type: type[P], params: object) -> P:
     Raise `msgspec.ValidationError` or `TypeError`, with a message for the client, if they are invalid.
     """
     values = by_name(params_type, params)
+    if type(values.get("key")) is str:  # this is frequent, and a failed conversion is slow
+        values = encode_text(params_type, values)
     try:
         return msgspec.convert(values, params_type, builtin_types=_PASSTHROUGH_TYPES)
     except msgspec.ValidationError:
@@ -45,6 +47,11 @@ def coerce_params(params_type: type[Params], values: dict[str, Any]) -> dict[str
     # Some JavaScript libraries send integers of 2^32 and above as floats.
     if float in map(type, values.values()):
         values = {name: as_int(value) for name, value in values.items()}
+    return encode_text(params_type, values)
+
+
+def encode_text(params_type: type[Params], values: dict[str, Any]) -> dict[str, Any]:
+    """Return the parameters with the strings in bytes fields encoded as UTF-8."""
     for name in bytes_fields(params_type):
         if isinstance(values.get(name), str):  # msgspec would decode the string as base64
             values = {**values, name: as_bytes(values[name])}

@@ -91,6 +91,10 @@ class PollLoop(ABC, Generic[C]):
     def end_iteration(self) -> None:
         """Hook that runs after a poll iteration has served its clients, before the core's input batch ends."""
 
+    def has_buffered_writes(self) -> bool:
+        """Return whether `end_iteration` will submit a batch of writes."""
+        return False
+
     def is_iteration_over(self) -> bool:
         """Return whether this poll iteration has used up its time, so that a connection must yield to others."""
         return self._now() >= self._iteration_deadline_s
@@ -159,19 +163,31 @@ class PollLoop(ABC, Generic[C]):
             return False
         with self.api.runtime.batch:
             self.begin_iteration()
-            for fd, events in ready_fds:
-                if (
-                    watched := self._handlers.get(fd)
-                ) is not None:  # None if the connection was closed earlier in this iteration
-                    sock, on_ready = watched
-                    on_ready(
-                        self._with_hang_up(sock, events & ~READ_HANG_UP) if events & READ_HANG_UP else events
-                    )
-                if self._now() >= self._iteration_deadline_s:
-                    break  # the remaining sockets stay ready, and epoll reports them first
+            self._serve_ready(ready_fds)
+            if len(ready_fds) > 1 and self.has_buffered_writes():
+                self._serve_latecomers({fd for fd, _ in ready_fds})
             self.end_iteration()
         self.flush()
         return True
+
+    def _serve_ready(self, ready_fds: list[tuple[int, int]]) -> None:
+        for fd, events in ready_fds:
+            # There is no handler if the connection was closed earlier in this iteration.
+            if (watched := self._handlers.get(fd)) is not None:
+                sock, on_ready = watched
+                on_ready(
+                    self._with_hang_up(sock, events & ~READ_HANG_UP) if events & READ_HANG_UP else events
+                )
+            if self._now() >= self._iteration_deadline_s:
+                break  # the remaining sockets stay ready, and epoll reports them first
+
+    def _serve_latecomers(self, served: set[int]) -> None:
+        """Serve the clients that have become ready during this iteration, so that their writes share its commit."""
+        while not self.is_iteration_over() and (
+            late := [it for it in self._readiness.poll(0) if it[0] not in served]
+        ):
+            served.update(fd for fd, _ in late)
+            self._serve_ready(late)
 
     def _with_hang_up(self, sock: socket.socket, events: int) -> int:
         """Return the poll events to report for a client that has closed its sending side.

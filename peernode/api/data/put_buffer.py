@@ -41,6 +41,9 @@ class PutBuffer:
         self._responders: list[Responder[object]] = []
         self._value_bytes = 0
 
+    def __len__(self) -> int:
+        return len(self._keys)
+
     def add(self, params: KvPut, respond: Responder[object]) -> bool:
         """Add an authorized request to the batch. Return False if it has to be handled on its own."""
         key, value, keyspace, ttl_ms = params.key, params.value, params.keyspace, params.ttl_ms

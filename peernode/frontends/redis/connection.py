@@ -263,12 +263,18 @@ class RedisConnection:
         except OSError:  # reset by the client
             self.close()
             return
-        if chunk:
-            self.parser.feed(chunk)
-            self.resume()
-        else:
+        if not chunk:
             self.close_after_flush()
             self._loop.flush_later(self)
+        elif (
+            (run := self.parser.sole_set(chunk))
+            and not (self._unsent_bytes or self._deferred or self._unread or self._is_closing)
+            and self._serve_sets(*run)
+        ):
+            self._loop.flush_later(self)
+        else:
+            self.parser.feed(chunk)
+            self.resume()
 
     def _set_request_bytes(self, size: int) -> None:
         """Record how much memory this client's unfinished requests use.
@@ -354,18 +360,19 @@ class RedisConnection:
             if keys := parser.peek_gets():
                 if not self._serve_gets(keys):
                     return parser.next()
-            elif not self._serve_sets():
+            elif (run := parser.peek_sets()) and self._serve_sets(*run):
+                parser.consume_sets()
+            else:
                 return parser.next()
             if not parser.unparsed_bytes or (self._loop.is_iteration_over() and self._yield_to_others()):
                 return None
 
-    def _serve_sets(self) -> bool:
-        """Add the run of SETs that comes next to the batch of writes. Return whether any were added."""
-        if (run := self.parser.peek_sets()) is None or not self._dispatcher.buffer_sets(*run):
+    def _serve_sets(self, keys: list[bytes], values: list[bytes]) -> bool:
+        """Add a run of SETs to the batch of writes, and queue their replies. Return False if that is not possible."""
+        if not self._dispatcher.buffer_sets(keys, values):
             return False
-        self.parser.consume_sets()
         self._has_buffered_writes = True
-        first, count = len(self._replies), len(run[0])
+        first, count = len(self._replies), len(keys)
         self._uncommitted += range(first, first + count)
         self._replies += [OK] * count
         self._add_unsent_bytes(len(OK) * count)
@@ -448,7 +455,13 @@ class RedisConnection:
             self._send_buffer or self._queued_batches or self._deferred or self._replies
         ):
             self.close()
-        else:
+        elif (
+            self._poll_events != READ
+            or self._send_buffer
+            or self._deferred
+            or self._is_closing
+            or self._is_throttled
+        ):
             self._update_poll_events()
 
     def close(self) -> None:

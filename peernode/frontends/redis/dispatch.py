@@ -219,7 +219,7 @@ class CommandDispatcher:
         return replies
 
     def buffer_sets(self, keys: list[bytes], values: list[bytes]) -> bool:
-        """Add a run of SETs from `RespParser.peek_sets` to the batch. Return False if each must pass `execute`."""
+        """Add a run of SETs that match `SHORT_SET` to the batch. Return False if each must pass `execute`."""
         session = self._session
         if (
             session.login is not None

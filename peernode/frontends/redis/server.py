@@ -86,6 +86,9 @@ class RedisFrontend(PollLoop[PolledClient]):
         self.context.refresh_view()
         self.context.commit = GroupCommit()
 
+    def has_buffered_writes(self) -> bool:
+        return len(self.state.sets) > 0
+
     def end_iteration(self) -> None:
         self.state.sets.submit()
         if any(connection.needs_commit for connection in self._to_flush):

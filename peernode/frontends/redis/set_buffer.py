@@ -32,6 +32,9 @@ class SetBuffer:
         self._value_bytes = 0
         self._observers: dict[bytes, Callable[[], None]] = {}
 
+    def __len__(self) -> int:
+        return len(self._keys)
+
     def add(
         self, database: RedisDatabase, keys: list[bytes], values: list[bytes], expires_ms: int = 0
     ) -> None:

@@ -84,6 +84,9 @@ class SocketServer(PollLoop[SocketConnection]):
         self.api.runtime.attach_remote_client = self.admit_remote
         await super().serve()
 
+    def has_buffered_writes(self) -> bool:
+        return len(self.registry.puts) > 0
+
     def end_iteration(self) -> None:
         self.registry.puts.submit()
 

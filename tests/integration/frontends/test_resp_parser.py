@@ -124,3 +124,19 @@ def test_a_request_after_a_get_is_read_whole(following: list[bytes]) -> None:
                 parser.consume_gets(len(keys), len(keys))
             parsed += [*([b"GET", key] for key in keys), *iter(parser.next, None)]
         assert parsed == [[b"GET", b"a"], following], cut
+
+
+def test_set_shortcuts_agree_with_the_parser() -> None:
+    """`sole_set` and `peek_sets` return what `next` would, even if a chunk within a value looks like a SET."""
+    plain = [b"SET", b"k", b"v"]
+    requests = [plain, [b"SET", b"k", encoded(plain)], [b"SET", b"k\r\n$1\r\nv", b""], plain]
+    raw = b"".join(map(encoded, requests))
+    for start in range(len(raw)):
+        parser, parsed, end = RespParser(), [], start + len(encoded(plain))
+        for chunk in (raw[:start], raw[start:end], raw[end:]):
+            if (run := parser.sole_set(chunk)) is None:
+                parser.feed(chunk)
+                if run := parser.peek_sets():
+                    parser.consume_sets()
+            parsed += [*([b"SET", *it] for it in zip(*run or (), strict=True)), *iter(parser.next, None)]
+        assert parsed == requests, start

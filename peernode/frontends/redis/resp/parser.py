@@ -43,14 +43,17 @@ MATCH_GETS = re.compile(rb"(?:\*2\r\n\$3\r\n(?:GET|get)\r\n\$\d{1,3}\r\n[^\r]{1,
 
 The caller must still verify the declared key lengths.
 """
-MATCH_SETS = re.compile(
-    rb"(?:\*3\r\n\$3\r\n(?:SET|set)\r\n\$\d{1,3}\r\n[^\r]{1,999}+\r\n"
-    rb"\$\d{1,3}\r\n(?![\x80-\xff])[^\r]{0,999}+\r\n){1,128}"
-).match
-"""Like `MATCH_GETS`, for SETs without options, of seven lines each.
+SHORT_SET = (
+    rb"\*3\r\n\$3\r\n(?:SET|set)\r\n"
+    rb"\$\d{1,3}\r\n[^\r]{1,999}+\r\n"  # the key
+    rb"\$\d{1,3}\r\n(?![\x80-\xff])[^\r]{0,999}+\r\n"  # the value
+)
+"""The pattern of a SET without options, which has seven lines. The caller must still verify the declared lengths.
 
 All keys and values that match can be stored: they are short, and no reserved prefix begins with an ASCII character.
 """
+MATCH_SETS = re.compile(rb"(?:%b){1,128}" % SHORT_SET).match
+MATCH_SOLE_SET = re.compile(SHORT_SET).fullmatch
 BULK_HEADERS = [b"$%d" % length for length in range(1000)]
 ESCAPES = {ord("n"): 10, ord("r"): 13, ord("t"): 9, ord("b"): 8, ord("a"): 7}
 
@@ -138,6 +141,23 @@ class RespParser:
             self._offset = self._peeked_end
         for _ in range(count if count < total else 0):
             self.next()
+
+    def sole_set(self, chunk: bytes) -> tuple[list[bytes], list[bytes]] | None:
+        """Return ([key], [value]) if `chunk` is exactly one short SET, and all input before it has been parsed.
+
+        A client without pipelining sends such chunks. If the caller executes the request, it must not `feed` it.
+        """
+        if (
+            not MATCH_SOLE_SET(chunk)
+            or self._missing_arguments
+            or self._discard_bytes
+            or self._offset < len(self._buffer)
+        ):
+            return None
+        key_header, key, value_header, value = chunk.split(b"\r\n")[3:7]
+        if key_header != BULK_HEADERS[len(key)] or value_header != BULK_HEADERS[len(value)]:
+            return None
+        return [key], [value]
 
     def peek_sets(self) -> tuple[list[bytes], list[bytes]] | None:
         """Return the keys and values of the consecutive short SET requests that come next, if there are any.
