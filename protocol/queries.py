@@ -331,13 +331,9 @@ class Queries:
     def accepts_write_batch(self, keyspace: str) -> bool:
         """Return whether a `WriteKeys` with valid keys and values would be staged immediately."""
         resolved = self._data.keyspaces.resolve(keyspace)
-        return (
-            isinstance(resolved, KeyspaceDefinition)
-            and resolved.policy == LWW
-            and self._data.startup_queue.is_open
-            and not self._data.replica.is_backlogged
-            and self.new_origin_error is None
-        )
+        if isinstance(resolved, RequestError) or resolved.policy != LWW or self.new_origin_error:
+            return False
+        return self._data.startup_queue.is_open and not self._data.replica.is_backlogged
 
     def check_writable(self, since: int = 1) -> RequestError | None:
         """Return the error that a write would get now, or None if writes are allowed.
