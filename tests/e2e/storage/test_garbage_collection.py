@@ -17,6 +17,7 @@ from ...soak.store_growth import run_load, tombstone_gc_prefix
 from ...waiting import wait_until
 from ..harness.clusters import value
 from ..harness.daemons import Daemons, cut
+from ..harness.journal import await_applied
 from ..harness.ordering import await_later_time
 from ..harness.patched_daemon import patched
 from ..redis.resp import RespClient
@@ -105,6 +106,7 @@ def test_mostly_empty_database_is_compacted_at_startup(daemons: Daemons) -> None
     keys = [f"large/{number}" for number in range(VACUUM_FREE_BYTES_MIN // 200_000 + 20)]
     with a.connect() as node:
         node.put_many([("stays", b"v"), *((key, bytes(200_000)) for key in keys)])
+        await_applied(a)
         for key in keys:
             node.delete(key)
     a.kill()
