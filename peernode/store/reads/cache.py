@@ -8,7 +8,7 @@ holds no objects that Python's garbage collector tracks, since a collection woul
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
 
 from peernode.protocol.core.effects import Entry
@@ -25,6 +25,8 @@ for 30 ms.
 """
 WRITTEN_DIVISOR = 128
 """Recently written entries get the cache size divided by this number: about a thousand entries of 64 MiB."""
+BULK_ENTRIES_MIN = 24
+"""A commit with this many entries of one keyspace bypasses the segment of recently written entries."""
 EVICTION_DIVISOR = 8
 """One eviction removes one in this many of a full segment's entries."""
 
@@ -61,31 +63,51 @@ class EntryCache:
         written, segments = self._written.entries[namespace].get, self._segments
         return [written(key) or segments[hash(key) % SEGMENTS].entries[namespace].get(key) for key in keys]
 
-    def replace(self, namespace: int, changes: KeyspaceChanges) -> None:
-        """Cache newly committed entries. Tombstones are kept only briefly, since deleted keys are rarely read."""
-        written = self._written
-        entries, size = written.entries[namespace], 0
+    def replace(self, namespace: int, changes: KeyspaceChanges) -> Collection[bytes]:
+        """Cache newly committed entries, and return their keys, without some of those that were cached already.
+
+        Tombstones are kept at most briefly, since deleted keys are rarely read.
+        """
+        if len(changes) >= BULK_ENTRIES_MIN:
+            self._move_written()
+            return self._put_all(namespace, changes)
+        entries, size = self._written.entries[namespace], 0
         for key, entry in changes.items():
             if entry is None:
                 self.discard(namespace, key)
             else:  # a replaced entry stays counted, which only empties this segment sooner
                 entries[key] = entry
                 size += ENTRY_OVERHEAD_BYTES + len(key) + len(entry.value or b"")
-        written.bytes_left -= size
-        if written.bytes_left < 0:
-            for item in written.pop_all().items():
-                self._move_written(*item)
+        self._written.bytes_left -= size
+        if self._written.bytes_left < 0:
+            self._move_written()
+        return changes
 
-    def _move_written(self, namespace: int, written: dict[bytes, Entry]) -> None:
-        segments = self._segments
-        for key, entry in written.items():
-            if entry.value is None:
-                segments[hash(key) % SEGMENTS].discard(namespace, key)
+    def _move_written(self) -> None:
+        for namespace, entries in self._written.pop_all().items():
+            if entries:
+                self._put_all(namespace, entries)
+
+    def _put_all(self, namespace: int, changes: Mapping[bytes, Entry | None]) -> list[bytes]:
+        """Store changes in the large segments, and return their keys, except where a cached value was replaced."""
+        segments, other_keys = self._segments, []
+        for key, entry in changes.items():
+            segment = segments[hash(key) % SEGMENTS]
+            if entry is None or entry.value is None:
+                segment.discard(namespace, key)
+                other_keys.append(key)
+                continue
+            entries = segment.entries[namespace]
+            replaced, entries[key] = entries.get(key), entry
+            if replaced is None:
+                segment.bytes_left -= ENTRY_OVERHEAD_BYTES + len(key) + len(entry.value)
+                other_keys.append(key)
             else:
-                segments[hash(key) % SEGMENTS].add(namespace, entry)
+                segment.bytes_left -= len(entry.value) - len(replaced.value or b"")
         for segment in segments:
             while segment.bytes_left < 0:
                 segment.evict()
+        return other_keys
 
     def discard(self, namespace: int, key: bytes) -> None:
         self._written.discard(namespace, key)

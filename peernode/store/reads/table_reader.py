@@ -372,9 +372,9 @@ class TableReader:
         if segment:
             self.overlay.add(segment, changes)
         for keyspace, entries in changes.entries.items():
-            if is_cached:
-                self._cache.replace(keyspace + self._offset, entries)
-            self._filter.add(entries)
+            new_keys = self._cache.replace(keyspace + self._offset, entries) if is_cached else entries
+            # A read may have cached a row of a direct commit before that commit was reported.
+            self._filter.add(new_keys if segment else entries)
             if self._missing:
                 self._missing.difference_update(zip(repeat(keyspace + self._offset), entries))
             if self.corrupt_keys:

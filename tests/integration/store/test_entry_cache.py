@@ -35,7 +35,12 @@ def test_cache_returns_the_latest_entry_or_none() -> None:
         value = random.choice([None, b"", bytes(300), bytes(4000)])
         new = entry(int(random.expovariate(1 / 300)), value, random.randrange(2), seq)
         full_key, draw = (new.keyspace, new.key), random.random()
-        if draw < 0.3:
+        if draw < 0.002:
+            batch = [entry(random.randrange(600), random.choice([None, value]), 1, seq) for _ in range(40)]
+            new_keys = {it.key for it in batch if (1, it.key) not in stored}
+            assert new_keys <= set(cache.replace(1, {it.key: it for it in batch}))
+            stored |= {(1, it.key): it for it in batch}
+        elif draw < 0.3:
             stored[full_key] = new
             write(cache, new)
         elif draw < 0.35:
