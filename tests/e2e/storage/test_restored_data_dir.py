@@ -15,6 +15,7 @@ from peernode.client import Client, PeernodeError
 from ...waiting import wait_until
 from ..harness.clusters import value
 from ..harness.daemons import Daemons, daemons_in
+from ..harness.journal import await_applied
 
 Restore = Callable[[Path, Path], object]
 
@@ -61,6 +62,7 @@ def test_restored_voter_cannot_vote(cluster: Daemons, restore: Restore, tmp_path
     The copy is made while the node runs. The keyspace recovers automatically when the third voter returns.
     """
     a, b, c = cluster.all
+    await_applied(a)
     subprocess.run(["cp", "-a", a.directory, tmp_path / "backup"], check=True)
     c.kill()
     with a.connect(10) as client:
@@ -136,6 +138,7 @@ def test_vouch_reinstates_voters_whose_data_dirs_were_moved(cluster: Daemons) ->
 def test_writes_before_and_after_restore_reach_all_nodes(cluster: Daemons, tmp_path: Path) -> None:
     """All nodes get a restored node's new writes, and its earlier writes that only a peer still had."""
     a, b, c = cluster.all
+    await_applied(a)
     subprocess.run(["cp", "-a", a.directory, tmp_path / "backup"], check=True)
     c.kill()
     with a.connect() as client:

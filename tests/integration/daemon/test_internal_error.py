@@ -14,7 +14,7 @@ from peernode.protocol.node import Node
 take = Node.handle_input
 def take_and_fail(self, turn, event):
     take(self, turn, event)
-    assert getattr(event, "key", b"") != b"bad", "a bug"
+    assert b"bad" not in getattr(event, "keys", ()), "a bug"
 Node.handle_input = take_and_fail
 """
 
