@@ -12,7 +12,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from peernode.protocol.core.effects import Entry, ReplicaRow, ShardRows, Stage
+from peernode.protocol.core.effects import DroppedRow, Entry, ReplicaRow, ShardRows, Stage
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.limits import KEYSPACE_CHARS_MAX, KEYSPACES_MAX
@@ -103,10 +103,10 @@ class ResponseCache(Generic[A]):
             self._bytes -= cached.size
 
     def _invalidate(self, stages: Iterable[Stage]) -> None:
-        """Evict the cached responses of the keys that the given disk commits wrote."""
+        """Evict the cached responses of the keys that the given disk commits wrote or removed."""
         for stage in stages if self._responses or self._keyspace_ids else ():
             for row in stage.rows:
-                if isinstance(row, Entry):
+                if isinstance(row, (Entry, DroppedRow)):
                     self._evict((row.keyspace, row.key))
                     if row.keyspace == SYSTEM_KEYSPACE:
                         self._keyspace_ids.clear()

@@ -1,6 +1,6 @@
 """The base image of a large SQLite file: its pages in order, stored as a blob of page-aligned chunks.
 
-Each chunk ends with the checksums of its pages. The writer has verified them and the daemon verifies the chunk, so a
+Each chunk ends with the checksums of its pages. The writer has verified them and every read verifies the chunk, so a
 standby need not compute them again.
 
 The record of an image has a checksum for each chunk, which is the XOR of its page checksums. Every bridge knows the

@@ -100,6 +100,31 @@ def test_active_site_reconciles_after_partition_beyond_gc_horizon(daemons: Daemo
         assert "came back" in daemons.command("kv", "conflicts", "--node", "a").stdout
 
 
+def test_key_removed_without_a_tombstone_leaves_the_response_cache(daemons: Daemons) -> None:
+    """A node that missed a delete whose tombstone was purged stops serving its cached response for the key."""
+    a, b = daemons("a"), daemons("b")
+    for daemon in (a, b):
+        daemon.faults.write_text("{}")
+        daemon.start(
+            *(("--seed", a.address) if daemon is b else ()),
+            prefix=tombstone_gc_prefix(TOMBSTONES_KEPT, AGE_S, LOSE_DELETES),
+        )
+    daemons.await_links()
+    with a.connect() as centre, b.connect() as site:
+        for key in ("stays", "leaves"):
+            centre.put(key, "old", acks=1)
+        churn(centre, "before")
+        assert value(site, "leaves") == b"old"
+        cut(a, b)
+        cut(b, a)
+        centre.delete("leaves")
+        churn(centre, "centre")
+        cut(a)
+        cut(b)
+        wait_until(lambda: [item.key for item in site.scan()] == [b"stays"])
+        assert (value(site, "stays"), value(site, "leaves")) == (b"old", None)
+
+
 def test_mostly_empty_database_is_compacted_at_startup(daemons: Daemons) -> None:
     """Compaction at startup shrinks the database file, which keeps its keys and accepts writes."""
     a = daemons("a").start()
