@@ -13,6 +13,7 @@ from peernode.protocol.savepoint import Savepoint
 from peernode.protocol.shards.local_replicas import ShardInput
 from peernode.protocol.shards.replica import ShardReplica
 
+from ..store.reads.table_reader import TableReader
 from .runtime import Runtime
 
 
@@ -20,6 +21,7 @@ class LocalStore(Protocol):
     """One store of this node. `Runtime` implements it for the root store, and `ReplicaStore` for a shard replica."""
 
     node: Queries
+    reader: TableReader
 
     @property
     def staged_rows(self) -> int: ...
@@ -29,8 +31,6 @@ class LocalStore(Protocol):
     def admit_at_once(self) -> None: ...
     def savepoint(self) -> Callable[[], None]: ...
     def count_keys(self, keyspace: int, time_ms: int, excluded: list[bytes]) -> tuple[int, int]: ...
-    def row_id(self, keyspace: int, key: bytes, /) -> int: ...
-    def key_of_row(self, row_id: int, /) -> bytes | None: ...
 
 
 class ReplicaStore:
@@ -39,8 +39,8 @@ class ReplicaStore:
     def __init__(self, runtime: Runtime, replica: ShardReplica) -> None:
         self._runtime, self.replica = runtime, replica
         self.node = runtime.node.of_shard(replica.components)
-        reader = runtime.shard_reader(replica.row.number)
-        self.count_keys, self.row_id, self.key_of_row = reader.count, reader.row_id, reader.key_of_row
+        self.reader = runtime.shard_reader(replica.row.number)
+        self.count_keys = self.reader.count
         self._is_writable = False
 
     @property

@@ -176,7 +176,7 @@ class Runtime:
         """The fault injector, which is set only in tests: see fault_injection.py."""
         self.links: dict[LinkId, Link] = {}
         self._link_quality = LinkQuality(trio.current_time)
-        self.row_id, self.key_of_row = reader.row_id, reader.key_of_row
+        self.reader: TableReader = reader
         self.traffic = TrafficCounters()
         self.bulk = BulkTransport(self)
         self.blobs = BlobService(self, reader)

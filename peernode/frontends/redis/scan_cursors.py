@@ -3,7 +3,9 @@
 It consists of the key's row ID in the database and a checksum of the key. So it stays valid for as long as that row
 exists, however many other scans there are, and also across a restart. Recent cursors are kept in memory as well,
 because a row is replaced when its value expires, and removed when its tombstone is purged.
-A new key has no row ID while it is only in the journal. Its cursor is a hash of the key, and is kept only in memory.
+
+A new key has no row ID while it is only in the journal. Its cursor consists of the approximate row ID that it will
+get, and a longer hash. If that cursor is no longer in memory, the key is searched among a limited number of rows.
 
 A cursor is valid only for the user and the database that it was created for.
 """
@@ -25,6 +27,9 @@ It leaves 36 bits for the row ID below `HASHED_CURSOR_MIN`.
 """
 HASHED_CURSOR_MIN = 1 << 52
 """The lowest cursor of a key without a row ID. All are below 2**53, above which JavaScript rounds a number."""
+HASH_BITS = 36
+ROW_ID_STEP = 4096
+"""The precision of the row ID in a hashed cursor. The search for its key covers twice as many rows."""
 
 
 class ScanCursors:
@@ -38,7 +43,12 @@ class ScanCursors:
 
     def cursor_after(self, database: RedisDatabase, user: str, key: bytes) -> int:
         """Return a cursor that resumes a scan after `key`. The cursor is never 0."""
-        cursor = _cursor_of(database.store.row_id(database.id, key), user, key)
+        reader = database.store.reader
+        if row_id := reader.row_id(database.id, key):
+            cursor = _cursor_of(row_id, user, key)
+        else:
+            position = (reader.last_row_id() // ROW_ID_STEP << HASH_BITS) % HASHED_CURSOR_MIN
+            cursor = HASHED_CURSOR_MIN + position + _hash_of(user, key)
         self._keys[user, database.id, cursor] = key
         self._keys.move_to_end((user, database.id, cursor))
         if len(self._keys) > CACHED_CURSORS_MAX:
@@ -53,15 +63,22 @@ class ScanCursors:
         if (cached := (user, database.id, cursor)) in self._keys:
             self._keys.move_to_end(cached, last=False)
             return self._keys[cached]
+        reader = database.store.reader
+        if cursor >= HASHED_CURSOR_MIN:
+            position, hashed = divmod(cursor - HASHED_CURSOR_MIN, 1 << HASH_BITS)
+            keys = reader.keys_added_since(database.id, position * ROW_ID_STEP, 2 * ROW_ID_STEP)
+            return min((it for it in keys if _hash_of(user, it) == hashed), default=None)
         row_id = (cursor >> CHECKSUM_BITS) - 1
-        key = database.store.key_of_row(row_id)
+        key = reader.key_of_row(row_id)
         if key is None:
             return None
         # The row may belong to another keyspace, so the key is looked up again in this one.
-        return key if _cursor_of(database.store.row_id(database.id, key), user, key) == cursor else None
+        return key if _cursor_of(reader.row_id(database.id, key), user, key) == cursor else None
+
+
+def _hash_of(user: str, key: bytes) -> int:
+    return int.from_bytes(sha256(user.encode() + key).digest()) % (1 << HASH_BITS)
 
 
 def _cursor_of(row_id: int, user: str, key: bytes) -> int:
-    if not row_id:
-        return HASHED_CURSOR_MIN + int.from_bytes(sha256(user.encode() + key).digest()) % HASHED_CURSOR_MIN
     return (row_id + 1) << CHECKSUM_BITS | crc32(user.encode() + key) % (1 << CHECKSUM_BITS)

@@ -323,6 +323,19 @@ class TableReader:
         (key,) = self._execute(self._query("key", "rowid = ?"), (row_id,)).fetchone() or (None,)
         return key if isinstance(key, bytes) else None
 
+    def last_row_id(self) -> int:
+        """Return the highest rowid in the table. Keys that are only in the journal will get the next ones."""
+        return (
+            self._connection.execute(f"SELECT max(rowid) FROM {self._tables.prefix}entry").fetchone()[0] or 0
+        )
+
+    def keys_added_since(self, keyspace: int, row_id: int, limit: int) -> list[bytes]:
+        """Return a keyspace's keys among the `limit` rowids from `row_id` on, and up to `limit` journaled ones."""
+        where = f"{self._tables.condition}keyspace = ? AND rowid BETWEEN ? AND ? AND typeof(key) = 'blob'"
+        query = f"SELECT key FROM {self._tables.prefix}entry NOT INDEXED WHERE {where}"
+        stored = chain.from_iterable(self._execute(query, (keyspace, row_id, row_id + limit - 1)))
+        return [*stored, *islice(chain.from_iterable(self.overlay.rows.get(keyspace, ())), limit)]
+
     def sizes(self) -> tuple[int, int]:
         """Return (total bytes, bytes in use) of the database, including an estimate for the journaled keys."""
         total, used = sizes(self._connection)
