@@ -9,6 +9,7 @@ from __future__ import annotations
 import socket as sockets
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 import msgspec
 import trio
@@ -61,7 +62,7 @@ from .node_factory import ReadOnlyRuntime, Startup, wait_for_disk_space
 from .sd_notify import keep_notified, notify
 from .secret_start import resolve_seeds
 from .store_repair import report_recovery
-from .store_thread import start_thread
+from .store_thread import apply_journal, start_thread
 
 
 @dataclass
@@ -167,6 +168,7 @@ async def serve(
                 writer, runtime.on_commit_outcome, nursery
             )
             reader.on_slow_scans = runtime.committer.hurry_journal
+            checks.apply_journal = partial(apply_journal, runtime.committer, reader)
             start_tasks(runtime, setup, nursery, stop, on_ready)
             await runtime.stopped.wait()
             nursery.cancel_scope.cancel()
@@ -181,7 +183,7 @@ async def serve(
         if runtime is not None:
             runtime.close()
         if any(file.size for file in writer.journal_files):
-            hint = f"keep the journal files in {setup.data_dir.path}: the next start needs them"
+            hint = "keep the journal files together with the database: the next start needs them"
             log.warning("store.journal_kept", hint=hint)
 
 

@@ -6,7 +6,7 @@ A check that finds corruption stops the node. The daemon then rebuilds the datab
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from math import inf
 from pathlib import Path
 from sqlite3 import DatabaseError, OperationalError
@@ -44,6 +44,8 @@ class IntegrityChecker:
         self._callbacks: list[Callable[[IntegrityResult], None]] = []
         self._requested = trio.Event()
         self._missing_keys, self._cached_until_s = 0, -inf
+        self.apply_journal: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        """Returns once the database contains the commits so far."""
         self._is_stopped = False
         self._has_seen_damage = False
         self._damage_listener: Callable[[], None] = lambda: None
@@ -101,9 +103,11 @@ class IntegrityChecker:
     async def _check(self) -> IntegrityResult:
         started_s = self._environment.now().mono_s
         try:
-            self._missing_keys = await trio.to_thread.run_sync(
-                check, self._database, lambda: self._is_stopped, abandon_on_cancel=True
-            )
+            self._missing_keys = await self._count_missing()
+            if self._missing_keys:  # the journal may have the missing keys, or the corrected count
+                await self.apply_journal()
+                started_s = self._environment.now().mono_s
+                self._missing_keys = await self._count_missing()
         except (CorruptRow, DatabaseError) as error:
             return error
         now_s = self._environment.now().mono_s
@@ -111,6 +115,11 @@ class IntegrityChecker:
         if self._missing_keys:
             self._report_damage()
         return self._missing_keys
+
+    async def _count_missing(self) -> int:
+        return await trio.to_thread.run_sync(
+            check, self._database, lambda: self._is_stopped, abandon_on_cancel=True
+        )
 
     def _report_damage(self) -> None:
         self._has_seen_damage = True

@@ -59,6 +59,10 @@ class StoreReader(TableReader):
         for overlay in self._shared.overlays.values():
             overlay.discard(segment)
 
+    def journaled_segments(self) -> set[int]:
+        """Return the journal segments that the database may not contain yet."""
+        return {layer.segment for overlay in self._shared.overlays.values() for layer in overlay.layers}
+
     def close(self) -> None:
         self._connection.close()
 
