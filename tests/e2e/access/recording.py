@@ -153,6 +153,8 @@ def _accesses_of(it: Any) -> Iterator[Permission]:
         case "QuorumRead":
             for keyspace, key in it.full_keys:
                 yield from _keys(READ, keyspace, key)
+        case "WriteKeys":
+            yield from _keys(WRITE, it.keyspace, *it.keys)
         case "PutMany":
             yield from _keys(WRITE, it.keyspace, *(item[0] for item in it.items))
         case "CreateKeyspace" if it.name == "locks":

@@ -8,6 +8,7 @@ from math import inf
 from random import Random
 
 import trio
+from msgspec.structs import replace
 
 from peernode.protocol.core.effects import Stage
 from peernode.store.committer import (
@@ -91,6 +92,8 @@ class InlineCommitter:
             outcome = self._next_group().commit(self._pipeline)
             if isinstance(outcome, CommitFailed):
                 self._queue.clear()
+            else:  # the duration of the real sync would make the run depend on the machine
+                outcome = replace(outcome, sync_s=0.0)
             self._deliver(outcome)
             self._maintain()
 
