@@ -90,7 +90,8 @@ class PathMerger:
     """Sends local file changes to the keyspace, and applies remote changes to the directory.
 
     `blocked` maps each path that could not be merged to the reason. `keys_with_prefix` lists keys of the keyspace.
-    `waiting` has the paths of the last batch that must be merged again when their transfers are done.
+    `waiting` has the paths of the last batch that must be merged again when their transfers are done, and
+    `outdated` those that were skipped because they had changed meanwhile.
     """
 
     def __init__(
@@ -106,6 +107,7 @@ class PathMerger:
     ) -> None:
         self._large = large
         self.waiting: set[bytes] = set()
+        self.outdated: set[bytes] = set()
         self._directory, self._state_db, self._store, self._node = directory, state_db, store, node
         self._keys_with_prefix, self._saved = keys_with_prefix, saved
         self.blocked: dict[bytes, str] = {}
@@ -123,6 +125,7 @@ class PathMerger:
         """
         plan, were_blocked = MergePlan(), signatures.keys() & self.blocked.keys()
         self.waiting.clear()
+        self.outdated.clear()
         for path, stored in self._store.read(signatures).items():
             last_reason = self.blocked.pop(path, None)
             kind = body_of(resolve_siblings(stored)[0]).kind if stored.versions else ABSENT
@@ -130,7 +133,9 @@ class PathMerger:
                 continue
             try:
                 on_disk = self._read(path, signatures[path])
-                if on_disk is not None:
+                if on_disk is None:
+                    self.outdated.add(path)
+                else:
                     self._plan(plan, path, on_disk, signatures[path], stored)
             except TransferPending:
                 self.waiting.add(path)

@@ -278,6 +278,8 @@ class DirectoryMirror:
                 self._report_missed(path, "has changed without a notification from the file system")
             if (reason := self._merger.blocked.get(path)) is not None:
                 self._block(path, reason)
+            elif path in self._merger.outdated:  # if the change is undone, no scan would find the path again
+                self._due[path] = time.monotonic() + DEBOUNCE_S
             else:
                 self._retries.pop(path, None)
                 if is_ignore_file(path) and self._merger.is_unfinished(path, before[path]):

@@ -83,6 +83,21 @@ def takes_turns() -> None:
     wrap_attribute(merge_module.SyncedDirectory, "write", in_turn)
 
 
+def directory_flickers() -> None:
+    """Make the directory `new` exist only during the first merge of that path, as a user's brief edit would."""
+    pending = {b"new"}
+
+    def flicker(merge: Callable[..., Any], merger: Any, signatures: dict[bytes, Any], *arguments: Any) -> Any:
+        if not pending or signatures.get(b"new") != ():
+            return merge(merger, signatures, *arguments)
+        (path := merger._directory.root / pending.pop().decode()).mkdir()
+        result = merge(merger, signatures, *arguments)
+        path.rmdir()
+        return result
+
+    wrap_attribute(merge_module.PathMerger, "merge", flicker)
+
+
 def stalls() -> None:
     """Suspend the bridge just before its first commit after the flag file `stall` appears."""
 

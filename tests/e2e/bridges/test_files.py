@@ -49,6 +49,13 @@ def test_directories_converge_after_faults_without_losing_edits(bridges, seed):
     play(bridges, seed)
 
 
+def test_remote_directory_arrives_despite_a_brief_local_change(bridges):
+    """A path that changes during its merge is merged again, even if the change is undone before the next scan."""
+    one, two = start_pair(bridges, changes=("directory_flickers",))
+    (one / "new").mkdir()
+    wait_until_equal(one, two)
+
+
 def test_editors_git_and_rsync_cause_no_conflicts(bridges):
     """Changes made by editors, git and rsync replicate without conflicts.
 
