@@ -9,7 +9,7 @@ from __future__ import annotations
 import heapq
 import sqlite3
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager
 from functools import partial
 from itertools import chain, islice, repeat
 from operator import attrgetter, itemgetter
@@ -30,7 +30,7 @@ from peernode.protocol.replica.store import CorruptRow, Origin
 from peernode.protocol.types import FullKey, NodeId
 
 from ...limits import CACHE_BYTES_MAX, CORRUPT_KEYS_MAX, MISSING_MAX
-from ..changes import StoreChanges
+from ..changes import KeyspaceChanges, StoreChanges
 from ..journal.indexes import BY_DOT, BY_EXPIRY, BY_KEY, MEMBERS, PRESENT, TOMBSTONES, Position
 from ..journal.overlay import Overlay, interleave
 from ..replicas import read_replicas
@@ -57,6 +57,8 @@ from .cache import KEYSPACE_BITS, EntryCache
 AFTER_FULL_KEY = "(keyspace, key) > (?, ?) ORDER BY keyspace, key"
 FULL_KEY = attrgetter("keyspace", "key")
 FULL_KEY_OF_ROW = itemgetter(0, 1)
+KEYS_PER_QUERY = 32
+"""The most keys that one query looks up. Each count needs a compiled statement, and sqlite3 caches 128 of those."""
 UNKNOWN_ORIGIN: Origin = (NodeId(b""), 0)
 """The placeholder for an unknown origin id. No checksum matches it, so a row with such an id counts as corrupt."""
 
@@ -128,28 +130,37 @@ class TableReader:
             return journaled[key]
         row = self._connection.execute(self._by_full_key, (*self._scope, keyspace, key)).fetchone()
         if row is None:
-            if len(self._missing) == MISSING_MAX:
-                self._missing.clear()
-            self._missing.add((namespace, key))
-            self._filter.record_miss()
+            self._record_missing(namespace, key)
             return None
         entry = self._entry(row)
         self._cache.add(entry, self._offset)
         return entry
 
     def get_many(self, keyspace: int, keys: Sequence[bytes]) -> list[Entry | None]:
-        entries = self._cache.get_many(keyspace + self._offset, keys)
+        entries = self._cache.get_many(namespace := keyspace + self._offset, keys)
         if all(entries):
             return entries
         wanted = self._filter.may_hold([key for key, it in zip(keys, entries, strict=True) if it is None])
-        if not wanted:
-            return entries
-        # Without a snapshot, each query locks and unlocks the file.
-        with self.snapshot() if len(wanted) > 2 else nullcontext():
-            return [
-                self.get(keyspace, key) if key in wanted else it
-                for key, it in zip(keys, entries, strict=True)
-            ]
+        found: KeyspaceChanges = {}
+        for rows in reversed(self.overlay.rows.get(keyspace, ())):
+            found |= {key: rows[key] for key in wanted if key in rows}
+        stored = sorted(key for key in wanted if key not in found and (namespace, key) not in self._missing)
+        for start in range(0, len(stored), KEYS_PER_QUERY):
+            part = stored[start : start + KEYS_PER_QUERY]
+            where = f"keyspace = ? AND key IN ({','.join('?' * len(part))})"
+            # These entries are not cached, because the caller is about to replace them.
+            for row in self._execute(self._query(ENTRY_COLUMNS, where), (keyspace, *part)).fetchall():
+                found[row[1]] = self._entry(row)
+        for key in stored:
+            if key not in found:
+                self._record_missing(namespace, key)
+        return [*map(found.get, keys, entries)]
+
+    def _record_missing(self, namespace: int, key: bytes) -> None:
+        if len(self._missing) == MISSING_MAX:
+            self._missing.clear()
+        self._missing.add((namespace, key))
+        self._filter.record_miss()
 
     def may_hold(self, entries: Sequence[Entry]) -> set[bytes]:
         return self._filter.may_hold([it.key for it in entries])

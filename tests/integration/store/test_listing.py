@@ -1,4 +1,4 @@
-"""The cost of listing keys in the SQLite store, counted in instructions of SQLite's virtual machine."""
+"""The cost of listing and looking up keys in the store, counted in instructions of SQLite's virtual machine."""
 
 from __future__ import annotations
 
@@ -55,3 +55,16 @@ def test_expired_values_are_skipped_in_bounded_pages(tmp_path, expired):
             pages.append(read_page(reader, 1, b"", pages[-1].next, 10, NOW_MS, scanned_max=5))
     assert [entry.value for page in pages for entry in page.items] == [b"later", b"3", b"live"]
     assert 1 < len(pages) <= DEAD_KEYS // SCAN_EXPIRED_SAMPLE + 2
+
+
+def test_a_batch_of_keys_is_looked_up_in_few_queries(tmp_path):
+    """Uncached keys share a query, which finds them by the index. Absent and repeated keys keep their places."""
+    numbers = [*range(0, 3000, 100), 5000, 100, *range(1, 3000, 100)]
+    with store_with(tmp_path / "store", [(b"%d" % it, 0, 0) for it in range(3000)]) as reader:
+        steps, queries = [], []
+        reader._connection.set_progress_handler(lambda: steps.append(1), 1)
+        reader._connection.set_trace_callback(queries.append)
+        entries = reader.get_many(1, [b"%06d" % it for it in numbers])
+    assert [it and int(it.value) for it in entries] == [None if it == 5000 else it for it in numbers]
+    assert len(queries) < 5
+    assert len(steps) < 3000
