@@ -21,8 +21,9 @@ class LocalStore(Protocol):
     """One store of this node. `Runtime` implements it for the root store, and `ReplicaStore` for a shard replica."""
 
     node: Queries
-    reader: TableReader
 
+    @property
+    def reader(self) -> TableReader: ...
     @property
     def staged_rows(self) -> int: ...
     @property

@@ -155,7 +155,7 @@ class Runtime:
         self.keys, self.data_dir, self.contexts = keys, data_dir, contexts
         self.core, self.node = node, node.queries
         """`core` is the state machine that handles inputs. `node` is its query interface for all other code."""
-        self.environment, self.log, self._reader, self._nursery = environment, log, reader, nursery
+        self.environment, self.log, self.reader, self._nursery = environment, log, reader, nursery
         self.committer: Committer | None = None
         self.integrity_checker: IntegrityChecker | None = None
         self.losses = DataLossLog(data_dir, log)
@@ -176,7 +176,6 @@ class Runtime:
         """The fault injector, which is set only in tests: see fault_injection.py."""
         self.links: dict[LinkId, Link] = {}
         self._link_quality = LinkQuality(trio.current_time)
-        self.reader: TableReader = reader
         self.traffic = TrafficCounters()
         self.bulk = BulkTransport(self)
         self.blobs = BlobService(self, reader)
@@ -285,7 +284,7 @@ class Runtime:
         return self.core.components.shard_replicas.turn_of(self._turn, replica)
 
     def shard_reader(self, replica: int) -> TableReader:
-        return self._reader.shard(replica)
+        return self.reader.shard(replica)
 
     def admit_at_once(self) -> None:
         """Prevent the writes of the current batch from being deferred, because the caller reads them back at once."""
@@ -385,7 +384,7 @@ class Runtime:
             case CommitDurable(stages, changes, segment, sync_s):
                 self.disk.on_durable(changes.size, sync_s)
                 self.disk.on_finished(stages[-1].commit_number)
-                self._reader.on_durable(changes, segment, is_bulk=bool(self.node.unsynced_error))
+                self.reader.on_durable(changes, segment, is_bulk=bool(self.node.unsynced_error))
                 self.write_trace.on_durable(stages)
                 self.blobs.on_durable(stages)
                 for listener in self.on_durable:
@@ -396,7 +395,7 @@ class Runtime:
                 self.committer.acknowledge_failure()
                 self.dispatch(PersistFailed(why))
             case JournalApplied(segment):
-                self._reader.on_applied(segment)
+                self.reader.on_applied(segment)
             case JournalStalled(why):
                 self.disk.on_commit_failed(0, why)
             case StoreFailed(error):
@@ -409,15 +408,15 @@ class Runtime:
     @property
     def corrupt_keys(self) -> set[FullKey]:
         """The keys whose rows are corrupt, in the root store or in a shard replica."""
-        return self._reader.all_corrupt_keys()
+        return self.reader.all_corrupt_keys()
 
     def store_bytes(self) -> tuple[int, int]:
         """Return (total bytes, bytes in use) of the database."""
-        return self._reader.sizes()
+        return self.reader.sizes()
 
     def count_keys(self, keyspace: int, time_ms: int, excluded: list[bytes]) -> tuple[int, int]:
         """Return (keys live at `time_ms`, those of them with an expiry) for a keyspace, ignoring `excluded`."""
-        return self._reader.count(keyspace, time_ms, excluded)
+        return self.reader.count(keyspace, time_ms, excluded)
 
     def close(self) -> None:
         """Write the queued commits and close the store, without sending responses. Call after all tasks have
