@@ -24,6 +24,7 @@ from pathlib import Path
 from statistics import median, quantiles
 from tempfile import TemporaryDirectory
 
+from ..e2e.redis.resp import RespClient
 from ..waiting import wait_until
 from .coordinated import CLIENTS, LATENCY_SAMPLES, sample_latencies_ms, voters
 from .driver import Connection, LoadDriver, open_driver
@@ -47,6 +48,7 @@ WRITES = 300_000
 SINGLE_CLIENT_DIVISOR = 60
 """A row with one client makes this many times fewer requests than a row with many."""
 GETS_PER_SLICE = 200
+FLUSH_TIMEOUT_S = 3600
 READER = """
 import sys, time
 {connect}
@@ -136,6 +138,22 @@ def received_rows(run: Run) -> None:
                     driver.run_once()
 
 
+def flushes(run: Run) -> None:
+    """Measure `FLUSHDB` of one key for each write of a round."""
+    with redis_ports(run.bench, "cache") as servers:
+        for kind, server, port in interleaved(servers, run.bench.rounds):
+            with RespClient(port, FLUSH_TIMEOUT_S) as client:
+                for first in range(0, run.writes, ITEMS):
+                    numbers = range(first, min(first + ITEMS, run.writes))
+                    words = (word for it in numbers for word in (key_of(it), value_of(it)))
+                    assert client("MSET", *words) == b"+OK\r\n"
+                with run.recording_usage(kind, [server], run.writes):
+                    began_s = time.perf_counter()
+                    assert client("FLUSHDB") == b"+OK\r\n"
+                    run.add(kind, "time, s", time.perf_counter() - began_s)
+                assert client("DBSIZE") == b":0\r\n"
+
+
 def coordinated_writes(run: Run) -> None:
     """Measure the coordinated writes of one client. The checkouts alternate in short slices."""
     slices = run.slices(LATENCY_SAMPLES)
@@ -223,6 +241,7 @@ ROWS: dict[str, tuple[str, Callable[[Run], None]]] = {
     "pipelined": ("Durable `SET`, 50 clients, 100,000 keys, 16 pipelined", partial(redis_sets, depth=16)),
     "put": ("`kv.put` on the socket, 50 clients, 100,000 keys", socket_puts),
     "receiver": ("A receiving node, per row of `kv.mput`", received_rows),
+    "flush": ("`FLUSHDB`, in which each key counts as a write", flushes),
     "coordinated": ("Coordinated write, one client, sums over three nodes", coordinated_writes),
     "client": ("A plain `get` by the blocking Python client", client_gets),
     "reads": ("CPU per read, us", reads),
@@ -261,13 +280,13 @@ def start_reader(kind: ServerKind, server: Server) -> subprocess.Popen[str]:
 
 
 @contextmanager
-def redis_ports(bench: Bench) -> Iterator[list[tuple[ServerKind, Server, int]]]:
+def redis_ports(bench: Bench, keyspace: str = "default") -> Iterator[list[tuple[ServerKind, Server, int]]]:
     """Run one server of each kind, and yield each with the TCP port on which it accepts Redis clients."""
     servers = []
     with ExitStack() as stack:
         for kind, port in zip(bench.kinds, free_ports(len(bench.kinds)), strict=True):
             if isinstance(kind, Peernode):
-                with_port = replace(kind, options=("--redis", str(port), "--redis-db", "0=default"))
+                with_port = replace(kind, options=("--redis", str(port), "--redis-db", f"0={keyspace}"))
                 (server,) = stack.enter_context(running(with_port, bench.directory()))
             else:
                 server = RedisProcess(bench.directory(), port, None)
