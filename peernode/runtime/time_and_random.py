@@ -68,3 +68,8 @@ class RealEnvironment:
             work, lambda result: token.run_sync_soon(trio.lowlevel.reschedule, task, result)
         )
         await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
+
+
+async def sleep_aligned(interval_s: float) -> None:
+    """Sleep until the next multiple of `interval_s`, so that periodic tasks share the wake-up of a heartbeat."""
+    await trio.sleep_until((trio.current_time() // interval_s + 1) * interval_s)

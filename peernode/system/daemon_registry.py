@@ -176,7 +176,8 @@ def _write(directory: Path, registration: Registration) -> None:
 
 
 def is_registered(registration: Registration) -> bool:
-    return any(os.path.lexists(_file_in(it, registration)) for it in (home() / "run", _fallback_directory()))
+    is_in_home = os.path.lexists(_file_in(home() / "run", registration))
+    return is_in_home or os.path.lexists(_file_in(_fallback_directory(), registration))
 
 
 def unregister(registration: Registration) -> None:

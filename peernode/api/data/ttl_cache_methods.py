@@ -17,6 +17,7 @@ from peernode.protocol.types import NodeId
 
 from ...limits import TTL_CACHE_DEFAULT_TTL_MS, TTL_CACHE_SWEEP_S
 from ...responses import CacheStats
+from ...runtime.time_and_random import sleep_aligned
 from ..access.control import Login
 from ..api import Api, FeatureState
 from ..display_names import name_of
@@ -230,7 +231,6 @@ def register_listeners(api: Api) -> None:
 async def sweep_periodically(api: Api) -> None:
     """Periodically remove expired cache entries, until cancelled."""
     while True:
-        # Aligned with the heartbeat, to share its wakeup.
-        await trio.sleep_until((trio.current_time() // TTL_CACHE_SWEEP_S + 1) * TTL_CACHE_SWEEP_S)
+        await sleep_aligned(TTL_CACHE_SWEEP_S)
         while api.cache.sweep(api.now().mono_s):
             await trio.lowlevel.checkpoint()

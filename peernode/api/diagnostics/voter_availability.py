@@ -15,6 +15,7 @@ from peernode.protocol.membership.voting_status import SetVotingStatus
 from peernode.protocol.types import NodeId
 
 from ...limits import VOTER_UNREADY_S, VOTING_CHECK_S
+from ...runtime.time_and_random import sleep_aligned
 from ..api import Api
 
 UNREADY = (
@@ -52,7 +53,7 @@ async def publish_status(api: Api) -> None:
     """Keep this node's member record up to date with its ability to vote, until cancelled."""
     ready_s = trio.current_time()
     while True:
-        await trio.sleep_until((trio.current_time() // VOTING_CHECK_S + 1) * VOTING_CHECK_S)
+        await sleep_aligned(VOTING_CHECK_S)
         if not api.node.is_unready_voter:
             ready_s = trio.current_time()
         is_unready = trio.current_time() > ready_s + VOTER_UNREADY_S

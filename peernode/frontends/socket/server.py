@@ -20,6 +20,7 @@ from ...api.api import Api
 from ...api.diagnostics.health import connection_limit_remedy
 from ...limits import CLIENTS_MAX
 from ...log import Log
+from ...runtime.time_and_random import sleep_aligned
 from ...system.daemon_registry import peer_uid
 from ...system.peer_groups import is_peer_in_group
 from ..poll_loop import PollLoop
@@ -98,7 +99,7 @@ class SocketServer(PollLoop[SocketConnection]):
     async def maintain_socket_file(self, restore: RestoreListener) -> None:
         """Periodically recreate the socket file if it was removed. Existing connections are unaffected."""
         while True:
-            await trio.sleep(SOCKET_CHECK_INTERVAL_S)
+            await sleep_aligned(SOCKET_CHECK_INTERVAL_S)
             assert self._listener is not None
             if self._listener.fileno() in self._handlers and (listener := restore()) is not None:
                 self.log.warning("socket.restored", why="the socket file was removed", socket=self.api.socket)
