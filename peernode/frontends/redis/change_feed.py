@@ -61,8 +61,8 @@ class ChangeDispatcher:
         """The open databases of the shards whose primary this node is."""
         self._cursors: dict[ChangeFeed, int] = {}
         self._row_writes: dict[FullKey, tuple[int, KeyspaceEvent]] = {}
-        """For each collection that the running command writes: the sequence number of the first row written, and
-        the default keyspace event.
+        """For each collection or counter that the running command writes: the sequence number of the first row
+        written, and the default keyspace event.
         """
         context.api.runtime.subscribe(NewChanges, self._on_new_changes)
         context.api.runtime.subscribe(ShardChanges, self._on_shard_changes)
@@ -129,7 +129,7 @@ class ChangeDispatcher:
         self.tracking.record_reads(session, command, [] if command.writes else keys)
 
     def will_write_rows(self, full_key: FullKey, seq: int, event: KeyspaceEvent) -> None:
-        """Record that the running command is about to write rows of a collection.
+        """Record that the running command is about to write rows of a collection or counter.
 
         `event` is the keyspace event to publish if the command does not declare its own.
         """

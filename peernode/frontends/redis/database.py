@@ -29,7 +29,7 @@ from ...api.access.needs import key_need
 from ...limits import WRITE_BATCH_KEYS
 from ...runtime.replica_store import LocalStore, ReplicaStore
 from .context import RequestContext
-from .keyspace_events import ADDED, EXPIRES, PERSISTS, KeyspaceEvent
+from .keyspace_events import ADDED, EXPIRES, INCREMENTED, PERSISTS, KeyspaceEvent
 from .request_budget import RequestStopped
 from .resp.encoder import WRONG_TYPE, CommandError
 
@@ -93,7 +93,7 @@ class PackedCollections(Protocol):
 
 
 class RowWriteObserver(Protocol):
-    """Is notified before a command writes rows of a collection. Implemented by `ChangeDispatcher`."""
+    """Is notified before a command writes rows of a collection or counter. Implemented by `ChangeDispatcher`."""
 
     def will_write_rows(self, full_key: FullKey, seq: int, event: KeyspaceEvent) -> None: ...
 
@@ -384,6 +384,7 @@ class RedisDatabase:
         if (error := self.node.increment_error) is not None:
             raise self._write_failure(error)
         self.prepare_write()
+        self._observer.will_write_rows((self._id, key), self.node.next_seq, INCREMENTED)
         self.store.dispatch(Increment(self.context.commit.on_outcome, self.name, key, delta))
 
     def key_counts(self) -> tuple[int, int] | None:

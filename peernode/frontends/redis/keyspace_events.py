@@ -33,9 +33,11 @@ KeyspaceEvent = str
 """A keyspace event, written as its class letter, a space and its name, such as `g del`."""
 
 SET, DELETED, EXPIRES, PERSISTS = "$ set", "g del", "g expire", "g persist"
-NEW = "n new"
+NEW, INCREMENTED = "n new", "$ incrby"
 KEY_REMOVALS = (DELETED, "g rename_from", "g move_from")
 """The events of writes after which the key does not exist."""
+KEY_REPLACEMENTS = ("g rename_to", "g copy_to")
+"""The events of writes for which Redis reports the key as new even if it existed."""
 ADDED = {CollectionKind.HASH: "h hset", CollectionKind.SET: "s sadd", CollectionKind.ZSET: "z zadd"}
 REMOVED = {CollectionKind.HASH: "h hdel", CollectionKind.SET: "s srem", CollectionKind.ZSET: "z zrem"}
 
@@ -93,7 +95,9 @@ class KeyspaceNotifier:
             return
         self._context.budget.restore_on_stop(self._pending, full_key)
         _, pending = self._pending.pop(full_key, (None, []))
-        if pending:
+        if events and events[0] in KEY_REPLACEMENTS:
+            is_new = True
+        elif pending:
             is_new = pending[-1][1] in KEY_REMOVALS and bool(events) and events[-1] not in KEY_REMOVALS
         pending = [*pending, *[(seq, NEW)] * is_new, *((seq, event) for event in events)]
         self._pending[full_key] = (entry and entry.version, pending[-EVENTS_MAX:])
@@ -135,8 +139,9 @@ def events_of(entry: Entry, swept_ms: int = 0) -> list[KeyspaceEvent]:
         return [ADDED[entry.kind]]
     if entry.is_deleted_counter:
         return [DELETED]
-    if entry.is_counter and not entry.has_expiry and (entry.value is None or entry.refreshes):
-        return ["$ incrby"]
+    creates_counter = entry.refreshes and not entry.is_strong_refresh  # a strong refresh changes only the TTL
+    if entry.is_counter and not entry.has_expiry and (entry.value is None or creates_counter):
+        return [INCREMENTED]
     if entry.has_expiry and (entry.value is None or entry.expires_ms <= swept_ms):
         return ["x expired"]
     if entry.value is None:
@@ -144,6 +149,6 @@ def events_of(entry: Entry, swept_ms: int = 0) -> list[KeyspaceEvent]:
     if is_header(entry):
         return []  # a header only mirrors the collection's rows, which produce the events
     if entry.refreshed_hlc:
-        return [EXPIRES if entry.expires_ms else PERSISTS]
+        return [EXPIRES if entry.has_expiry else PERSISTS]
     events = [ADDED[kind] if (kind := packed_kind(entry.value)) else SET]
     return [*events, EXPIRES] if entry.has_expiry else events

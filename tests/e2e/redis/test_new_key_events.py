@@ -12,6 +12,7 @@ CASES = {
     "SET k 1, DEL k, SET k 2, SET k 3": "new set del new set set",
     "SET k 1, RENAME k other, SET k 2": "new set rename_from new set",
     "SET k 1, MOVE k 1, SET k 2": "new set move_from new set",
+    "MSET k 1 other 2, COPY other k REPLACE, RENAME other k": "new set new copy_to new rename_to",
     "HSET k f 1, HDEL k f, SADD k m": "new hset hdel del new sadd",
 }
 

@@ -102,6 +102,8 @@ def _set(session: RedisSession, key: bytes, value: bytes, flags: frozenset[bytes
     if b"KEEPTTL" in flags and old is not None:
         expires_ms = old.expires_ms if old.has_expiry else 0
     put_with_deadline(session, key, value, expires_ms)
+    if b"KEEPTTL" in flags:  # the entry alone would also suggest `expire`
+        session.frontend.changes.record_event(database, key, "$ set", writer=session)
     return reply
 
 
