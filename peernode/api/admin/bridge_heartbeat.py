@@ -34,7 +34,7 @@ class BridgeHeartbeat(Params, frozen=True):
 
 @dataclass
 class RunningBridge:
-    """The last heartbeat of a bridge, and the time of its last request of any kind."""
+    """The last heartbeat of a bridge, and the time of its last request other than a plain `kv.get`."""
 
     heartbeat: BridgeHeartbeat
     active_s: float
