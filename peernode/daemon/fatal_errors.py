@@ -83,7 +83,11 @@ def describe_fatal_error(error: BaseException, data_dir: Callable[[], Path]) -> 
             | OSError(errno=errno.ENOSPC | errno.EDQUOT)
             | sqlite3.OperationalError(sqlite_errorcode=sqlite3.SQLITE_IOERR_SHMSIZE)
         ):
-            return 1, stopped, f"free space on the disk of {data_dir()}, then restart the daemon"
+            return (
+                1,
+                stopped,
+                f"free space on the disk of {data_dir()} or raise its quota, then restart the daemon",
+            )
         case StoreFilesReplaced():
             return 1, stopped, deleted_store_hint(data_dir())
         case DatabaseError() | OSError():

@@ -144,7 +144,10 @@ async def serve(
         try:
             node = startup.create_node()
         except StorageFull as full:
-            hint = f"free space on the disk of {setup.data_dir.path}; until then this node serves only reads"
+            hint = (
+                f"free space on the disk of {setup.data_dir.path} or raise its quota; "
+                "until then this node serves only reads"
+            )
             log.warning("store.full", why=str(full), hint=hint)
             notify(STATUS=hint)
             node = await wait_for_disk_space(startup, str(full), serve_reads, stop)

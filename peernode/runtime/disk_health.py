@@ -80,7 +80,8 @@ class DiskHealth:
     def on_commit_failed(self, size: int, reason: str) -> None:
         self.on_finished(inf)
         if not self._full_reason:  # log only once: the log may be on the same disk
-            self._log.warning("store.failed", why=reason, hint=f"free space on the disk of {self._data_dir}")
+            hint = f"free space on the disk of {self._data_dir} or raise its quota"
+            self._log.warning("store.failed", why=reason, hint=hint)
         # Space may have been freed since the commit failed. If the disk was seen to be full earlier, do not mistake
         # that for an exceeded quota.
         self._had_free_space = (self._had_free_space or not self._full_reason) and self._has_free_space()

@@ -165,6 +165,6 @@ def storage_full(reason: str) -> RequestError:
     return RequestError(
         "storage_full",
         f"nothing was written: {reason}",
-        "free space on the daemon's disk, then try again; reads and membership still work",
+        "free space on the daemon's disk or raise its quota, then try again; reads and membership still work",
         retryable=True,
     )

@@ -34,7 +34,7 @@ B, C = Peer("b"), Peer("c")
 STORAGE_FULL = RequestError(
     "storage_full",
     "nothing was written: disk full",
-    "free space on the daemon's disk, then try again; reads and membership still work",
+    "free space on the daemon's disk or raise its quota, then try again; reads and membership still work",
     retryable=True,
 )
 

@@ -302,7 +302,10 @@ def full_disk_finding(api: Api, text: str) -> NodeFinding:
             f" ({free >> 20} of {total >> 20} MiB are free, "
             f"the database uses {api.runtime.store_bytes()[0] >> 20} MiB)"
         )
-    remedy = f"free space on the disk of {api.data_dir}{usage}; the node recovers without a restart"
+    remedy = (
+        f"free space on the disk of {api.data_dir}{usage} or raise its quota; "
+        "the node recovers without a restart"
+    )
     return problem("disk", f"{api.node.config.name} full", text, remedy)
 
 

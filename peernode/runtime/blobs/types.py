@@ -60,5 +60,5 @@ def unavailable(message: str, hint: str = "see: peernode sync status") -> BlobEr
 
 
 def no_space(reason: str) -> BlobError:
-    hint = "free space on the daemon's disk, then try again"
+    hint = "free space on the daemon's disk or raise its quota, then try again"
     return BlobError(RequestError("storage_full", f"no space for the blob: {reason}", hint, retryable=True))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import resource
 import shutil
 import sqlite3
 import time
@@ -164,6 +165,18 @@ def test_exceeded_quota_is_treated_as_full_disk(daemons: Daemons) -> None:
     ):
         wait_until(lambda: not try_put(node, "k", "v"))
         wait_until(lambda: try_put(node, "k", "there is room again"))
+
+
+def test_refused_write_suggests_raising_the_quota(daemons: Daemons) -> None:
+    """If a disk with free space refuses writes, the error, the log and `doctor` all name the quota as a remedy."""
+    a = daemons("a").start()
+    with a.connect() as node:
+        resource.prlimit(a.pid, resource.RLIMIT_FSIZE, (64 << 10, resource.RLIM_INFINITY))
+        with pytest.raises(PeernodeError) as refused:
+            node.put("k", bytes(128 << 10))
+        assert "raise its quota" in refused.value.hint
+        wait_until(lambda: "raise its quota" in a.log.read_text())
+        assert "raise its quota" in " ".join(daemons.command("doctor").stdout.split())
 
 
 @pytest.mark.parametrize("end", [Daemon.kill, Daemon.terminate])
