@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from peernode.limits import REQUEST_CPU_S_MAX, REQUEST_SLOWDOWN_MAX
+
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
 from ..harness.patched_daemon import patched
@@ -13,6 +15,8 @@ from .silence import RECORDS_SILENCE, assert_never_silent
 
 KILLED = b"-ERR Script killed by user with SCRIPT KILL..."
 ABORTED = b"-EXECABORT Transaction discarded because of: "
+LONGEST_SCRIPT_S = 10 * REQUEST_CPU_S_MAX * REQUEST_SLOWDOWN_MAX
+"""Guards against a hang: the real time that the largest CPU budget lasts if the daemon gets a tenth of a core."""
 LITTLE_TIME = """
 from peernode import limits
 limits.REQUEST_CPU_S = 0.02
@@ -141,6 +145,7 @@ def test_only_a_request_of_several_writes_is_too_large_for_the_write_queue(daemo
 
 
 @pytest.mark.parametrize("machine", ["", SLOW_MACHINE], ids=["this machine", "a slow machine"])
+@pytest.mark.timeout(2 * LONGEST_SCRIPT_S)
 def test_a_script_deletes_10000_tagged_keys(daemons: Daemons, machine: str) -> None:
     """A script that deletes 10,000 keys one by one finishes, and the node keeps sending to its peer."""
     port, keys = free_port(), [f"page:{number}" for number in range(10_000)]
@@ -152,7 +157,7 @@ def test_a_script_deletes_10000_tagged_keys(daemons: Daemons, machine: str) -> N
         for _, key in ipairs(keys) do redis.call('del', key) end
         redis.call('del', KEYS[1])
         return #keys"""
-    with RespClient(port, 60) as client:
+    with RespClient(port, LONGEST_SCRIPT_S) as client:
         client.ask(*(("SET", key, "") for key in keys), ("SADD", "tag", *keys))
         assert client("EVAL", script, 1, "tag") == b":10000\r\n"
         assert client("EVAL", "for i = 1, 1e9 do redis.call('set', i, i) end", 0).startswith(KILLED)
