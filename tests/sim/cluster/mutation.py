@@ -20,6 +20,7 @@ LIKELY_SEEDS = {
     "ContinuesItsRow": 18,
     "CutsAtTheEnd": 5,
     "ForgetsTheClock": 7,
+    "NeverRedialsDead": 12,
     "PullsNothing": 3,
     "SeesNothingAcrossGaps": 6,
     "a_fence_that_is_not_durable": 5,
@@ -32,6 +33,7 @@ LIKELY_SEEDS = {
     "markers_compared": 9,
     "nothing_struck": 21,
     "refresh_is_a_write": 2,
+    "runs_stay": 22,
     "the_others_are_forgotten": 5,
 }
 """The seed to try first for each mutant that the first seeds miss. `bin/test -rP` prints the catching seeds."""

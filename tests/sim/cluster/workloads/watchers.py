@@ -210,6 +210,8 @@ class Watchers:
         render = host.node.components.change_feed.renderer.render
         shown = filter(None, (render(it, replica.digests.swept_ms) for it in live))
         actual = {entry.key: version_of(with_stored_sum(entry, host.disk)) for entry in shown}
+        if actual == client.versions:
+            return
         for key in sorted(actual.keys() | client.versions.keys()):
             watched, stored = client.versions.get(key), actual.get(key)
             require(
