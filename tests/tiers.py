@@ -13,11 +13,16 @@ from peernode.runtime.fault_injection import CANNOT_DROP_PACKETS
 from peernode.sandbox import ClusterError
 
 SLOW_DIRECTORIES = [Path(__file__).with_name(name) for name in ("bench", "checkers", "e2e", "sim")]
+SIMULATIONS = Path(__file__).with_name("sim")
 RUN_FIRST = [
-    Path(__file__).parent / "sim" / "cluster" / name
-    for name in ("test_random_faults.py", "test_tombstone_runs.py")
+    Path(__file__).parent / name
+    for name in (
+        "release/test_old_tests.py",
+        "release/test_old_nodes.py",
+        "sim/power_loss/test_failed_syncs.py",
+    )
 ]
-"""Test files that take minutes on one worker. They start first, so the other cores are not idle at the end."""
+"""Test files that take minutes and would come last. They start first, so that no core is idle at the end."""
 
 
 def pytest_addoption(parser):
@@ -52,7 +57,18 @@ def pytest_collection_modifyitems(config, items):
     if (tier := config.getoption("--tier")) != "full":
         config.hook.pytest_deselected(items=[item for item in items if tier_of(item) != tier])
         items[:] = [item for item in items if tier_of(item) == tier]
-    items.sort(key=lambda item: item.path not in RUN_FIRST)
+    positions = interleaved(dict.fromkeys(item.path for item in items))
+    items.sort(key=lambda item: (item.path not in RUN_FIRST, positions[item.path], item.path))
+
+
+def interleaved(paths):
+    """Return a position from 0 to 1 for each file, which spreads the simulations evenly among the other files.
+
+    Simulations never wait, so they use the CPU time that tests of real processes leave.
+    """
+    simulations = [path for path in paths if path.is_relative_to(SIMULATIONS)]
+    others = [path for path in paths if path not in simulations]
+    return {path: index / len(group) for group in (simulations, others) for index, path in enumerate(group)}
 
 
 @pytest.hookimpl(wrapper=True)
