@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import gc
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
-from .e2e.harness.daemons import Daemons, daemons_in
+from .e2e.harness.daemons import IS_MEASURING_COVERAGE, Daemons, daemons_in
+from .e2e.harness.forking import FORK_SERVERS
 
 pytest_plugins = ["tests.tiers"]
 
@@ -43,12 +44,27 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--commit-seeds", type=int, default=120, help="number of seeds to simulate")
     parser.addoption("--scrub-writes", type=int, default=4000, help="number of writes in the scrub test")
     parser.addoption("--write-golden", action="store_true", help="write golden files that are missing")
+    parser.addoption("--fresh-interpreters", action="store_true", help="start no daemon from a fork server")
 
 
 def pytest_collection_finish() -> None:
     """Reduce Python's garbage collection work: collected tests and most simulator objects are long-lived."""
     gc.freeze()
     gc.set_threshold(50_000)
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    """Let a test and its fixtures start daemons from fork servers."""
+    is_fresh = item.config.getoption("--fresh-interpreters") or "fresh_interpreter" in item.keywords
+    if is_fresh or item.path.parent.name == "bench" or IS_MEASURING_COVERAGE:
+        return (yield)
+    with FORK_SERVERS.enabled():
+        return (yield)
+
+
+def pytest_sessionfinish() -> None:
+    FORK_SERVERS.close()
 
 
 @pytest.fixture(scope="session", params=["asyncio", "trio"])

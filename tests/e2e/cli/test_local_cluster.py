@@ -26,7 +26,10 @@ from peernode.system import daemon_registry
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemons, daemons_in, environment
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc, and cuts with socket filters")
+pytestmark = [
+    pytest.mark.fresh_interpreter,
+    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc, and cuts with socket filters"),
+]
 
 
 ESTABLISHED, SYN_SENT = "01", "02"

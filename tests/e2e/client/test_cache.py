@@ -16,6 +16,8 @@ from peernode.client.transport.channel import Channel
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, Daemons, daemons_in
 
+pytestmark = pytest.mark.fresh_interpreter
+
 THREE = ("a", "b", "c")
 Clients = dict[str, Client]
 

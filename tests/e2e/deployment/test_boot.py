@@ -21,6 +21,8 @@ import peernode
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemons, environment
 
+pytestmark = pytest.mark.fresh_interpreter
+
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 CONTAINER = ("unshare", "--pid", "--fork", "--mount-proc", "--kill-child")
 

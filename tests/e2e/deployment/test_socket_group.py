@@ -24,6 +24,7 @@ from ..harness.daemons import Daemon, Daemons, daemons_in, environment
 from ..harness.network_namespaces import hosts
 
 pytestmark = [
+    pytest.mark.fresh_interpreter,
     pytest.mark.skipif(os.getuid() != 0, reason="only root can be another user"),
     pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning"),
 ]

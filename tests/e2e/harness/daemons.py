@@ -14,6 +14,7 @@ from pathlib import Path
 from peernode.client import Client
 
 from ...waiting import DEADLINE_S, wait_until
+from .forking import FORK_SERVERS
 
 IS_MEASURING_COVERAGE = any(name.startswith("COVERAGE_PROCESS_") for name in os.environ)
 """Whether coverage is measured. Daemons then get SIGTERM instead of SIGKILL, so they can write their data."""
@@ -51,20 +52,28 @@ class Daemon:
         self.ready = ""
 
     def launch(self, *options: str, listen: str | None = "127.0.0.1:0", prefix: tuple[str, ...] = ()) -> None:
-        """Start the daemon without waiting until it is ready."""
+        """Start the daemon in a fresh interpreter, without waiting until it is ready."""
+        self._launch(options, listen, prefix, may_fork=False)
+
+    def _launch(
+        self, options: tuple[str, ...], listen: str | None, prefix: tuple[str, ...], *, may_fork: bool
+    ) -> None:
         command = [*prefix, sys.executable, "-P", "-m", "peernode", "run", "--name", self.name]
         command += ["--cluster", self.cluster, *options, *(["--listen", listen] if listen else [])]
         with self.log.open("a") as log, self.out.open("w") as out:
             env = environment(self.home)
             if self.faults.exists():
                 env["PEERNODE_FAULTS"] = str(self.faults)
-            self.process = subprocess.Popen(command, stdout=out, stderr=log, env=env)
+            if may_fork and FORK_SERVERS.can_fork(command, env):
+                self.process = FORK_SERVERS.fork(command, env, out, log)
+            else:
+                self.process = subprocess.Popen(command, stdout=out, stderr=log, env=env)
 
     def start(
         self, *options: str, listen: str | None = "127.0.0.1:0", prefix: tuple[str, ...] = ()
     ) -> Daemon:
-        """Start the daemon and wait until it is ready."""
-        self.launch(*options, listen=listen, prefix=prefix)
+        """Start the daemon, from a fork server if possible, and wait until it is ready."""
+        self._launch(options, listen, prefix, may_fork=True)
         return self.await_ready()
 
     def await_ready(self) -> Daemon:

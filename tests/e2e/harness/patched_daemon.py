@@ -5,6 +5,9 @@ from __future__ import annotations
 import ast
 import sys
 
+PAUSE_GC = "import gc\ngc.disable()\n"
+"""Code that speeds up imports as `peernode.__main__` does. The CLI enables the collector again."""
+
 RUN = """
 import sys
 from peernode.cli import main
@@ -18,7 +21,7 @@ ONE_GIB = "import resource\nresource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 <
 
 def patched(code: str) -> tuple[str, ...]:
     """Return a prefix for `Daemon.start` or `Daemon.launch` that first runs `code` in the daemon's process."""
-    return (sys.executable, "-P", "-c", _require_patched_attributes(code) + RUN)
+    return (sys.executable, "-P", "-c", PAUSE_GC + _require_patched_attributes(code) + RUN)
 
 
 def _require_patched_attributes(code: str) -> str:

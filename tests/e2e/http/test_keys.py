@@ -17,7 +17,7 @@ from ..harness.daemons import Daemons
 from ..harness.patched_daemon import patched
 from .http_client import HttpClient
 
-pytestmark = pytest.mark.fast
+pytestmark = [pytest.mark.fresh_interpreter, pytest.mark.fast]
 
 
 @pytest.mark.parametrize("key", [b"a/b", "größe ?#%+".encode(), b"\xff\x00", b"..", b"end/"])

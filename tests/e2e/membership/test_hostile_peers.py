@@ -34,6 +34,8 @@ from ..harness.daemons import Daemon, Daemons, daemons_in
 from ..harness.hostile_peer import HostilePeer, dial
 from ..harness.patched_daemon import patched
 
+pytestmark = pytest.mark.fresh_interpreter
+
 HEARTBEAT = Heartbeat(0, 1, 1, 0, b"", [], [], [], [])
 
 

@@ -22,6 +22,8 @@ from ...e2e.harness.patched_daemon import patched
 from ...waiting import wait_until
 from .raw_client import RawClient, request
 
+pytestmark = pytest.mark.fresh_interpreter
+
 MIB = 1 << 20
 
 
