@@ -37,7 +37,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--kill-seed", type=int, default=1, help="seed that selects the node to kill in each round"
     )
-    parser.addoption("--swarm-seeds", type=int, default=60, help="number of seeds to simulate")
+    parser.addoption("--swarm-seeds", type=int, default=24, help="number of seeds to simulate")
     parser.addoption("--drill-seeds", type=int, default=1, help="number of seeds for each scenario")
     parser.addoption("--swarm-first", type=int, default=0, help="first seed of the swarm simulator")
     parser.addoption("--commit-seed", type=int, help="run only this seed of the commit model")

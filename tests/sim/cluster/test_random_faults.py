@@ -44,14 +44,14 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Parametrize the tests with the seeds that the command-line options select.
 
     The regression seeds are added if the range starts at 0. The tests of a wrong clock and of vector checkpoints
-    get a tenth as many seeds.
+    get a quarter as many seeds.
     """
     option = metafunc.config.getoption
     chosen_seed, first, count = option("--swarm-seed"), option("--swarm-first"), option("--swarm-seeds")
     for fixture, regressions, share in (
         ("swarm_seed", REGRESSIONS, 1),
-        ("wrong_clock_seed", WRONG_CLOCK_REGRESSIONS, 10),
-        ("folding_seed", (), 10),
+        ("wrong_clock_seed", WRONG_CLOCK_REGRESSIONS, 4),
+        ("folding_seed", (), 4),
     ):
         if fixture in metafunc.fixturenames:
             seeds = {*range(first // share, (first + count) // share), *(() if first else regressions)}
