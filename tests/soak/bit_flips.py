@@ -137,8 +137,8 @@ class BitFlipHarness:
                 is_intact, is_reported = True, False
         log = self.node.log.read_text().replace("store.replayed", "")
         if is_intact:
-            return "mended" if "store." in log or "damaged" in log else "no harm"
-        return "tells of lost commits" if is_reported else "tells of damaged keys"
+            return "repaired" if "store." in log or "damaged" in log else "no harm"
+        return "reports lost commits" if is_reported else "reports damaged keys"
 
     def _read_by_scan(self, client: Client) -> dict[bytes, bytes] | None:
         """Return all keys and values from a scan, or None if the scan fails."""
