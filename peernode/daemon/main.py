@@ -39,6 +39,7 @@ from ..runtime.fault_injection import FAULTS_VARIABLE, FaultInjectionError, Faul
 from ..runtime.runtime import Runtime
 from ..runtime.time_and_random import Environment, MachineClock, RealEnvironment
 from ..system import daemon_registry
+from ..system.address_space import share_arena_if_limited
 from ..system.socket_group import group_id, make_directory, share, shared_path
 from .advertise import LOOPBACK, own_host
 from .bootstrap import JoinRefused, change_cluster, create_cluster, join_cluster, read_ticket, ticket_for
@@ -63,6 +64,7 @@ ERROR_CODES = {2: "invalid", 7: "not_allowed"}
 
 def run_daemon(options: RunOptions) -> int:
     """Run a daemon until it stops, and return its exit code."""
+    share_arena_if_limited()
     terminated: list[int] = []
 
     def terminate(number: int, _: object) -> None:
