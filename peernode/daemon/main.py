@@ -9,7 +9,6 @@ from __future__ import annotations
 import gc
 import json
 import os
-import resource
 import signal
 import socket
 import sys
@@ -39,7 +38,7 @@ from ..runtime.fault_injection import FAULTS_VARIABLE, FaultInjectionError, Faul
 from ..runtime.runtime import Runtime
 from ..runtime.time_and_random import Environment, MachineClock, RealEnvironment
 from ..system import daemon_registry
-from ..system.address_space import share_arena_if_limited
+from ..system.resource_limits import raise_file_limit, share_arena_if_limited
 from ..system.socket_group import group_id, make_directory, share, shared_path
 from .advertise import LOOPBACK, own_host
 from .bootstrap import JoinRefused, change_cluster, create_cluster, join_cluster, read_ticket, ticket_for
@@ -134,7 +133,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             raise StartError(why, code=2)
     check_no_shared_passwords(options)
     group, secret = shared_group(options), load_secret(options)
-    raise_file_limit()
+    raise_file_limit(FILES_WANTED + UNAUTHENTICATED_MAX)
     log = Log(options.log_level, lambda: environment.now().wall_ms)
     certificate = load_tls(options, log, environment)
     faults = open_faults()
@@ -529,14 +528,6 @@ def split_checked(
 
 def normalize_address(address: str) -> str:
     return join_address(*split_checked(address))
-
-
-def raise_file_limit() -> None:
-    """Raise the limit of open files as far as the system allows: links, clients and the store need many."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = min(hard, max(soft, FILES_WANTED + UNAUTHENTICATED_MAX))
-    if wanted > soft:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def first_exception(error: BaseException) -> BaseException:

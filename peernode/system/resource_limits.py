@@ -1,4 +1,4 @@
-"""Keeps the memory allocator from wasting a limited address space (`ulimit -v`, or systemd's `LimitAS=`)."""
+"""Adapts the process to its limits on open files and on address space: see getrlimit(2)."""
 
 from __future__ import annotations
 
@@ -9,8 +9,16 @@ import sys
 M_ARENA_MAX = -8
 
 
+def raise_file_limit(count: int) -> None:
+    """Raise the limit of open files to `count`, or as far as the system allows."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = min(hard, max(soft, count))
+    if wanted > soft:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+
+
 def share_arena_if_limited() -> None:
-    """Make all threads allocate from one arena if the address space is limited. Call before any thread starts.
+    """Make all threads allocate from one arena under `ulimit -v` or `LimitAS=`. Call before any thread starts.
 
     glibc otherwise reserves 64 MiB for each thread, which counts against the limit even if it is never used. Without
     a limit, the reservation costs nothing and avoids lock contention: see M_ARENA_MAX in mallopt(3).
