@@ -57,6 +57,7 @@ from peernode.protocol.shards.supervisor import ShardRolesChanged
 from peernode.protocol.types import FullKey, Instant, LinkId, NodeId, node_text
 from peernode.protocol.wire.hello import Hello, close_frame
 
+from ..limits import GROUP_ROWS_MAX
 from ..log import Log
 from ..net.handshake import HandshakeResult
 from ..net.lingering_close import lingering_close
@@ -217,7 +218,7 @@ class Runtime:
         self._last_link_id = 0
         self.keepalives = Keepalives(node, self.links, lambda: self._sleep.deadline)
         self.node.set_tcp_ack_source(self._tcp_ack_state)
-        node.components.replica.progress.report = self.keepalives.send_if_late
+        node.components.replica.progress.report = reader.progress.report = self.keepalives.send_if_late
         self._perform: dict[type, Callable[[Any], None]] = {
             Reply: self._reply,
             Stage: self._stage,
@@ -385,9 +386,9 @@ class Runtime:
                 self.disk.on_durable(changes.size, sync_s)
                 self.disk.on_finished(stages[-1].commit_number)
                 self.reader.on_durable(changes, segment, is_bulk=bool(self.node.unsynced_error))
-                self.write_trace.on_durable(stages)
-                self.blobs.on_durable(stages)
-                for listener in self.on_durable:
+                for listener in (self.write_trace.on_durable, self.blobs.on_durable, *self.on_durable):
+                    if changes.row_count > GROUP_ROWS_MAX:
+                        self.keepalives.send_if_late()
                     listener(stages)
                 self.dispatch(Durable(stages[-1].commit_number))
             case CommitFailed(why, size):

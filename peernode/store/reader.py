@@ -27,6 +27,8 @@ class StoreReader(TableReader):
         """Called for each newly found corrupt row of any store, since the real cause may be a corrupt index."""
         self.on_slow_scans: Callable[[], None] = lambda: None
         """Called when scans would be much faster if the journal were applied to the database."""
+        self.progress = self._shared.progress
+        """Reports the progress of the long loops in the readers of all stores."""
 
     @property
     def connection(self) -> sqlite3.Connection:

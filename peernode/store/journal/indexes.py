@@ -15,6 +15,7 @@ from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.collections.layout import GROUP_BYTES, POSITION_BYTES
 from peernode.protocol.core.effects import Entry
 from peernode.protocol.expiry_encoding import COUNTER_REFRESHES_MIN, DELETED_MS, TIME_MS_MAX
+from peernode.protocol.keepalive_hook import ProgressReporter
 
 from ..changes import KeyspaceChanges
 
@@ -23,6 +24,8 @@ Position = Any
 
 RESORT_DIVISOR = 32
 """An index is sorted again if more than one in this many keys have moved. Fewer are moved one by one."""
+KEYS_PER_REPORT = 512
+"""The number of keys that an index takes in between two progress reports."""
 
 
 class Index(NamedTuple):
@@ -51,8 +54,8 @@ TOMBSTONES = Index(
 class SortedEntries:
     """One index over the entries in `rows`. The owner of `rows` adds each key that it changes to `changed`."""
 
-    def __init__(self, index: Index, rows: KeyspaceChanges) -> None:
-        self._index, self._rows = index, rows
+    def __init__(self, index: Index, rows: KeyspaceChanges, progress: ProgressReporter) -> None:
+        self._index, self._rows, self._progress = index, rows, progress
         self._positions: dict[bytes, Position] = {}
         self._keys: list[bytes] = []
         self.changed = dict(rows)
@@ -69,20 +72,22 @@ class SortedEntries:
     def _catch_up(self) -> None:
         (includes, position), positions = self._index, self._positions
         changed, self.changed = self.changed, {}
-        current = {it.key: position(it) for it in filter(includes, filter(None, changed.values()))}
+        entries = filter(None, self._progress.track(changed.values(), KEYS_PER_REPORT))
+        current = {it.key: position(it) for it in filter(includes, entries)}
         self._remove([key for key in changed.keys() & positions.keys() if positions[key] != current.get(key)])
         added = [key for key in current if key not in positions]
         positions |= current
         if len(added) * RESORT_DIVISOR > len(self._keys):
             self._keys += added
+            self._progress.report()
             self._keys.sort(key=positions.__getitem__)
         else:
-            for key in added:
+            for key in self._progress.track(added, KEYS_PER_REPORT):
                 insort(self._keys, key, key=positions.__getitem__)
 
     def _remove(self, keys: list[bytes]) -> None:
         positions, are_many = self._positions, len(keys) * RESORT_DIVISOR > len(self._keys)
-        for key in keys:
+        for key in self._progress.track(keys, KEYS_PER_REPORT):
             if not are_many:
                 del self._keys[bisect_left(self._keys, positions[key], key=positions.__getitem__)]
             del positions[key]

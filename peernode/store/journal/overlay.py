@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
 from peernode.protocol.core.effects import Entry
+from peernode.protocol.keepalive_hook import ITEMS_PER_REPORT, ProgressReporter
 from peernode.protocol.types import FullKey
 
 from ...limits import JOURNAL_ROW_BYTES, JOURNAL_SKIPPED_ROWS_MAX
@@ -24,8 +25,8 @@ Row = TypeVar("Row")
 class Layer:
     """The changes that one journal segment makes to one store, with their indexes."""
 
-    def __init__(self, segment: int) -> None:
-        self.segment, self.changes = segment, StoreChanges()
+    def __init__(self, segment: int, progress: ProgressReporter) -> None:
+        self.segment, self.changes, self._progress = segment, StoreChanges(), progress
         self._indexes: dict[int, dict[Index, SortedEntries]] = {}
         self._written_count = 0
 
@@ -45,25 +46,25 @@ class Layer:
     def sorted_entries(self, keyspace: int, index: Index) -> SortedEntries:
         indexes = self._indexes.setdefault(keyspace, {})
         if index not in indexes:
-            indexes[index] = SortedEntries(index, self.changes.entries[keyspace])
+            indexes[index] = SortedEntries(index, self.changes.entries[keyspace], self._progress)
         return indexes[index]
 
 
 class Overlay:
     """The layers of one store. `on_slow_scans` is called when scans have skipped many shadowed rows."""
 
-    def __init__(self, on_slow_scans: Callable[[], None]) -> None:
+    def __init__(self, on_slow_scans: Callable[[], None], progress: ProgressReporter) -> None:
         self.layers: list[Layer] = []
         """The layers, newest first."""
         self.rows: dict[int, list[KeyspaceChanges]] = {}
         """For each keyspace with journaled entries, those of each layer that has some, newest first."""
-        self._on_slow_scans = on_slow_scans
+        self._on_slow_scans, self._progress = on_slow_scans, progress
         self._skipped_count = 0
 
     def add(self, segment: int, changes: StoreChanges) -> None:
         """Add changes that are durable in the journal segment with this number."""
         if not self.layers or self.layers[0].segment != segment:
-            self.layers.insert(0, Layer(segment))
+            self.layers.insert(0, Layer(segment, self._progress))
         entries = self.layers[0].changes.entries
         for keyspace in changes.entries:
             if keyspace not in entries:
@@ -134,8 +135,13 @@ class Overlay:
         return is_shadowed
 
     def record_skip(self) -> None:
-        """Count a shadowed row that a scan had to skip."""
+        """Count a shadowed row that a scan had to skip.
+
+        A scan may skip as many rows as the journal holds before it returns one, so it reports its progress here.
+        """
         self._skipped_count += 1
+        if self._skipped_count % ITEMS_PER_REPORT == 0:
+            self._progress.report()
         if self._skipped_count % JOURNAL_SKIPPED_ROWS_MAX == 0 and self._skipped_count > 2 * self.key_count:
             self._on_slow_scans()
 

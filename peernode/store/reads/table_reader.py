@@ -23,6 +23,7 @@ from peernode.protocol.core.effects import (
     ReplicaRow,
 )
 from peernode.protocol.expiry_encoding import COUNTER_REFRESHES_MIN, TIME_MS_MAX
+from peernode.protocol.keepalive_hook import ProgressReporter
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE, Coverage, decode_ranges
@@ -80,6 +81,7 @@ class SharedReadState:
         self.shards: dict[int, TableReader] = {}
         self.overlays: dict[int, Overlay] = {}
         self.on_corruption, self.on_slow_scans = on_corruption, on_slow_scans
+        self.progress = ProgressReporter()
 
     def _journaled_keys(self, tables: Tables) -> Iterator[bytes]:
         overlays = (it for replica, it in self.overlays.items() if tables_of(replica) is tables)
@@ -101,7 +103,7 @@ class TableReader:
             replica << KEYSPACE_BITS,
         )
         self._filter = shared.filters[self._tables]
-        self.overlay = shared.overlays[replica] = Overlay(shared.on_slow_scans)
+        self.overlay = shared.overlays[replica] = Overlay(shared.on_slow_scans, shared.progress)
         self._by_full_key = self._query(ENTRY_COLUMNS, "keyspace = ? AND key = ?")
         self._origins: dict[int, Origin] = {}
         self._ids: dict[Origin, int] = {}
@@ -224,7 +226,7 @@ class TableReader:
                 if not isinstance(it, tuple):
                     columns = it.seq, it.hlc, it.expires_ms, it.value, it.refreshes, it.source
                     yield it, entry_checksum(it.keyspace, it.key, it.node, it.lineage, *columns)
-                elif it[0] not in journaled_keyspaces or self.overlay.find(it[0], it[1]) is None:
+                elif it[0] not in journaled_keyspaces or not self.overlay.skips(it[0], it[1]):
                     yield self._entry(it), it[6] ^ self._replica
 
     def full_keys_after(self, full_key: FullKey) -> Iterator[FullKey]:
@@ -255,7 +257,7 @@ class TableReader:
     def has_untraceable_rows(self) -> bool:
         # A rebuild gives such rows the origin id 0, which no origin has.
         rows = self._execute(self._query("keyspace, key", "origin = 0"), ())
-        return any(self.overlay.find(*it) is None for it in rows)
+        return not all(self.overlay.skips(*it) for it in rows)
 
     def max_seq(self, origin: Origin) -> int:
         return next(self._merged_seqs(origin, 0, descending=True), 0)

@@ -8,6 +8,7 @@ from contextlib import ExitStack
 import pytest
 
 from ...waiting import DEADLINE_S
+from ..harness.journal import await_applied
 from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
 from ..redis.resp import RespClient
@@ -20,9 +21,14 @@ from peernode.protocol import gossip
 from peernode.protocol.collections import packed_view
 from peernode.protocol.collections import writer
 from peernode.protocol.replica import digests
+from peernode.store.journal import indexes, overlay
+from peernode.store.reads import table_reader
 
 def slowed(function, delay_s):
     return lambda *arguments: time.sleep(delay_s) or function(*arguments)
+
+is_present = indexes.PRESENT.includes
+table_reader.PRESENT = indexes.PRESENT._replace(includes=lambda entry: is_present(entry))
 """
 """Each test makes one step so slow that its request takes more than two seconds."""
 MEMBERS = range(10_000)
@@ -71,6 +77,19 @@ def notify_many_watchers(node, redis):
         redis("SET", "key", "value")
 
 
+def skip_journaled_deletes(node, redis):
+    """`EXPIRE` looks for the newest member, and the database still has the newer ones that were just removed."""
+    redis("SADD", "set", *range(2000))
+    await_applied(node)
+    assert redis("SREM", "set", *range(1, 2000)) == b":1999\r\n"
+    assert redis("EXPIRE", "set", 1000) == b":1\r\n"
+
+
+def index_journaled_rows(node, redis):
+    redis("MSET", *range(20_000))
+    assert redis("KEYS", "other").startswith(b"*1")
+
+
 def receive_from_lua(node, redis):
     assert redis("EVAL", "return string.rep('x', 4e6)", 0).startswith(b"$4000000")
 
@@ -86,6 +105,8 @@ def receive_from_lua(node, redis):
         (write_few_large_members, "writer.encode_member", 0.02),
         (change_watched_collections, "packed_view.pack", 0.05),
         (notify_many_watchers, "watch.WatchSubscription._build_notification", 0.05),
+        (skip_journaled_deletes, "overlay.Overlay.record_skip", 0.001),
+        (index_journaled_rows, "is_present", 0.0002),
         (receive_from_lua, "socket.socket.recv", 0.04),
     ],
 )

@@ -28,6 +28,7 @@ from peernode.protocol.expiry_encoding import (
     counter_expiry,
     versioned_expiry,
 )
+from peernode.protocol.keepalive_hook import ITEMS_PER_REPORT
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE
 from peernode.protocol.replica.store import first_present
@@ -173,6 +174,33 @@ def test_consuming_a_queue_takes_linear_time(store):
         store.commit(entry(number, None))
         store.advance(0)
         assert store.reader.overlay.key_count < 100
+
+
+@pytest.mark.parametrize("is_applied", [True, False], ids=["database", "older segment"])
+@pytest.mark.parametrize(
+    ("query", "arguments"),
+    [
+        ("scan", (77, b"", None)),
+        ("scan_present", (77, b"", None, 0, [])),
+        ("entries_after", ((0, b""),)),
+        ("checksummed_after", ((0, b""),)),
+        ("full_keys_after", ((0, b""),)),
+        ("by_origin", (ORIGINS[0], 0)),
+        ("seqs", (ORIGINS[0], 0, 1)),
+    ],
+)
+def test_a_scan_reports_progress_while_it_skips_rows(store, query, arguments, is_applied):
+    """The caller gets no control before the first result, so it could not send keepalives itself."""
+    entries, reports = [*map(entry, range(20 * ITEMS_PER_REPORT))], []
+    store.commit(*entries)
+    store.pipeline.hurry()
+    store.pipeline.maintain()
+    if is_applied:
+        store.advance(0)
+    store.commit(*(DroppedRow(it.keyspace, it.key) for it in entries))
+    store.reader.progress.report = lambda: reports.append(query)
+    assert list(getattr(store.reader, query)(*arguments)) == []
+    assert len(reports) >= 20
 
 
 def test_a_listing_can_stop_within_journaled_deletes(store):

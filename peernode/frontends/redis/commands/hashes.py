@@ -5,7 +5,7 @@ from __future__ import annotations
 from peernode.protocol.collections.layout import CollectionKind
 
 from ..collections.collection import CollectionView
-from ..collections.listing import bulk_array, member_pairs, random_names, scan_members
+from ..collections.listing import bulk_array, iter_with_budget, member_pairs, random_names, scan_members
 from ..resp.encoder import NOT_FLOAT, OK, ONE, SYNTAX_ERROR, ZERO, CommandError, array, bulk, number
 from ..resp.numbers import INT64_MAX, INT64_MIN, add_floats, parse_int, parse_long_double
 from ..resp.parser import try_parse_int
@@ -118,7 +118,8 @@ def hrandfield(session: RedisSession, arguments: list[bytes]) -> bytes:
         return session.bulk_or_null(names[0] if names else None)
     if with_values:
         members = fields.members
-        return member_pairs(session, names, [members[name].value for name in names], bulk)
+        values = [members[name].value for name in iter_with_budget(session, names)]
+        return member_pairs(session, names, values, bulk)
     return bulk_array(session, names)
 
 

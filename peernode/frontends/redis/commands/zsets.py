@@ -10,7 +10,14 @@ from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.limits import COMMAND_ROWS_MAX
 
 from ..collections.collection import CollectionView, check_row_count, replace_collection
-from ..collections.listing import bulk_array, member_pairs, parse_pop_count, random_names, scan_members
+from ..collections.listing import (
+    bulk_array,
+    iter_with_budget,
+    member_pairs,
+    parse_pop_count,
+    random_names,
+    scan_members,
+)
 from ..database import MEMBERS_PER_WRITE, RedisDatabase
 from ..interfaces import DeferredReply, IncrementalWork
 from ..resp.encoder import NOT_FLOAT, SYNTAX_ERROR, CommandError, array, bulk, number
@@ -148,9 +155,8 @@ def zrandmember(session: RedisSession, arguments: list[bytes]) -> bytes:
     names, members = random_names(session, sorted_set, count), sorted_set.members
     if len(arguments) == 2:
         return session.bulk_or_null(names[0] if names else None)
-    return encode_members(
-        session, [(float(members[name].value), name) for name in names], with_scores=with_scores
-    )
+    selected = [(float(members[name].value), name) for name in iter_with_budget(session, names)]
+    return encode_members(session, selected, with_scores=with_scores)
 
 
 def zrangestore(session: RedisSession, arguments: list[bytes]) -> bytes:
