@@ -88,7 +88,10 @@ class DialFailed(Input, frozen=True):
 
 
 class Received(Input, frozen=True):
-    """Messages that arrived on a link, in order, as encoded envelopes. `LinkManager.on_received` handles them."""
+    """Messages that arrived on a link, in order, as encoded envelopes. `LinkManager.on_received` handles them.
+
+    `envelopes` is empty if only a part of a message has arrived.
+    """
 
     link: LinkId
     envelopes: tuple[bytes, ...]

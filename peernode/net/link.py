@@ -146,7 +146,8 @@ class Link:
             self._traffic.received += len(chunk)
             self._deliver(self._decoder.feed(chunk), receive)
 
-        self._deliver(self._early_frames, receive)
+        if self._early_frames:
+            self._deliver(self._early_frames, receive)
         try:
             await self._stream.receive_all(self._read_loop, on_chunk)
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
@@ -170,8 +171,7 @@ class Link:
             raise ProtocolViolation(
                 CloseReason.MALFORMED, f"unexpected frame of kind {kind.name} on an established link"
             )
-        if envelopes:
-            receive(self.id, tuple(envelopes))
+        receive(self.id, tuple(envelopes))  # even without a complete message, the bytes are a sign of life
 
     async def _write(self) -> None:
         while True:

@@ -1,14 +1,16 @@
-"""A node whose turn takes seconds is not reported as stalled, as long as the turn makes progress."""
+"""A node whose turn or message takes seconds is not reported as stalled, as long as it makes progress."""
 
 from __future__ import annotations
 
+import os
 import socket
 from contextlib import ExitStack
 
 import pytest
 
-from ...waiting import DEADLINE_S
+from ...waiting import DEADLINE_S, wait_until
 from ..harness.journal import await_applied
+from ..harness.network_namespaces import hosts
 from ..harness.patched_daemon import patched
 from ..http.http_client import HttpClient
 from ..redis.resp import RespClient
@@ -146,3 +148,17 @@ def test_many_http_watches_that_start_together_do_not_silence_the_node(daemons):
             assert any(b"listed" in line for line in stack.enter_context(stream.makefile("rb")))
         client.put("last", "value", acks=1)
     assert "member.stalled" not in peer.log.read_text()
+
+
+def test_a_partly_received_message_is_a_sign_of_life(daemons):
+    """No heartbeat can overtake a large message, which takes seconds on a slow network or to a busy node."""
+    with hosts(2) as (first, second):
+        a = daemons("a").start(listen=f"{first.address}:7755", prefix=first.prefix)
+        b = daemons("b").start("--seed", a.address, listen=f"{second.address}:7755", prefix=second.prefix)
+        daemons.await_links()
+        second.run("tc qdisc add dev eth0 root tbf rate 800kbit burst 1600 latency 10s")
+        with b.connect() as client:
+            client.put("large", os.urandom(250_000))
+        with a.connect() as client:
+            wait_until(lambda: client.get("large"))
+        assert [it for it in ("member.stalled", "member.suspect") if it in a.log.read_text()] == []
