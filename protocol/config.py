@@ -155,7 +155,7 @@ class Config(msgspec.Struct, frozen=True):
     catch_up_s: float = 0.5
     """How long to wait for gossip to deliver entries that a peer has announced, before anti-entropy pulls them."""
     sync_idle_s: float = 5.0
-    """How long a sync session may make no progress before it is abandoned and restarted."""
+    """How long a sync session may make no progress before it is restarted. A slow link gets more time."""
     sync_deferred_s: float = 60.0
     """The delay before the next sync session, after a session deferred entries with future timestamps.
 

@@ -371,6 +371,8 @@ SYNC_ROWS_MAX = 2048
 """Rows in one chunk, so that many small rows do not block a node for long."""
 SYNC_SCANNED_MAX = 20_000
 """Rows that may be read and skipped for one chunk. This takes about 50 ms."""
+SYNC_TIMEOUT_FACTOR_MAX = 16
+"""The factor by which the timeout for a chunk can grow on a slow link. It allows for a full chunk at 30 kbit/s."""
 SYNC_STAGED_MAX = 2
 """Chunks that may wait for the disk before a node stops requesting more. Client writes queue behind them."""
 FIRST_SYNC_STAGED_MAX = 32

@@ -40,6 +40,7 @@ from ..replica.store import Origin, Store
 from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
 from ..wire.fields import Head
+from .chunk_timeouts import ChunkTimeouts
 from .pre_horizon import PreHorizonEntries
 from .pull_session import (
     END_POSITION,
@@ -90,6 +91,7 @@ class SyncReceiver(Component):
         self._established: dict[LinkId, EstablishedLink] = {}
         self._session: PullSession | None = None
         self._queue = PullQueue()
+        self._timeouts = ChunkTimeouts(config.sync_idle_s)
         self._missing_heads: dict[Origin, AnnouncedHead] = {}
         self._awaited_commit = AwaitedCommit()
         """The commit with the final rows of the previous session.
@@ -114,7 +116,7 @@ class SyncReceiver(Component):
     def deadline_s(self) -> float:
         due_s = self._retry_at_s
         if self._session is not None:
-            due_s = min(due_s, self._session.last_progress_s + self._config.sync_idle_s)
+            due_s = min(due_s, self._timeouts.deadline_s(self._session))
         if self._missing_heads:
             due_s = min(
                 due_s, min(it.since_s for it in self._missing_heads.values()) + self._config.catch_up_s
@@ -176,6 +178,7 @@ class SyncReceiver(Component):
 
     def _cancel_pulls(self, turn: Turn, link: PeerLink) -> None:
         self._queue.cancel(link.id)
+        self._timeouts.reset(link.id)
         if self._session is not None and self._session.link == link.id:
             self._session = None
         self._start_next(turn)
@@ -187,7 +190,8 @@ class SyncReceiver(Component):
         """Pull announced entries that have not arrived in time, and abort a stalled session."""
         now_s = turn.now.mono_s
         session = self._session
-        if session is not None and now_s >= session.last_progress_s + self._config.sync_idle_s:
+        if session is not None and now_s >= self._timeouts.deadline_s(session):
+            self._timeouts.on_timeout(session.link)
             self._abort_and_requeue(turn, session)
         for origin, missing in list(self._missing_heads.items()):
             if self._versions.checkpoints.head_of(origin) >= missing.head:
@@ -337,7 +341,8 @@ class SyncReceiver(Component):
         """
         session = self._session
         if session is None or (session.link, session.id) != (link, chunk.session):
-            return  # the chunk belongs to an aborted session
+            self._timeouts.on_late_chunk(link, session, turn.now.mono_s)
+            return
         session.check_order(chunk)
         if turn.now.steady_s > session.requested_s + self._config.tombstone_age_s / 2:
             # This process was paused for so long that a key in the chunk may have been deleted and its tombstone
@@ -468,6 +473,7 @@ class SyncReceiver(Component):
         self._enqueue(turn, QueuedPull(session.link, is_refetch=audits, is_repair=session.is_repair))
 
     def _complete(self, turn: Turn, session: PullSession) -> None:
+        self._timeouts.reset(session.link)
         if not session.refetch_above:
             self._adopt_cut(turn, session)
         elif not session.has_deferred:

@@ -5,6 +5,8 @@ from __future__ import annotations
 from random import Random
 from types import SimpleNamespace
 
+import pytest
+
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.clock import ClusterTime, HybridClock
@@ -39,10 +41,10 @@ class Store:
         )
         self.receiver = new_receiver(config, self.replica, self.disk)
         self.sender = SyncSender(config, self.replica, self.disk)
-        self.commits = 0
+        self.commits, self.now_s = 0, 1.0
 
     def turn(self) -> Turn:
-        return Turn(Instant(1.0, 1000), CommitNumber(self.commits + 1))
+        return Turn(Instant(self.now_s, 1000), CommitNumber(self.commits + 1))
 
     def commit(self, turn: Turn) -> list[Payload]:
         """Store the rows that `turn` staged, and return its outgoing messages."""
@@ -96,19 +98,22 @@ class Session:
 
     def step(self) -> None:
         """Deliver one request to the source and the resulting chunk to the reader."""
+        chunk, turn = self.answer(self.request), self.reader.turn()
+        self.reader.receiver.on_chunk(turn, LINK, chunk)
+        self.request = next(iter(self.reader.commit(turn)), None)
+
+    def answer(self, request: Payload | None) -> Chunk:
         turn = self.source.turn()
-        if isinstance(self.request, Pull):
-            self.source.sender.on_pull(LINK, self.request)
+        if isinstance(request, Pull):
+            self.source.sender.on_pull(LINK, request)
         else:
-            assert isinstance(self.request, ChunkRequest)
-            self.source.sender.on_chunk_request(LINK, self.request)
+            assert isinstance(request, ChunkRequest)
+            self.source.sender.on_chunk_request(LINK, request)
         self.source.sender.end_turn(turn)
         (chunk,) = self.source.commit(turn)
         assert isinstance(chunk, Chunk)
         self.rows += [row.key for group in chunk.groups for row in group.rows]
-        turn = self.reader.turn()
-        self.reader.receiver.on_chunk(turn, LINK, chunk)
-        self.request = next(iter(self.reader.commit(turn)), None)
+        return chunk
 
     def finish(self) -> Session:
         while self.request is not None:
@@ -288,3 +293,32 @@ def test_resume_vector_is_ignored_after_sender_restore() -> None:
     restored.sender = SyncSender(Config("s", "s:1", sync_rows_max=1), restored.replica, restored.disk)
 
     assert Session(reader, restored).finish().rows == [b"k0", b"k1", b"k2"]
+
+
+@pytest.mark.parametrize("chunk_s", [4, 8, 25, 70])
+def test_a_session_completes_over_a_slow_network(chunk_s: int) -> None:
+    """The link carries one chunk every `chunk_s` seconds, including those of the sessions that have timed out."""
+    source, reader = Store("s"), Store("r")
+    fill(source, 5)
+    session = Session(reader, source)
+    in_transit = [session.answer(session.pull)]
+    for second in range(1, 60 * chunk_s):
+        reader.now_s += 1
+        turn = reader.turn()
+        if in_transit and second % chunk_s == 0:
+            reader.receiver.on_chunk(turn, LINK, in_transit.pop(0))
+        reader.receiver.tick(turn)
+        in_transit += map(session.answer, reader.commit(turn))
+
+    assert reader.replica.versions.vector.get((source.id, 1)) == 5
+    reader.receiver.pull(reader.turn(), LINK)
+    assert reader.receiver.deadline_s == reader.now_s + 5
+
+
+def test_lost_chunks_do_not_lengthen_the_timeout() -> None:
+    """A node runs one session at a time, so a peer that never answers must not delay the others for longer."""
+    reader = Session(Store("r"), Store("s")).reader
+    for _ in range(4):
+        reader.now_s += 5
+        reader.receiver.tick(turn := reader.turn())
+        assert [type(it) for it in reader.commit(turn)] == [Pull]
