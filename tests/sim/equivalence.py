@@ -1,8 +1,8 @@
 """python -m tests.sim.equivalence COMMIT: check that the nodes of this checkout behave like those of COMMIT.
 
-Both checkouts run the same seeds in three simulators. For the cluster simulator, and for clusters too large for a
-full mesh, every effect of every turn is compared field by field. For the commit model, every trace event is
-compared. The first difference is printed. Names of fields and modules may differ, but messages, stored rows and
+Both checkouts run the same seeds in four simulators. For the cluster simulator, for clusters too large for a full
+mesh, and for shards, every effect of every turn is compared field by field. For the commit model, every trace event
+is compared. The first difference is printed. Names of fields and modules may differ, but messages, stored rows and
 responses may not.
 """
 
@@ -24,7 +24,7 @@ from typing import NamedTuple
 import msgspec
 
 SEEDS = 24
-SIMULATORS = ("swarm", "overlay", "commit")
+SIMULATORS = ("swarm", "overlay", "commit", "shards")
 MEMBERS, SCENARIOS = 20, 10
 """The cluster size for the large-cluster simulator, and how many of its scenarios are quick enough to compare."""
 
@@ -50,6 +50,12 @@ def trace_run(run: Run, emit: Callable[[str], None]) -> None:
 
         vars(large_simulation)["Node"] = recording_node_class(emit)
         list(scenarios.SCENARIOS.values())[run.seed % SCENARIOS](run.seed, MEMBERS)
+    elif run.simulator == "shards":
+        from .shards import network
+        from .shards.runs import RandomRun
+
+        vars(network)["Node"] = recording_node_class(emit)
+        RandomRun(run.seed).play()
     else:
         from .cluster.simulation import Swarm
 
@@ -149,6 +155,12 @@ def lines_of(checkout: Path, run: Run, line: int | None = None) -> Iterator[str]
             yield error.splitlines()[-1]
 
 
+def can_trace_shards(checkout: Path) -> bool:
+    """Return whether a checkout's copy of this script runs the shard simulator. Older copies do not."""
+    script = checkout / "tests/sim/equivalence.py"
+    return script.exists() and '"shards"' in script.read_text()
+
+
 def difference(before: Path, after: Path, run: Run) -> str:
     """Return the first difference between the traces of two checkouts, or an empty string if there is none.
 
@@ -197,6 +209,9 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="peernode-before-") as directory:
         export_commit(options.commit, Path(directory))
         for simulator in SIMULATORS:
+            if simulator == "shards" and not can_trace_shards(Path(directory)):
+                print(f"shards: not compared, because {options.commit} cannot trace this simulator")
+                continue
             for seed in range(options.first_seed, options.first_seed + options.seeds):
                 diff = difference(Path(directory), Path.cwd(), Run(simulator, seed))
                 if diff:
