@@ -39,6 +39,7 @@ from .placement.move_monitor import MoveMonitor
 from .primary.lease_view import FencedLease
 from .recovery.first_sync import FIRST_SYNC_PENDING
 from .replica.digests import DigestTotals
+from .replica.store import Origin
 from .shards.queries import ShardQueries
 from .store_wiring import StoreComponents
 from .types import Instant, LinkId, NodeId
@@ -395,6 +396,11 @@ class Queries:
         """The number of deleted or expired entries in the store, or None if it has not been counted yet."""
         digests = self._data.replica.digests
         return digests.durable.entries - digests.durable.keys if digests.is_counted else None
+
+    @property
+    def origin(self) -> Origin:
+        """The writer id under which this node writes to the store."""
+        return self._data.replica.origin
 
     @property
     def next_seq(self) -> int:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import socket
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable
-from functools import partial
 from typing import Any, TypeVar
 
 import trio
@@ -75,7 +74,6 @@ from ..store.committer import (
     StoreFailed,
 )
 from ..store.reader import StoreReader
-from ..store.reads.table_reader import TableReader
 from .blobs.service import BlobService
 from .bulk import BulkTransport
 from .certificate_install import install_certificates
@@ -87,6 +85,7 @@ from .foreign_cluster import ForeignDials
 from .integrity_checks import IntegrityChecker
 from .keepalives import Keepalives
 from .link_quality import LinkQuality
+from .local_store import LocalStore
 from .outbound import OutboundConnector
 from .snapshots.service import SnapshotService
 from .time_and_random import Environment
@@ -157,6 +156,7 @@ class Runtime:
         self.core, self.node = node, node.queries
         """`core` is the state machine that handles inputs. `node` is its query interface for all other code."""
         self.environment, self.log, self.reader, self._nursery = environment, log, reader, nursery
+        self.root_store = LocalStore(self, node, reader)
         self.committer: Committer | None = None
         self.integrity_checker: IntegrityChecker | None = None
         self.losses = DataLossLog(data_dir, log)
@@ -203,7 +203,6 @@ class Runtime:
         self._subscribers: defaultdict[type, list[Callable[[Any], None]]] = defaultdict(list)
         self.lag_ms = 0.0
         self._turn: Turn | None = None
-        """The turn (batch of inputs) that the core is handling, or None between turns."""
         self._is_busy = False
         """Whether the core is handling an input or effects are being performed. New inputs are queued meanwhile.
 
@@ -278,36 +277,24 @@ class Runtime:
         """The nursery for tasks that run until the node stops."""
         return self._nursery
 
-    def turn_of(self, replica: ShardReplica) -> Turn:
-        """Return a shard replica's own turn within the open input batch."""
-        assert self.batch.is_open and not self._is_busy
-        self._turn = self._turn or self.core.begin(self.batch.now())
-        return self.core.components.shard_replicas.turn_of(self._turn, replica)
-
-    def shard_reader(self, replica: int) -> TableReader:
-        return self.reader.shard(replica)
-
-    def admit_at_once(self) -> None:
-        """Prevent the writes of the current batch from being deferred, because the caller reads them back at once."""
-        self._turn = self._turn or self.core.begin(self.batch.now())
-        self.core.admit_at_once(self._turn)
-
-    def savepoint(self) -> Callable[[], None]:
-        """Return a function that undoes the writes dispatched from now on. Call it within the same input batch."""
-        assert self.batch.is_open and not self._is_busy
-        self._turn = self._turn or self.core.begin(self.batch.now())
-        return partial(self.core.roll_back, self.core.savepoint(self._turn))
+    def open_shard_store(self, replica: ShardReplica) -> LocalStore:
+        """Return a new `LocalStore` for this node's replica of a shard."""
+        return LocalStore(self, self.core, self.reader, replica)
 
     @property
-    def staged_rows(self) -> int:
-        """How many rows the current turn has staged."""
-        return len(self._turn.rows) if self._turn is not None else 0
+    def turn(self) -> Turn | None:
+        """The turn that the core is handling, or None between turns."""
+        return self._turn
 
     @property
-    def turn_bytes(self) -> int:
-        """The size of the rows that the current turn has staged."""
-        commit = self.core.components.replica.commits.open
-        return commit.size if commit is not None else 0
+    def is_batching(self) -> bool:
+        """Whether a dispatched input would be handled immediately, in a turn that stays open afterwards."""
+        return self.batch.is_open and not self._is_busy
+
+    def open_turn(self) -> Turn:
+        """Return the current turn, and begin it if no input has done so yet."""
+        self._turn = self._turn or self.core.begin(self.batch.now())
+        return self._turn
 
     @property
     def staged_bytes(self) -> int:
@@ -414,10 +401,6 @@ class Runtime:
     def store_bytes(self) -> tuple[int, int]:
         """Return (total bytes, bytes in use) of the database."""
         return self.reader.sizes()
-
-    def count_keys(self, keyspace: int, time_ms: int, excluded: list[bytes]) -> tuple[int, int]:
-        """Return (keys live at `time_ms`, those of them with an expiry) for a keyspace, ignoring `excluded`."""
-        return self.reader.count(keyspace, time_ms, excluded)
 
     def close(self) -> None:
         """Write the queued commits and close the store, without sending responses. Call after all tasks have

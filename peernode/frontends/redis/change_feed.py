@@ -19,7 +19,7 @@ from peernode.protocol.kv.user_key_mapping import MemberChange
 from peernode.protocol.shards.local_replicas import ShardChanges
 from peernode.protocol.types import FullKey
 
-from ...runtime.replica_store import ReplicaStore
+from ...runtime.local_store import LocalStore
 from .collections.packed_writer import PackedWriter
 from .context import RequestContext
 from .database import RedisDatabase
@@ -70,16 +70,16 @@ class ChangeDispatcher:
 
     def open_database(self, name: str) -> RedisDatabase:
         """Create the database with the next number, for the keyspace `name`, and dispatch its changes."""
-        database = RedisDatabase(self._context, name, self.packed, self)
+        database = RedisDatabase(self._context, name, self.packed, self, self._context.api.runtime.root_store)
         self._databases.append(database)
         return database
 
-    def open_shard(self, store: ReplicaStore) -> RedisDatabase:
+    def open_shard(self, store: LocalStore) -> RedisDatabase:
         """Create the database for a shard whose primary this node has become, and dispatch its changes."""
         database = RedisDatabase(self._context, store.replica.definition.name, self.packed, self, store)
         self.shards[store.replica.shard] = database
         if self.is_subscribed:
-            self._follow(store.node.change_feed)
+            self._follow(store.queries.change_feed)
         return database
 
     def close_shard(self, shard: ShardId) -> None:

@@ -27,7 +27,7 @@ from peernode.protocol.types import FullKey
 
 from ...api.access.needs import key_need
 from ...limits import WRITE_BATCH_KEYS
-from ...runtime.replica_store import LocalStore, ReplicaStore
+from ...runtime.local_store import LocalStore
 from .context import RequestContext
 from .keyspace_events import ADDED, EXPIRES, INCREMENTED, PERSISTS, KeyspaceEvent
 from .request_budget import RequestStopped
@@ -101,7 +101,7 @@ class RowWriteObserver(Protocol):
 class RedisDatabase:
     """A Redis database, backed by the keyspace called `name`. Every method may raise `CommandError`.
 
-    With `shard`, it holds only the keys of that shard of the keyspace, and is usable while this node is its primary.
+    On a shard's `store`, it holds only the keys of that shard, and is usable while this node is its primary.
     """
 
     def __init__(
@@ -110,14 +110,13 @@ class RedisDatabase:
         name: str,
         packed: PackedCollections,
         observer: RowWriteObserver,
-        shard: ReplicaStore | None = None,
+        store: LocalStore,
     ) -> None:
         self.context, self.name = context, name
         self.packed = packed
         self._observer = observer
-        self.shard = shard
-        self.store: LocalStore = shard or context.api.runtime
-        self.node = self.store.node
+        self.store, self.node = store, store.queries
+        self.shard = store if store.is_shard else None
         self._id, self._view_number = 0, -1
         self.is_flushable = name != DEFAULT_KEYSPACE
         """Whether FLUSHDB is allowed. False for the default keyspace, which may hold a cluster's configuration."""
@@ -232,7 +231,7 @@ class RedisDatabase:
         version = (newest.version if newest is not None else None, entry is not None, counter_value, members)
         if self.shard is None:
             return version
-        return blake2b(repr((self.shard.origin, version)).encode(), digest_size=16).digest()
+        return blake2b(repr((self.node.origin, version)).encode(), digest_size=16).digest()
 
     def put_keeping_ttl(self, key: bytes, value: bytes) -> None:
         """Write a new value and keep the TTL of the key."""

@@ -7,7 +7,7 @@ from functools import partial
 from itertools import takewhile
 from typing import Protocol
 
-from ...runtime.replica_store import ReplicaStore
+from ...runtime.local_store import LocalStore
 from .access.login import audit_missing_login, refuse_http_client
 from .access.needs import authorize
 from .collections.index_preload import load_indexes
@@ -41,7 +41,7 @@ class RequestRouter(Protocol):
     def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase | DeferredReply: ...
     def plain_values(self, keys: list[bytes]) -> Iterable[bytes | None]: ...
     def is_unsharded(self) -> bool: ...
-    def record_write(self, shard: ReplicaStore) -> None: ...
+    def record_write(self, shard: LocalStore) -> None: ...
 
 
 class CommandDispatcher:
@@ -156,7 +156,7 @@ class CommandDispatcher:
         context, selected = session.context, session.database
         session.database, context.budget.store, next_seq = target, target.shard, target.node.next_seq
         reply = self._run(command, arguments)
-        session.database, context.budget.store = selected, context.api.runtime
+        session.database, context.budget.store = selected, context.api.runtime.root_store
         if target.node.next_seq != next_seq:
             self._router.record_write(target.shard)
         return reply

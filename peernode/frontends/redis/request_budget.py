@@ -26,7 +26,6 @@ from ...limits import (
     SMALL_MESSAGE_BYTES,
     UNREAD_BYTES_MAX,
 )
-from ...runtime.replica_store import LocalStore
 from ...runtime.runtime import Runtime
 from .resp.encoder import CommandError
 
@@ -102,7 +101,7 @@ class RequestBudget:
 
     def __init__(self, runtime: Runtime, buffers: BufferUsage) -> None:
         self._buffers, self._runtime = buffers, runtime
-        self.store: LocalStore = runtime
+        self.store = runtime.root_store
         """The store that the running request uses: the root store, or one shard replica."""
         self.is_active = False
         """Whether a request is running inside `run_limited`, and so can be stopped and rolled back."""

@@ -29,6 +29,7 @@ from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.queries import Queries
 from peernode.runtime.blobs.service import BlobService
 from peernode.runtime.blobs.uploads import Uploads
+from peernode.runtime.local_store import LocalStore
 from peernode.runtime.runtime import Runtime
 from tests.e2e.harness.daemons import Daemon
 from tests.e2e.harness.patched_daemon import patched
@@ -100,7 +101,7 @@ def install() -> None:
     )
     spy(Counters, "latest", lambda _, full_key, *__: _keys(READ, *full_key))
     spy(KeyReader, "plain_values", lambda _, keyspace, keys, *__: _keys(READ, keyspace, *keys))
-    spy(Runtime, "count_keys", lambda _, keyspace, *__: _keys(READ, keyspace, b""))
+    spy(LocalStore, "count_keys", lambda _, keyspace, *__: _keys(READ, keyspace, b""))
     spy(Queries, "size_of", lambda _, keyspace: _keys(READ, keyspace, b""))
     spy(
         CollectionQueries,

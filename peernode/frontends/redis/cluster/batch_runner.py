@@ -13,7 +13,7 @@ from peernode.protocol.keyspaces.placement import ShardId
 
 from ....api.access.forwarding import check_caller
 from ....limits import REDIS_BATCH_BYTES
-from ....runtime.replica_store import ReplicaStore
+from ....runtime.local_store import LocalStore
 from ...poll_loop import PollLoop
 from ..context import GroupCommit
 from ..database import RedisDatabase, to_command_error
@@ -145,8 +145,8 @@ class BatchRunner:
     def is_unsharded(self) -> bool:
         return False
 
-    def record_write(self, shard: ReplicaStore) -> None:
-        self._written = shard.origin, shard.node.next_seq - 1
+    def record_write(self, shard: LocalStore) -> None:
+        self._written = shard.queries.origin, shard.queries.next_seq - 1
 
     @property
     def _has_more_calls(self) -> bool:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.shards.supervisor import ShardRolesChanged
 
-from ....runtime.replica_store import ReplicaStore
 from ..database import RedisDatabase
 from ..shared_services import FrontendState
 
@@ -48,7 +47,7 @@ class LocalPrimaries:
         replica = self._shards.ready(shard)
         if replica is None or not replica.role.is_acting:
             return None
-        return self._changes.open_shard(ReplicaStore(self._runtime, replica))
+        return self._changes.open_shard(self._runtime.open_shard_store(replica))
 
     def _on_roles_changed(self, _: ShardRolesChanged) -> None:
         """Open the shards of database 0 before their first command, because other clients' writes cause events."""

@@ -13,7 +13,7 @@ from peernode.protocol.keyspaces.placement import HASH_SLOTS, ShardId
 from peernode.protocol.shards.supervisor import placement_of
 
 from ....api.sharding.routing import direct_api
-from ....runtime.replica_store import ReplicaStore
+from ....runtime.local_store import LocalStore
 from ..commands.lock_script_runner import UNSUPPORTED_ON_LOCK
 from ..database import RedisDatabase
 from ..interfaces import DeferredReply, PipelinedConnection
@@ -83,8 +83,8 @@ class ShardRouter:
         """Return whether commands on keys run directly on the database that the client has selected."""
         return not self._session.is_cluster and self._keyspace() is None
 
-    def record_write(self, shard: ReplicaStore) -> None:
-        self._client.written[shard.replica.shard] = shard.origin, shard.node.next_seq - 1
+    def record_write(self, shard: LocalStore) -> None:
+        self._client.written[shard.replica.shard] = shard.queries.origin, shard.queries.next_seq - 1
 
     def _keyspace(self) -> KeyspaceDefinition | None:
         """Return the keyspace of the selected database if it is sharded, otherwise None."""
