@@ -35,7 +35,7 @@ from .kv.write_validation import storage_full
 from .links.links import LinkManager
 from .links.signing import MessageSigner
 from .outcomes import BarrierPassed, Done
-from .queries import Queries
+from .queries import NodeQueries
 from .recovery.write_gate import RunIdentity
 from .replica.messages import DurableAck
 from .replica.store import Origin, Store
@@ -54,7 +54,7 @@ class Node:
         self, config: Config, keys: Keys, store: Store, rng: Random, identity: RunIdentity, now: Instant
     ) -> None:
         self.components = components = Components(config, keys, store, rng, identity, now)
-        self.queries = Queries(components)
+        self.queries = NodeQueries(components)
         order = components.in_order()
         self._links = LinkManager(components, order)
         self._signer = MessageSigner(

@@ -34,6 +34,8 @@ class Api:
 
     def __init__(self, runtime: Runtime, socket: str, data_dir: str, listen: tuple[str, int]) -> None:
         self.runtime, self.node = runtime, runtime.node
+        self.store = runtime.root_store
+        """The store that the request concerns."""
         self.socket, self.data_dir = escape_non_utf8(socket), escape_non_utf8(data_dir)
         self.listen = listen
         self.root = self
@@ -72,7 +74,7 @@ class Api:
 
     def when_durable(self, read: Callable[[], None]) -> None:
         """Call `read` once all writes acknowledged to clients are on disk, so that a scan includes them."""
-        if self.node.has_acked_staged_writes:
+        if self.store.queries.has_acked_staged_writes:
             self.dispatch(Barrier(lambda _: read()))
         else:
             read()
@@ -83,7 +85,7 @@ class Api:
         The token is an encoded version vector and includes writes that are not durable yet. A request that passes
         it to another node waits until that node has these writes too.
         """
-        seen = self.node.token_heads
+        seen = self.store.queries.token_heads
         if self._cached_token[0] is not seen:
             self._cached_token = (seen, urlsafe_b64encode(msgspec.msgpack.encode(seen)).decode())
         return self._cached_token[1]

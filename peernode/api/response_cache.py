@@ -71,7 +71,7 @@ class ResponseCache(Generic[A]):
             name = self._node_names[cached.node] = name_of(self._api, cached.node)
         return (
             None
-            if name != cached.name or self._api.node.is_staged_at((keyspace_id, key))
+            if name != cached.name or self._api.store.queries.is_staged_at((keyspace_id, key))
             else cached.response
         )
 
@@ -85,7 +85,7 @@ class ResponseCache(Generic[A]):
         ):
             return
         if self._keyspace_ids.get(keyspace) != entry.keyspace:
-            if self._api.node.primary_keyspace_id(keyspace) is not None:
+            if self._api.store.queries.primary_keyspace_id(keyspace) is not None:
                 return
             if len(self._keyspace_ids) >= KEYSPACES_MAX:
                 self._keyspace_ids.clear()

@@ -130,7 +130,7 @@ def decode_session_token(token: str) -> SessionHeads | RequestError:
 
 def encode_token(api: Api, shard_heads: Sequence[ScopedHead]) -> str:
     """Return the session token of the root store, extended by `shard_heads`."""
-    return urlsafe_b64encode(msgspec.msgpack.encode([*api.node.token_heads, *shard_heads])).decode()
+    return urlsafe_b64encode(msgspec.msgpack.encode([*api.store.queries.token_heads, *shard_heads])).decode()
 
 
 def respond_with_token(

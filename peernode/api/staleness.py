@@ -19,7 +19,7 @@ NO_LAG: LagFields = {}
 
 def local_lag(api: Api, keyspace: str) -> LagFields:
     """Return the staleness bound of the local replica as `lag_ms`, or {} if the keyspace has no primary."""
-    keyspace_id = api.node.primary_keyspace_id(keyspace)
+    keyspace_id = api.store.queries.primary_keyspace_id(keyspace)
     return {"lag_ms": api.node.staleness_ms(keyspace_id, api.now())} if keyspace_id is not None else {}
 
 

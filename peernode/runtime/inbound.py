@@ -67,7 +67,7 @@ class InboundHandler:
             raise ProtocolViolation(CloseReason.SELF, "the peer has this node's id")
         runtime.inject_faults(sock, peer, None)
         # Check the version now: a peer backs off after a failed handshake, but redials at once after a closed link.
-        check_version = runtime.node.collections.version_rejection_reason
+        check_version = runtime.node.root_store.collections.version_rejection_reason
         handshake = await perform_handshake(
             stream,
             keys,

@@ -43,7 +43,7 @@ class LocalStore:
         self._owner, self._core, self._replica = owner, core, replica
         self._components: StoreComponents = core.components if replica is None else replica.components
         self.is_shard = replica is not None
-        self.queries = core.queries if replica is None else core.queries.of_shard(replica.components)
+        self.queries = core.queries.root_store if replica is None else core.queries.store_of(replica)
         self.reader = root_reader if replica is None else root_reader.shard(replica.row.number)
         self._is_writable = False
 

@@ -15,7 +15,7 @@ from peernode.protocol.core.effects import Dial, DialOutcome
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import DialFailed, Input, Probed
-from peernode.protocol.queries import Queries
+from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import NodeId
 from peernode.protocol.wire.hello import Hello
 
@@ -60,7 +60,7 @@ class OutboundConnector:
     def __init__(
         self,
         owner: LinkOwner,
-        node: Queries,
+        node: NodeQueries,
         keys: Ed25519Keys,
         contexts: TlsContexts,
         environment: Environment,

@@ -162,7 +162,9 @@ class Runtime:
         self.losses = DataLossLog(data_dir, log)
         self.disk = DiskHealth(data_dir.path, log, trio.current_time)
         self.write_trace = WriteTrace(
-            keys.node_id, lambda: self.node.time_ms(environment.now()), lambda: bool(self.node.unsynced_error)
+            keys.node_id,
+            lambda: self.node.time_ms(environment.now()),
+            lambda: bool(self.node.root_store.unsynced_error),
         )
         self.acknowledged_corrupt_keys = set[FullKey]()
         """The keys whose corruption an operator has acknowledged."""
@@ -170,7 +172,7 @@ class Runtime:
         self.foreign_dials = ForeignDials(
             log,
             trio.current_time,
-            lambda: not (self.node.members or self.node.awaits_first_sync),
+            lambda: not (self.node.members or self.node.root_store.awaits_first_sync),
             has_secret=bool(self.node.config.secret_id),
         )
         self.faults: FaultInjector | None = None
@@ -372,7 +374,7 @@ class Runtime:
             case CommitDurable(stages, changes, segment, sync_s):
                 self.disk.on_durable(changes.size, sync_s)
                 self.disk.on_finished(stages[-1].commit_number)
-                self.reader.on_durable(changes, segment, is_bulk=bool(self.node.unsynced_error))
+                self.reader.on_durable(changes, segment, is_bulk=bool(self.node.root_store.unsynced_error))
                 for listener in (self.write_trace.on_durable, self.blobs.on_durable, *self.on_durable):
                     if changes.row_count > GROUP_ROWS_MAX:
                         self.keepalives.send_if_late()
@@ -461,7 +463,7 @@ class Runtime:
     def _store_altered(self, altered: StoreAltered) -> None:
         """Handle a mismatch between the stored rows and their digests: record data loss, and check the database."""
         self.blobs.on_entries_lost()
-        wall_ms, has_members = self.environment.now().wall_ms, self.node.collections.has_rows
+        wall_ms, has_members = self.environment.now().wall_ms, self.node.root_store.collections.has_rows
         on_checked = self.losses.on_altered(altered, self.corrupt_keys, wall_ms, has_members=has_members)
         if self.integrity_checker is not None:
             self.integrity_checker.request(on_checked, force=True)

@@ -328,9 +328,9 @@ def test_node_uses_cluster_time_for_timestamps_and_ttls() -> None:
 
     sent = [sent for sent in payloads(rig.wait(0.3), Heartbeat) if isinstance(sent, Heartbeat)]
     assert [abs(beat.steady_ms - rig.now.wall_ms) < 300 for beat in sent] == [True] * len(sent) != []
-    assert rig.node.queries.get("default", b"k", rig.now) == written.entry
+    assert rig.node.queries.root_store.get("default", b"k", rig.now) == written.entry
     rig.wait(0.7)
-    assert rig.node.queries.get("default", b"k", rig.now) is None
+    assert rig.node.queries.root_store.get("default", b"k", rig.now) is None
 
 
 def test_node_logs_wall_clock_step() -> None:

@@ -39,7 +39,9 @@ def put(rig, key, keyspace=DEFAULT_KEYSPACE, ttl_ms=None):
 
 
 def watch(rig, prefix):
-    watcher = rig.node.queries.watcher(define(DEFAULT_KEYSPACE).id, prefix, None, list_existing=False)
+    watcher = rig.node.queries.root_store.watcher(
+        define(DEFAULT_KEYSPACE).id, prefix, None, list_existing=False
+    )
     assert read(watcher) == []
     return watcher
 
@@ -62,7 +64,7 @@ def test_an_idle_watcher_never_falls_behind(monkeypatch):
         put(rig, b"b/%d" % number)
         put(rig, b"a/%d" % number, "other")
         read(busy)
-        assert not rig.node.queries.change_feed.active
+        assert not rig.node.queries.root_store.change_feed.active
     put(rig, b"a/k")
     put(rig, b"a/k", ttl_ms=100)
     assert read(idle) == read(busy) == [("put", b"a/k")] * 2

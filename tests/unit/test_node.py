@@ -51,7 +51,7 @@ def put(name: bytes = b"k", value: bytes = b"v", **options: object) -> Put:
 
 
 def value(rig: Rig, name: bytes = b"k") -> object:
-    entry = rig.node.queries.get("default", name, rig.now)
+    entry = rig.node.queries.root_store.get("default", name, rig.now)
     return entry if entry is None or isinstance(entry, RequestError) else entry.value
 
 
@@ -141,7 +141,7 @@ def test_a_barrier_waits_for_what_is_staged() -> None:
     rig = linked()
     assert outcomes(rig.handle(Barrier("at once"))) == [BarrierPassed()]
     rig.handle(put(b"1"))
-    assert rig.node.queries.is_staged("default", b"1")
+    assert rig.node.queries.root_store.is_staged("default", b"1")
     assert rig.handle(Barrier("behind 1")) == []
     rig.handle(put(b"2"))
     assert [reply.ref for reply in effects_of(rig.commit(1), Reply)] == [b"1", "behind 1"]
@@ -167,7 +167,7 @@ def test_full_disk_returns_an_error() -> None:
         None,
         "disk full",
     )
-    assert not rig.node.queries.is_staged("default", b"lost")
+    assert not rig.node.queries.root_store.is_staged("default", b"lost")
 
     rig.handle(put(b"lost"))
     (batch,) = payloads(rig.commit(), Batch)

@@ -27,7 +27,8 @@ writes = st.lists(
 def values(rig: Rig) -> list[bytes | None]:
     queries = rig.node.queries
     return [
-        (it := queries.latest((define("app").id, key), queries.time_ms(rig.now))) and it.value for key in KEYS
+        (it := queries.root_store.latest((define("app").id, key), queries.time_ms(rig.now))) and it.value
+        for key in KEYS
     ]
 
 

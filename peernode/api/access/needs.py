@@ -13,4 +13,4 @@ READ_ALL_KEYS = Permission(Level.READ, Scope.ALL_KEYS)
 
 def key_need(api: Api, level: Level, keyspace_text: str, prefix: bytes = b"") -> Permission:
     """Return the need for a key or prefix. `keyspace_text` is a name or id, as the client sent it."""
-    return Permission(level, Scope.KEYS, api.root.node.canonical_keyspace_name(keyspace_text), prefix)
+    return Permission(level, Scope.KEYS, api.node.canonical_keyspace_name(keyspace_text), prefix)

@@ -75,7 +75,7 @@ class Confirmations:
 
     def __init__(self, api: Api, row_ids: RowIds, *, is_removal: bool) -> None:
         self._api, self._row_ids, self._is_removal = api, row_ids, is_removal
-        self._entries = [api.node.newest(SYSTEM_KEYSPACE, KEY_PREFIX + it) for it in row_ids]
+        self._entries = [api.store.queries.newest(SYSTEM_KEYSPACE, KEY_PREFIX + it) for it in row_ids]
         self._confirmed: set[NodeId] = set()
 
     async def wait(self, wait_ms: int) -> RequestError | None:
@@ -102,10 +102,10 @@ class Confirmations:
         )
 
     def _pending(self) -> list[Member]:
-        node = self._api.node
+        node, store = self._api.node, self._api.store.queries
         members = [it for it in node.members.values() if it.node not in self._confirmed and self._awaits(it)]
         for member in members:
-            if all(entry is not None and node.has_acked(member.node, entry) for entry in self._entries):
+            if all(entry is not None and store.has_acked(member.node, entry) for entry in self._entries):
                 self._confirmed.add(member.node)
         return [it for it in members if it.node not in self._confirmed]
 

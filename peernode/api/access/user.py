@@ -257,7 +257,7 @@ def _parse_grant(api: Api, params: UserGrant) -> Permission | RequestError:
     # A stored grant must stay removable, even if its keyspace has come to resolve differently.
     if scope is not Scope.KEYS or permission in _grants_of(api, params.name):
         return permission
-    resolved = api.node.resolve_locally(params.keyspace)
+    resolved = api.store.queries.resolve_locally(params.keyspace)
     name = params.keyspace.strip() if isinstance(resolved, RequestError) else resolved.name
     return check_name(name) or msgspec.structs.replace(permission, keyspace=name)
 

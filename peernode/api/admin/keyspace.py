@@ -151,12 +151,14 @@ def requested_placement(params: KeyspaceCreate) -> Placement | RequestError | No
 
 def unconfirmed_members(api: Api, definition: KeyspaceDefinition) -> list[str]:
     """Return the members that may lack a sharded definition, and would replicate writes to its name everywhere."""
-    entry = api.node.newest(SYSTEM_KEYSPACE, definition.key)
+    entry = api.store.queries.newest(SYSTEM_KEYSPACE, definition.key)
     holders = api.node.shards.map.directory.holdings.get(definition.id, {})
     return sorted(
         name_of(api, node)
         for node, member in api.node.members.items()
-        if not (member.record.witness or node in holders or (entry and api.node.has_acked(node, entry)))
+        if not (
+            member.record.witness or node in holders or (entry and api.store.queries.has_acked(node, entry))
+        )
     )
 
 
@@ -167,20 +169,20 @@ def list_all(api: Api, _: KeyspaceList, respond: Responder[list[Keyspace]]) -> N
     """
 
     def read() -> None:
-        definitions = [*api.node.keyspaces(), *api.node.implicit_keyspaces(api.now())]
+        definitions = [*api.node.keyspaces(), *api.store.queries.implicit_keyspaces(api.now())]
         respond(
             [keyspace_view(api, definition) for definition in sorted(definitions, key=lambda one: one.name)]
         )
 
-    if api.node.unsynced_error is not None:
-        respond(api.node.unsynced_error)
+    if api.store.queries.unsynced_error is not None:
+        respond(api.store.queries.unsynced_error)
     else:
         api.when_durable(read)
 
 
 def show(api: Api, params: KeyspaceShow, respond: Responder[Keyspace]) -> None:
     """Describe the keyspace that a name resolves to, even if it was never created explicitly."""
-    resolved = api.node.shards.find(params.name) or api.node.resolve(params.name)
+    resolved = api.node.find_keyspace(params.name)
     respond(keyspace_view(api, resolved) if isinstance(resolved, KeyspaceDefinition) else resolved)
 
 
@@ -198,7 +200,8 @@ def voters(api: Api, params: KeyspaceVoters, respond: Responder[Keyspace]) -> No
 
 async def hand_over_blobs(api: Api, request: SetVoters, respond: Responder[Keyspace]) -> None:
     """Replace the voters of a keyspace, unless that would leave a blob without a copy on any voter."""
-    keyspace, members = api.node.resolve(request.name), find_members(api.node.candidates(), request.voters)
+    keyspace = api.store.queries.resolve(request.name)
+    members = find_members(api.node.candidates(), request.voters)
     if isinstance(keyspace, KeyspaceDefinition) and not isinstance(members, RequestError):
         new = [member.voter.node for member in members]
         if error := await api.runtime.blobs.handoff.check_new_voters(keyspace.id, new):
@@ -281,7 +284,7 @@ def primary(api: Api, params: KeyspacePrimary, respond: Responder[Primary]) -> N
 
 
 def show_primary(api: Api, name: str, respond: Responder[Primary]) -> None:
-    resolved = api.node.resolve(name)
+    resolved = api.store.queries.resolve(name)
     if isinstance(resolved, RequestError) or resolved.policy != PRIMARY:
         respond(
             resolved if isinstance(resolved, RequestError) else no_primary_policy_error(name, resolved.policy)
@@ -352,7 +355,7 @@ def parse_keyspace_id(params: KeyspaceChoice, respond: Responder[T]) -> int | No
 def keyspace_view(api: Api, definition: KeyspaceDefinition) -> Keyspace:
     """Describe a keyspace for clients, including its current voters and primary."""
     node = api.node
-    definition_entry = node.newest(SYSTEM_KEYSPACE, definition.key)
+    definition_entry = api.store.queries.newest(SYSTEM_KEYSPACE, definition.key)
     is_defined = node.keyspace(definition.id) is not None
     is_in_conflict = node.is_in_conflict(definition.name)
     voters = node.voters(definition.id) or definition.voters  # a new definition may not be durable yet
@@ -374,7 +377,7 @@ def keyspace_view(api: Api, definition: KeyspaceDefinition) -> Keyspace:
         "made_by": name_of(api, definition_entry.node)
         if definition_entry is not None and is_defined
         else None,
-        "keys": node.count_keys(definition.id, api.now())
+        "keys": api.store.queries.count_keys(definition.id, api.now())
         if is_in_conflict and not definition.placement
         else None,
         "placement": placement_view(api, definition),

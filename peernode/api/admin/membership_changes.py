@@ -116,8 +116,8 @@ def join(api: Api, params: ClusterJoin, respond: Responder[JoinResponse]) -> Non
             respond({"seeds": list(ticket.addresses)})
     elif (
         api.node.members
-        or api.node.has_entries
-        or api.node.awaits_first_sync  # the node may have had peers and lost its record of them
+        or api.store.queries.has_entries
+        or api.store.queries.awaits_first_sync  # the node may have had peers and lost its record of them
     ):
         text = (
             "cannot join another cluster: this node already has a cluster of its own, "

@@ -52,7 +52,7 @@ def rebalance(api: Api, params: KeyspaceRebalance, respond: Responder[Keyspace])
 
 
 def require_sharded(api: Api, name: str) -> KeyspaceDefinition | RequestError:
-    resolved = api.node.shards.find(name) or api.node.resolve(name)
+    resolved = api.node.find_keyspace(name)
     if isinstance(resolved, RequestError) or resolved.placement is not None:
         return resolved
     text = f"the keyspace {name!r} is not sharded: every member stores all of its keys"

@@ -100,7 +100,7 @@ def add_transfers(view: SyncPeer, report: TransferReport | None) -> None:
 
 
 def peer_view(api: Api, member: Member, shard_lag: ShardLag) -> SyncPeer:
-    lag = api.node.lag(member.node)
+    lag = api.store.queries.lag(member.node)
     view: SyncPeer = {
         "name": member.record.name,
         "state": member.state.value,
@@ -121,7 +121,7 @@ def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> No
     """
 
     def scan() -> ScanPage | RequestError:
-        return api.node.scan(params.keyspace, params.prefix, params.after, params.limit, api.now())
+        return api.store.queries.scan(params.keyspace, params.prefix, params.after, params.limit, api.now())
 
     def find_holders() -> None:
         page = scan() if api.runtime.blobs.progress().blobs else None
@@ -171,10 +171,10 @@ def key_sync_view(
     """
     writes: Sequence[Entry] | None = entry.siblings if isinstance(entry, MergedEntry) else (entry,)
     if isinstance(entry, PackedCollectionEntry):
-        writes = api.node.collections.stored_entries((entry.keyspace, entry.key), rows_max)
-    holds = api.node.has_acked
+        writes = api.store.queries.collections.stored_entries((entry.keyspace, entry.key), rows_max)
+    holds = api.store.queries.has_acked
     if writes is None:
-        missing = [it for it in peers if not holds(it.node, entry) or api.node.lag(it.node).ahead]
+        missing = [it for it in peers if not holds(it.node, entry) or api.store.queries.lag(it.node).ahead]
     else:
         missing = [member for member in peers if not all(holds(member.node, write) for write in writes)]
     blobs = blobs_of(entry)

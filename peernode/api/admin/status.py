@@ -47,14 +47,14 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
             else "alive",
             "address": node.record.address,
             "members": dict(states),
-            "keys": node.content.keys,
-            "digest": f"{node.content.content_digest:032x}",
+            "keys": api.store.queries.content.keys,
+            "digest": f"{api.store.queries.content.content_digest:032x}",
             "shard_replicas": len(replicas),
-            "shard_keys": sum(map(key_count, replicas)),
-            "markers": node.tombstones,
-            "rolls": node.manifests_sent,
-            "written_anew": node.resurrected_count,
-            "collection_rows": node.collections.has_rows,
+            "shard_keys": sum(key_count(api, it) for it in replicas),
+            "markers": api.store.queries.tombstones,
+            "rolls": api.store.queries.manifests_sent,
+            "written_anew": api.store.queries.resurrected_count,
+            "collection_rows": api.store.queries.collections.has_rows,
             "loop_lag_ms": round(api.runtime.lag_ms, 3),
             "run": node.identity.run,
             "uptime_ms": api.uptime_ms,
@@ -70,7 +70,7 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
             "used_bytes": used_bytes,
             "refused": {fault.value: count for fault, count in node.close_counts.items()},
             "refusing_seeds": api.runtime.dialer.refusing_seeds,
-            "first_sync": waiting.message if (waiting := api.node.first_sync_error) else "",
+            "first_sync": waiting.message if (waiting := api.store.queries.first_sync_error) else "",
         }
     )
 
@@ -81,9 +81,9 @@ def store_info(api: Api, _: NoParams, respond: Responder[StoreInfo]) -> None:
         {
             "name": api.node.config.name,
             "cluster_id": api.runtime.keys.cluster_id.hex(),
-            "keys": api.node.content.keys,
+            "keys": api.store.queries.content.keys,
             "disk_bytes": api.runtime.store_bytes()[0],
-            "collection_rows": api.node.collections.has_rows,
+            "collection_rows": api.store.queries.collections.has_rows,
             "has_blobs": api.runtime.blobs.progress().blobs > 0,
             "clock": clock_view(api),
         }
@@ -99,7 +99,7 @@ def clock_view(api: Api) -> Clock:
         "suspect": skew.is_suspect,
         "disputed": skew.is_disputed,
         "offsets_ms": {name_of(api, node): round(offset) for node, offset in skew.offsets_ms.items()},
-        "held_back": sorted({name_of(api, node) for node in api.node.deferred_authors}),
+        "held_back": sorted({name_of(api, node) for node in api.store.queries.deferred_authors}),
     }
 
 

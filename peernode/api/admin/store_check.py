@@ -51,20 +51,19 @@ def check(api: Api, params: StoreCheck, respond: Responder[EmptyResponse]) -> No
         else:
             check_shards(api, params.keyspaces, StoreCheck(params.fresh), respond)
 
-    if api.node.unsynced_error is not None:
-        respond(api.node.unsynced_error)
+    if api.store.queries.unsynced_error is not None:
+        respond(api.store.queries.unsynced_error)
     else:
         check_database(api, params, on_finding)
 
 
 def check_replica(api: ShardApi, params: StoreCheck, respond: Responder[EmptyResponse]) -> None:
     """Verify that the key listings of a local shard replica are complete, for a `store.check` on any member."""
-    replica, store = api.replica, api.replica.components
-    listing = f"the list of keys of {replica.definition.name!r} on the node {api.node.config.name}"
+    listing = f"the list of keys of {api.replica.definition.name!r} on the node {api.node.config.name}"
 
     def on_finding(finding: IntegrityResult) -> None:
         error = listing_error(api, finding, listing)
-        if error is None and store.divergence.is_suspect and store.links:
+        if error is None and api.store.queries.awaits_refetch:
             error = incomplete_listing_error(
                 listing,
                 "keys are missing from the node's disk",
@@ -85,7 +84,9 @@ def check_database(api: Api, params: StoreCheck, on_finding: Callable[[Integrity
 def listing_error(api: Api, finding: IntegrityResult, listing: str) -> RequestError | None:
     """Return an error if an integrity check, or the comparison with a peer, shows that `listing` may lack keys."""
     divergent = [
-        name_of(api, node) for node, is_repaired in api.node.divergent_peers.items() if not is_repaired
+        name_of(api, node)
+        for node, is_repaired in api.store.queries.divergent_peers.items()
+        if not is_repaired
     ]
     if not isinstance(finding, int):
         reason = f"the node's database is corrupt ({finding})"

@@ -10,8 +10,7 @@ from ..api import Api
 
 def keyspace_id(api: Api, name: str) -> int:
     """Return the id of a keyspace, given its name or id as text. Raises `BlobError` if it cannot be used."""
-    node = api.root.node
-    keyspace = node.shards.find(name) or node.resolve(name)
+    keyspace = api.node.find_keyspace(name)
     if isinstance(keyspace, RequestError):
         raise BlobError(keyspace)
     return keyspace.id

@@ -65,8 +65,7 @@ class BlobWrite:
     def _may_replicate(self) -> bool:
         if isinstance(self._write, Put) and self._write.owner is not None:
             return False  # the key would outlive a connection that ends during the wait
-        node = self._api.root.node
-        return self._acks > 0 or any(node.has_voters(keyspace) for keyspace, _ in self._blobs)
+        return self._acks > 0 or any(self._api.node.has_voters(keyspace) for keyspace, _ in self._blobs)
 
     def _admit(self) -> None:
         for keyspace, ref in self._blobs:

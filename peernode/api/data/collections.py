@@ -91,12 +91,12 @@ class MemberListing(TypedDict):
 
 def members(api: Api, params: KvMembers, respond: Responder[MemberListing]) -> None:
     """Read a page of a collection's members, and respond once its pending writes are durable."""
-    keyspace = api.node.resolve_locally(params.keyspace)
+    keyspace = api.store.queries.resolve_locally(params.keyspace)
     if isinstance(keyspace, RequestError):
         respond(keyspace)
         return
     listing = read_members(api, keyspace.id, params)
-    if api.node.collections.is_staged((keyspace.id, params.key)):
+    if api.store.queries.collections.is_staged((keyspace.id, params.key)):
         api.dispatch(
             WaitUntilDurable(
                 lambda outcome: respond(outcome if isinstance(outcome, RequestError) else listing)
@@ -108,21 +108,21 @@ def members(api: Api, params: KvMembers, respond: Responder[MemberListing]) -> N
 
 def read_members(api: Api, keyspace: int, params: KvMembers) -> MemberListing | RequestError:
     full_key, time_ms = (keyspace, params.key), api.node.time_ms(api.now())
-    state = api.node.collections.state(full_key, time_ms)
+    state = api.store.queries.collections.state(full_key, time_ms)
     if isinstance(state, RequestError):
         return state
     if state is None:
-        entry = api.node.latest(full_key, time_ms)
+        entry = api.store.queries.latest(full_key, time_ms)
         if isinstance(entry, RequestError):
             return entry
         return not_found(params.key) if entry is None or is_header(entry) else WRONG_KIND
     if params.type not in (None, name := state.kind.name.lower()):
         return WRONG_KIND
-    generation = api.node.collections.generation(full_key, time_ms)
+    generation = api.store.queries.collections.generation(full_key, time_ms)
     if params.after and not params.after.startswith(generation):
         return REPLACED
     after = params.after[len(generation) :] if params.after else None
-    page = api.node.collections.page(full_key, after, min(params.limit, SCAN_ITEMS_MAX), time_ms)
+    page = api.store.queries.collections.page(full_key, after, min(params.limit, SCAN_ITEMS_MAX), time_ms)
     if isinstance(page, RequestError):
         return page
     return {

@@ -64,16 +64,20 @@ def read_conflicts_page(api: Api, params: KvConflicts) -> Conflicts | RequestErr
 
     The cursor is the keyspace id in 8 bytes, followed by the last key examined.
     """
-    if api.node.unsynced_error is not None:
-        return api.node.unsynced_error
+    if api.store.queries.unsynced_error is not None:
+        return api.store.queries.unsynced_error
     if params.keyspace is None:
-        used = [*api.node.keyspaces(), *api.node.implicit_keyspaces(api.now()), define(DEFAULT_KEYSPACE)]
+        used = [
+            *api.node.keyspaces(),
+            *api.store.queries.implicit_keyspaces(api.now()),
+            define(DEFAULT_KEYSPACE),
+        ]
         keyspaces = sorted(used, key=lambda one: one.id)
-    elif isinstance(named := api.node.resolve(params.keyspace), RequestError):
+    elif isinstance(named := api.store.queries.resolve(params.keyspace), RequestError):
         return named
     else:
         keyspaces = [named]
-    conflict_log = api.node.conflict_log(params.prefix, api.now())
+    conflict_log = api.store.queries.conflict_log(params.prefix, api.now())
     first_keyspace_id = int.from_bytes((params.after or b"")[:8], "big")
     for keyspace in keyspaces:
         if keyspace.id < first_keyspace_id:
@@ -96,7 +100,7 @@ def sibling_conflicts(
     """Return a page of a keyspace's keys that have siblings, and the key to resume after (or None)."""
     if keyspace.policy not in POLICY_TAGS:
         return [], None
-    page = api.node.scan_unresolved(keyspace, prefix, after, limit, api.now())
+    page = api.store.queries.scan_unresolved(keyspace, prefix, after, limit, api.now())
     entries = [entry for entry in page.items if isinstance(entry, MergedEntry)]
     items: list[Undecided] = [
         {
@@ -126,7 +130,7 @@ def lww_conflicts(
     for key in sorted(key for key in conflict_log if after is None or key > after):
         if len(items) >= limit or size > SCAN_BYTES_MAX:
             return items, items[-1]["key"]
-        current = api.node.get(keyspace.name, key, api.now())
+        current = api.store.queries.get(keyspace.name, key, api.now())
         visible = [current] if isinstance(current, Entry) else []
         value = visible[0].value if visible else None
         # List a resurrected value only while it is current, and a superseded value only while it is not.
@@ -181,7 +185,7 @@ def find_sibling(api: Api, keyspace: str, key: bytes, version: str) -> Entry | R
 
     Clients fetch siblings one at a time when they are too large to fit in one response together.
     """
-    entry = api.node.get(keyspace, key, api.now())
+    entry = api.store.queries.get(keyspace, key, api.now())
     if isinstance(entry, RequestError):
         return entry
     for sibling in entry.siblings if isinstance(entry, MergedEntry) else ():
@@ -211,8 +215,8 @@ def resolve(api: Api, params: KvResolve, respond: Responder[ResolveResponse]) ->
 def value_of_version(api: Api, params: KvResolve, version: str) -> bytes | None:
     """Return the value of one of a key's conflicting versions, or None if it has no such version."""
     keyspace, current = (
-        api.node.resolve(params.keyspace),
-        api.node.get(params.keyspace, params.key, api.now()),
+        api.store.queries.resolve(params.keyspace),
+        api.store.queries.get(params.keyspace, params.key, api.now()),
     )
     entries = (
         [*current.siblings]
@@ -222,5 +226,7 @@ def value_of_version(api: Api, params: KvResolve, version: str) -> bytes | None:
         else []
     )
     if not isinstance(keyspace, RequestError) and keyspace.policy == LWW:
-        entries += api.node.conflict_log(params.key, api.now()).get(keyspace.id, {}).get(params.key, [])
+        entries += (
+            api.store.queries.conflict_log(params.key, api.now()).get(keyspace.id, {}).get(params.key, [])
+        )
     return next((entry.value for entry in entries if version_text(entry) == version), None)

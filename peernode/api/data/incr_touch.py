@@ -55,11 +55,11 @@ def touch(api: Api, params: KvTouch, respond: Responder[PutResponse]) -> None:
 
 def value_naming_blob(api: Api, params: KvTouch) -> bytes | None:
     """Return the key's value if it names a blob, which this node must hold in order to extend the key's life."""
-    keyspace = api.node.resolve(params.keyspace)
-    newest = None if isinstance(keyspace, RequestError) else api.node.newest(keyspace.id, params.key)
+    keyspace = api.store.queries.resolve(params.keyspace)
+    newest = None if isinstance(keyspace, RequestError) else api.store.queries.newest(keyspace.id, params.key)
     if newest is None or reference_in(newest.value) is None:
         return None
-    return None if api.node.get(params.keyspace, params.key, api.now()) is None else newest.value
+    return None if api.store.queries.get(params.keyspace, params.key, api.now()) is None else newest.value
 
 
 def incr(api: Api, params: KvIncr, respond: Responder[IncrResponse]) -> None:

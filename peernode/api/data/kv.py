@@ -288,7 +288,7 @@ def get(api: Api, params: KvGet, respond: Responder[GetResponse]) -> None:
     read = partial(
         read_local, api, params.keyspace, key, checked_lag, params.after is None and not params.track
     )
-    if api.node.is_staged(params.keyspace, key):
+    if api.store.queries.is_staged(params.keyspace, key):
         api.dispatch(Barrier(lambda _: respond(read)))
     else:
         # Read lazily: many requests may have been waiting for the same session token.
@@ -303,7 +303,7 @@ def read_local(
     `checked_lag` is the staleness to report, if the caller has already computed it. `is_cacheable` promises that
     the caller adds no fields to the response, so a frontend may cache and reuse it.
     """
-    entry, lag = api.node.get(keyspace, key, api.now()), checked_lag or local_lag(api, keyspace)
+    entry, lag = api.store.queries.get(keyspace, key, api.now()), checked_lag or local_lag(api, keyspace)
     if entry is None:
         return with_lag(not_found(key), lag)
     if isinstance(entry, RequestError):
@@ -395,7 +395,7 @@ def mget(api: Api, params: KvMget, respond: Responder[MgetResponse]) -> None:
         items: list[ListedKey | MissingKey] = []
         size = 0
         for key in keys:
-            entry = api.node.get(params.keyspace, key, api.now())
+            entry = api.store.queries.get(params.keyspace, key, api.now())
             if isinstance(entry, RequestError):
                 return entry
             if isinstance(entry, MergedEntry) and entry.is_unresolved:
@@ -409,7 +409,7 @@ def mget(api: Api, params: KvMget, respond: Responder[MgetResponse]) -> None:
         next_index = len(items) if len(items) < len(keys) else None
         return {"items": items, "next": next_index, **local_lag(api, params.keyspace)}
 
-    if any(api.node.is_staged(params.keyspace, key) for key in keys):
+    if any(api.store.queries.is_staged(params.keyspace, key) for key in keys):
         api.dispatch(Barrier(lambda _: respond(read)))
     else:
         # Read lazily: many requests may have been waiting for the same session token.
@@ -418,7 +418,7 @@ def mget(api: Api, params: KvMget, respond: Responder[MgetResponse]) -> None:
 
 def scan(api: Api, params: KvScan, respond: Responder[ScanResponse]) -> None:
     def read() -> ScanResponse | RequestError:
-        page = api.node.scan(
+        page = api.store.queries.scan(
             params.keyspace, params.prefix, params.after, params.limit, api.now(), bytes_max=api.page_bytes
         )
         if not isinstance(page, ScanPage):
@@ -524,7 +524,7 @@ def quorum_get_view(
     """
     if result.value is None:
         return with_lag(not_found(params.key), lag)
-    local_entry = api.node.get(params.keyspace, params.key, api.now())
+    local_entry = api.store.queries.get(params.keyspace, params.key, api.now())
     is_same = isinstance(local_entry, Entry) and local_entry.hlc == result.timestamp
     return {
         "value": result.value,

@@ -250,7 +250,7 @@ def superseded_claims(api: Api, name: bytes) -> list[LockClaim]:
     """
     claims: list[LockClaim] = []
     for keyspace in api.node.other_ids_named(KEYSPACE):
-        entry = api.node.newest(keyspace, name)
+        entry = api.store.queries.newest(keyspace, name)
         if entry is not None and (lease := decode_lock(entry.value)) is not None:
             claims.append(LockClaim(keyspace, entry.hlc, lease))
     return claims
@@ -277,14 +277,14 @@ def ensure_keyspace(api: Api, callback: Callable[[], None], respond: Responder[T
     create the keyspace and grant the same lock. A node that has just started or was isolated must first catch up,
     to learn whether the keyspace exists. If either condition fails, respond with `unavailable`.
     """
-    resolved = api.node.resolve(KEYSPACE)
+    resolved = api.store.queries.resolve(KEYSPACE)
     if isinstance(resolved, RequestError):
         respond(resolved)
         return
     if api.node.keyspace(resolved.id) is not None:
         when_established(api, callback, respond)
         return
-    if api.node.is_catching_up:
+    if api.store.queries.is_catching_up:
         text = (
             f"this node does not know yet whether there is a keyspace {KEYSPACE!r}: it is still catching up"
         )
@@ -346,7 +346,7 @@ def is_established(api: Api) -> bool:
     No evidence is needed if the keyspace holds a lock already, if an operator chose its voters, or if the cluster is
     so small that all members choose the same ones.
     """
-    node, keyspace = api.node, api.node.resolve(KEYSPACE)
+    node, keyspace = api.node, api.store.queries.resolve(KEYSPACE)
     established = ESTABLISHED.get(api)
     if isinstance(keyspace, RequestError) or keyspace.id in established:
         return True
@@ -354,7 +354,7 @@ def is_established(api: Api) -> bool:
         sum(it.state is not MemberState.LEFT for it in node.members.values()) < AUTOMATIC_VOTER_COUNT
         or not node.has_automatic_voters(keyspace.id)
         or node.is_known_to_every_majority(keyspace)
-        or node.count_keys(keyspace.id, api.now()) > 0
+        or api.store.queries.count_keys(keyspace.id, api.now()) > 0
     ):
         established.add(keyspace.id)
     return keyspace.id in established
@@ -379,7 +379,10 @@ def read_lock(
         else:
             callback(current, lease)
 
-    if isinstance(resolved := api.node.resolve(KEYSPACE), KeyspaceDefinition) and not resolved.voters:
+    if (
+        isinstance(resolved := api.store.queries.resolve(KEYSPACE), KeyspaceDefinition)
+        and not resolved.voters
+    ):
         respond(RequestError("not_found", "no lock was ever acquired in this cluster"))
     else:
         api.dispatch(QuorumRead(on_outcome, ((KEYSPACE, name),)))

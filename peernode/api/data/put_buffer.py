@@ -53,7 +53,7 @@ class PutBuffer:
         api = self._api
         if keyspace != self._keyspace:
             self.submit()
-            if not api.node.accepts_write_batch(keyspace):
+            if not api.store.queries.accepts_write_batch(keyspace):
                 return False
             self._keyspace = keyspace
         self._keys.append(key)

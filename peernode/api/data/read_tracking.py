@@ -45,7 +45,8 @@ class ReadTracker:
     """Records which connections have read which keys, and sends invalidations when those keys change."""
 
     def __init__(self, api: Api) -> None:
-        self._runtime, self._node, self._changes = api.runtime, api.node, api.node.change_feed
+        self._runtime, self._store = api.runtime, api.store.queries
+        self._changes = self._store.change_feed
         self._id_counter = count(1)
         self._client_ids: dict[NotificationSink, int] = {}
         """The client id of each tracking connection. 0 means that the client has no valid cached keys."""
@@ -66,14 +67,14 @@ class ReadTracker:
 
         Return True if the client will be notified when the key changes, and may therefore cache the result.
         """
-        resolved = self._node.resolve_locally(keyspace)
+        resolved = self._store.resolve_locally(keyspace)
         self._staged_definitions = {
-            full_key for full_key in self._staged_definitions if self._node.is_staged_at(full_key)
+            full_key for full_key in self._staged_definitions if self._store.is_staged_at(full_key)
         }
         if isinstance(resolved, RequestError) or resolved.policy == PRIMARY or self._staged_definitions:
             return False  # with a primary, each response reports its staleness, so it cannot be reused
         full_key = resolved.id, key
-        if self._node.is_staged_at(full_key):
+        if self._store.is_staged_at(full_key):
             return False
         client_id = self._client_ids.get(sink) or self._register(sink)
         reader, readers = (client_id, keyspace), self._readers.setdefault(full_key, {})

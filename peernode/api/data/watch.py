@@ -103,7 +103,7 @@ class WatchSubscription:
 
     def begin(self, cursor: WatchCursor | None, *, list_existing: bool = True) -> Watcher:
         """Create the core's watcher at `cursor`. Without one, `list_existing` first lists the current keys."""
-        self._watcher = self._api.node.watcher(
+        self._watcher = self._api.store.queries.watcher(
             self._keyspace, self._prefix, cursor, list_existing=list_existing
         )
         WATCHES.get(self._api)[self._watcher] = self
@@ -119,7 +119,9 @@ class WatchSubscription:
         def on_caught_up(outcome: Outcome) -> None:
             if self._is_closed:
                 return
-            self._needs_resync = not (isinstance(outcome, Done) and self._api.node.can_resume(cursor))
+            self._needs_resync = not (
+                isinstance(outcome, Done) and self._api.store.queries.can_resume(cursor)
+            )
             self.begin(None if self._needs_resync else cursor)
             self.send_changes()
 
@@ -204,7 +206,7 @@ def watch(api: Api, params: KvWatch, respond: Responder[WatchResponse], sink: No
     Changes arrive as `watch` notifications: {watch, token, events, more}. A `resync` notification signals that
     history was lost and a full listing follows.
     """
-    resolved = api.node.unsynced_error or api.node.resolve(params.keyspace)
+    resolved = api.store.queries.unsynced_error or api.store.queries.resolve(params.keyspace)
     if isinstance(resolved, RequestError):
         respond(resolved)
         return
@@ -270,7 +272,7 @@ def register_listeners(api: Api) -> None:
     """Start forwarding key changes from the core to the active watch subscriptions."""
 
     def on_new_changes(_: NewChanges) -> None:
-        for watcher in list(api.node.change_feed.active):
+        for watcher in list(api.store.queries.change_feed.active):
             if (client_watch := WATCHES.get(api).get(watcher)) is not None:
                 client_watch.send_changes()
 

@@ -136,7 +136,7 @@ def missing_write_count(api: Api) -> int:
     """Return how many writes this node is behind the live member that is furthest ahead of it."""
     alive = (it.node for it in api.node.members.values() if it.state is MemberState.ALIVE)
     in_shards = ShardLag(api).behind
-    return max((api.node.lag(node).behind + in_shards[node] for node in alive), default=0)
+    return max((api.store.queries.lag(node).behind + in_shards[node] for node in alive), default=0)
 
 
 def check_data_dir(api: Api) -> Iterator[NodeFinding]:
@@ -234,7 +234,7 @@ def check_quorums(api: Api) -> Iterator[NodeFinding]:
 def check_replication(api: Api) -> Iterator[NodeFinding]:
     """Yield findings for writes deferred because of future timestamps, and seeds that refuse this node."""
     own_name = api.node.config.name
-    for name in sorted({name_of(api, node) for node in api.node.deferred_authors}):
+    for name in sorted({name_of(api, node) for node in api.store.queries.deferred_authors}):
         text = f"writes from {name} are deferred because their timestamps are in the future"
         yield problem("clock", f"{name} ahead", text, f"check the clock of {name} with `date`")
     for address, reason in api.runtime.dialer.refusing_seeds.items():

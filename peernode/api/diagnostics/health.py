@@ -103,7 +103,7 @@ def health_findings(api: Api) -> Iterator[NodeFinding]:
     yield from check_second_cluster(api)
     if (skew := api.node.skew).is_suspect:
         yield problem("clock", own_name, skew_text(api, skew), CLOCK_REMEDY)
-    for error in filter(None, [api.node.first_sync_error, api.node.new_origin_error]):
+    for error in filter(None, [api.store.queries.first_sync_error, api.store.queries.new_origin_error]):
         yield problem("sync", own_name, f"{error.message}; {error.hint}")
     if api.node.record.forming:
         yield from check_foreign_seeds(api)

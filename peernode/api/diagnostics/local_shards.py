@@ -27,14 +27,14 @@ class ShardLag:
                 members = {*shards.map.assigned(shard), *shards.map.holders(shard)}
                 if shards.map.me in members:
                     for node in members - {shards.map.me}:
-                        self._add(shards.replicas.get(shard), node)
+                        self._add(api, shards.replicas.get(shard), node)
 
-    def _add(self, replica: ShardReplica | None, node: NodeId) -> None:
+    def _add(self, api: Api, replica: ShardReplica | None, node: NodeId) -> None:
         peer = replica.peers.connected.get(node) if replica is not None else None
         if replica is None or peer is None or not (replica.state is peer.status.state is ReplicaState.READY):
             self.pending[node] += 1
             return
-        lag = replica.components.sync_receiver.lag(node)
+        lag = api.node.store_of(replica).lag(node)
         self.behind[node] = min(self.behind[node] + lag.behind, COUNTER_MAX)
         self.ahead[node] = min(self.ahead[node] + lag.ahead, COUNTER_MAX)
 
@@ -49,14 +49,14 @@ def complete_replicas(api: Api) -> list[ShardReplica]:
     return [replica for replica in local_replicas(api) if replica.state is not ReplicaState.FILLING]
 
 
-def key_count(replica: ShardReplica) -> int:
-    return replica.components.replica.digests.durable.keys
+def key_count(api: Api, replica: ShardReplica) -> int:
+    return api.node.store_of(replica).content.keys
 
 
 def divergent_peers(api: Api) -> dict[NodeId, bool]:
     """Return the peers that were found to differ in any store, and whether all differences were repaired."""
-    peers = dict(api.node.divergent_peers)
+    peers = dict(api.store.queries.divergent_peers)
     for replica in local_replicas(api):
-        for node, is_repaired in replica.components.divergence.divergent_peers.items():
+        for node, is_repaired in api.node.store_of(replica).divergent_peers.items():
             peers[node] = is_repaired and peers.get(node, True)
     return peers

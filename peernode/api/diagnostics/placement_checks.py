@@ -102,7 +102,7 @@ def check_members(definition: KeyspaceDefinition, members: list[PlacementMember]
 def check_shadowed_keys(api: Api, definition: KeyspaceDefinition) -> Iterator[NodeFinding]:
     """Report keys that a member accepted under a sharded keyspace's name before it knew the definition."""
     shadowed = define(definition.name).id
-    if api.node.count_keys(shadowed, api.now()):
+    if api.store.queries.count_keys(shadowed, api.now()):
         text = (
             f"keys were written to {definition.name} on a member that did not yet know that it is sharded: "
             "all members store these keys, and the sharded keyspace hides them"
@@ -132,11 +132,11 @@ def check_disk_size(api: Api) -> Iterator[NodeFinding]:
 def expected_growth(api: Api) -> float:
     """Estimate the entries still to come, as a multiple of those stored, from each keyspace's complete replicas."""
     shards = api.node.shards
-    entries = {shard: it.components.replica.digests.durable.entries for shard, it in shards.replicas.items()}
+    entries = {shard: api.node.store_of(it).content.entries for shard, it in shards.replicas.items()}
     complete, to_come = {replica.shard for replica in complete_replicas(api)}, 0.0
     for keyspace in {keyspace for keyspace, _ in complete}:
         all_shards = {(keyspace, index) for index in range(placement_of(shards.definitions[keyspace]).shards)}
         typical = mean(entries[shard] for shard in all_shards & complete)
         incoming = [shard for shard in all_shards - complete if shards.map.me in shards.map.assigned(shard)]
         to_come += sum(max(0, typical - entries.get(shard, 0)) for shard in incoming)
-    return to_come / max(1, api.node.content.entries + sum(entries.values()))
+    return to_come / max(1, api.store.queries.content.entries + sum(entries.values()))

@@ -24,8 +24,8 @@ def trace_key(api: Api, keyspace: str, key: bytes) -> KeyTrace:
 
     The history is empty if this node does not know the keyspace.
     """
-    resolved = api.node.resolve_locally(keyspace)
-    newest = None if isinstance(resolved, RequestError) else api.node.newest(resolved.id, key)
+    resolved = api.store.queries.resolve_locally(keyspace)
+    newest = None if isinstance(resolved, RequestError) else api.store.queries.newest(resolved.id, key)
     records = (
         deque[TraceRecord]()
         if isinstance(resolved, RequestError) or not key
@@ -41,7 +41,7 @@ def trace_key(api: Api, keyspace: str, key: bytes) -> KeyTrace:
         "since_ms": records[0].at_ms
         if len(records) == TRACE_RECORDS_MAX
         else api.runtime.write_trace.since_ms,
-        "held_back": sorted({name_of(api, node) for node in api.node.deferred_authors}),
+        "held_back": sorted({name_of(api, node) for node in api.store.queries.deferred_authors}),
     }
 
 

@@ -118,7 +118,7 @@ class ServiceRouter:
             else:
                 respond(
                     partial(view.evaluate, outcome) if callable(outcome) else outcome,
-                    lambda: view.node.token_heads,
+                    lambda: view.store.queries.token_heads,
                 )
 
         run_service(view, call, on_outcome)
@@ -127,7 +127,7 @@ class ServiceRouter:
         """Return token heads that cover every write to a shard that a client of this node may have seen."""
         node = self._api.node
         local = [
-            (shard, it.components.key_reader.token_heads)
+            (shard, node.store_of(it).token_heads)
             for shard, it in node.shards.replicas.items()
             if not it.is_retained
         ]
@@ -216,8 +216,7 @@ def run_service(view: ShardApi, call: ServiceCall, respond: Callable[[object], N
         else:
             respond(outcome)
 
-    writers = (node for node, _ in view.replica.components.replica.versions.vector)
-    heads = unscope_heads(call.after, (view.node.node_id, *view.node.members, *writers))
+    heads = unscope_heads(call.after, (view.node.node_id, *view.node.members, *view.store.queries.writers))
     if has_reached(view.replica, heads):
         function(view, call.params, respond)
     else:
@@ -228,7 +227,7 @@ def _run_for_caller(
     call: ServiceCall, caller: Caller, view: ShardApi, params: object, respond: Callable[[object], None]
 ) -> None:
     """Check the caller before the service runs, and after a read if the users have changed while it waited."""
-    users = view.root.node.users
+    users = view.node.users
     change_count = users.change_count
 
     def respond_if_allowed(outcome: object) -> None:

@@ -24,7 +24,7 @@ class ShardApi(Api):
 
     def __init__(self, root: Api, replica: ShardReplica) -> None:
         vars(self).update(vars(root))
-        self.replica, self.node = replica, root.node.of_shard(replica.components)
+        self.replica, self.store = replica, root.runtime.open_shard_store(replica)
         self.page_bytes = bytes_per_shard(replica.placement.shards)
         self.on_read = lambda keyspace, entry, view: view
 

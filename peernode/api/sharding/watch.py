@@ -101,7 +101,7 @@ class ShardedSubscription:
         self._api, self._hub, self._subscription = api, HUB.get(api), subscription
         self._keyspace, self.state, self._params = keyspace, state, params
         self._respond: Responder[WatchResponse] | None = respond
-        self._tokens = TokenEncoder(keyspace, params.prefix, api.node.token_heads)
+        self._tokens = TokenEncoder(keyspace, params.prefix, api.store.queries.token_heads)
         self._awaits_drain = False
         self._session_heads: dict[int, list[ScopedHead]] = {}
         """The heads of the client's session token that the first poll of each shard waits for."""

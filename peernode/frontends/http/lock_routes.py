@@ -44,8 +44,8 @@ def holder_view(api: Api, name: bytes) -> dict[str, object] | None:
 
     The remaining time compares the clocks of two nodes, so it is an estimate that is meant only for display.
     """
-    keyspace = api.node.resolve(LOCKS_KEYSPACE)
-    entry = None if isinstance(keyspace, RequestError) else api.node.newest(keyspace.id, name)
+    keyspace = api.store.queries.resolve(LOCKS_KEYSPACE)
+    entry = None if isinstance(keyspace, RequestError) else api.store.queries.newest(keyspace.id, name)
     if entry is None or (lease := decode_lock(entry.value)) is None or not lease.holder:
         return None
     age_ms = max(0, api.node.time_ms(api.now()) - timestamp_ms(entry.hlc))

@@ -117,7 +117,7 @@ def member_metrics(api: Api, status: Status) -> Iterator[Metric]:
     by_labels = {
         (it.record.name, node_text(it.node)[:8]): it for it in peers if len(peers) <= METRICS_MEMBERS_MAX
     }
-    lags = {labels: node.lag(member.node) for labels, member in by_labels.items()}
+    lags = {labels: api.store.queries.lag(member.node) for labels, member in by_labels.items()}
     rtts_ms = {labels: node.rtt_ms(member.node) for labels, member in by_labels.items()}
     up = {labels: member.state is MemberState.ALIVE for labels, member in by_labels.items()}
     rtts_s = {labels: ms / 1000 for labels, ms in rtts_ms.items() if ms is not None}
@@ -135,7 +135,7 @@ def store_metrics(api: Api, status: Status) -> Iterator[Metric]:
     yield gauge("keys", "Keys that have a value.", status["keys"])
     if status["markers"] is not None:
         yield gauge("tombstones", "Tombstones of deleted or expired keys.", status["markers"])
-    yield counter("expired_keys", "Keys that have expired.", api.node.expired)
+    yield counter("expired_keys", "Keys that have expired.", api.store.queries.expired)
     yield gauge("store_bytes", "The size of the database.", status["disk_bytes"])
     yield gauge("store_writable", "Whether the database accepts writes.", status["store"] == "ok")
     with suppress(OSError):  # the data directory may have been deleted
@@ -182,7 +182,7 @@ def shard_metrics(api: Api) -> Iterator[Metric]:
     replicas.update((it.definition.name, it.state.name.lower()) for it in local_replicas(api))
     keys = {(it.name,): 0 for it in definitions}
     for replica in complete_replicas(api):
-        keys[replica.definition.name,] += key_count(replica)
+        keys[replica.definition.name,] += key_count(api, replica)
     forwarded = {(code,): count for code, count in api.node.shards.forwarded_counts.items()}
     yield gauge(
         "shards", "Shards of a keyspace in each state, as this node sees them.", shards, "keyspace", "state"

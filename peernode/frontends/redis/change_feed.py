@@ -50,7 +50,7 @@ class ChangeDispatcher:
         locks: LockObserver | None,
         nursery: trio.Nursery,
     ) -> None:
-        self._context, self._changes = context, context.api.node.change_feed
+        self._context, self._changes = context, context.api.store.queries.change_feed
         self._locks = locks
         self._databases: list[RedisDatabase] = []
         self.packed = PackedWriter(context, nursery, self.update_subscription)
@@ -84,7 +84,7 @@ class ChangeDispatcher:
 
     def close_shard(self, shard: ShardId) -> None:
         """Stop dispatching a shard's changes. Clients must then discard the keys that they have cached."""
-        self._unfollow(self.shards.pop(shard).node.change_feed)
+        self._unfollow(self.shards.pop(shard).queries.change_feed)
         self.tracking.invalidate_all()
 
     def shards_of(self, name: str) -> list[RedisDatabase]:
@@ -105,7 +105,7 @@ class ChangeDispatcher:
         self.observes_commands = bool(self.tracking.clients) or self.events.is_enabled
         is_needed = self.observes_commands or self._locks is not None or self.packed.has_recent_writes
         if is_needed != self.is_subscribed:
-            for feed in (self._changes, *(it.node.change_feed for it in self.shards.values())):
+            for feed in (self._changes, *(it.queries.change_feed for it in self.shards.values())):
                 (self._follow if is_needed else self._unfollow)(feed)
         self.is_subscribed = is_needed
 
@@ -175,10 +175,10 @@ class ChangeDispatcher:
         declared_events: tuple[KeyspaceEvent, ...],
     ) -> None:
         """If the running command wrote `key`, record the writer and the events for use after the commit."""
-        node, full_key = database.node, (database.id, key)
-        entry = node.newest(*full_key) if node.is_staged_at(full_key) else None
+        queries, full_key = database.queries, (database.id, key)
+        entry = queries.newest(*full_key) if queries.is_staged_at(full_key) else None
         if (rows := self._row_writes.pop(full_key, None)) is not None:
-            seqs, events = range(rows[0], node.next_seq), [*(declared_events or rows[1:])]
+            seqs, events = range(rows[0], queries.next_seq), [*(declared_events or rows[1:])]
             is_deleted = database.state(key) is None
         elif entry is not None and self.events.is_unrecorded(entry):
             seqs, events = range(entry.seq, entry.seq + 1), [*(declared_events or events_of(entry))]
@@ -201,7 +201,7 @@ class ChangeDispatcher:
         api = self._context.api
         return (
             self.events.reports_new_keys
-            and database.node.get(database.name, key, api.runtime.batch.now(), renders=False) is None
+            and database.queries.get(database.name, key, api.runtime.batch.now(), renders=False) is None
         )
 
     def _on_new_changes(self, _: NewChanges) -> None:
@@ -211,7 +211,7 @@ class ChangeDispatcher:
     def _on_shard_changes(self, changes: ShardChanges) -> None:
         if self.is_subscribed and (database := self.shards.get(changes.shard)) is not None:
             is_served = database.name == self._databases[0].name  # the Redis Cluster port has only database 0
-            self._read_feed(database.node.change_feed, {changes.shard[0]: 0} if is_served else {})
+            self._read_feed(database.queries.change_feed, {changes.shard[0]: 0} if is_served else {})
 
     def _read_feed(self, feed: ChangeFeed, numbers: dict[int, int]) -> None:
         self._context.refresh_view()
@@ -236,7 +236,7 @@ class ChangeDispatcher:
 
     def _database_numbers(self) -> dict[int, int]:
         """Map the ID of each database's keyspace to the number of that database."""
-        resolve = self._context.api.node.resolve_locally
+        resolve = self._context.api.store.queries.resolve_locally
         resolved = [(resolve(database.name), number) for number, database in enumerate(self._databases)]
         return {it.id: number for it, number in reversed(resolved) if isinstance(it, KeyspaceDefinition)}
 

@@ -115,7 +115,7 @@ class RedisDatabase:
         self.context, self.name = context, name
         self.packed = packed
         self._observer = observer
-        self.store, self.node = store, store.queries
+        self.store, self.queries = store, store.queries
         self.shard = store if store.is_shard else None
         self._id, self._view_number = 0, -1
         self.is_flushable = name != DEFAULT_KEYSPACE
@@ -129,7 +129,7 @@ class RedisDatabase:
         if self._view_number != self.context.view_number:
             if self.shard is not None and not self.shard.replica.role.is_acting:
                 raise CommandError(PRIMARY_MOVED)
-            definition = self.node.resolve_locally(self.name)
+            definition = self.queries.resolve_locally(self.name)
             if isinstance(definition, RequestError):
                 raise CommandError(NO_SHARD) if self.is_sharded else to_command_error(definition)
             if definition.policy != LWW:
@@ -138,14 +138,14 @@ class RedisDatabase:
                     "Redis clients can only use lww keyspaces"
                 )
                 raise CommandError(f"ERR {text}")
-            writable = self.node.resolve(self.name)
+            writable = self.queries.resolve(self.name)
             self._write_error = writable if isinstance(writable, RequestError) else None
             self._id, self._view_number = definition.id, self.context.view_number
         return self._id
 
     @property
     def is_sharded(self) -> bool:
-        return self.node.shards.find(self.name) is not None
+        return self.context.api.node.shards.find(self.name) is not None
 
     def need(self, level: Level, prefix: bytes = b"") -> Permission:
         """Return the permission that a user needs for a key of this database, or for all keys with a prefix."""
@@ -154,11 +154,18 @@ class RedisDatabase:
     def find(self, key: bytes) -> Entry | None:
         """Return a key's live entry, or None. For a collection, the entry holds its header or packed value."""
         entry = self._entry(key)
-        if self.node.collections.awaits_repair((self._id, key)):
+        if self.queries.collections.awaits_repair((self._id, key)):
             state = self.state(key)
             if state is not None and state.kind is not None and state.entry is None:
                 return Entry(
-                    self._id, key, 0, self.node.node_id, 0, 0, HEADERS[state.kind], state.deadline_ms
+                    self._id,
+                    key,
+                    0,
+                    self.context.api.node.node_id,
+                    0,
+                    0,
+                    HEADERS[state.kind],
+                    state.deadline_ms,
                 )
         is_collection = (
             entry is not None and entry.value and entry.value[0] == TYPE_TAG and collection_kind(entry)
@@ -170,7 +177,7 @@ class RedisDatabase:
 
         For a collection, the member rows are authoritative, because its header entry may lag behind them.
         """
-        entry, full_key, collections = self._entry(key), (self._id, key), self.node.collections
+        entry, full_key, collections = self._entry(key), (self._id, key), self.queries.collections
         state = unwrap(collections.state(full_key, self.context.time_ms))
         if collections.is_staged(full_key):
             self.context.needs_commit = True
@@ -184,10 +191,10 @@ class RedisDatabase:
         context = self.context
         context.budget.checkpoint(key)
         full_key = (self._id if self._view_number == context.view_number else self.id), key
-        entry = self.node.latest(full_key, context.time_ms)
+        entry = self.queries.latest(full_key, context.time_ms)
         if isinstance(entry, RequestError):
             raise to_command_error(entry)
-        if self.node.is_staged_at(full_key):
+        if self.queries.is_staged_at(full_key):
             context.needs_commit = True
         if context.counted_key is not None and context.counted_key is not key:
             context.counted_key = key
@@ -200,7 +207,7 @@ class RedisDatabase:
     def plain_values(self, keys: list[bytes]) -> Iterable[bytes | None]:
         """Return the values of the leading `keys`, up to the first key that the fast path cannot read."""
         try:
-            return self.node.plain_values(self.id, keys, self.context.time_ms)
+            return self.queries.plain_values(self.id, keys, self.context.time_ms)
         except CommandError:
             return ()
 
@@ -225,13 +232,13 @@ class RedisDatabase:
 
         On a shard, the value is a digest that can be sent to another node. It also changes with the primary.
         """
-        entry, newest = self.find(key), self.node.newest(self.id, key)
+        entry, newest = self.find(key), self.queries.newest(self.id, key)
         counter_value = entry.value if entry is not None and entry.is_counter else None
-        members = self.node.collections.version((self.id, key), self.context.time_ms)
+        members = self.queries.collections.version((self.id, key), self.context.time_ms)
         version = (newest.version if newest is not None else None, entry is not None, counter_value, members)
         if self.shard is None:
             return version
-        return blake2b(repr((self.node.origin, version)).encode(), digest_size=16).digest()
+        return blake2b(repr((self.queries.origin, version)).encode(), digest_size=16).digest()
 
     def put_keeping_ttl(self, key: bytes, value: bytes) -> None:
         """Write a new value and keep the TTL of the key."""
@@ -276,7 +283,7 @@ class RedisDatabase:
 
     def expire(self, key: bytes, state: KeyState, deadline_ms: int) -> None:
         """Set the expiry time of a key of any type, or remove its TTL if `deadline_ms` is 0."""
-        if state.entry is not None and not (state.kind and self.node.collections.uses_rows):
+        if state.entry is not None and not (state.kind and self.queries.collections.uses_rows):
             self.refresh_ttl(state.entry, deadline_ms)
             return
         write = ExpireCollection(self.context.commit.on_outcome, self.name, key, deadline_ms)
@@ -321,7 +328,7 @@ class RedisDatabase:
                 deadline_ms=0 if start else deadline_ms,
                 is_refresh=is_refresh,
             )
-            if (error := self.node.collections.check_write(batch_write, self.context.time_ms)) is not None:
+            if (error := self.queries.collections.check_write(batch_write, self.context.time_ms)) is not None:
                 raise self._backlog_error() if error is DISK_BACKLOGGED else RequestStopped(error.message)
             self.context.budget.checkpoint()
             self.store.dispatch(batch_write)
@@ -351,8 +358,8 @@ class RedisDatabase:
         """
         self.prepare_write()
         error, entry = (
-            self.node.collections.check_write(write, self.context.time_ms),
-            self.node.newest(self.id, write.key),
+            self.queries.collections.check_write(write, self.context.time_ms),
+            self.queries.newest(self.id, write.key),
         )
         if (
             entry is not None
@@ -361,14 +368,14 @@ class RedisDatabase:
             and entry.expires_ms <= self.context.time_ms
         ):
             # The write would make the expiry final. Before the first sync, a later EXPIRE may not have arrived.
-            error = error or self.node.increment_error
+            error = error or self.queries.increment_error
         if error is not None:
             raise self._write_failure(error)
-        self._observer.will_write_rows((self.id, write.key), self.node.next_seq, event)
+        self._observer.will_write_rows((self.id, write.key), self.queries.next_seq, event)
 
     def delete(self, key: bytes) -> bool:
         """Delete a key of any type, even a corrupt collection. Return whether the key existed."""
-        entry, full_key, collections = self._entry(key), (self._id, key), self.node.collections
+        entry, full_key, collections = self._entry(key), (self._id, key), self.queries.collections
         exists = entry is not None and not collection_kind(entry)
         if not exists:  # deleting a string does not depend on leftover member rows, so they are not read
             exists = collections.state(full_key, self.context.time_ms) is not None
@@ -380,10 +387,10 @@ class RedisDatabase:
 
     def increment(self, key: bytes, delta: int) -> None:
         """Add to a counter. Concurrent increments on other nodes are not lost."""
-        if (error := self.node.increment_error) is not None:
+        if (error := self.queries.increment_error) is not None:
             raise self._write_failure(error)
         self.prepare_write()
-        self._observer.will_write_rows((self._id, key), self.node.next_seq, INCREMENTED)
+        self._observer.will_write_rows((self._id, key), self.queries.next_seq, INCREMENTED)
         self.store.dispatch(Increment(self.context.commit.on_outcome, self.name, key, delta))
 
     def key_counts(self) -> tuple[int, int] | None:
@@ -392,12 +399,12 @@ class RedisDatabase:
         A small store is counted now, so the result excludes keys that expired a moment ago.
         """
         context, keyspace = self.context, self.id
-        if (error := self.node.unsynced_error) is not None:
+        if (error := self.queries.unsynced_error) is not None:
             raise to_command_error(error)
         if context.api.runtime.store_bytes()[1] > EXACT_COUNT_BYTES_MAX:
-            context.needs_commit |= self.node.has_staged
-            return self.node.size_of(keyspace)
-        staged = [entry.key for entry in self.node.staged_in(keyspace)]
+            context.needs_commit |= self.queries.has_staged
+            return self.queries.size_of(keyspace)
+        staged = [entry.key for entry in self.queries.staged_in(keyspace)]
         keys, keys_with_ttl = self.store.count_keys(keyspace, context.time_ms, staged)
         live_staged = [entry for key in staged if (entry := self.find(key)) is not None]
         context.needs_commit |= bool(staged)
@@ -409,7 +416,7 @@ class RedisDatabase:
         Pass the continuation key as `after` to get the next page; it is None on the last page. A page may be empty
         even though more pages follow.
         """
-        page = self.node.scan(
+        page = self.queries.scan(
             self.name, prefix, after, limit, self.context.api.runtime.batch.now(), SCANNED_MAX, renders=False
         )
         if isinstance(page, RequestError):
@@ -418,7 +425,7 @@ class RedisDatabase:
             raise to_command_error(corrupt_row_error(page.corrupt[0]))
         staged = {
             entry.key: entry
-            for entry in self.node.staged_in(self.id)
+            for entry in self.queries.staged_in(self.id)
             if entry.key.startswith(prefix) and (after is None or entry.key > after)
             if page.next is None or entry.key <= page.next
         }
@@ -431,7 +438,7 @@ class RedisDatabase:
 
     def prepare_write(self, min_protocol: int = 1) -> None:
         """Raise an error unless the node accepts a write now, and make the current reply wait for the commit."""
-        error = (self.id and self._write_error) or self.node.check_writable(min_protocol)
+        error = (self.id and self._write_error) or self.queries.check_writable(min_protocol)
         if error is not None:
             raise self._write_failure(error)
         self.context.budget.checkpoint()

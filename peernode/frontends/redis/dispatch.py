@@ -154,10 +154,10 @@ class CommandDispatcher:
         if target.shard is None:
             return self._run(command, arguments)
         context, selected = session.context, session.database
-        session.database, context.budget.store, next_seq = target, target.shard, target.node.next_seq
+        session.database, context.budget.store, next_seq = target, target.shard, target.queries.next_seq
         reply = self._run(command, arguments)
         session.database, context.budget.store = selected, context.api.runtime.root_store
-        if target.node.next_seq != next_seq:
+        if target.queries.next_seq != next_seq:
             self._router.record_write(target.shard)
         return reply
 

@@ -186,7 +186,7 @@ class PubSubBroker:
         count = self.subscriber_count(channel)
         if channel[0] == CHANNEL and (self.patterns or self.remote.patterns):
             count += self._count_by_patterns(channel[1])
-        if self._pending or self._api.node.has_staged or self._context.budget.is_active:
+        if self._pending or self._api.store.queries.has_staged or self._context.budget.is_active:
             self._publish_after_commit(topic, message)
         else:
             self._publish_now(topic, message)

@@ -68,7 +68,7 @@ class FastGetHandler:
 
     def _read(self, request_id: int, keyspace: str, key: bytes) -> Message | None:
         api = self._api
-        if api.node.is_staged(keyspace, key) or api.node.config.is_witness:
+        if api.store.queries.is_staged(keyspace, key) or api.node.config.is_witness:
             return None
         result = read_local(api, keyspace, key)
         if (

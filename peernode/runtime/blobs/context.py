@@ -15,7 +15,7 @@ from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Input
 from peernode.protocol.membership.table import MemberState
-from peernode.protocol.queries import Queries
+from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import NodeId
 
 from ...limits import BLOB_LINK_WAIT_S, BLOB_POLL_S
@@ -37,7 +37,7 @@ R = TypeVar("R", bound=BlobRequest)
 class BlobOwner(Protocol):
     """What the blob service needs from the `Runtime`."""
 
-    node: Queries
+    node: NodeQueries
     keys: Ed25519Keys
     bulk: BulkTransport
     data_dir: DataDir

@@ -26,7 +26,7 @@ from peernode.protocol.events.replay_buffer import EventCursor
 from peernode.protocol.keyspaces.definitions import INTERNAL_KEYSPACES, KeyspaceDefinition, Keyspaces
 from peernode.protocol.kv.counters.increment import Counters
 from peernode.protocol.kv.reads import KeyReader
-from peernode.protocol.queries import Queries
+from peernode.protocol.store_queries import StoreQueries
 from peernode.runtime.blobs.service import BlobService
 from peernode.runtime.blobs.uploads import Uploads
 from peernode.runtime.local_store import LocalStore
@@ -95,14 +95,14 @@ def install() -> None:
     spy(Keyspaces, "resolve resolve_local find_sharded", _note_name)
     spy(Runtime, "dispatch", lambda _, node_input: _accesses_of(node_input))
     spy(
-        Queries,
+        StoreQueries,
         "get scan scan_unresolved newest watcher",
         lambda _, *args, **__: _keys(READ, args[0], args[1]),
     )
     spy(Counters, "latest", lambda _, full_key, *__: _keys(READ, *full_key))
     spy(KeyReader, "plain_values", lambda _, keyspace, keys, *__: _keys(READ, keyspace, *keys))
     spy(LocalStore, "count_keys", lambda _, keyspace, *__: _keys(READ, keyspace, b""))
-    spy(Queries, "size_of", lambda _, keyspace: _keys(READ, keyspace, b""))
+    spy(StoreQueries, "size_of", lambda _, keyspace: _keys(READ, keyspace, b""))
     spy(
         CollectionQueries,
         "state member page load index",

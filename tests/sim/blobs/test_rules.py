@@ -116,7 +116,9 @@ async def vote(cluster):
             with pytest.raises(BlobError, match="no space"):
                 await cluster.upload(a)
             await cluster.put(a, REF.packed)
-            assert a.runtime.node.newest(cluster.keyspace, b"k") is None, "a needed chunk is on a minority"
+            assert a.runtime.node.root_store.newest(cluster.keyspace, b"k") is None, (
+                "a needed chunk is on a minority"
+            )
         await cluster.write(a)
         await cluster.until(lambda: "no space" in c.runtime.blobs.progress().error, "the full disk to show")
     await cluster.until_held(a, b, c)

@@ -35,11 +35,11 @@ def play(writers: int) -> int:
         assert all(cluster.has(other, key) for other in cluster.rigs.values())
     cluster.advance(10.0)
     assert {
-        (rig.node.queries.content.keys, rig.node.queries.content.content_digest)
+        (rig.node.queries.root_store.content.keys, rig.node.queries.root_store.content.content_digest)
         for rig in cluster.rigs.values()
-    } == {(writers + 2, last.node.queries.content.content_digest)}
+    } == {(writers + 2, last.node.queries.root_store.content.content_digest)}
     assert cluster.close_reasons == []
-    return max(len(rig.node.queries.token_heads) for rig in cluster.rigs.values())
+    return max(len(rig.node.queries.root_store.token_heads) for rig in cluster.rigs.values())
 
 
 if __name__ == "__main__":

@@ -30,7 +30,7 @@ def compacted_cluster(writers: int, rows: int = 1, **config: int) -> tuple[Churn
     """Return a cluster and its only node, which has compacted a long version vector after an upgrade."""
     cluster = ChurnCluster()
     a = cluster.start("a", disk_written_by(range(writers), rows), **config)
-    cluster.until(lambda: len(a.node.queries.token_heads) < SHORT_VECTOR_HEADS)
+    cluster.until(lambda: len(a.node.queries.root_store.token_heads) < SHORT_VECTOR_HEADS)
     return cluster, a
 
 
@@ -45,18 +45,30 @@ def test_cluster_above_the_origin_limit_accepts_new_writers() -> None:
     b = cluster.start("b")
     assert isinstance(put(cluster, b), Written)
     cluster.until(lambda: cluster.has(a, b"b"))
-    assert cluster.request(a, lambda ref: WaitForHeads(ref, tuple(b.node.queries.token_heads))) == Done()
+    assert (
+        cluster.request(a, lambda ref: WaitForHeads(ref, tuple(b.node.queries.root_store.token_heads)))
+        == Done()
+    )
     for policy in ("coordinated", "primary"):
         cluster.request(a, lambda ref, policy=policy: CreateKeyspace(ref, policy, policy))
         cluster.advance(2.0)
         assert isinstance(put(cluster, b, policy), TxnCommitted)
     cluster.advance(2.0)
-    assert (b.node.queries.content.keys, cluster.close_reasons) == (a.node.queries.content.keys, [])
+    assert (b.node.queries.root_store.content.keys, cluster.close_reasons) == (
+        a.node.queries.root_store.content.keys,
+        [],
+    )
     assert (
-        max(len(b.node.queries.token_heads), len(a.node.components.sync_receiver.peer_heads[b.keys.node_id]))
+        max(
+            len(b.node.queries.root_store.token_heads),
+            len(a.node.components.sync_receiver.peer_heads[b.keys.node_id]),
+        )
         < SHORT_VECTOR_HEADS
     )
-    assert (a.node.queries.lag(b.keys.node_id).ahead, b.node.queries.lag(a.keys.node_id).behind) == (0, 0)
+    assert (
+        a.node.queries.root_store.lag(b.keys.node_id).ahead,
+        b.node.queries.root_store.lag(a.keys.node_id).behind,
+    ) == (0, 0)
 
 
 def test_token_waits_for_the_writes_in_its_checkpoint() -> None:
@@ -66,12 +78,16 @@ def test_token_waits_for_the_writes_in_its_checkpoint() -> None:
     cluster.isolate(b)
     for _ in range(40):
         cluster.visit(a)
-    cluster.until(lambda: len(a.node.queries.token_heads) < 10)
+    cluster.until(lambda: len(a.node.queries.root_store.token_heads) < 10)
     assert (
-        cluster.request(b, lambda ref: WaitForHeads(ref, tuple(a.node.queries.token_heads))).code == "timeout"
+        cluster.request(b, lambda ref: WaitForHeads(ref, tuple(a.node.queries.root_store.token_heads))).code
+        == "timeout"
     )
     cluster.link(b, a)
-    assert cluster.request(b, lambda ref: WaitForHeads(ref, tuple(a.node.queries.token_heads))) == Done()
+    assert (
+        cluster.request(b, lambda ref: WaitForHeads(ref, tuple(a.node.queries.root_store.token_heads)))
+        == Done()
+    )
 
 
 def test_reconnected_node_does_not_resend_checkpointed_entries() -> None:
@@ -85,10 +101,10 @@ def test_reconnected_node_does_not_resend_checkpointed_entries() -> None:
     cluster.isolate(b)
     for _ in range(40):
         cluster.visit(a)
-    cluster.until(lambda: len(a.node.queries.token_heads) < 10)
+    cluster.until(lambda: len(a.node.queries.root_store.token_heads) < 10)
     cluster.sent_rows = 0
     cluster.link(b, a)
-    cluster.until(lambda: b.node.queries.content.keys == a.node.queries.content.keys)
+    cluster.until(lambda: b.node.queries.root_store.content.keys == a.node.queries.root_store.content.keys)
     assert cluster.sent_rows < 100
 
 
@@ -97,9 +113,9 @@ def test_interrupted_first_sync_resumes_within_checkpointed_origins() -> None:
     cluster, a = compacted_cluster(40, rows=50, sync_rows_max=30)
     cluster.break_after_rows = 1500
     b = cluster.start("b")
-    assert b.node.queries.awaits_first_sync
+    assert b.node.queries.root_store.awaits_first_sync
     cluster.link(b, a)
-    assert (b.node.queries.content.keys, b.node.components.replica.versions.vector) == (
+    assert (b.node.queries.root_store.content.keys, b.node.components.replica.versions.vector) == (
         2000,
         a.node.components.replica.versions.vector,
     )
@@ -111,7 +127,7 @@ def test_watcher_resumes_across_vector_checkpoints() -> None:
     cluster, a = compacted_cluster(1500)
     cursor, reported_keys = None, []
     for _ in range(2):
-        watcher = a.node.queries.watcher(DEFAULT, b"", cursor, list_existing=True)
+        watcher = a.node.queries.root_store.watcher(DEFAULT, b"", cursor, list_existing=True)
         watcher.items_max = 100
         while (changes := watcher.peek()) is not None:
             watcher.advance(changes)
@@ -121,7 +137,7 @@ def test_watcher_resumes_across_vector_checkpoints() -> None:
         watcher.close()
         for _ in range(250 * (len(reported_keys) == 1500)):
             cluster.visit(a)
-        cluster.until(lambda: len(a.node.queries.token_heads) < 40)
+        cluster.until(lambda: len(a.node.queries.root_store.token_heads) < 40)
     assert len(reported_keys) == len(set(reported_keys)) == 1750
 
 
@@ -133,12 +149,12 @@ def test_older_member_receives_expanded_version_vectors() -> None:
     cluster, a = compacted_cluster(100)
     old = cluster.start("old", protocol_max=4)
     cluster.advance(2.0)
-    assert len(a.node.queries.token_heads) > 100
+    assert len(a.node.queries.root_store.token_heads) > 100
     assert not any(
         lineage == vector_compaction.vector_checkpoints.CHECKPOINT_LINEAGE
         for _, lineage in old.node.components.sync_receiver.peer_heads[a.keys.node_id]
     )
-    assert (old.node.queries.content.keys, cluster.close_reasons) == (100, [])
+    assert (old.node.queries.root_store.content.keys, cluster.close_reasons) == (100, [])
 
 
 def test_write_is_rejected_if_an_older_member_cannot_track_its_origin() -> None:
@@ -149,7 +165,7 @@ def test_write_is_rejected_if_an_older_member_cannot_track_its_origin() -> None:
         "old", disk_written_by(range(ORIGINS_MAX)), protocol_max=4, checkpoint_origins_min=ORIGINS_MAX + 1
     )
     error = put(cluster, a)
-    assert isinstance(error, RequestError) and error == a.node.queries.new_origin_error
+    assert isinstance(error, RequestError) and error == a.node.queries.root_store.new_origin_error
     assert ("old cannot track any more" in error.message, "upgrade" in error.hint) == (True, True)
     assert (cluster.has(a, b"a"), cluster.close_reasons) == (False, [])
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from peernode.protocol.kv.keyspace_admin import KeyspaceAdmin
-from peernode.protocol.queries import Queries
+from peernode.protocol.queries import NodeQueries
 from peernode.protocol.recovery.first_sync import FirstSync
 
 from .mutation import Patch, assert_scenario_catches
@@ -22,7 +22,7 @@ def unknown_keyspace_is_assumed_ordinary(patch: pytest.MonkeyPatch) -> None:
 
 def the_others_are_forgotten(patch: pytest.MonkeyPatch) -> None:
     """Mutant: peers are not saved outside the store, so a cluster's creator that loses it believes it is alone."""
-    patch.setattr(Queries, "known_peers", None)
+    patch.setattr(NodeQueries, "known_peers", None)
 
 
 def duplicate_definitions_are_kept(patch: pytest.MonkeyPatch) -> None:

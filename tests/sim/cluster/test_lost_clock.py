@@ -36,5 +36,5 @@ def test_node_with_reset_clock_does_not_resurrect_old_values() -> None:
     swarm.advance(70.0)
     for host in (n1, n2):
         assert host.node is not None
-        results = [host.node.queries.get("default", key, swarm.instant(host)) for key in KEYS]
+        results = [host.node.queries.root_store.get("default", key, swarm.instant(host)) for key in KEYS]
         assert [it.value if isinstance(it, Entry) else it for it in results] == [b"new"] * 5 + [None] * 5

@@ -70,7 +70,7 @@ class WatchClient:
             if self._cursor is None:
                 self.known.clear()
             self._watcher, self._boot_count = (
-                host.node.queries.watcher(keyspace, b"", self._cursor, list_existing=True),
+                host.node.queries.root_store.watcher(keyspace, b"", self._cursor, list_existing=True),
                 host.boot_count,
             )
         while (batch := self._watcher.peek()) is not None:
@@ -153,7 +153,7 @@ class Writers(Watchers):
     def _issue_request(self, host: Host, key: bytes) -> None:
         """Send one random write. Without a context, it replaces all siblings on the node, even staged ones."""
         assert host.node is not None
-        resolved = host.node.queries.resolve(NAME)
+        resolved = host.node.queries.root_store.resolve(NAME)
         if not isinstance(resolved, KeyspaceDefinition) or resolved.id != self._keyspace:
             return  # the node has not received the keyspace's definition yet
         if (
@@ -164,7 +164,7 @@ class Writers(Watchers):
         name = b"%d" % next(self._numbers)
         known = values_of(host.node.components.sibling_writes._read_versions((self._keyspace, key)).siblings)
         answer = partial(self._on_response, key, name)
-        found = host.node.queries.get(NAME, key, self._swarm.instant(host))
+        found = host.node.queries.root_store.get(NAME, key, self._swarm.instant(host))
         kind = self._random.random()
         if kind < (0.15 if self._policy == MANUAL else 0.4):
             self.covers[b"deleted " + name] = known
@@ -236,7 +236,7 @@ class Writers(Watchers):
         assert host.node is not None
         client = self._watch_clients[host.name]
         client.read(host, self._keyspace)
-        page = host.node.queries.scan(NAME, b"", None, 10, self._swarm.instant(host))
+        page = host.node.queries.root_store.scan(NAME, b"", None, 10, self._swarm.instant(host))
         assert isinstance(page, ScanPage)
         actual = {entry.key: entry for entry in page.items}
         require(actual == client.known, f"B4: {host.name} has {actual}, but its watcher has {client.known}")

@@ -27,7 +27,7 @@ class WatcherMutant(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.queries.watcher = lambda *args, **options: self.kind(
+        self.queries.root_store.watcher = lambda *args, **options: self.kind(
             self.components.change_feed, *args, **options
         )
 
@@ -85,7 +85,7 @@ class BelievesItsNumbers(WatcherMutant):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        self.queries.can_resume = lambda place: True
+        self.queries.root_store.can_resume = lambda place: True
 
 
 def restore_plan(_: int) -> Plan:

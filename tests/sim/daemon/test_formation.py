@@ -8,7 +8,7 @@ import trio
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.lifecycle.formation import ClusterFormation
 from peernode.protocol.lifecycle.known_peers import KnownPeers
-from peernode.protocol.queries import Queries
+from peernode.protocol.queries import NodeQueries
 
 from .formation import Deployment, violation
 
@@ -98,7 +98,7 @@ def resolve_only_while_forming(self, turn, resolved):
 
 MUTANTS = [
     (two_pairs, ClusterFormation, "_is_complete", lambda self, _: self._alive_peers(), "a cluster of only"),
-    (first_lock_during_partition, Queries, "is_known_to_every_majority", lambda *_: True, "two holders"),
+    (first_lock_during_partition, NodeQueries, "is_known_to_every_majority", lambda *_: True, "two holders"),
     (more_newcomers_than_expected, KnownPeers, "has_tried_all_seeds", True, "a second cluster"),
     (more_newcomers_than_expected, SyncReceiver, "set_suspended", lambda *_, **__: None, "timed out"),
     (

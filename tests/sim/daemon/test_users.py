@@ -190,7 +190,7 @@ def test_removal_outlives_clock_repair_and_garbage_collection(tmp_path, configur
         await others[0].put(b"key", b"value")
         await others[0].ask(lambda ref: Delete(ref, "default", b"key"))
         await simulation.until(
-            lambda: not any(it.runtime.node.newest(DEFAULT_ID, b"key") for it in hosts), "a purge"
+            lambda: not any(it.runtime.node.root_store.newest(DEFAULT_ID, b"key") for it in hosts), "a purge"
         )
         await simulation.host("late").start(await others[0].ticket(uses=1))
         assert all(len(it.runtime.node.users.rows) == 2 and not has_user(it) for it in simulation.hosts)

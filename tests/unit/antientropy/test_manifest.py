@@ -123,15 +123,15 @@ def test_pre_horizon_entry_is_ignored_in_gossip_and_resurrected_by_sync() -> Non
     rig, peer = rig_after_purge(), Peer("b", version=5)
     rig.join(peer)
     rig.receive(peer, peer.envelope(Batch(1, 1, 1, [PRE_HORIZON_ENTRY])))
-    assert rig.node.queries.newest(KEYSPACE, PRE_HORIZON_ENTRY.key) is None
+    assert rig.node.queries.root_store.newest(KEYSPACE, PRE_HORIZON_ENTRY.key) is None
     rig.receive(peer, pre_horizon_chunk(peer))
-    resurrected = rig.node.queries.newest(KEYSPACE, PRE_HORIZON_ENTRY.key)
+    resurrected = rig.node.queries.root_store.newest(KEYSPACE, PRE_HORIZON_ENTRY.key)
     assert (
         resurrected.value,
         resurrected.value_hlc,
         resurrected.write_hlc,
         resurrected.origin,
-        rig.node.queries.resurrected_count,
+        rig.node.queries.root_store.resurrected_count,
     ) == (
         b"v",
         HORIZON + 1,
@@ -154,7 +154,7 @@ def test_counter_is_pre_horizon_only_if_its_own_timestamp_is_old(hlc: int, stamp
     rig.receive(
         peer, peer.envelope(Chunk(1, 0, 1, [group], [(peer.node_id, 1, 1)], None, True, renews, HORIZON))
     )
-    held = rig.node.queries.newest(KEYSPACE, b"n")
+    held = rig.node.queries.root_store.newest(KEYSPACE, b"n")
     assert (held.value, held.is_counter, held.value_hlc) == (b"0", True, stamp)
 
 
@@ -163,7 +163,7 @@ def test_pre_horizon_entry_is_not_merged_until_node_is_writable() -> None:
     rig, peer = rig_after_purge(run=2), Peer("b", version=5)
     rig.join(peer)
     rig.receive(peer, pre_horizon_chunk(peer))
-    assert rig.node.queries.newest(KEYSPACE, PRE_HORIZON_ENTRY.key) is None
+    assert rig.node.queries.root_store.newest(KEYSPACE, PRE_HORIZON_ENTRY.key) is None
     assert [pull.session for pull in payloads(rig.wait(0.6), Pull)] == [2]
 
 
@@ -173,7 +173,7 @@ def test_chunk_delayed_by_tombstone_age_is_discarded() -> None:
     rig.join(peer)
     rig.now_s += TOMBSTONE_AGE_S
     rig.receive(peer, pre_horizon_chunk(peer))
-    assert rig.node.queries.newest(KEYSPACE, PRE_HORIZON_ENTRY.key) is None
+    assert rig.node.queries.root_store.newest(KEYSPACE, PRE_HORIZON_ENTRY.key) is None
 
 
 @pytest.mark.parametrize(("ahead_ms", "counts"), [(5000, True), (3_600_000, False)])
@@ -209,12 +209,12 @@ def test_tombstones_are_kept_while_a_member_lacks_manifest_support() -> None:
     rig.sample_clock(peer)
     rig.drop_link(peer)
     rig.wait(5)
-    assert rig.node.queries.tombstones == 1
+    assert rig.node.queries.root_store.tombstones == 1
     rig.link(peer)
     rig.receive(peer, peer.signed_record(1))
     rig.drop_link(peer)
     rig.wait(5)
-    assert rig.node.queries.tombstones == 0
+    assert rig.node.queries.root_store.tombstones == 0
 
 
 @pytest.mark.parametrize(("kept", "left"), [(0, 0), (2, 1), (4, 4), (8, 6), (11, 11), (12, 12), (20, 12)])
@@ -227,7 +227,7 @@ def test_retained_tombstone_count_is_independent_of_scan_step(kept: int, left: i
             rig.handle(Put(None, "default", key, b"v"), Delete(None, "default", key))
         rig.wait(0.01)
     rig.wait(JUMP_HOLD_S + 5)  # a node without peers distrusts its clock for `JUMP_HOLD_S`
-    assert rig.node.queries.tombstones == left
+    assert rig.node.queries.root_store.tombstones == left
 
 
 @pytest.mark.parametrize("kinds", [(ResurrectedEntry, Entry), (Entry, ResurrectedEntry)])

@@ -169,7 +169,7 @@ def test_refetch_resends_entries_above_the_timestamp() -> None:
         rig.handle(Put(None, "default", key, b""))
     rig.commit()
     me = rig.keys.node_id
-    early = rig.node.queries.get("default", b"early", rig.now)
+    early = rig.node.queries.root_store.get("default", b"early", rig.now)
     assert isinstance(early, Entry)
     request = Pull(9, [(me, 1, 2)], 0, [], None, refetch_above=early.hlc)
     (chunk,) = payloads(rig.receive(B, B.envelope(request)), Chunk)

@@ -39,7 +39,7 @@ class Site(Rig):
     def __init__(self, name: str = "me", disk: Disk | None = None, run: int = 1) -> None:
         super().__init__(name, disk, run)
         self.start()
-        self.collections = self.node.queries.collections
+        self.collections = self.node.queries.root_store.collections
 
     @property
     def time_ms(self) -> int:

@@ -21,12 +21,12 @@ NAMES = [b"%03d" % number for number in range(100)]
 
 
 def get(site: Site):
-    return site.node.queries.get("default", KEY, site.now)
+    return site.node.queries.root_store.get("default", KEY, site.now)
 
 
 def watch(site: Site, cursor=None):
     site.wait(0.5)
-    return site.node.queries.watcher(DEFAULT_ID, b"", cursor, list_existing=True)
+    return site.node.queries.root_store.watcher(DEFAULT_ID, b"", cursor, list_existing=True)
 
 
 def messages(watcher):
@@ -137,8 +137,10 @@ def test_a_watch_cannot_resume_past_lost_rows():
     )
     site.node.finish(turn)
 
-    assert site.node.queries.watcher(DEFAULT_ID, b"", watcher.cursor, list_existing=True).has_gap
-    assert not site.node.queries.watcher(DEFAULT_ID - 1, b"", watcher.cursor, list_existing=True).has_gap
+    assert site.node.queries.root_store.watcher(DEFAULT_ID, b"", watcher.cursor, list_existing=True).has_gap
+    assert not site.node.queries.root_store.watcher(
+        DEFAULT_ID - 1, b"", watcher.cursor, list_existing=True
+    ).has_gap
 
 
 def test_a_small_commit_to_many_collections_gives_bounded_messages():
@@ -219,12 +221,12 @@ def test_a_conflict_can_be_resolved_in_favour_of_a_collection():
     other, site = Site("other"), Site()
     run_in_order((other, overwrite(b"lost")), (site, overwrite(None)), (site, add(*NAMES, value=bytes(4000))))
     site.pull(other)
-    assert list(site.node.queries.conflict_log(b"", site.now)[DEFAULT_ID]) == [KEY]
+    assert list(site.node.queries.root_store.conflict_log(b"", site.now)[DEFAULT_ID]) == [KEY]
 
     (outcome,) = site.run(Resolve("", "default", KEY, version_text(get(site)), None))
 
     assert isinstance(outcome, Written)
-    assert (site.names(), site.node.queries.conflict_log(b"", site.now)) == (NAMES, {})
+    assert (site.names(), site.node.queries.root_store.conflict_log(b"", site.now)) == (NAMES, {})
 
 
 def test_a_client_cannot_write_a_header():
@@ -244,9 +246,15 @@ def test_the_content_digest_covers_members():
     author.run(add(b"a"))
     site.pull(author)
     author.run(add(b"b"))
-    assert site.node.queries.content.content_digest != author.node.queries.content.content_digest
+    assert (
+        site.node.queries.root_store.content.content_digest
+        != author.node.queries.root_store.content.content_digest
+    )
 
     site.pull(author)
 
-    assert site.node.queries.content.content_digest == author.node.queries.content.content_digest
-    assert site.node.queries.content.keys == 1
+    assert (
+        site.node.queries.root_store.content.content_digest
+        == author.node.queries.root_store.content.content_digest
+    )
+    assert site.node.queries.root_store.content.keys == 1

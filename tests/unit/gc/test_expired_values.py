@@ -48,4 +48,4 @@ def test_restart_after_a_purge_does_not_count_the_key() -> None:
     node.commit()
     node.wait(3)
     assert [it.value for it in node.disk.entries.values()] == [None]
-    assert Rig(disk=node.disk).node.queries.content.keys == 0
+    assert Rig(disk=node.disk).node.queries.root_store.content.keys == 0

@@ -31,7 +31,7 @@ class Pair:
 
     def follow(self, request: Input) -> object:
         """Send `request` to the second node with the first node's session token, and return the response."""
-        token = WaitForHeads(None, tuple(self.first.node.queries.token_heads), for_write=True)
+        token = WaitForHeads(None, tuple(self.first.node.queries.root_store.token_heads), for_write=True)
         assert (outcomes(self.second.handle(token)), self.second.node.components.replica.has_staged) == (
             [Done()],
             True,
@@ -58,7 +58,7 @@ def test_counter_discards_increments_of_failed_commit() -> None:
     pair.second.fail()
     assert (
         pair.second.node.components.counters.latest(
-            (pair.second.node.queries.resolve("notes").id, b"k"), 0
+            (pair.second.node.queries.root_store.resolve("notes").id, b"k"), 0
         ).value
         == b"2"
     )
@@ -77,7 +77,7 @@ def test_client_does_not_conflict_with_its_own_write() -> None:
     pair = Pair(MANUAL)
     pair.write(Put(None, "notes", b"k", b"1"))
     pair.follow(Put(None, "notes", b"k", b"2"))
-    entry = pair.second.node.queries.get("notes", b"k", pair.second.now)
+    entry = pair.second.node.queries.root_store.get("notes", b"k", pair.second.now)
     assert isinstance(entry, MergedEntry) and [it.value for it in entry.siblings] == [b"2"]
 
 
@@ -87,8 +87,13 @@ def test_a_write_waits_until_its_keyspace_is_known() -> None:
     pair.write(CreateKeyspace(None, "new", FWW))
     assert (
         outcomes(
-            pair.second.handle(WaitForHeads(None, tuple(pair.first.node.queries.token_heads), for_write=True))
+            pair.second.handle(
+                WaitForHeads(None, tuple(pair.first.node.queries.root_store.token_heads), for_write=True)
+            )
         )
         == []
     )
-    assert (outcomes(pair.second.commit()), pair.second.node.queries.resolve("new").policy) == ([Done()], FWW)
+    assert (outcomes(pair.second.commit()), pair.second.node.queries.root_store.resolve("new").policy) == (
+        [Done()],
+        FWW,
+    )

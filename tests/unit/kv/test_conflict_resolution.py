@@ -60,7 +60,7 @@ def code(outcome: object) -> str:
 
 
 def values(rig: Rig) -> list[bytes | None]:
-    entry = rig.node.queries.get("notes", b"k", rig.now)
+    entry = rig.node.queries.root_store.get("notes", b"k", rig.now)
     return [it.value for it in entry.siblings] if isinstance(entry, MergedEntry) else []
 
 
@@ -165,11 +165,11 @@ def test_a_dropped_keyspace_is_read_as_before(policy: str) -> None:
     """A dropped keyspace can still be read locally by its id, because each entry records the policy."""
     rig = rig_with_notes(policy)
     commit_writes(rig, put(b"v"))
-    definition = rig.node.queries.resolve("notes")
+    definition = rig.node.queries.root_store.resolve("notes")
     assert isinstance(definition, KeyspaceDefinition)
     rig.handle(DropKeyspace(None, "notes", definition.id))
     rig.commit()
-    entry = rig.node.queries.get(id_text(definition.id), b"k", rig.now)
+    entry = rig.node.queries.root_store.get(id_text(definition.id), b"k", rig.now)
     assert isinstance(entry, MergedEntry)
     assert entry.value == b"v"
 

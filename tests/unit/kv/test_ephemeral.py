@@ -17,7 +17,7 @@ def put_ephemeral(owner: object, key: bytes = b"k") -> Put:
 
 def key_exists(rig: Rig) -> bool:
     rig.commit()
-    return rig.node.queries.get("default", b"k", rig.now) is not None
+    return rig.node.queries.root_store.get("default", b"k", rig.now) is not None
 
 
 def test_key_is_deleted_when_its_latest_owner_disconnects() -> None:

@@ -139,7 +139,7 @@ def test_definitions_are_not_user_keys() -> None:
     assert isinstance(execute(rig, DropKeyspace("drop", "bank", bank.id)), KeyspaceDropped)
     assert count_and_digest(rig) == empty
     for name in ("default", "bank"):
-        page = rig.node.queries.scan(name, b"", None, 10, rig.now)
+        page = rig.node.queries.root_store.scan(name, b"", None, 10, rig.now)
         assert not isinstance(page, RequestError)
         assert page.items == []
 
@@ -284,11 +284,11 @@ def test_concurrent_definitions_of_one_name_conflict() -> None:
     rig.commit()
     errors = [
         execute(rig, Put("put", "bank", b"k", b"v")),
-        rig.node.queries.get("bank", b"k", rig.now),
-        rig.node.queries.scan("bank", b"", None, 10, rig.now),
+        rig.node.queries.root_store.get("bank", b"k", rig.now),
+        rig.node.queries.root_store.scan("bank", b"", None, 10, rig.now),
     ]
     assert [code(error) for error in errors] == ["conflict"] * 3
-    assert not rig.node.queries.is_staged("bank", b"k")
+    assert not rig.node.queries.root_store.is_staged("bank", b"k")
     assert code(create(rig)) == "exists"
     assert isinstance(execute(rig, Put("put", "default", b"k", b"v")), Written)
 
@@ -388,7 +388,7 @@ def test_reads_work_before_first_sync_completes() -> None:
     rig = Rig(disk=rig.disk, run=2).start("seed:1")
     rig.join(B)
     assert isinstance(written, Written)
-    assert rig.node.queries.get("notes", b"k", rig.now) == written.entry
+    assert rig.node.queries.root_store.get("notes", b"k", rig.now) == written.entry
 
 
 def test_last_member_of_a_cluster_stays_writable() -> None:
@@ -427,7 +427,7 @@ def test_an_lww_keyspace_that_is_created_keeps_its_keys() -> None:
     rig = rig_with()
     execute(rig, Put("put", "plain", b"k", b"v"))
     new_definition(create(rig, "plain", LWW))
-    result = rig.node.queries.get("plain", b"k", rig.now)
+    result = rig.node.queries.root_store.get("plain", b"k", rig.now)
     assert isinstance(result, Entry)
     assert result.value == b"v"
 

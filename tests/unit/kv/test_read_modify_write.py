@@ -16,7 +16,7 @@ KEY = b"k"
 
 def value(rig: Rig) -> bytes | None:
     """Return the latest value of `KEY`, including staged writes."""
-    entry = rig.node.queries.latest((DEFAULT, KEY), rig.node.queries.time_ms(rig.now))
+    entry = rig.node.queries.root_store.latest((DEFAULT, KEY), rig.node.queries.time_ms(rig.now))
     assert not isinstance(entry, RequestError)
     return entry.value if entry is not None else None
 

@@ -152,7 +152,7 @@ def test_write_with_too_few_acks_times_out() -> None:
         "timeout",
         "written on this node and on 1 of the other members, but 2 acks were requested",
     )
-    assert isinstance(rig.node.queries.get("default", b"k", rig.now), Entry)
+    assert isinstance(rig.node.queries.root_store.get("default", b"k", rig.now), Entry)
 
 
 @pytest.mark.parametrize(
@@ -198,7 +198,7 @@ def test_a_batch_is_one_commit() -> None:
         (b"2", 2, rig.now.wall_ms + 1_000),
         (b"1", 3, 0),
     ]
-    stored = rig.node.queries.get("default", b"1", rig.now)
+    stored = rig.node.queries.root_store.get("default", b"1", rig.now)
     assert isinstance(stored, Entry) and stored.value == b"three"
 
 
@@ -224,7 +224,7 @@ def test_a_batch_is_lost_with_its_commit() -> None:
     rig = linked()
     rig.handle(put_many(b"1", b"2"))
     assert codes(rig.fail()) == ["storage_full"]
-    assert [rig.node.queries.get("default", key, rig.now) for key in (b"1", b"2")] == [None, None]
+    assert [rig.node.queries.root_store.get("default", key, rig.now) for key in (b"1", b"2")] == [None, None]
 
 
 @pytest.mark.parametrize(

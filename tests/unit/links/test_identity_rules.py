@@ -181,7 +181,7 @@ def test_node_starts_new_lineage_on_seeing_its_own_newer_run() -> None:
     identity = start_run(rig.disk, 1)
     assert identity.lineage != LINEAGE
     assert rig.disk.coverage()[rig.keys.node_id, identity.lineage].head == 1
-    entry = rig.node.queries.get("default", b"k", rig.now)
+    entry = rig.node.queries.root_store.get("default", b"k", rig.now)
     assert isinstance(entry, Entry) and entry.lineage == identity.lineage
 
 

@@ -51,8 +51,10 @@ def test_a_dropped_name_is_refused_until_it_is_created_again():
     cluster.advance(3)
     for rig in (a, b):
         assert "was dropped" in cluster.request(rig, lambda ref: Put(ref, "big", b"k", b"v")).message
-        assert "was dropped" in rig.node.queries.resolve_locally("big").message
-        assert "cannot be read by id" in rig.node.queries.resolve_locally(id_text(keyspace)).message
+        assert "was dropped" in rig.node.queries.root_store.resolve_locally("big").message
+        assert (
+            "cannot be read by id" in rig.node.queries.root_store.resolve_locally(id_text(keyspace)).message
+        )
 
     cluster.create(replicas=2)
     assert cluster.ready() == "ab"

@@ -52,11 +52,11 @@ def test_a_purge_frees_the_capacity_of_a_dropped_keyspace(monkeypatch):
     command = f"keyspace drop big --id {id_text(cluster.create(shards=2).definition.id)} --purge"
     drop(cluster)
     assert command in cluster.create("second", shards=2).hint
-    assert command in cluster.first.node.queries.resolve_locally("big").hint
+    assert command in cluster.first.node.queries.root_store.resolve_locally("big").hint
 
     drop(cluster, purge=True)
     cluster.until(lambda: not cluster.first.disk.replicas())
-    assert "keys back" not in cluster.first.node.queries.resolve_locally("big").hint
+    assert "keys back" not in cluster.first.node.queries.root_store.resolve_locally("big").hint
     assert cluster.create("second", shards=2).is_new
 
 
@@ -89,4 +89,4 @@ def test_only_a_sharded_keyspace_can_be_purged():
         cluster.first, lambda ref: CreateKeyspace(ref, "plain", "fww")
     ).definition
     assert drop(cluster, purge=True).code == "invalid"
-    assert cluster.first.node.queries.resolve_locally("plain") == cluster.definition
+    assert cluster.first.node.queries.root_store.resolve_locally("plain") == cluster.definition

@@ -173,7 +173,7 @@ def test_keys_stay_readable_during_repair() -> None:
     assert value(rig) == b"v"
     rig.handle(put(b"k", b"newer"))
     rig.commit()
-    entry = rig.node.queries.get("default", b"k", rig.now)
+    entry = rig.node.queries.root_store.get("default", b"k", rig.now)
     assert isinstance(entry, Entry) and entry.value == b"newer"
     assert abs(timestamp_ms(entry.hlc) - time_ms(rig)) < 10
 
@@ -343,5 +343,5 @@ def test_refetch_is_repeated_after_failed_commit() -> None:
 
 
 def value(rig: Rig) -> bytes | None:
-    entry = rig.node.queries.get("default", b"k", rig.now)
+    entry = rig.node.queries.root_store.get("default", b"k", rig.now)
     return entry.value if isinstance(entry, Entry) else None

@@ -32,12 +32,15 @@ def rig_with_slow_clock() -> tuple[Rig, Peer]:
 def test_node_with_slow_clock_waits_for_deferred_rows() -> None:
     """A deferred key is `unavailable` rather than absent, and arrives once the node has measured the clocks."""
     rig, peer = rig_with_slow_clock()
-    assert rig.node.queries.get("default", b"k", rig.now).code == "unavailable"
+    assert rig.node.queries.root_store.get("default", b"k", rig.now).code == "unavailable"
     for _ in range(3):
         rig.sample_clock(peer, 2 * AHEAD_MS)  # with two nodes, cluster time is the mean of both clocks
     rig.handle(Tick())
     session(rig, peer, 2)
-    assert (rig.node.queries.get("default", b"k", rig.now).value, rig.node.queries.awaits_first_sync) == (
+    assert (
+        rig.node.queries.root_store.get("default", b"k", rig.now).value,
+        rig.node.queries.root_store.awaits_first_sync,
+    ) == (
         b"v",
         False,
     )
@@ -49,7 +52,7 @@ def test_first_sync_does_not_wait_forever_for_future_rows() -> None:
     for _ in range(12):
         rig.sample_clock(peer)
         rig.wait(rig.node.components.config.first_sync_s / 10)
-    assert rig.node.queries.get("default", b"k", rig.now) is None
+    assert rig.node.queries.root_store.get("default", b"k", rig.now) is None
 
 
 def test_all_but_last_chunk_of_first_sync_set_more_follows() -> None:

@@ -165,7 +165,7 @@ def test_peer_with_newer_state_forces_new_lineage(case: str, is_late: bool) -> N
     rig.wait(0.3)
     rig.handle(put(b"next"))
     rig.commit()
-    entry = rig.node.queries.get("default", b"next", rig.now)
+    entry = rig.node.queries.root_store.get("default", b"next", rig.now)
     assert isinstance(entry, Entry)
     assert entry.lineage == rig.node.origin[1] != LINEAGE
     assert int.from_bytes(rig.disk.get_meta("lineage") or b"", "big") == entry.lineage

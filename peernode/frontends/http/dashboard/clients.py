@@ -114,7 +114,7 @@ def _services(api: Api, login: Login | None) -> Listing:
     """List the ephemeral keys, which `peernode register` and `set --while-alive` write."""
     rows: dict[tuple[str, bytes], Row] = {}
     size, more = 0, False
-    for count, (keyspace, entry) in enumerate(api.node.ephemeral_entries()):
+    for count, (keyspace, entry) in enumerate(api.store.queries.ephemeral_entries()):
         if more := count == DASHBOARD_EPHEMERAL_KEYS_MAX or size >= DASHBOARD_SCAN_BYTES_MAX:
             break
         size += len(value := entry.value or b"")

@@ -41,5 +41,5 @@ def readable_prefixes(login: Login | None, keyspace: str) -> list[bytes]:
 def keyspace_names(api: Api, login: Login | None) -> list[str]:
     """Return the keyspaces other than `default`, or those in the grants of a user who may not list them."""
     if login is None or login.rights.allows(READ_ALL_KEYS):
-        return [it.name for it in (*api.node.keyspaces(), *api.node.implicit_keyspaces(api.now()))]
+        return [it.name for it in (*api.node.keyspaces(), *api.store.queries.implicit_keyspaces(api.now()))]
     return sorted({it.keyspace for it in login.rights.grants if it.scope is Scope.KEYS} - {DEFAULT_KEYSPACE})

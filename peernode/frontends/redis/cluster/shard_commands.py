@@ -50,7 +50,7 @@ def count(session: RedisSession, arguments: list[bytes]) -> bytes:
 
 def flush(session: RedisSession, arguments: list[bytes]) -> bytes:
     database = session.database
-    unlisted = [] if arguments[2] else list(database.node.collections.keys_awaiting_repair(database.id))
+    unlisted = [] if arguments[2] else list(database.queries.collections.keys_awaiting_repair(database.id))
     entries, last = database.page(b"", arguments[2] or None, PAGE_SIZE)
     for key in (*unlisted, *(it.key for it in entries)):
         database.delete(key)

@@ -40,13 +40,12 @@ async def wait(client: ShardClient, arguments: list[bytes]) -> bytes:
 
 def count_acks(api: ShardApi, request: AckRequest, respond: Callable[[object], None]) -> None:
     """Respond with the number of replicas that hold a write, not counting the first one."""
-    (origin, seq), components = request.position, api.replica.components
+    (origin, seq), store = request.position, api.store.queries
 
     def on_outcome(outcome: Outcome) -> None:
         respond(outcome.number if isinstance(outcome, CountResult) else 0)
 
-    if origin == components.replica.origin:
+    if origin == store.origin:
         api.dispatch(WaitForReplicas(on_outcome, request.replicas, request.wait_ms))
     else:  # the write was made by an earlier primary
-        has_write = components.replica.versions.checkpoints.head_of(origin) >= seq
-        respond(max(0, components.sync_receiver.count_holders(origin, seq) + has_write - 1))
+        respond(max(0, store.count_holders(origin, seq) + store.has_write(origin, seq) - 1))

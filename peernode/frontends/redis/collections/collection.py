@@ -35,7 +35,7 @@ class CollectionView:
             raise CommandError(WRONG_TYPE)
         self.key, self.exists = key, state is not None
         self._database, self._kind, self._full_key = database, kind, (database.id, key)
-        self._context, self._reader = database.context, database.node.collections
+        self._context, self._reader = database.context, database.queries.collections
 
     # Single members and pages, which need no index
 
@@ -157,7 +157,7 @@ def replace_collection(
     check_row_count(len(members))
     if not members:
         database.delete(key)
-    elif database.shard is not None or database.node.collections.uses_rows:
+    elif database.shard is not None or database.queries.collections.uses_rows:
         database.write_members(key, kind, members, replace=True, deadline_ms=deadline_ms)
     else:
         database.packed.replace(database, key, kind, members)

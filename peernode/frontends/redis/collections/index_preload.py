@@ -35,7 +35,7 @@ def load_indexes(
 
     Errors are ignored, because the command runs into them again and reports them.
     """
-    context, collections = session.context, session.database.node.collections
+    context, collections = session.context, session.database.queries.collections
     keys, loaded_bytes = dict.fromkeys(indexed_keys(session, command, arguments)), 0
     for key in keys:
         try:

@@ -153,7 +153,7 @@ class PackedWriter:
             deadline_ms for _, deadline_ms in live.values()
         )
         database.put(key, value, expires_ms, min_protocol=1 if is_plain_hash else SETS_SINCE)
-        if (entry := self._context.api.node.newest(*full_key)) is not None:
+        if (entry := self._context.api.store.queries.newest(*full_key)) is not None:
             self._recent_writes[full_key] = RecentWrite(kind, own_fields, value, entry, expires_ms)
         if len(self._recent_writes) > RECENT_WRITES_MAX:
             self._recent_writes.popitem(last=False)
@@ -170,7 +170,9 @@ class PackedWriter:
         while self._recent_writes:
             await trio.sleep(PRUNE_INTERVAL_S)
             for full_key, recent in list(self._recent_writes.items()):
-                if recent.entry.value == recent.value and self._context.api.node.is_stable(recent.entry):
+                if recent.entry.value == recent.value and self._context.api.store.queries.is_stable(
+                    recent.entry
+                ):
                     del self._recent_writes[full_key]
                 elif recent.entry.value == recent.value:
                     break  # the later writes are not stable either
@@ -188,7 +190,9 @@ class PackedWriter:
         recent, now_ms = self._recent_writes.get(full_key), self._context.time_ms
         if recent is None:
             return
-        if self._context.api.node.collections.has_rows:  # a packed value would now remove concurrent rows
+        if (
+            self._context.api.store.queries.collections.has_rows
+        ):  # a packed value would now remove concurrent rows
             del self._recent_writes[full_key]
             return
         if entry.rank >= recent.entry.rank:

@@ -111,9 +111,9 @@ def memory(session: RedisSession) -> dict[str, object]:
 
 
 def persistence(session: RedisSession) -> dict[str, object]:
-    node = session.context.api.node
+    store = session.context.api.store.queries
     return {
-        "loading": int(node.awaits_first_sync),  # clients wait until loading is 0
+        "loading": int(store.awaits_first_sync),  # clients wait until loading is 0
         "async_loading": 0,
         "rdb_bgsave_in_progress": 0,
         "rdb_last_bgsave_status": "ok",
@@ -128,7 +128,7 @@ def stats(session: RedisSession) -> dict[str, object]:
     return {
         "total_connections_received": frontend.connection_count - frontend.connections_at_reset,
         "total_commands_processed": frontend.requests,
-        "expired_keys": context.api.node.expired - context.counts.expired_before,
+        "expired_keys": context.api.store.queries.expired - context.counts.expired_before,
         "evicted_keys": 0,
         "keyspace_hits": context.counts.hits,
         "keyspace_misses": context.counts.misses,
@@ -162,7 +162,9 @@ def cluster(session: RedisSession) -> dict[str, object]:
 def keyspace(session: RedisSession) -> dict[str, object]:
     fields: dict[str, object] = {}
     databases = session.frontend.databases[: 1 if session.is_cluster else None]
-    for database_number, database in enumerate(() if session.context.api.node.unsynced_error else databases):
+    for database_number, database in enumerate(
+        () if session.context.api.store.queries.unsynced_error else databases
+    ):
         if not session.may_read(database, b""):
             continue
         parts = session.frontend.changes.shards_of(database.name) if session.is_cluster else [database]
@@ -236,7 +238,7 @@ def resetstat(session: RedisSession, _: list[bytes]) -> bytes:
     frontend, context = session.frontend, session.context
     frontend.connections_at_reset, frontend.requests = frontend.connection_count, 0
     context.counts = context.api.redis = RedisCounts()
-    context.counts.expired_before = context.api.node.expired
+    context.counts.expired_before = context.api.store.queries.expired
     return OK
 
 

@@ -246,7 +246,7 @@ def _flush(databases: list[RedisDatabase]) -> IncrementalWork:
         if not database.is_flushable:
             raise CommandError(NO_FLUSH.format(name=database.name))
     for database in databases:
-        for key in database.node.collections.keys_awaiting_repair(database.id):
+        for key in database.queries.collections.keys_awaiting_repair(database.id):
             # A scan may miss these keys.
             database.delete(key)
             yield

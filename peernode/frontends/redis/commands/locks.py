@@ -292,7 +292,7 @@ class LockRouter:
 
     def on_change(self, entry: Entry) -> None:
         """If `entry` changes a lock, start the local timer after which another client may take the lock over."""
-        keyspace = self._context.api.node.resolve_locally(lock.KEYSPACE)
+        keyspace = self._context.api.store.queries.resolve_locally(lock.KEYSPACE)
         if isinstance(keyspace, RequestError) or entry.keyspace != keyspace.id:
             return
         if (lease := lock.decode_lock(entry.value)) is not None:

@@ -28,7 +28,7 @@ def parse_wait(arguments: list[bytes]) -> tuple[int, int]:
 
 def wait(session: RedisSession, arguments: list[bytes]) -> bytes | DeferredReply:
     replicas, wait_ms = parse_wait(arguments)
-    acknowledged = session.context.api.node.synced_peer_count
+    acknowledged = session.context.api.store.queries.synced_peer_count
     if session.is_atomic or acknowledged >= replicas:
         return number(acknowledged)
     deferred = session.defer_reply()

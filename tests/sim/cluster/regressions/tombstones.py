@@ -283,7 +283,7 @@ def refreshed_on_sender() -> VisibleValues:
         cluster.resume(c)
 
     cluster = run_manifest_sync(lambda it: it.delete_and_purge(it.nodes[0]), refresh_while_paused)
-    held = cluster.nodes[1].node.queries.newest(KEYSPACE, KEY)
+    held = cluster.nodes[1].node.queries.root_store.newest(KEYSPACE, KEY)
     return {held and held.value}
 
 
@@ -327,7 +327,7 @@ def refresh_staged_on_sender() -> VisibleValues:
     cluster.advance(0.2)
     cluster.resume(c)
     cluster.step_until(lambda: not c.node.components.replica.observers.compared)
-    held = c.node.queries.newest(KEYSPACE, KEY)
+    held = c.node.queries.root_store.newest(KEYSPACE, KEY)
     return {held and held.value}
 
 

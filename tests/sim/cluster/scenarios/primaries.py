@@ -182,7 +182,7 @@ class PrimaryClients:
             lag_ms = host.node.queries.staleness_ms(self.keyspace.id, self.swarm.instant(host))
             if lag_ms is not None:
                 key = self.random.choice(sorted(self.writers))
-                entry = host.node.queries.newest(self.keyspace.id, key)
+                entry = host.node.queries.root_store.newest(self.keyspace.id, key)
                 value = entry.value if entry is not None else None
                 self._check_age(host, key, value, self.swarm.now - lag_ms / 1000, f"a copy of {lag_ms} ms")
         if self.random.random() < 0.5:

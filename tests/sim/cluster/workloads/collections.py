@@ -52,7 +52,11 @@ class CollectionClients:
 
     def read(self, host: Host, key: bytes) -> KeyView:
         """Return the collection or string that a node has under `key`, without using the node's member index."""
-        collections, full_key, time_ms = host.node.queries.collections, (KEYSPACE, key), self.time_ms(host)
+        collections, full_key, time_ms = (
+            host.node.queries.root_store.collections,
+            (KEYSPACE, key),
+            self.time_ms(host),
+        )
         state = collections.state(full_key, time_ms)
         if state is None:
             entry = host.node.components.replica.newest(full_key)
@@ -157,7 +161,7 @@ class CollectionClients:
 
     def _check_index(self, host: Host, key: bytes, view: KeyView) -> None:
         if view.kind is not None:
-            index = host.node.queries.collections.index((KEYSPACE, key), self.time_ms(host))
+            index = host.node.queries.root_store.collections.index((KEYSPACE, key), self.time_ms(host))
             members = {name: (it.value, it.expires_ms) for name, it in index.members.items()}
             require(
                 members == view.members, f"M1: the index of {key} on {host.name} has {members}, not {view}"

@@ -53,7 +53,7 @@ def is_ready(node: Node) -> bool:
     return (
         node.components.startup_queue._is_writable
         and not node.components.startup_queue._waiting
-        and not node.queries.increment_error
+        and not node.queries.root_store.increment_error
     )
 
 
@@ -68,7 +68,7 @@ class CounterClients:
     def read(self, host: Host, key: bytes) -> Entry | None:
         assert host.node is not None
         time_ms = host.node.queries.time_ms(self._swarm.instant(host))
-        entry = host.node.queries.latest((define(KEYSPACE).id, key), time_ms)
+        entry = host.node.queries.root_store.latest((define(KEYSPACE).id, key), time_ms)
         return entry if isinstance(entry, Entry) else None
 
     def at_quiet(self, *, is_exact: bool, keeps_disks: bool) -> None:

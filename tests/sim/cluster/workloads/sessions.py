@@ -22,7 +22,7 @@ TTLS_S = (2, 10, 1000)
 
 def value_on(swarm: Swarm, host: Host, key: bytes) -> bytes | None:
     """Return the value that a running node shows to clients."""
-    entry = host.node.queries.get(DEFAULT_KEYSPACE, key, swarm.instant(host))
+    entry = host.node.queries.root_store.get(DEFAULT_KEYSPACE, key, swarm.instant(host))
     return entry.value if isinstance(entry, Entry) else None
 
 

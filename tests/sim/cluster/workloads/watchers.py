@@ -189,13 +189,13 @@ class Watchers:
             if self._swarm.now - client.since_s < RESUME_TIMEOUT_S:
                 return False
             cursor = None
-        if cursor is not None and not host.node.queries.can_resume(cursor):
+        if cursor is not None and not host.node.queries.root_store.can_resume(cursor):
             cursor = None
         self.resumed += cursor is not None
         self.resynced += cursor is None
         if cursor is None:
             client.versions.clear()
-        client.watcher = host.node.queries.watcher(KEYSPACE, b"", cursor, list_existing=True)
+        client.watcher = host.node.queries.root_store.watcher(KEYSPACE, b"", cursor, list_existing=True)
         client.watcher.items_max = self._random.choice((1, 3, 1000))
         return True
 
@@ -226,13 +226,13 @@ class Watchers:
         the collection. An expiry that the collection's header does not have yet is reported when the header is
         repaired.
         """
-        if host.node.queries.collections.is_staged((KEYSPACE, key)):
+        if host.node.queries.root_store.collections.is_staged((KEYSPACE, key)):
             return True
         entry, vector = host.disk.get(KEYSPACE, key), host.node.components.replica.versions.vector
         elsewhere = (it for other in self._swarm.hosts.values() for it in other.disk.coverage().items())
         is_collection = entry is not None and is_header(entry)
         is_behind = any(it.head > vector.get(origin, 0) for origin, it in elsewhere)
-        state = host.node.queries.collections.state(
+        state = host.node.queries.root_store.collections.state(
             (KEYSPACE, key), host.node.components.replica.digests.swept_ms
         )
         return is_collection and (is_behind or state is None)

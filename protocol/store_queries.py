@@ -1,0 +1,344 @@
+"""The read-only view of one store, for code outside the core. The rules of queries.py apply to it too."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from msgspec.structs import replace
+
+from .antientropy.pull_session import ReplicationLag
+from .core.effects import Entry
+from .errors import RequestError
+from .keyspaces.definitions import (
+    LWW,
+    PRIMARY,
+    SYSTEM_KEYSPACE,
+    KeyspaceDefinition,
+)
+from .kv.change_feed import ChangeFeed
+from .kv.reads import ScanPage
+from .kv.watcher import WatchCursor, Watcher
+from .limits import SCAN_BYTES_MAX, SCAN_ROWS_MAX
+from .membership.table import MemberState
+from .recovery.first_sync import FIRST_SYNC_PENDING
+from .replica.digests import DigestTotals
+from .replica.store import Origin
+from .store_wiring import StoreComponents
+from .types import Instant, NodeId
+from .wire.fields import Head
+from .wiring import Components
+
+
+class StoreQueries:
+    """A read-only facade over the keys and the replication state of the root store, or of one shard replica."""
+
+    def __init__(self, node: Components, store: StoreComponents) -> None:
+        self._node, self._store = node, store
+        self.is_staged_at = store.replica.is_staged
+        """Like `is_staged`, but identifies the keyspace by id rather than by name."""
+        self.latest = store.counters.latest
+        """Returns the entry that clients will see for a key of an lww keyspace once all staged rows are durable.
+
+        Submit `WaitUntilDurable` before revealing the result to a client. This read and an input that is dispatched
+        immediately after it are atomic.
+        """
+        self.collections = store.collections
+        """Queries about hashes, sets and sorted sets."""
+        self.plain_values = store.key_reader.plain_values
+
+    # Keyspaces
+
+    def resolve(self, name: str) -> KeyspaceDefinition | RequestError:
+        """Return the keyspace with this name, or the error that prevents its use in this store.
+
+        The root store rejects the name of a sharded keyspace. In a shard replica, that keyspace is an ordinary one.
+        """
+        return self._store.keyspaces.resolve(name)
+
+    def resolve_locally(self, name: str) -> KeyspaceDefinition | RequestError:
+        """Look up a keyspace name using only local knowledge, which is enough for reading the local replica."""
+        return self._store.keyspaces.resolve_local(name)
+
+    def primary_keyspace_id(self, name: str) -> int | None:
+        """Return the id of the named keyspace if it has the single-writer `primary` policy, or None."""
+        if not self._node.primaries.has_any:
+            return None
+        resolved = self._store.keyspaces.resolve_local(name)
+        return (
+            resolved.id if isinstance(resolved, KeyspaceDefinition) and resolved.policy == PRIMARY else None
+        )
+
+    def implicit_keyspaces(self, now: Instant) -> list[KeyspaceDefinition]:
+        """Return the keyspaces that hold keys without having been created, except the default keyspace."""
+        return self._store.key_reader.implicit_keyspaces(self._node.time.time_ms(now))
+
+    # Reads
+
+    def get(
+        self, keyspace: str, key: bytes, now: Instant, renders: bool = True
+    ) -> Entry | RequestError | None:
+        """Read a key from committed rows. If it `is_staged`, wait for a `Barrier` first to get the newest value."""
+        return self._store.key_reader.get(keyspace, key, self._node.time.time_ms(now), renders)
+
+    def is_staged(self, keyspace: str, key: bytes) -> bool:
+        """Return whether a key has a write that is not durable yet."""
+        return self._store.key_reader.is_staged(keyspace, key)
+
+    @property
+    def has_acked_staged_writes(self) -> bool:
+        """Whether clients know of staged writes that `scan` could miss. If so, wait for a `Barrier` first."""
+        return self._store.key_reader.has_acked_staged_writes
+
+    def scan(
+        self,
+        keyspace: str,
+        prefix: bytes,
+        after: bytes | None,
+        limit: int,
+        now: Instant,
+        scanned_max: int = SCAN_ROWS_MAX,
+        renders: bool = True,
+        bytes_max: int = SCAN_BYTES_MAX,
+    ) -> ScanPage | RequestError:
+        """Read a page of committed entries in key order. `after` is the `next` of the previous page."""
+        return self._store.key_reader.scan(
+            keyspace,
+            prefix,
+            after,
+            limit,
+            self._node.time.time_ms(now),
+            scanned_max,
+            renders,
+            bytes_max,
+        )
+
+    def scan_unresolved(
+        self, keyspace: KeyspaceDefinition, prefix: bytes, after: bytes | None, limit: int, now: Instant
+    ) -> ScanPage:
+        """Read a page of the keys that have several unresolved siblings (concurrent values)."""
+        return self._store.key_reader.scan_unresolved(
+            keyspace, prefix, after, limit, self._node.time.time_ms(now)
+        )
+
+    def conflict_log(self, prefix: bytes, now: Instant) -> dict[int, dict[bytes, list[Entry]]]:
+        """Return the values that lost against concurrent writes in lww keyspaces, by keyspace and key."""
+        return self._store.conflict_log.list_conflicts(prefix, self._node.time.time_ms(now))
+
+    def ephemeral_entries(self) -> Iterator[tuple[str | None, Entry]]:
+        """Yield each ephemeral entry after the name of its keyspace, or after None if clients cannot read it."""
+        return self._store.key_reader.ephemeral_entries()
+
+    def newest(self, keyspace: int, key: bytes) -> Entry | None:
+        """Return the newest entry of a key, even if it is a tombstone or not durable yet."""
+        return self._store.replica.newest((keyspace, key))
+
+    def staged_in(self, keyspace: int) -> list[Entry]:
+        """Return the entries of one keyspace that are staged but not durable yet."""
+        return self._store.replica.staged_in(keyspace)
+
+    @property
+    def has_staged(self) -> bool:
+        """Whether any entry is staged but not durable yet."""
+        return self._store.replica.has_staged
+
+    # Writes
+
+    def accepts_write_batch(self, keyspace: str) -> bool:
+        """Return whether a `WriteKeys` with valid keys and values would be staged immediately."""
+        resolved = self._store.keyspaces.resolve(keyspace)
+        if isinstance(resolved, RequestError) or resolved.policy != LWW or self.new_origin_error:
+            return False
+        return self._store.startup_queue.is_open and not self._store.replica.is_backlogged
+
+    def check_writable(self, since: int = 1) -> RequestError | None:
+        """Return the error that a write would get now, or None if writes are allowed.
+
+        `since` is the protocol version that members need in order to read the write.
+        """
+        return self._store.vector_compactor.check_first_write() or self._store.key_writer.check_available(
+            since
+        )
+
+    @property
+    def new_origin_error(self) -> RequestError | None:
+        """The error that blocks this node's first write if the version vector has no space for it, or None."""
+        return self._store.vector_compactor.check_first_write()
+
+    @property
+    def increment_error(self) -> RequestError | None:
+        """The error that a counter increment would get now, or None if increments are allowed."""
+        return self._store.counters.check_available()
+
+    @property
+    def origin(self) -> Origin:
+        """The writer id under which this node writes to the store."""
+        return self._store.replica.origin
+
+    @property
+    def next_seq(self) -> int:
+        """The sequence number that this node's next entry will have, after all that are staged."""
+        return self._store.replica.versions.next_seq
+
+    @property
+    def own_head(self) -> int:
+        """The sequence number of this node's last entry."""
+        return self._store.replica.versions.own_head
+
+    @property
+    def token_heads(self) -> list[Head]:
+        """The version vector for session tokens: it covers every write that local clients may have seen.
+
+        A new list object is returned whenever the vector has advanced.
+        """
+        return self._store.key_reader.token_heads
+
+    # Watches
+
+    @property
+    def change_feed(self) -> ChangeFeed:
+        """The feed of changes to keys in all keyspaces. Consumers must register with it."""
+        return self._store.change_feed
+
+    def can_resume(self, cursor: WatchCursor) -> bool:
+        """Return whether a watch can resume at `cursor`: this replica has lost no write that the watcher had seen."""
+        return not self._store.replica.versions.has_lost_writes(cursor.required_heads)
+
+    def watcher(
+        self, keyspace: int, prefix: bytes, cursor: WatchCursor | None, *, list_existing: bool
+    ) -> Watcher:
+        """Return a watcher of the keys with a prefix, starting at `cursor`, or now if that is None.
+
+        The caller must close the watcher.
+        """
+        return Watcher(self._store.change_feed, keyspace, prefix, cursor, list_existing=list_existing)
+
+    # Contents
+
+    @property
+    def content(self) -> DigestTotals:
+        """The number of durable keys, and a digest that is equal on all nodes with the same data."""
+        return self._store.replica.digests.durable
+
+    def size_of(self, keyspace: int) -> tuple[int, int] | None:
+        """Return (keys, keys with a TTL) of a keyspace, or None if the store has not been counted yet.
+
+        The counts include staged keys, and keys that have expired since the last tick.
+        """
+        sizes = self._store.replica.digests.key_counts
+        return (
+            None if sizes is None else (sizes[keyspace, False] + sizes[keyspace, True], sizes[keyspace, True])
+        )
+
+    def count_keys(self, keyspace: int, now: Instant) -> int:
+        """Return the number of live keys among the first `KEYS_COUNTED_MAX` entries of a keyspace."""
+        return self._store.key_reader.count_keys(keyspace, self._node.time.time_ms(now))
+
+    @property
+    def tombstones(self) -> int | None:
+        """The number of deleted or expired entries in the store, or None if it has not been counted yet."""
+        digests = self._store.replica.digests
+        return digests.durable.entries - digests.durable.keys if digests.is_counted else None
+
+    @property
+    def expired(self) -> int:
+        """The number of keys that have expired since this node's previous run ended."""
+        return self._store.replica.digests.expired_count
+
+    @property
+    def has_entries(self) -> bool:
+        """Whether this replica stores a key or a keyspace. System keys that start with a zero byte do not count."""
+        return any(self._store.store.full_keys_after((SYSTEM_KEYSPACE, b"\1")))
+
+    # Replication
+
+    @property
+    def manifests_sent(self) -> int:
+        """The number of complete manifests (lists of all local entries) sent to peers behind the GC horizon."""
+        return self._store.sync_sender.manifests_sent
+
+    @property
+    def resurrected_count(self) -> int:
+        """The number of entries older than the GC horizon that this node received from stale peers and rewrote."""
+        return self._store.sync_receiver.pre_horizon.resurrected_count
+
+    @property
+    def awaits_first_sync(self) -> bool:
+        """Whether this node is still waiting for its initial replication from a peer."""
+        return self._store.first_sync.is_pending
+
+    @property
+    def first_sync_error(self) -> RequestError | None:
+        """Explains why this node does not have its cluster's data yet, or None if it does."""
+        if self._store.first_sync.is_forming:
+            return self._node.formation.waiting_error(self._node.keys.node_id)
+        return FIRST_SYNC_PENDING if self.awaits_first_sync else None
+
+    @property
+    def unsynced_error(self) -> RequestError | None:
+        """The error for listings and absent keys while this node lacks its first sync, or None if they are
+        reliable.
+        """
+        return self._store.replica.unsynced_error
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a sync session to pull entries from a linked peer is queued or in progress."""
+        return self._store.sync_receiver.is_catching_up
+
+    def has_acked(self, node: NodeId, entry: Entry) -> bool:
+        """Return whether a member has reported holding this entry, or one that superseded it."""
+        return self._store.sync_receiver.peer_head(node, entry.origin) >= entry.seq
+
+    def is_stable(self, entry: Entry) -> bool:
+        """Return whether an entry is causally stable, so that no write concurrent with it can still arrive.
+
+        That holds once every member has reported holding the entry, and this node has stored everything that they
+        held at that time.
+        """
+        others = (
+            member.node
+            for member in self._node.membership.table.members.values()
+            if member.state is not MemberState.LEFT and not member.record.witness
+        )
+        return all(self.has_acked(node, entry) and not self.lag(node).behind for node in others)
+
+    @property
+    def synced_peer_count(self) -> int:
+        """The number of peers that have reported holding all of this node's writes."""
+        return self._store.sync_receiver.count_holders(
+            self._store.replica.origin,
+            self._store.replica.versions.staged_head(self._store.replica.origin),
+        )
+
+    def lag(self, node: NodeId) -> ReplicationLag:
+        """Return the replication lag between this node and a member, in both directions."""
+        lag, member = self._store.sync_receiver.lag(node), self._node.membership.table.members.get(node)
+        return replace(lag, ahead=0) if member is not None and member.record.witness else lag
+
+    @property
+    def divergent_peers(self) -> Mapping[NodeId, bool]:
+        """The peers found to hold different data despite equal version vectors, and whether that was repaired."""
+        return self._store.divergence.divergent_peers
+
+    @property
+    def deferred_authors(self) -> set[NodeId]:
+        """The nodes with entries that are not merged yet because their timestamps are in the future."""
+        return {node for node, _ in self._store.replica.future.deferred}
+
+    @property
+    def writers(self) -> Iterator[NodeId]:
+        """The nodes that have a head in the version vector. A node is repeated for each of its lineages."""
+        return (node for node, _ in self._store.replica.versions.vector)
+
+    def has_write(self, origin: Origin, seq: int) -> bool:
+        """Return whether this store holds a writer's entries up to a sequence number."""
+        return self._store.replica.versions.checkpoints.head_of(origin) >= seq
+
+    def count_holders(self, origin: Origin, seq: int) -> int:
+        """Return the number of peers that have reported holding a writer's entries up to a sequence number."""
+        return self._store.sync_receiver.count_holders(origin, seq)
+
+    @property
+    def awaits_refetch(self) -> bool:
+        """Whether this store may have lost entries, and has a linked peer to fetch them from."""
+        return self._store.divergence.is_suspect and bool(self._store.links)
