@@ -10,12 +10,12 @@ from typing import Generic, TypeVar, cast
 import msgspec
 
 from peernode.protocol.core.effects import Entry
-from peernode.protocol.inputs import Barrier, Input
-from peernode.protocol.limits import SCAN_BYTES_MAX
+from peernode.protocol.inputs import Barrier
 from peernode.protocol.types import Instant
 from peernode.protocol.wire.fields import Head
 
 from ..net.server_certificate import ServerCertificate
+from ..runtime.local_store import LocalStore
 from ..runtime.runtime import Runtime
 from .connection_limit import ConnectionLimit
 from .data.local_memory_cache import TtlCache
@@ -25,32 +25,24 @@ from .rpc_types import GetResponse
 T = TypeVar("T")
 
 
-class Api:
-    """The context passed to every RPC method: the runtime, the core node and state shared by frontends.
+class DaemonState:
+    """The state that all frontends and all `Api` views of a daemon share.
 
     `socket` and `data_dir` are paths in printable form, as `status` shows them. `listen` is the host and port on
     which the node accepts peers.
     """
 
     def __init__(self, runtime: Runtime, socket: str, data_dir: str, listen: tuple[str, int]) -> None:
-        self.runtime, self.node = runtime, runtime.node
-        self.store = runtime.root_store
-        """The store that the request concerns."""
+        self.runtime = runtime
         self.socket, self.data_dir = escape_non_utf8(socket), escape_non_utf8(data_dir)
         self.listen = listen
-        self.root = self
-        """The node's own `Api`, also in a view for a shard replica."""
-        self.page_bytes = SCAN_BYTES_MAX
-        """The size limit of one page of a scan."""
-        self._started_s = runtime.environment.now().mono_s
-        self.cache = TtlCache(self._started_s)
+        self.started_s = runtime.environment.now().mono_s
+        self.cache = TtlCache(self.started_s)
         self.feature_states: dict[object, object] = {}
         """The value of each `FeatureState` that has been used."""
-        self.connection_limit = ConnectionLimit(lambda: self.now().mono_s)
-        self._cached_token: tuple[list[Head], str] = ([], "")
-        """The most recently encoded session token, as (version vector, token text)."""
+        self.connection_limit = ConnectionLimit(lambda: runtime.environment.now().mono_s)
         self.on_read: Callable[[str, Entry, GetResponse], GetResponse] = lambda keyspace, entry, view: view
-        """Hook that receives the result of a local `kv.get` and returns the response to send.
+        """Hook that receives the result of a `kv.get` on the root store and returns the response to send.
 
         A frontend replaces the hook in order to cache encoded responses.
         """
@@ -61,16 +53,32 @@ class Api:
         """The number of RPC method calls so far, over all frontends."""
         self.redis = RedisCounts()
 
+    def root_view(self) -> Api:
+        """Return an `Api` for the root store."""
+        return Api(self, self.runtime.root_store)
+
+
+class Api:
+    """The context passed to every RPC method: a view of the daemon's shared state, for one store.
+
+    `node` describes this node, and is the same in every view. `store` is the store that the request concerns, so an
+    ordinary method runs unchanged on a shard replica.
+    """
+
+    def __init__(self, shared: DaemonState, store: LocalStore) -> None:
+        self.shared, self.store = shared, store
+        self.runtime, self.node = shared.runtime, shared.runtime.node
+        self.dispatch = store.dispatch
+        self._cached_token: tuple[list[Head], str] = ([], "")
+        """The most recently encoded session token, as (version vector, token text)."""
+
     @property
     def uptime_ms(self) -> int:
         """The daemon's uptime, measured on the monotonic clock and so unaffected by wall clock changes."""
-        return round((self.now().mono_s - self._started_s) * 1000)
+        return round((self.now().mono_s - self.shared.started_s) * 1000)
 
     def now(self) -> Instant:
         return self.runtime.environment.now()
-
-    def dispatch(self, node_input: Input) -> None:
-        self.runtime.dispatch(node_input)
 
     def when_durable(self, read: Callable[[], None]) -> None:
         """Call `read` once all writes acknowledged to clients are on disk, so that a scan includes them."""
@@ -92,7 +100,7 @@ class Api:
 
 
 class FeatureState(Generic[T]):
-    """Declares state that belongs to one feature and exists once per `Api`, similar to trio's `RunVar`.
+    """Declares state that belongs to one feature and exists once per daemon, similar to trio's `RunVar`.
 
     A feature defines this as a constant in its own module, so `Api` does not depend on the feature.
     """
@@ -101,10 +109,11 @@ class FeatureState(Generic[T]):
         self._create = create
 
     def get(self, api: Api) -> T:
-        """Return the feature's state for `api`, creating it on first use."""
-        if self not in api.feature_states:
-            api.feature_states[self] = self._create(api.root)
-        return cast(T, api.feature_states[self])  # only `_create` produces the value for this key
+        """Return the feature's state. On first use it is created for the root store, whichever view asks."""
+        states = api.shared.feature_states
+        if self not in states:
+            states[self] = self._create(api.shared.root_view())
+        return cast(T, states[self])  # only `_create` produces the value for this key
 
 
 def escape_non_utf8(path: str) -> str:

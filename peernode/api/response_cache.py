@@ -48,7 +48,7 @@ class ResponseCache(Generic[A]):
     """
 
     def __init__(self, api: Api) -> None:
-        self._api = api
+        self._api, self._is_staged_at = api, api.store.queries.is_staged_at
         self._responses: OrderedDict[FullKey, CachedResponse[A]] = OrderedDict()
         """The cached responses in insertion order, so that the oldest is evicted first."""
         self._keyspace_ids: dict[str, int] = {}
@@ -69,11 +69,7 @@ class ResponseCache(Generic[A]):
             return None
         if (name := self._node_names.get(cached.node)) is None:
             name = self._node_names[cached.node] = name_of(self._api, cached.node)
-        return (
-            None
-            if name != cached.name or self._api.store.queries.is_staged_at((keyspace_id, key))
-            else cached.response
-        )
+        return None if name != cached.name or self._is_staged_at((keyspace_id, key)) else cached.response
 
     def put(self, keyspace: str, entry: Entry, response: A, size: int) -> None:
         """Cache the encoded response to a read of `entry`, if it is cacheable. `size` is its length in bytes."""

@@ -26,7 +26,7 @@ from peernode.protocol.types import NodeId
 from ..api.access.replication import answer_confirmation_requests
 from ..api.access.user_views import log_changes
 from ..api.admin import members
-from ..api.api import Api
+from ..api.api import Api, DaemonState
 from ..api.connection_limit import files_reserved
 from ..api.data import event, ttl_cache_methods, watch
 from ..api.diagnostics import advisories, report_responder, voter_availability
@@ -243,12 +243,15 @@ def start_tasks(
 
 
 def open_api(runtime: Runtime, setup: DaemonSetup) -> Api:
-    api = Api(runtime, setup.local_path, str(setup.data_dir.path), setup.listener.getsockname()[:2])
+    shared = DaemonState(
+        runtime, setup.local_path, str(setup.data_dir.path), setup.listener.getsockname()[:2]
+    )
+    api = shared.root_view()
     ROUTER.get(api)  # other members may forward requests before any client connects
-    api.certificate = setup.certificate
+    shared.certificate = setup.certificate
     if setup.certificate is not None:
         runtime.nursery.start_soon(setup.certificate.reload_periodically)
-    api.metrics = None if setup.http is None else NodeMetrics(runtime)
+    shared.metrics = None if setup.http is None else NodeMetrics(runtime)
     ttl_cache_methods.register_listeners(api)
     members.register_listeners(api)
     advisories.register_listeners(api)

@@ -102,11 +102,11 @@ def call(
     if method is None:
         respond(RequestError("unknown_method", f"there is no method {name!r}", "api.info lists the methods"))
         return
-    api.requests += 1
+    api.shared.requests += 1
     if sink.on_request is not None:
         sink.on_request()
-    if api.metrics is not None:
-        respond = api.metrics.timed(name, respond)
+    if api.shared.metrics is not None:
+        respond = api.shared.metrics.timed(name, respond)
     login = sink.login
     if (login is not None or not is_owner) and (refusal := check_method(api, name, sink)) is not None:
         respond(refusal)

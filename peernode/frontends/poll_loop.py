@@ -105,7 +105,7 @@ class PollLoop(ABC, Generic[C]):
         # Bound once, because it is called after every request.
         self._now = trio.lowlevel.current_clock().current_time
         self._nursery.start_soon(self.resume_paused)
-        self.api.connection_limit.socket_providers.append(
+        self.api.shared.connection_limit.socket_providers.append(
             lambda: (sock for sock, _ in self._handlers.values())
         )
         if self._listener is not None:

@@ -9,15 +9,24 @@ from collections.abc import Callable
 from functools import partial
 from typing import Protocol
 
+import msgspec
+
 from peernode.protocol.core.turn import Turn
-from peernode.protocol.inputs import Input
+from peernode.protocol.errors import Outcome
+from peernode.protocol.forwarding.scan import bytes_per_shard
+from peernode.protocol.inputs import Barrier, Input, WaitForReplicas, WaitUntilDurable
+from peernode.protocol.limits import SCAN_BYTES_MAX
 from peernode.protocol.node import Node
+from peernode.protocol.outcomes import CountResult
 from peernode.protocol.savepoint import Savepoint
-from peernode.protocol.shards.local_replicas import ShardInput
+from peernode.protocol.shards.local_replicas import NOT_HERE, ShardInput
 from peernode.protocol.shards.replica import ShardReplica
 from peernode.protocol.store_wiring import StoreComponents
 
 from ..store.reads.table_reader import TableReader
+
+NODE_INPUTS = frozenset((Barrier, WaitUntilDurable))
+"""The inputs that concern the node's commits, which all of its replicas share."""
 
 
 class StoreOwner(Protocol):
@@ -45,6 +54,8 @@ class LocalStore:
         self.is_shard = replica is not None
         self.queries = core.queries.root_store if replica is None else core.queries.store_of(replica)
         self.reader = root_reader if replica is None else root_reader.shard(replica.row.number)
+        self.page_bytes = SCAN_BYTES_MAX if replica is None else bytes_per_shard(replica.placement.shards)
+        """The size limit of one page of a scan."""
         self._is_writable = False
 
     @property
@@ -55,7 +66,10 @@ class LocalStore:
 
     def dispatch(self, input_: Input) -> None:
         """Pass a request to this store."""
-        self._owner.dispatch(input_ if self._replica is None else ShardInput(self._replica.shard, input_))
+        if self._replica is not None and type(input_) not in NODE_INPUTS:
+            request = _without_rejection(input_) if isinstance(input_, WaitForReplicas) else input_
+            input_ = ShardInput(self._replica.shard, request)
+        self._owner.dispatch(input_)
 
     def count_keys(self, keyspace: int, time_ms: int, excluded: list[bytes]) -> tuple[int, int]:
         """Return (keys live at `time_ms`, those of them with an expiry) for a keyspace, ignoring `excluded`."""
@@ -106,3 +120,13 @@ class LocalStore:
             return self._owner.open_turn()
         assert self._owner.is_batching
         return self._core.components.shard_replicas.turn_of(self._owner.open_turn(), self._replica)
+
+
+def _without_rejection(wait: WaitForReplicas) -> WaitForReplicas:
+    """Report no acknowledgements instead of `NOT_HERE`, which would have the preceding write executed again."""
+
+    def on_outcome(outcome: Outcome) -> None:
+        assert callable(wait.ref)
+        wait.ref(CountResult(0) if outcome is NOT_HERE else outcome)
+
+    return msgspec.structs.replace(wait, ref=on_outcome)

@@ -289,7 +289,9 @@ def sign_and_apply(
 def load_cluster_key(api: Api, pem: bytes | None) -> NodeKey | RequestError:
     """Parse the cluster's private key from `pem`, or read it from the data directory if `pem` is None."""
     try:
-        return NodeKey.from_pem(pem) if pem is not None else read_key(Path(api.data_dir) / "cluster.key")
+        return (
+            NodeKey.from_pem(pem) if pem is not None else read_key(Path(api.shared.data_dir) / "cluster.key")
+        )
     except FileNotFoundError:
         text = "this operation requires the cluster key, which is not in this node's data directory"
         hint = (

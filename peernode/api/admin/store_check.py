@@ -16,7 +16,6 @@ from ...runtime.integrity_checks import IntegrityResult
 from ..api import Api
 from ..display_names import name_of
 from ..rpc_types import EmptyResponse, NoParams, Params, Responder
-from ..sharding.shard_api import ShardApi
 from ..sharding.store_check import check_shards
 
 CORRUPT_ENTRIES = "entries are corrupt on disk"
@@ -57,9 +56,9 @@ def check(api: Api, params: StoreCheck, respond: Responder[EmptyResponse]) -> No
         check_database(api, params, on_finding)
 
 
-def check_replica(api: ShardApi, params: StoreCheck, respond: Responder[EmptyResponse]) -> None:
+def check_replica(api: Api, params: StoreCheck, respond: Responder[EmptyResponse]) -> None:
     """Verify that the key listings of a local shard replica are complete, for a `store.check` on any member."""
-    listing = f"the list of keys of {api.replica.definition.name!r} on the node {api.node.config.name}"
+    listing = f"the list of keys of {api.store.replica.definition.name!r} on the node {api.node.config.name}"
 
     def on_finding(finding: IntegrityResult) -> None:
         error = listing_error(api, finding, listing)

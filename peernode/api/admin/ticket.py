@@ -161,7 +161,7 @@ def is_cluster_address(api: Api, address: str) -> bool:
     return (
         normalized == api.node.record.address
         or normalized.lower() in member_addresses
-        or reaches_listener(normalized, join_address(*api.listen))
+        or reaches_listener(normalized, join_address(*api.shared.listen))
     )
 
 
@@ -171,7 +171,7 @@ def extra_addresses(api: Api) -> tuple[str, ...]:
     Loopback serves nodes on the same machine. A node without peers also lists its outward-facing interfaces,
     because it cannot know yet which network its peers will use.
     """
-    host, port = api.listen
+    host, port = api.shared.listen
     is_alone = not api.node.members
     hosts = external_hosts() if is_alone and host in WILDCARD_HOSTS else []
     hosts += [LOOPBACK] if host in (*WILDCARD_HOSTS, LOOPBACK) else []

@@ -313,7 +313,7 @@ def read_local(
     if is_too_large(entry):
         return collection_too_large(key)
     view: GetResponse = {**item_view(api, entry), **lag} if lag else item_view(api, entry)
-    return api.on_read(keyspace, entry, view) if is_cacheable else view
+    return api.shared.on_read(keyspace, entry, view) if is_cacheable and not api.store.is_shard else view
 
 
 def item_view(api: Api, entry: Entry) -> GetResponse:
@@ -418,8 +418,9 @@ def mget(api: Api, params: KvMget, respond: Responder[MgetResponse]) -> None:
 
 def scan(api: Api, params: KvScan, respond: Responder[ScanResponse]) -> None:
     def read() -> ScanResponse | RequestError:
-        page = api.store.queries.scan(
-            params.keyspace, params.prefix, params.after, params.limit, api.now(), bytes_max=api.page_bytes
+        store = api.store
+        page = store.queries.scan(
+            params.keyspace, params.prefix, params.after, params.limit, api.now(), bytes_max=store.page_bytes
         )
         if not isinstance(page, ScanPage):
             return page

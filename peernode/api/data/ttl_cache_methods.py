@@ -90,13 +90,13 @@ class CacheRemovalResponse(TypedDict):
 def put(api: Api, params: CachePut, respond: Responder[EmptyResponse]) -> None:
     error = check_item(params.key, params.value, params.ttl_ms)
     if error is None:
-        api.cache.put(params.key, params.value, params.ttl_ms / 1000, api.now().mono_s)
+        api.shared.cache.put(params.key, params.value, params.ttl_ms / 1000, api.now().mono_s)
     respond(error or {})
 
 
 def get(api: Api, params: CacheKey, respond: Responder[CachedItem]) -> None:
     now_s = api.now().mono_s
-    cached = api.cache.get(params.key, now_s)
+    cached = api.shared.cache.get(params.key, now_s)
     if cached is None:
         key = params.key.decode(errors="backslashreplace")
         respond(RequestError("not_found", f"the key {key!r} is not in this node's cache"))
@@ -110,15 +110,15 @@ def expires_in_ms(cached: TtlCacheEntry, now_s: float) -> int:
 
 
 def delete(api: Api, params: CacheKey, respond: Responder[CacheDeleteResponse]) -> None:
-    respond({"deleted": api.cache.delete(params.key, api.now().mono_s)})
+    respond({"deleted": api.shared.cache.delete(params.key, api.now().mono_s)})
 
 
 def clear(api: Api, _: NoParams, respond: Responder[CacheRemovalResponse]) -> None:
-    respond({"removed": api.cache.clear()})
+    respond({"removed": api.shared.cache.clear()})
 
 
 def stats(api: Api, _: NoParams, respond: Responder[CacheStats]) -> None:
-    cache, counts = api.cache, api.cache.counts
+    cache, counts = api.shared.cache, api.shared.cache.counts
     lookups = counts.hits + counts.misses
     respond(
         {
@@ -200,7 +200,11 @@ def apply_invalidation(api: Api, origin: NodeId, subject: bytes, is_glob: bool) 
     """Remove invalidated entries from the local cache, notify subscribers, and return the number removed."""
     now_s = api.now().mono_s
     glob = Glob(subject) if is_glob else None
-    removed = api.cache.invalidate(subject, now_s) if glob is None else api.cache.invalidate_glob(glob, now_s)
+    removed = (
+        api.shared.cache.invalidate(subject, now_s)
+        if glob is None
+        else api.shared.cache.invalidate_glob(glob, now_s)
+    )
     payload = {"key" if glob is None else "pattern": subject, "origin": name_of(api, origin)}
     subscribers = CACHE_SUBSCRIBERS.get(api)
     index = subscribers.cache_prefixes
@@ -232,5 +236,5 @@ async def sweep_periodically(api: Api) -> None:
     """Periodically remove expired cache entries, until cancelled."""
     while True:
         await sleep_aligned(TTL_CACHE_SWEEP_S)
-        while api.cache.sweep(api.now().mono_s):
+        while api.shared.cache.sweep(api.now().mono_s):
             await trio.lowlevel.checkpoint()

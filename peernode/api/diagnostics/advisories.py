@@ -54,9 +54,9 @@ def advisory_findings(api: Api) -> Iterator[NodeFinding]:
         yield warning(
             "network", name, f"the network connection to {name} is poor: {reason}", network_remedy(name)
         )
-    *_, total = api.connection_limit.busiest_client()
+    *_, total = api.shared.connection_limit.busiest_client()
     if (
-        not api.connection_limit.recent_rejection
+        not api.shared.connection_limit.recent_rejection
         and total > (capacity := min(CLIENTS_MAX, files_for_clients())) * CLIENTS_WARNING_FRACTION
     ):
         text = (

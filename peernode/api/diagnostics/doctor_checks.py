@@ -99,7 +99,9 @@ class ProbeRunner:
     async def _probe_own_address(self, report: ProbeReport) -> None:
         with trio.move_on_after(DOCTOR_PROBE_S):
             addresses = await resolve_address(self._api.node.record.address)
-            report["is_here"] = any(reaches_listener(it, join_address(*self._api.listen)) for it in addresses)
+            report["is_here"] = any(
+                reaches_listener(it, join_address(*self._api.shared.listen)) for it in addresses
+            )
 
     async def _probe_catch_up(self, report: ProbeReport) -> None:
         """Report a problem if this node lacks a peer's writes and stores no entry during the probe period.
@@ -149,8 +151,9 @@ def check_data_dir(api: Api) -> Iterator[NodeFinding]:
         directory.check(api.node.node_id)
     except (DataDirError, OSError) as error:
         yield problem("key files", own_name, f"this node would fail to restart: {error}")
-    if api.node.members and not is_own_machine(api.listen[0]) and directory.cluster_key_file.exists():
-        text = f"{api.data_dir}/cluster.key is the root private key of the cluster, and the daemon does not need it"
+    if api.node.members and not is_own_machine(api.shared.listen[0]) and directory.cluster_key_file.exists():
+        path = f"{api.shared.data_dir}/cluster.key"
+        text = f"{path} is the root private key of the cluster, and the daemon does not need it"
         remedy = "move the file to a safe place off this machine: you need it only to revoke a member"
         yield warning("key files", f"{own_name} cluster.key", text, remedy)
     with suppress(OSError):  # write failures are reported by the store or by the check above

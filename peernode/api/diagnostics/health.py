@@ -122,7 +122,7 @@ def health_findings(api: Api) -> Iterator[NodeFinding]:
         )
     yield from check_blobs(api)
     yield from check_disk(api)
-    if reason := api.connection_limit.recent_rejection:
+    if reason := api.shared.connection_limit.recent_rejection:
         yield problem(
             "clients",
             own_name,
@@ -169,8 +169,8 @@ def check_users(api: Api) -> Iterator[NodeFinding]:
 
 def check_certificate(api: Api) -> Iterator[NodeFinding]:
     """Report a certificate of the client ports that expires soon, or that could not be reloaded."""
-    if api.certificate is not None:
-        for description, remedy in api.certificate.problems():
+    if api.shared.certificate is not None:
+        for description, remedy in api.shared.certificate.problems():
             text = escape_non_utf8(description)
             yield problem("clients", f"{api.node.config.name} {text}", text, escape_non_utf8(remedy))
 
@@ -188,7 +188,7 @@ def check_bridges(api: Api) -> Iterator[NodeFinding]:
 
 def connection_limit_remedy(api: Api) -> str:
     """Return advice that names the process or host with the most client connections."""
-    client, count, total = api.connection_limit.busiest_client()
+    client, count, total = api.shared.connection_limit.busiest_client()
     more = f"; if that many connections are needed, {RAISE_FILE_LIMIT_HINT}" if count < CLIENTS_MAX else ""
     return f"check {client}, which has {count} of {total} connections{more}"
 
@@ -303,14 +303,14 @@ def full_disk_finding(api: Api, text: str) -> NodeFinding:
             f"the database uses {api.runtime.store_bytes()[0] >> 20} MiB)"
         )
     remedy = (
-        f"free space on the disk of {api.data_dir}{usage} or raise its quota; "
+        f"free space on the disk of {api.shared.data_dir}{usage} or raise its quota; "
         "the node recovers without a restart"
     )
     return problem("disk", f"{api.node.config.name} full", text, remedy)
 
 
 def slow_disk_finding(api: Api, sync_s: float) -> NodeFinding:
-    text = f"the disk is slow: each write waits {sync_s:.1f} s for fsync in {api.data_dir}"
+    text = f"the disk is slow: each write waits {sync_s:.1f} s for fsync in {api.shared.data_dir}"
     return problem("disk", f"{api.node.config.name} slow", text, SLOW_DISK_REMEDY)
 
 

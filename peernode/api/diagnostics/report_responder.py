@@ -100,7 +100,7 @@ def metrics_report(api: Api) -> MetricsReport:
         "reasons": unhealthy_reasons(api),
         "written": api.store.queries.own_head,
         "stored": runtime.write_trace.stored_count,
-        "requests": api.requests + api.redis.calls.total(),
+        "requests": api.shared.requests + api.shared.redis.calls.total(),
         "received_bytes": runtime.traffic.received,
         "sent_bytes": runtime.traffic.sent,
         "cpu_ms": round(time.process_time() * 1000),

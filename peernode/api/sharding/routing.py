@@ -29,7 +29,7 @@ from ..access.forwarding import Caller, check_caller
 from ..api import Api, FeatureState
 from ..rpc_types import Responder
 from .services import ServiceCall, decode_call, decode_result, encode_result, load_service
-from .shard_api import ShardApi, shard_api
+from .shard_api import evaluate, shard_api
 
 HeadsSource = Callable[[], list[Head]]
 """Returns the version vector of the replica that served a call. Call it after running a deferred read."""
@@ -74,7 +74,7 @@ def shards_of(definition: KeyspaceDefinition) -> list[ShardId]:
     return [(definition.id, index) for index in range(placement_of(definition).shards)]
 
 
-def direct_api(api: Api, shard: ShardId, at_primary: bool = False) -> ShardApi | None:
+def direct_api(api: Api, shard: ShardId, at_primary: bool = False) -> Api | None:
     """Return the local replica's `Api` if it may serve a client now, without overtaking a routed request."""
     return ROUTER.get(api).direct_api(shard, at_primary)
 
@@ -92,7 +92,7 @@ class ServiceRouter:
         self._runtime.subscribe(ServeRequest, self._backlog.append)
         self._runtime.after_turn.append(self._drain)
 
-    def direct_api(self, shard: ShardId, at_primary: bool) -> ShardApi | None:
+    def direct_api(self, shard: ShardId, at_primary: bool) -> Api | None:
         if self._unstarted.get((shard, at_primary)):
             return None
         replica = self._api.node.direct_replica(shard, at_primary)
@@ -113,11 +113,11 @@ class ServiceRouter:
             return
 
         def on_outcome(outcome: object) -> None:
-            if outcome is NOT_HERE or (callable(outcome) and view.replica.state is ReplicaState.NONE):
+            if outcome is NOT_HERE or (callable(outcome) and view.store.replica.state is ReplicaState.NONE):
                 self._route(shard, call, respond, at_primary, is_long_poll)
             else:
                 respond(
-                    partial(view.evaluate, outcome) if callable(outcome) else outcome,
+                    partial(evaluate, view, outcome) if callable(outcome) else outcome,
                     lambda: view.store.queries.token_heads,
                 )
 
@@ -189,7 +189,7 @@ class ServiceRouter:
         view = shard_api(self._api, replica)
 
         def respond(outcome: object) -> None:
-            outcome = view.evaluate(outcome)
+            outcome = evaluate(view, outcome)
             self._dispatch_batched(
                 RequestServed(request.ticket, None if outcome is NOT_HERE else encode_result(outcome))
             )
@@ -201,7 +201,7 @@ class ServiceRouter:
             run_service(view, call, respond)
 
 
-def run_service(view: ShardApi, call: ServiceCall, respond: Callable[[object], None]) -> None:
+def run_service(view: Api, call: ServiceCall, respond: Callable[[object], None]) -> None:
     """Run a service on a local replica, once that has caught up with the client's session."""
     function = load_service(call.service).function
     if call.caller is not None:
@@ -217,14 +217,14 @@ def run_service(view: ShardApi, call: ServiceCall, respond: Callable[[object], N
             respond(outcome)
 
     heads = unscope_heads(call.after, (view.node.node_id, *view.node.members, *view.store.queries.writers))
-    if has_reached(view.replica, heads):
+    if has_reached(view.store.replica, heads):
         function(view, call.params, respond)
     else:
         view.dispatch(WaitForHeads(on_caught_up, tuple(heads), for_write=call.is_write))
 
 
 def _run_for_caller(
-    call: ServiceCall, caller: Caller, view: ShardApi, params: object, respond: Callable[[object], None]
+    call: ServiceCall, caller: Caller, view: Api, params: object, respond: Callable[[object], None]
 ) -> None:
     """Check the caller before the service runs, and after a read if the users have changed while it waited."""
     users = view.node.users

@@ -1,6 +1,6 @@
 """The services that a member may ask a shard replica to run, and the encoding of their calls and results.
 
-A service takes the replica's `ShardApi`, its parameters and a callback. It calls the callback once, with a
+A service takes the replica's `Api`, its parameters and a callback. It calls the callback once, with a
 `RequestError`, with data that MessagePack can encode, or with a function that returns one of these. The error
 `NOT_HERE` means that nothing was done, and has the call routed again.
 """

@@ -36,7 +36,6 @@ from ..session_tokens import SessionHeads, decode_session_token
 from ..subscriptions import NotificationSink, Subscription
 from .routing import ROUTER
 from .services import UNKNOWN_RESULT, ServiceCall
-from .shard_api import ShardApi
 
 TICK_S = 1.0
 """How often failed polls are repeated and expired watchers are closed."""
@@ -65,9 +64,9 @@ def watch(
         ShardedSubscription(api, subscription, definition.id, state, params, respond, sink).start()
 
 
-def serve_poll(api: ShardApi, params: WatchPoll, respond: Responder[Any]) -> None:
+def serve_poll(api: Api, params: WatchPoll, respond: Responder[Any]) -> None:
     """Run one poll of a watch on this node's replica of a shard."""
-    HUB.get(api.root).server.serve(api.replica, params, respond)
+    HUB.get(api).server.serve(api.store.replica, params, respond)
 
 
 def _initial_state(definition: KeyspaceDefinition, params: KvWatch) -> ShardedWatch | RequestError:

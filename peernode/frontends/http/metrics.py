@@ -103,7 +103,7 @@ def node_metrics(api: Api, status: Status, *, is_healthy: bool) -> Iterator[Metr
 
 
 def member_metrics(api: Api, status: Status) -> Iterator[Metric]:
-    assert api.metrics is not None
+    assert api.shared.metrics is not None
     node, states = api.node, Counter(status["members"])
     yield gauge(
         "members",
@@ -111,7 +111,7 @@ def member_metrics(api: Api, status: Status) -> Iterator[Metric]:
         {(it,): states[it] for it in MemberState},
         "state",
     )
-    changes = {(it,): api.metrics.member_changes[it] for it in MemberState}
+    changes = {(it,): api.shared.metrics.member_changes[it] for it in MemberState}
     yield counter("member_changes", "Member state changes, by new state.", changes, "state")
     peers = [member for member in node.members.values() if member.state is not MemberState.LEFT]
     by_labels = {
@@ -131,7 +131,7 @@ def member_metrics(api: Api, status: Status) -> Iterator[Metric]:
 
 
 def store_metrics(api: Api, status: Status) -> Iterator[Metric]:
-    assert api.metrics is not None
+    assert api.shared.metrics is not None
     yield gauge("keys", "Keys that have a value.", status["keys"])
     if status["markers"] is not None:
         yield gauge("tombstones", "Tombstones of deleted or expired keys.", status["markers"])
@@ -145,7 +145,7 @@ def store_metrics(api: Api, status: Status) -> Iterator[Metric]:
             shutil.disk_usage(api.runtime.data_dir.path).free,
         )
     yield histogram(
-        "commit_duration_seconds", "How long commits waited for the disk.", {(): api.metrics.commits}
+        "commit_duration_seconds", "How long commits waited for the disk.", {(): api.shared.metrics.commits}
     )
 
 
@@ -220,29 +220,35 @@ def voting_metrics(api: Api) -> Iterator[Metric]:
 
 
 def usage_metrics(api: Api) -> Iterator[Metric]:
-    assert api.metrics is not None
-    api.metrics.flush_cached_calls()
-    durations = {(method,): it for method, it in api.metrics.durations.items()}
+    assert api.shared.metrics is not None
+    api.shared.metrics.flush_cached_calls()
+    durations = {(method,): it for method, it in api.shared.metrics.durations.items()}
     yield counter(
-        "requests", "API requests received over the socket and HTTP.", api.metrics.requests, "method", "code"
+        "requests",
+        "API requests received over the socket and HTTP.",
+        api.shared.metrics.requests,
+        "method",
+        "code",
     )
     yield histogram("request_duration_seconds", "Duration of API requests.", durations, "method")
     yield counter(
         "access_refused", "Refused logins and requests.", ACCESS.get(api).refusals, "frontend", "why"
     )
-    commands = {(name,): count for name, count in api.redis.calls.items()}
+    commands = {(name,): count for name, count in api.shared.redis.calls.items()}
     yield counter("redis_commands", "Commands received from Redis clients.", commands, "command")
-    yield counter("redis_hits", "Key lookups by Redis clients that found the key.", api.redis.hits)
-    yield counter("redis_misses", "Key lookups by Redis clients that did not find the key.", api.redis.misses)
+    yield counter("redis_hits", "Key lookups by Redis clients that found the key.", api.shared.redis.hits)
+    yield counter(
+        "redis_misses", "Key lookups by Redis clients that did not find the key.", api.shared.redis.misses
+    )
     events, lost = api.node.event_counts
     yield counter("events", "Events that have reached this node.", events)
     yield counter("events_lost", "Published events that never reached this node.", lost)
-    counts = api.cache.counts
+    counts = api.shared.cache.counts
     yield counter("cache_hits", "Reads of the local cache that found an entry.", counts.hits)
     yield counter("cache_misses", "Reads of the local cache that found no entry.", counts.misses)
     yield counter("cache_evictions", "Entries evicted from the local cache to free space.", counts.evictions)
-    yield gauge("cache_entries", "Number of entries in the local cache.", len(api.cache))
-    yield gauge("cache_bytes", "Total size of the entries in the local cache.", api.cache.bytes_held)
+    yield gauge("cache_entries", "Number of entries in the local cache.", len(api.shared.cache))
+    yield gauge("cache_bytes", "Total size of the entries in the local cache.", api.shared.cache.bytes_held)
 
 
 def gauge(name: str, help_text: str, values: float | Mapping[Labels, float], *labels: str) -> Metric:

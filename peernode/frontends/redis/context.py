@@ -26,7 +26,7 @@ class RequestContext:
         self.log = log
         self.settings = settings
         """The current values of the settings that CONFIG SET may change."""
-        self.counts = api.redis
+        self.counts = api.shared.redis
         self.counted_key: bytes | None = None
         """During a read-only command, the last key counted as a hit or a miss, so that repeated lookups of a key
         count once. None while lookups are not counted.

@@ -17,7 +17,6 @@ import trio
 from peernode.protocol.inputs import WaitUntilDurable, WaitUntilWritable
 
 from ...api.api import Api, FeatureState
-from ...api.sharding.shard_api import ShardApi
 from ...log import Log
 from ...net.tcp_info import enable_keepalive
 from ..poll_loop import PollLoop, ReadyCallback
@@ -70,7 +69,7 @@ class RedisFrontend(PollLoop[PolledClient]):
         await writable.wait()  # before that, writes would be queued and reads would not see them
         if self._cluster_listener is not None:
             self.listen(self._cluster_listener, partial(self.on_accept, is_cluster=True))
-        if self.api.certificate is not None:
+        if self.api.shared.certificate is not None:
             self._nursery.start_soon(self._handshakes.enforce_deadlines)
         await super().serve()
 
@@ -98,7 +97,9 @@ class RedisFrontend(PollLoop[PolledClient]):
         self, accepted: socket.socket, address: tuple[str, int], *, is_cluster: bool = False
     ) -> None:
         accepted.setblocking(False)
-        if self.api.connection_limit.rejection_reason(accepted, len(self.sessions) + len(self._handshakes)):
+        if self.api.shared.connection_limit.rejection_reason(
+            accepted, len(self.sessions) + len(self._handshakes)
+        ):
             with accepted:
                 if not self._handshakes:
                     self._reject(accepted)
@@ -108,15 +109,15 @@ class RedisFrontend(PollLoop[PolledClient]):
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         enable_keepalive(accepted, KEEPALIVE_S)
         client = f"{address[0]}:{address[1]}"
-        if self.api.certificate is None:
+        if self.api.shared.certificate is None:
             self._open_connection(accepted, client, is_cluster, None)
         else:
-            tls = TlsSocket(accepted, self.api.certificate, self.name, client)
+            tls = TlsSocket(accepted, self.api.shared.certificate, self.name, client)
             self._handshakes.start(tls, partial(self._open_connection, accepted, client, is_cluster, tls))
 
     def _reject(self, accepted: socket.socket) -> None:
         """Tell a client that there are too many, unless that would take a TLS handshake."""
-        if self.api.certificate is None:
+        if self.api.shared.certificate is None:
             with suppress(OSError):
                 accepted.send(error("ERR max number of clients reached"))
 
@@ -150,14 +151,16 @@ def start_without_ports(api: Api) -> RedisFrontend:
 FRONTEND = FeatureState(start_without_ports)
 
 
-def serve_batch(api: ShardApi, batch: CommandBatch, respond: Callable[[object], None]) -> None:
+def serve_batch(api: Api, batch: CommandBatch, respond: Callable[[object], None]) -> None:
     """Run the Redis commands that a member has routed to this node as the primary of a shard."""
-    frontend = FRONTEND.get(api.root)
-    frontend.resume_later(BatchRunner(frontend, frontend.shards.primaries, api.replica.shard, batch, respond))
+    frontend = FRONTEND.get(api)
+    frontend.resume_later(
+        BatchRunner(frontend, frontend.shards.primaries, api.store.replica.shard, batch, respond)
+    )
 
 
 async def serve(config: RedisConfig, api: Api, log: Log) -> None:
     """Accept and serve clients until cancelled."""
     async with trio.open_nursery() as nursery:
-        frontend = api.feature_states[FRONTEND] = RedisFrontend(config, api, log, nursery)
+        frontend = api.shared.feature_states[FRONTEND] = RedisFrontend(config, api, log, nursery)
         await frontend.serve()

@@ -33,7 +33,8 @@ class FastGetHandler:
     def __init__(self, api: Api, puts: PutBuffer) -> None:
         self._puts = puts
         self._cache: ResponseCache[msgspec.Raw] = ResponseCache(api)
-        self._api, api.on_read = api, self._cache_response
+        self._api, self._shared, self._is_staged = api, api.shared, api.store.queries.is_staged
+        api.shared.on_read = self._cache_response
         self.misses = 0
         """The number of requests that missed the response cache and needed a slower read from the store."""
 
@@ -61,14 +62,14 @@ class FastGetHandler:
         cached = self._cache.get(keyspace, key)
         if cached is None:
             return self._read(request_id, keyspace, key) if type(request_id) is int else None
-        self._api.requests += 1
-        if self._api.metrics is not None:
-            self._api.metrics.cached_calls[method] += 1
+        self._shared.requests += 1
+        if self._shared.metrics is not None:
+            self._shared.metrics.cached_calls[method] += 1
         return RESPONSE, request_id, None, cached
 
     def _read(self, request_id: int, keyspace: str, key: bytes) -> Message | None:
         api = self._api
-        if api.store.queries.is_staged(keyspace, key) or api.node.config.is_witness:
+        if self._is_staged(keyspace, key) or api.node.config.is_witness:
             return None
         result = read_local(api, keyspace, key)
         if (
@@ -78,9 +79,11 @@ class FastGetHandler:
         ):
             return None  # the root store rejects the name, and regular dispatch finds the shard
         self.misses += 1
-        api.requests += 1
-        if api.metrics is not None:
-            api.metrics.record_immediate("kv.get", result.code if isinstance(result, RequestError) else OK)
+        self._shared.requests += 1
+        if self._shared.metrics is not None:
+            self._shared.metrics.record_immediate(
+                "kv.get", result.code if isinstance(result, RequestError) else OK
+            )
         return response(
             request_id, with_token(api, result, False) if isinstance(result, RequestError) else result
         )

@@ -102,7 +102,9 @@ class SocketServer(PollLoop[SocketConnection]):
             await sleep_aligned(SOCKET_CHECK_INTERVAL_S)
             assert self._listener is not None
             if self._listener.fileno() in self._handlers and (listener := restore()) is not None:
-                self.log.warning("socket.restored", why="the socket file was removed", socket=self.api.socket)
+                self.log.warning(
+                    "socket.restored", why="the socket file was removed", socket=self.api.shared.socket
+                )
                 self.stop_listening(self._listener)
                 self._listener.close()
                 self._listener = listener
@@ -147,7 +149,7 @@ class SocketServer(PollLoop[SocketConnection]):
     ) -> None:
         """Start serving a new connection, or send `overloaded` and close it if the limit has been reached."""
         accepted.setblocking(False)
-        if reason := self.api.connection_limit.rejection_reason(accepted, len(self.registry.open)):
+        if reason := self.api.shared.connection_limit.rejection_reason(accepted, len(self.registry.open)):
             error = RequestError("overloaded", reason, connection_limit_remedy(self.api), retryable=True)
             _refuse(accepted, error)
         else:

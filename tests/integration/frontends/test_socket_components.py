@@ -18,7 +18,7 @@ import trio
 import trio.testing
 
 from peernode.api.admin.members import change_view
-from peernode.api.api import Api
+from peernode.api.api import Api, DaemonState
 from peernode.api.data.event import EventSubscribe, resolve_cursors
 from peernode.api.data.kv import KvGet, KvMget, KvMput, KvPut, MputItem
 from peernode.api.data.lock import LockAcquire, decode_lock, ensure_keyspace
@@ -143,7 +143,7 @@ def test_fallback_poller_behaves_like_epoll(
 def test_a_client_takes_little_memory(pair: tuple[socket.socket, socket.socket]) -> None:
     """A client connection uses little daemon memory. A thousand mostly idle ones may stay open for weeks."""
     unused: Any = None
-    api = cast(Api, SimpleNamespace(metrics=None, runtime=SimpleNamespace(on_durable=[], on_effects=[])))
+    api = idle_api()
     clients = SocketServer(unused, api, unused, unused)
     tracemalloc.start()
     client = SocketConnection(pair[0], clients.registry)
@@ -168,18 +168,7 @@ async def subscribed(
     monkeypatch.setattr("peernode.frontends.poll_loop.CLIENTS_BATCH_S", 0)
     ours, theirs = pair
     theirs.settimeout(DEADLINE_S)
-    runtime = SimpleNamespace(faults=None, batch=nullcontext(), on_durable=[], on_effects=[])
-    api = cast(
-        Api,
-        SimpleNamespace(
-            node=Rig().node.queries,
-            metrics=None,
-            requests=0,
-            runtime=runtime,
-            feature_states={},
-            root=None,
-        ),
-    )
+    api = idle_api()
     unused: Any = None
     clients = SocketServer(unused, api, unused, unused)
     nursery.start_soon(clients.resume_paused)
@@ -193,6 +182,21 @@ async def subscribed(
     yield clients, client, subscription
     client.close()
     assert not subscriptions
+
+
+def idle_api() -> Api:
+    """Return an `Api` whose node receives no inputs."""
+    rig = Rig()
+    runtime: Any = SimpleNamespace(
+        node=rig.node.queries,
+        root_store=SimpleNamespace(queries=rig.node.queries.root_store, dispatch=None),
+        environment=SimpleNamespace(now=lambda: rig.now),
+        faults=None,
+        batch=nullcontext(),
+        on_durable=[],
+        on_effects=[],
+    )
+    return DaemonState(runtime, "", "", ("", 0)).root_view()
 
 
 def receive_messages(sock: socket.socket) -> list[Any]:

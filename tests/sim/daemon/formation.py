@@ -18,7 +18,7 @@ from tempfile import TemporaryDirectory
 
 import trio
 
-from peernode.api.api import Api
+from peernode.api.api import DaemonState
 from peernode.api.data import lock
 from peernode.api.subscriptions import NotificationSink
 from peernode.limits import LOCK_TTL_MS_MAX
@@ -90,7 +90,7 @@ class Deployment:
 
         HOST.set(host.ip)
         lock.acquire(
-            Api(host.runtime, "", "", (host.ip, PORT)),
+            DaemonState(host.runtime, "", "", (host.ip, PORT)).root_view(),
             lock.LockAcquire(name, LOCK_TTL_MS_MAX),
             respond,
             NotificationSink(lambda *_: True),

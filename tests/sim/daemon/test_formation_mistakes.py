@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 import trio
 
-from peernode.api.api import Api
+from peernode.api.api import DaemonState
 from peernode.api.diagnostics.health import check_members, unhealthy_reasons
 from peernode.daemon.fatal_errors import StartError
 from peernode.daemon.secret_start import enroll
@@ -26,7 +26,7 @@ OTHER_SECRET = ClusterSecret.create(NodeKey.from_seed(b"x" * 32), b"y" * 32)
 
 
 def api_of(host):
-    return Api(host.runtime, "", str(host.directory), (host.ip, PORT))
+    return DaemonState(host.runtime, "", str(host.directory), (host.ip, PORT)).root_view()
 
 
 def health(host):

@@ -5,7 +5,7 @@ import trio
 from msgspec.structs import replace
 
 from peernode.api.access.replication import answer_confirmation_requests, store_change
-from peernode.api.api import Api
+from peernode.api.api import DaemonState
 from peernode.api.data import event
 from peernode.daemon import serve
 from peernode.protocol.access import changes
@@ -31,7 +31,7 @@ def password(text, user="app"):
 
 
 def api_of(host):
-    return Api(host.runtime, "", "", (host.ip, PORT))
+    return DaemonState(host.runtime, "", "", (host.ip, PORT)).root_view()
 
 
 def has_user(host):

@@ -47,7 +47,7 @@ def shards(session: RedisSession, _: list[bytes]) -> bytes:
         node = encode(
             id=bulk(redis_id(master.node)),
             port=number(master.port),
-            **({} if session.context.api.certificate is None else {"tls_port": number(master.port)}),
+            **({} if session.context.api.shared.certificate is None else {"tls_port": number(master.port)}),
             ip=host,
             endpoint=host,
             role=bulk(b"master"),

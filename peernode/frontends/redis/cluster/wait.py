@@ -11,7 +11,7 @@ from peernode.protocol.errors import Outcome
 from peernode.protocol.inputs import WaitForReplicas
 from peernode.protocol.outcomes import CountResult
 
-from ....api.sharding.shard_api import ShardApi
+from ....api.api import Api
 from ..commands.wait import parse_wait
 from ..resp.encoder import number
 from .forwarder import ShardClient
@@ -38,7 +38,7 @@ async def wait(client: ShardClient, arguments: list[bytes]) -> bytes:
         await trio.sleep_until(min(trio.current_time() + POLL_PAUSE_S, deadline_s))
 
 
-def count_acks(api: ShardApi, request: AckRequest, respond: Callable[[object], None]) -> None:
+def count_acks(api: Api, request: AckRequest, respond: Callable[[object], None]) -> None:
     """Respond with the number of replicas that hold a write, not counting the first one."""
     (origin, seq), store = request.position, api.store.queries
 

@@ -237,7 +237,7 @@ def config_set(session: RedisSession, arguments: list[bytes]) -> bytes:
 def resetstat(session: RedisSession, _: list[bytes]) -> bytes:
     frontend, context = session.frontend, session.context
     frontend.connections_at_reset, frontend.requests = frontend.connection_count, 0
-    context.counts = context.api.redis = RedisCounts()
+    context.counts = context.api.shared.redis = RedisCounts()
     context.counts.expired_before = context.api.store.queries.expired
     return OK
 
