@@ -5,7 +5,7 @@ Each one is either outside the compatibility promise or the fix of an incorrect 
 
 from typing import NamedTuple
 
-from . import COMMITS, SCHEMA_3, SCHEMA_4
+from . import BEFORE_0_3, SCHEMA_3, SCHEMA_4
 
 LOSSES = {
     "answers > commands > keyspace create: primary > primary: was string, is null": (
@@ -48,7 +48,7 @@ WORDING = (
         {"    assert len(lines) <= 24\n": "", "^.{{8}}  ([a-z]+ )*{name} ": "^  {name} "},
     ),
     Rewording(
-        COMMITS,
+        BEFORE_0_3,
         "the demo's narration is for people; programs use `demo --json`, which is unchanged",
         {
             "Three daemons on this machine: a makes a cluster, b and c join through a's address.": (
@@ -78,7 +78,7 @@ WORDING = (
         {"read it again and decide anew": "read the keys again, and retry based on their current values"},
     ),
     Rewording(
-        COMMITS,
+        BEFORE_0_3,
         "`invite` prints this notice on stderr; the command that it prints on stdout is unchanged",
         {"good for 1 node until": "valid for 1 node until", "; run there:": "; run this on the new machine:"},
     ),
@@ -111,7 +111,7 @@ WORDING = (
         },
     ),
     Rewording(
-        COMMITS,
+        BEFORE_0_3,
         "only the text of this error changed; its error code and exit code are the same",
         {"no key 'no/such' here": "no key 'no/such' here: the key was not found in this keyspace"},
     ),

@@ -25,6 +25,9 @@ MAYBE_NULL = ("last_sync_ms", "markers", "percent", "rtt_ms")
 MAYBE_NULL_STRINGS = ("cause",)
 """String fields that may be null, depending on timing."""
 
+MAYBE_NULL_MAPS = ("grant",)
+"""Fields that hold a map in some items of a list, and null in the others. The map's fields are recorded."""
+
 TYPES = {str: "string", bytes: "bytes", bool: "boolean", int: "number", float: "number", type(None): "null"}
 
 TIMEOUT_S = 30.0
@@ -42,6 +45,7 @@ class ResponseRecorder:
             **{name: value for name, value in os.environ.items() if not name.startswith("PEERNODE_")},
             "PEERNODE_HOME": str(home),
         }
+        self._connections: list[RawClient] = []
         self._received: list[list[Any]] = []
         self._request_id = 0
         self.http_address = ""
@@ -121,15 +125,21 @@ class ResponseRecorder:
 
     @contextmanager
     def connected(self) -> Iterator[None]:
-        with RawClient(Path(self.run("status")["socket"]), TIMEOUT_S) as self._raw:
-            yield
+        """Use a new connection within the block. Blocks can be nested."""
+        with RawClient(Path(self.run("status")["socket"]), TIMEOUT_S) as connection:
+            self._connections.append(connection)
+            try:
+                yield
+            finally:
+                self._connections.pop()
 
-    def call(self, method: str, **params: object) -> Any:
-        return self.wait_response(method, self.send(method, **params))
+    def call(self, method: str, *, variant: str = "", **params: object) -> Any:
+        """Call a method and return its response. A `variant` is recorded under a name of its own, as in `run`."""
+        return self.wait_response(f"{method}: {variant}" if variant else method, self.send(method, **params))
 
     def send(self, method: str, **params: object) -> int:
         self._request_id += 1
-        self._raw.send(request(method, params, self._request_id))
+        self._connections[-1].send(request(method, params, self._request_id))
         return self._request_id
 
     def wait_response(self, method: str, request_id: int) -> Any:
@@ -151,7 +161,7 @@ class ResponseRecorder:
                 if message[:2] == [kind, which]:
                     self._received.remove(message)
                     return message
-            message = self._raw.receive()
+            message = self._connections[-1].receive()
             assert message is not None, "the daemon hung up"
             self._received.append(message)
 
@@ -189,6 +199,8 @@ def shape_of(value: object, name: str = "") -> Any:
         return shape
     if isinstance(value, dict):
         return {field: shape_of(it, field) for field, it in value.items()}
+    if value is None and name in MAYBE_NULL_MAPS:
+        return {}
     if name in MAYBE_NULL_STRINGS:
         return "null|string"
     return "null|number" if name in MAYBE_NULL else TYPES[type(value)]

@@ -13,6 +13,7 @@ from typing import Any
 from ..waiting import wait_until
 from .response_recorder import ResponseRecorder
 from .responses_0_2 import SINCE_0_2
+from .responses_0_3 import SINCE_0_3
 
 
 def record_responses(home: Path) -> dict[str, Any]:
@@ -21,7 +22,17 @@ def record_responses(home: Path) -> dict[str, Any]:
     try:
         recorder.http_address = recorder.run("cluster up", "-n", "2", "--http")["nodes"][0]["http"]
         with recorder.connected():
-            for exercise in (keys, cache, keyspaces, events, operating, faults, *SINCE_0_2, members):
+            for exercise in (
+                keys,
+                cache,
+                keyspaces,
+                events,
+                operating,
+                faults,
+                *SINCE_0_2,
+                *SINCE_0_3,
+                members,
+            ):
                 exercise(recorder)
     finally:
         recorder.run("cluster down", "--purge")

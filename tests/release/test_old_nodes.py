@@ -340,6 +340,7 @@ def restart(node: Daemon, others: tuple[Daemon, Daemon]) -> None:
     wait_until(lambda: all(reaches_all(each) for each in (node, *others)))
 
 
+@pytest.mark.parametrize("commit", [it for it in COMMITS if VERSIONS[it] != VERSION])
 @pytest.mark.slow
 def test_members_shows_versions_in_a_mixed_cluster(daemons: Daemons, commit: str, then: str) -> None:
     """`members` shows a VERSION column only while versions differ.

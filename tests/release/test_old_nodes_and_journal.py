@@ -1,4 +1,4 @@
-"""Released versions do not know the journal, so they must not open a data directory that has commits in it."""
+"""Versions before 0.3 do not know the journal, so they must not open a data directory that has commits in it."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ import pytest
 from ..e2e.harness.daemons import Daemons
 from ..e2e.harness.journal import KEEPS_JOURNAL, journal_bytes
 from ..e2e.harness.patched_daemon import patched
-from . import COMMITS
+from . import BEFORE_0_3
 from .released import released, released_code
 
 
 @pytest.mark.slow
-def test_each_release_refuses_a_pending_journal(
+def test_each_release_before_0_3_refuses_a_pending_journal(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """Each release exits with an error, and the current version then still has all data, and reports no loss."""
+    """Each of them exits with an error, and the current version then still has all data, and reports no loss."""
     a = daemons("a").start(prefix=patched(KEEPS_JOURNAL))
     with a.connect() as node:
         node.put("k", "only in the journal")
     a.kill()
     journal = journal_bytes(a)
     assert b"only in the journal" in journal
-    for commit in COMMITS:
+    for commit in BEFORE_0_3:
         a.log.write_text("")
         with released(released_code(commit, tmp_path_factory)):
             a.launch()

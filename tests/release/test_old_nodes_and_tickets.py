@@ -1,4 +1,4 @@
-"""Released nodes in a cluster whose node tickets are replicated, and whose users have tickets."""
+"""Nodes before version 0.3 in a cluster whose node tickets are replicated, and whose users have tickets."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from ..e2e.harness.daemons import Daemons
 from ..e2e.harness.ordering import await_first_syncs
 from ..e2e.membership.test_joining import invite
 from ..waiting import wait_until
-from . import NEWEST
+from . import SCHEMA_5
 from .released import released, released_code
 
 pytestmark = pytest.mark.slow
@@ -30,7 +30,7 @@ def test_released_member_joins_with_a_ticket_but_does_not_redeem_it(
     """It does not take the entries for client tickets. Its dials also reveal a second cluster to a current node."""
     new = daemons("new").start()
     ticket, unused = invite(new), invite(new)
-    with released(released_code(NEWEST, tmp_path_factory)):
+    with released(released_code(SCHEMA_5, tmp_path_factory)):
         old = daemons("old").start("--ticket", ticket)
     late = daemons("late")
     late.launch("--ticket", unused, "--seed", old.address)
@@ -55,7 +55,7 @@ def test_released_member_refuses_a_users_client(
         add_user(owner, "app")
         created = owner.call("ticket.create", user="app")
         owner.call("ticket.create", client=True)  # without an active ticket, a member reads no join request
-        with released(released_code(NEWEST, tmp_path_factory)):
+        with released(released_code(SCHEMA_5, tmp_path_factory)):
             old = daemons("old").start("--ticket", invite(new))
         wait_until(lambda: new.state_of("old") == "alive")
         await_first_syncs(new)

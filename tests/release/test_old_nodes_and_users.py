@@ -1,4 +1,4 @@
-"""Released nodes in a cluster that has users."""
+"""Nodes before version 0.3 in a cluster that has users."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ import pytest
 from ..e2e.access.users import PATIENT, add_user, settled_login_outcome
 from ..e2e.harness.daemons import Daemons
 from ..waiting import wait_until
-from . import NEWEST, SCHEMA_3
+from . import SCHEMA_3, SCHEMA_5
 from .released import released, released_code
 
 pytestmark = pytest.mark.slow
 
 
-@pytest.mark.parametrize("commit", [SCHEMA_3, NEWEST])
+@pytest.mark.parametrize("commit", [SCHEMA_3, SCHEMA_5])
 def test_released_member_relays_users(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory, commit: str
 ) -> None:

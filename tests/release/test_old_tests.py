@@ -14,12 +14,14 @@ from pathlib import Path
 import pytest
 
 from ..e2e.harness.old_releases import ROOT, NoHistory, extract_commit, skip
-from . import COMMITS, SCHEMA_3, SCHEMA_4
+from . import BEFORE_0_3, COMMITS, SCHEMA_3, SCHEMA_4
 from .differences import TESTS, WORDING
 
 pytestmark = pytest.mark.slow
 
-README_TESTS = "tests/e2e/test_readme.py"
+README_TESTS = {
+    it: "tests/e2e/test_readme.py" if it in BEFORE_0_3 else "tests/e2e/docs/test_readme.py" for it in COMMITS
+}
 COMMAND_TESTS = ("tests/e2e/test_cli.py", "tests/e2e/test_cli_endings.py", "tests/e2e/test_cli_keys.py")
 REPLAYED_FILES = ("README.md", "docs/*.md", *COMMAND_TESTS)
 FULLY_REPLAYED = (SCHEMA_3, SCHEMA_4)
@@ -43,7 +45,7 @@ def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRe
     for name in ("bin", ".venv"):
         (directory / name).symlink_to(ROOT / name)
     reword(directory)
-    tests = directory / README_TESTS
+    tests = directory / README_TESTS[request.param]
     tests.write_text(re.sub(r"(?m)^DEADLINE_S = .*", f"DEADLINE_S = {DEADLINE_S}", tests.read_text()))
     return directory
 
@@ -64,9 +66,9 @@ def reword(directory: Path) -> None:
 def test_old_tests_pass_on_todays_code(released: Path) -> None:
     """A release's tests pass on the current code. List intended differences in differences.py, with a reason."""
     if released.name in FULLY_REPLAYED:
-        tests = [README_TESTS, *COMMAND_TESTS]
+        tests = [README_TESTS[released.name], *COMMAND_TESTS]
     else:
-        tests = [f"{README_TESTS}::test_quick_start"]
+        tests = [f"{README_TESTS[released.name]}::test_quick_start"]
     left_out = [f"--deselect={test}" for test in TESTS.get(released.name, ())]
     command = [sys.executable, "-P", "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     done = subprocess.run(
