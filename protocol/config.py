@@ -6,7 +6,7 @@ import msgspec
 
 from .limits import SYNC_ROWS_MAX, TOMBSTONE_AGE_S, TOMBSTONES_KEPT
 
-PROTOCOL_MAX = 6
+PROTOCOL_MAX = 7
 """The highest peer protocol version that this code supports."""
 
 

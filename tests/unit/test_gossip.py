@@ -403,9 +403,9 @@ def test_unknown_message_type_is_relayed() -> None:
 
 
 def with_future_type(envelope: bytes, author: Peer) -> bytes:
-    """Return `envelope` re-signed with a message type of the future protocol version 7."""
+    """Return `envelope` re-signed with a message type of the future protocol version 8."""
     header = read_header(envelope).header
-    body = msgspec.msgpack.encode(msgspec.structs.replace(header, v=7, type=GOSSIP_TYPES_FROM + 500))
+    body = msgspec.msgpack.encode(msgspec.structs.replace(header, v=8, type=GOSSIP_TYPES_FROM + 500))
     return msgspec.msgpack.encode(Envelope(body, author.keys.sign(DOMAIN + body)))
 
 

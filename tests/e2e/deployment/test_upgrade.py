@@ -35,7 +35,7 @@ def test_nodes_are_upgraded_one_by_one_under_load(
         cluster.up(size)
     with WriteLoad(cluster, names) as load:
         for upgraded, name in enumerate(names):
-            assert [protocol_version(cluster, each) for each in names] == [6] * upgraded + [1] * (
+            assert [protocol_version(cluster, each) for each in names] == [7] * upgraded + [1] * (
                 size - upgraded
             )
             before = len(load.acknowledged)
