@@ -494,6 +494,12 @@ FREE_SPACE_POLL_S = 1.0
 """How often a node that started on a full disk checks for free space."""
 CLOSE_WAIT_S = 2.0
 """How long a stopping daemon waits for its peers to acknowledge that it is leaving."""
+STOP_CHECK_S = 1.0
+"""How long `ok-to-stop` and `leave` repeat their survey of the members, so that writes in flight can arrive."""
+CLAIM_POLL_S = 0.1
+"""The interval at which `ok-to-stop`, `leave` and `sync.wait` check again whether writes have arrived."""
+SYNC_WAIT_MS_MAX = 60_000
+"""The longest wait of one `sync.wait` request. A client that needs longer repeats it."""
 LEAVE_DRAIN_S = 10.0
 """How long `leave` waits for peers to receive the writes that only this node has. An ordinary stop waits
 CLOSE_WAIT_S."""

@@ -43,6 +43,7 @@ METHOD_TABLE = {
     "auth.whoami": QUERY.handled_by("access.auth.whoami"),
     "node.status": QUERY.handled_by("admin.status.status"),
     "node.health": QUERY.handled_by("admin.status.health"),
+    "node.ok_to_stop": NODE_QUERY.handled_by("admin.claims.ok_to_stop"),
     "node.log": NODE_QUERY.handled_by("admin.log.log"),
     "node.tags": MethodSpec(is_node_local=True).handled_by("admin.tags.tags"),
     "members.list": QUERY.handled_by("admin.members.list_all"),
@@ -54,7 +55,7 @@ METHOD_TABLE = {
     "kv.touch": WRITE.handled_by("data.incr_touch.touch"),
     "kv.mput": WRITE.handled_by("data.kv.mput"),
     "kv.mget": READ.handled_by("data.kv.mget"),
-    "kv.scan": PAGE.handled_by("data.kv.scan"),
+    "kv.scan": PAGE.handled_by("data.scan.scan"),
     "kv.members": PAGE.handled_by("data.collections.members"),
     "kv.put_members": WRITE.handled_by("data.collections.put_members"),
     "kv.conflicts": PAGE.handled_by("data.conflicts.conflicts"),
@@ -90,6 +91,7 @@ METHOD_TABLE = {
     "lock.release": NODE_LOCAL.handled_by("data.lock.release"),
     "sync.status": QUERY.handled_by("admin.replication_status.status"),
     "sync.keys": QUERY.handled_by("admin.replication_status.keys"),
+    "sync.wait": NODE_QUERY.handled_by("admin.claims.wait"),
     "sync.skip": ADMIN.handled_by("admin.replication_status.skip"),
     "store.info": NODE_QUERY.handled_by("admin.status.store_info"),
     "store.check": NODE_QUERY.handled_by("admin.store_check.check"),
@@ -130,7 +132,7 @@ TEST_ONLY_METHODS = {"faults.reload"}
 KEY_METHODS = frozenset(
     name
     for name in METHOD_TABLE
-    if name.startswith(("kv.", "blob.", "lock.", "txn.commit", "sync.keys", "keyspace.create"))
+    if name.startswith(("kv.", "blob.", "lock.", "txn.commit", "sync.keys", "sync.wait", "keyspace.create"))
 )
 """The methods that need a replica of the keys. A witness has no full replica, and rejects them."""
 

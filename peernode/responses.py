@@ -94,6 +94,7 @@ class Status(TypedDict):
     used_bytes: int
     refused: dict[str, int]
     first_sync: str
+    completeness: NotRequired[str]
     """Why the node has not completed its first sync or formed its cluster, or an empty string if it has."""
     refusing_seeds: dict[str, str]
 
@@ -134,11 +135,39 @@ class SyncStatus(TypedDict):
 
     in_sync: bool
     peers: list[SyncPeer]
+    reasons: NotRequired[list[str]]
+    """Why `in_sync` is false, apart from blobs. Older daemons do not report it."""
     pending_blobs: NotRequired[int]
     """The number of blobs that this node has yet to fetch."""
     bytes_done: NotRequired[int]
     bytes_remaining: NotRequired[int]
     """The progress of the blobs and snapshots that this node is receiving. Older daemons do not report it."""
+
+
+class OkToStop(TypedDict):
+    """Response to `node.ok_to_stop`. The `warnings` concern what has no redundancy, and do not affect `ok`."""
+
+    ok: bool
+    reasons: list[str]
+    warnings: list[str]
+
+
+class MissingData(TypedDict):
+    """Data that reads through this node may lack. Without `keyspace`, it concerns the unsharded keyspaces."""
+
+    state: Literal["behind", "unavailable", "lost"]
+    reason: str
+    keyspace: NotRequired[str]
+    shard: NotRequired[int]
+
+
+class CaughtUp(TypedDict):
+    """Response to `sync.wait`. Reads with the session `token` see what the reachable members had at the call."""
+
+    token: str
+    unreachable: list[str]
+    missing: list[MissingData]
+    has_progress: bool
 
 
 class Info(TypedDict):
@@ -244,6 +273,12 @@ class ShardPlacement(TypedDict):
     """The reachable members that have a complete replica."""
     filling: list[str]
     """The reachable members that are receiving a copy."""
+    behind: NotRequired[list[str]]
+    """The assigned members in `ready` whose replicas are not current."""
+    disconnected: NotRequired[list[str]]
+    """The members in `ready` that cannot reach each other."""
+    last_holders: NotRequired[list[str]]
+    """For an unavailable shard, the members that had a complete replica when they were forgotten."""
 
 
 class KeyLocation(ShardPlacement):
@@ -490,7 +525,7 @@ class ProbeReport(TypedDict):
 
 
 class StoreInfo(TypedDict):
-    """Response to `store.info`: what a backup needs. All fields but `has_blobs` are also in `Status`."""
+    """Response to `store.info`: what a backup needs. The fields without `has_` are also in `Status`."""
 
     name: str
     cluster_id: str
@@ -498,4 +533,5 @@ class StoreInfo(TypedDict):
     disk_bytes: int
     collection_rows: bool
     has_blobs: bool
+    has_users: NotRequired[bool]
     clock: Clock

@@ -90,6 +90,13 @@ class Config(msgspec.Struct, frozen=True):
     This and `write_gate_s` add up to less than a client's timeout.
     """
 
+    behind_s: float = 2.0
+    """How long a store may lack an announced write before it counts as behind, and how long a restarted one waits
+    for a peer to compare with. A shorter time would report the ordinary lag of a busy or distant member.
+    """
+    survey_s: float = 2.0
+    """How long a node waits for the members to report on their stores. Those that are later count as unreached."""
+
     redial_min_s: float = 0.05
     redial_max_s: float = 2.0
     """The maximum backoff between dials to seeds and to members that should be alive.
@@ -306,7 +313,7 @@ class Config(msgspec.Struct, frozen=True):
     shard_idle_status_s: float = 10.0
     """How often a shard replica sends its status to its peers while nothing changes."""
     shard_alone_s: float = 2.0
-    """How long a restarted shard replica waits for a peer before it may become the primary without a sync."""
+    """How long a shard replica is given to connect to its peers before it may be handed off or passed over."""
     shard_takeover_s: float = 1.0
     """How long the new primary of a shard waits for the last writes of the previous one."""
     shard_handoff_s: float = 5.0

@@ -33,9 +33,9 @@ class Input(msgspec.Struct, frozen=True):
 class Start(Input, frozen=True):
     """The listener is open, so the node may start dialing. `seeds` are host:port addresses.
 
-    `known_peers` holds the member addresses last saved from `Queries.known_peers`. They are kept outside the store,
-    and so reveal whether the store has lost state. If none were saved, it is None, and `has_lost_store` at least
-    indicates that this node was a member before and has lost its member list.
+    `known_peers` holds the member addresses last saved from `NodeQueries.known_peers`. They are kept outside the
+    store, and so reveal whether the store has lost state. If none were saved, it is None, and `has_lost_store` at
+    least indicates that this node was a member before and has lost its member list.
 
     `is_from_secret` means that the node issued its own certificates, so its cluster may not exist yet.
     """
@@ -188,7 +188,7 @@ class WriteKeys(Input, frozen=True):
 
 
 class SetExpiry(Input, frozen=True, gc=False):
-    """Change the expiry of an lww key that the caller has just read with `Queries.latest`.
+    """Change the expiry of an lww key that the caller has just read with `StoreQueries.latest`.
 
     Answered by `Written`, `KeyAbsent` or `RequestError`. `expires_ms` is in cluster time, or 0 for none. The value
     keeps its timestamp, so the request cannot undo a concurrent write.

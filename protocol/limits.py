@@ -441,6 +441,12 @@ is interrupted and resumes later."""
 PEER_WATERMARKS_MAX = 1024
 """Members for which a node stores the time up to which they had all its writes. The members that have been away
 longest are dropped first."""
+LOST_KEYS_MAX = 64
+"""Keys that a store records as damaged at the member that it copied. At the limit, it reports no key as absent."""
+SURVEY_REQUESTS_MAX = 1024
+"""Requests that wait for the members' reports on their stores. Further ones are `overloaded`."""
+SURVEY_MESSAGE_HEADS = 2048
+"""Version vector items after which a member's report on its stores continues in another message."""
 
 # Sharding
 
@@ -452,6 +458,8 @@ LOCAL_REPLICAS_MAX = 1024
 """Shard replicas on one member. A member does not start further replicas that are assigned to it."""
 SHARD_FREEZE_MAX_S = 320.0
 """The longest attempt to hand off a shard replica. Each attempt that times out doubles the next, up to this."""
+WAIT_WRITERS_MAX = 64
+"""Successive primaries of one shard whose writes `WAIT` checks for a Redis client. Earlier ones are forgotten."""
 PLAN_JOBS_MAX = 64
 """Waiting requests to create or rebalance a sharded keyspace, or to leave. Further ones are `overloaded`."""
 PLAN_WORK_PER_TURN_MAX = 4000

@@ -72,6 +72,11 @@ class NodeQueries:
         self.close_counts = components.close_counts
         """The number of links closed for each reason. Code outside the core adds the peers that it rejects."""
         self.users = components.keyspaces.users
+        self.claims, self.stop_check = components.claims, components.stop_check
+        self.own_reports, self.survey_without_peers = (
+            components.surveyor.own_reports,
+            components.surveyor.without_peers,
+        )
         self.direct_replica = components.router.direct_replica
         self.has_stalled = components.router.stalls.has_stalled
         self.shards = ShardQueries(
@@ -191,7 +196,7 @@ class NodeQueries:
 
     def may_have_live_ticket(self, now: Instant) -> bool:
         """Return whether a ticket can be redeemed here, or may be among the entries that are still to be fetched."""
-        is_behind = self.root_store.awaits_first_sync or self.root_store.is_catching_up
+        is_behind = self.root_store.completeness.awaits_first_sync or self.root_store.is_catching_up
         return is_behind or self._components.invitations.has_live(now.wall_ms)
 
     def prepare_revocation(
@@ -331,12 +336,7 @@ class NodeQueries:
     @property
     def is_unready_voter(self) -> bool:
         """Whether this node is a voter that must abstain, because it has yet to confirm its store or to catch up."""
-        voter_sets, me = self._components.transactions.voter_sets, VoterId(self.node_id, self.record.store_id)
-        voter_groups = ((it.id, self.epoch(it.id)) for it in self._components.keyspaces.all())
-        return any(
-            me in voter_sets.configured_voters(voter_group) and not voter_sets.is_active_voter(voter_group)
-            for voter_group in voter_groups
-        )
+        return self._components.is_unready_voter
 
     def replacement_voters(self) -> dict[str, list[NodeId]]:
         """Return, by keyspace name, the nodes that should vote after this node leaves.

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from msgspec.structs import replace
 
 from .antientropy.pull_session import ReplicationLag
+from .core.completeness import Completeness
 from .core.effects import Entry
 from .errors import RequestError
 from .keyspaces.definitions import (
@@ -20,11 +21,10 @@ from .kv.reads import ScanPage
 from .kv.watcher import WatchCursor, Watcher
 from .limits import SCAN_BYTES_MAX, SCAN_ROWS_MAX
 from .membership.table import MemberState
-from .recovery.first_sync import FIRST_SYNC_PENDING
 from .replica.digests import DigestTotals
 from .replica.store import Origin
 from .store_wiring import StoreComponents
-from .types import Instant, NodeId
+from .types import FullKey, Instant, NodeId
 from .wire.fields import Head
 from .wiring import Components
 
@@ -262,16 +262,18 @@ class StoreQueries:
         return self._store.sync_receiver.pre_horizon.resurrected_count
 
     @property
-    def awaits_first_sync(self) -> bool:
-        """Whether this node is still waiting for its initial replication from a peer."""
-        return self._store.first_sync.is_pending
+    def completeness(self) -> Completeness:
+        return self._store.completeness.state
 
     @property
-    def first_sync_error(self) -> RequestError | None:
-        """Explains why this node does not have its cluster's data yet, or None if it does."""
-        if self._store.first_sync.is_forming:
-            return self._node.formation.waiting_error(self._node.keys.node_id)
-        return FIRST_SYNC_PENDING if self.awaits_first_sync else None
+    def lost_keys(self) -> set[FullKey]:
+        """The keys that this store lacks, because they are damaged at the member that it copied."""
+        return self._store.replica.lost_keys.keys
+
+    @property
+    def damaged_keys(self) -> set[FullKey]:
+        """The corrupt and lost keys that no operator has acknowledged."""
+        return self._store.completeness.damaged_keys
 
     @property
     def unsynced_error(self) -> RequestError | None:
@@ -330,15 +332,7 @@ class StoreQueries:
         """The nodes that have a head in the version vector. A node is repeated for each of its lineages."""
         return (node for node, _ in self._store.replica.versions.vector)
 
-    def has_write(self, origin: Origin, seq: int) -> bool:
-        """Return whether this store holds a writer's entries up to a sequence number."""
-        return self._store.replica.versions.checkpoints.head_of(origin) >= seq
-
-    def count_holders(self, origin: Origin, seq: int) -> int:
-        """Return the number of peers that have reported holding a writer's entries up to a sequence number."""
-        return self._store.sync_receiver.count_holders(origin, seq)
-
     @property
     def awaits_refetch(self) -> bool:
         """Whether this store may have lost entries, and has a linked peer to fetch them from."""
-        return self._store.divergence.is_suspect and bool(self._store.links)
+        return self._store.completeness.awaits_refetch

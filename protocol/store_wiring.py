@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
+from .antientropy.completeness import CompletenessTracker, DiskCondition
 from .antientropy.divergence import DivergenceDetector
 from .antientropy.peer_watermarks import PeerWatermarks
 from .antientropy.push import EntryPusher
@@ -84,11 +85,13 @@ class StoreComponents(ABC):
         cluster: ClusterView,
         ephemeral_owners: EphemeralOwners,
         memory: NodeMemory,
+        disk: DiskCondition,
         rng: Random,
         now: Instant,
     ) -> None:
         self.config, self.identity, self.store, self.keyspaces = config, identity, store, keyspaces
         self.time, self.cluster, self.ephemeral_owners = time, cluster, ephemeral_owners
+        self.disk = disk
         self._me, self._rng = (node, identity.run), rng
         self._writer_id = make_writer_id(node, identity.run, now)
         self.links: dict[LinkId, PeerLink] = {}
@@ -150,13 +153,16 @@ class StoreComponents(ABC):
             config,
             replica,
             store,
-            has_lost_state=lambda: self.first_sync.has_lost_state,
+            self.first_sync,
             synced_until=self.peer_watermarks.synced_until,
             received_from_stale=lambda link: sync.received_from_stale.get(link, {}),
             is_for_witnesses=self.keyspaces.is_stored_on_witnesses,
             supports_snapshots=lambda: not cluster.replicas_below(SNAPSHOTS_SINCE),
         )
         self.divergence = DivergenceDetector(config, replica, sync, cluster)
+        self.completeness = CompletenessTracker(
+            config, replica, store, self.first_sync, sync, self.divergence, cluster, self.links, self.disk
+        )
         self.broadcast = EntryPusher(config, replica, sync, self._needs_acks, cluster)
 
     def _build_store_maintenance(self, now: Instant) -> None:
@@ -276,6 +282,7 @@ class StoreComponents(ABC):
             self.majority,
             self.divergence,
             self.sync_sender,
+            self.completeness,
         )
 
     def _key_requests(self) -> tuple[Component, ...]:

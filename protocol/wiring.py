@@ -9,7 +9,14 @@ from typing import TYPE_CHECKING
 
 from . import gossip as gossiping
 from . import invalidation
+from .antientropy.completeness import DiskCondition
 from .blobs.rules import BlobRules
+from .claims import messages as claim_messages
+from .claims.overrides import Overrides
+from .claims.publisher import StatePublisher
+from .claims.stopping import StopCheck
+from .claims.survey import Surveyor
+from .claims.verdicts import Claims
 from .clock import ClusterTime, timestamp_ms
 from .commit import messages as commit_messages
 from .commit.request_handlers import Transactions
@@ -28,6 +35,7 @@ from .gossip import Gossip
 from .inputs import CreateKeyspace
 from .invalidation import Invalidations
 from .keyspaces.definitions import KeyspaceDefinition, Keyspaces
+from .keyspaces.voter_identity import VoterId
 from .kv.keyspace_admin import KeyspaceAdmin
 from .kv.write_validation import Write
 from .lifecycle.client_tickets import ClientTickets
@@ -56,6 +64,7 @@ from .membership.voting_status import VotingStatus
 from .placement.assignments import Assignments
 from .placement.creation import ShardedCreation
 from .placement.departure import Departure
+from .placement.initial_replicas import InitialReplicas
 from .placement.jobs import PlanJobs
 from .placement.move_monitor import MoveMonitor
 from .placement.planner import Planner
@@ -96,7 +105,7 @@ def build_registry() -> MessageRegistry:
     )
     return MessageRegistry(
         route
-        for module in (*membership, *data, shard_messages, forwarding_messages)
+        for module in (*membership, *data, shard_messages, forwarding_messages, claim_messages)
         for route in module.ROUTES
     )
 
@@ -146,6 +155,7 @@ class Components(StoreComponents):
             cluster=ClusterView(self.membership, *me),
             ephemeral_owners=EphemeralOwners(me, self.membership.table, store.expired_entries, now),
             memory=NodeMemory(),
+            disk=DiskCondition(),
             rng=rng,
             now=now,
         )
@@ -157,6 +167,7 @@ class Components(StoreComponents):
         self._build_lifecycle()
         self._build_shards()
         self._build_placement()
+        self._build_claims()
 
     def _build_administration(self) -> None:
         self.tags = TagManager(self.config.tags, self.store.get_meta(TAGS_MARK), self.membership)
@@ -238,10 +249,35 @@ class Components(StoreComponents):
     def _build_placement(self) -> None:
         assignments = Assignments(self, self.shard_map)
         self.plan_jobs = PlanJobs(self)
-        self.planner = Planner(self, assignments, self.plan_jobs, self.shard_supervisor)
+        self.sharded_creation = ShardedCreation(self, self.keyspace_admin, assignments, self.plan_jobs)
+        self.planner = Planner(
+            self, assignments, self.plan_jobs, self.shard_supervisor, self.sharded_creation
+        )
         self.departure = Departure(self, assignments, self.shard_replicas, self.shard_supervisor)
         self.move_monitor = MoveMonitor(self.keyspaces, self.shard_map, self.shard_replicas)
-        self.sharded_creation = ShardedCreation(self, self.keyspace_admin, assignments, self.plan_jobs)
+        self.initial_replicas = InitialReplicas(self, assignments, self.shard_replicas)
+
+    def _build_claims(self) -> None:
+        membership, shards = self.membership, (self.shard_map, self.shard_replicas)
+        self.overrides = Overrides(self, self.shard_replicas)
+        self.state_publisher = StatePublisher(self, membership)
+        self.surveyor = Surveyor(
+            self, membership, *shards, lambda: bool(self.disk.problem) or self.is_unready_voter
+        )
+        self.claims = Claims(self, membership, self.formation, *shards, self.initial_replicas)
+        self.stop_check = StopCheck(self, membership, self.transactions.voter_sets, *shards)
+
+    @property
+    def is_unready_voter(self) -> bool:
+        """Whether this node is a voter that must abstain, because it has yet to confirm its store or to catch up."""
+        voter_sets, me = (
+            self.transactions.voter_sets,
+            VoterId(self.keys.node_id, self.membership.record.store_id),
+        )
+        groups = ((it.id, voter_sets.epoch(it.id)) for it in self.keyspaces.all())
+        return any(
+            me in voter_sets.configured_voters(it) and not voter_sets.is_active_voter(it) for it in groups
+        )
 
     def in_order(self) -> tuple[Component, ...]:
         """Return all components in the order in which their hooks are called.
@@ -276,6 +312,7 @@ class Components(StoreComponents):
             self.membership,
         )
         placement = (self.planner, self.plan_jobs, self.sharded_creation, self.departure, self.move_monitor)
+        claims = (self.initial_replicas, self.overrides, self.state_publisher, self.surveyor)
         return (
             *state,
             *self._derived_state(),
@@ -287,6 +324,7 @@ class Components(StoreComponents):
             self.router,  # ends its turn after the replicas, so that it sees their new roles
             *shards,
             *placement,
+            *claims,
             *membership,
         )
 

@@ -68,6 +68,7 @@ HELP_SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
     "Operations": {
         "status": ("status", "Show a summary of this node"),
         "health": ("status", "Check this node's health; exit with 0 if it is healthy"),
+        "ok-to-stop": ("status", "Check that stopping this node interrupts nothing"),
         "top": ("top", "Show live rates of all members"),
         "doctor": ("doctor", "Diagnose problems and suggest fixes"),
         "logs": ("logs", "Show the logs of one or all members"),

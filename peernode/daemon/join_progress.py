@@ -17,7 +17,8 @@ async def show_join_progress(runtime: Runtime) -> None:
     log.bar.label = "fetching data"
     try:
         while (transfers := own_transfers(runtime)).is_receiving or (
-            (node.root_store.awaits_first_sync or node.members) and not runtime.first_sync.is_set()
+            (node.root_store.completeness.awaits_first_sync or node.members)
+            and not runtime.first_sync.is_set()
         ):
             # A blob that is complete leaves both figures, which must not move the bar backwards.
             remaining = transfers.bytes_remaining

@@ -85,7 +85,7 @@ async def wait_for_disk_space(
     Returns None if the daemon is stopped first.
     """
     read_only = startup.create_node(is_read_only=True)
-    read_only.components.commit_error = why
+    read_only.components.commit_error, read_only.components.disk.problem = why, "its disk is full"
     async with trio.open_nursery() as nursery:
         runtime = serve_reads(read_only, nursery)
         while not (stop.is_set() or runtime.stopped.is_set()):

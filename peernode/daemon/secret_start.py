@@ -102,5 +102,5 @@ async def resolve_seeds(runtime: Runtime, seeds: tuple[str, ...]) -> None:
         found = {address for answer in answers.values() for address in answer}
         runtime.dispatch(SeedsResolved(tuple(random.sample(sorted(found), len(found)))))
         states = {member.state for member in node.members.values()}
-        is_complete = states == {MemberState.ALIVE} and not node.root_store.awaits_first_sync
+        is_complete = states == {MemberState.ALIVE} and not node.root_store.completeness.awaits_first_sync
         await trio.sleep(SEED_LOOKUP_IDLE_S if is_complete else SEED_LOOKUP_S)

@@ -273,12 +273,12 @@ async def report_ready(
     node = runtime.node
     if node.record.forming:
         await wait_until_formed(runtime)
-    elif seeds and node.root_store.awaits_first_sync and not node.members:
+    elif seeds and node.root_store.completeness.awaits_first_sync and not node.members:
         await wait_for_first_sync(runtime, seeds)
-    elif node.root_store.awaits_first_sync or node.members:
+    elif node.root_store.completeness.awaits_first_sync or node.members:
         with trio.move_on_after(FIRST_SYNC_S):
             await runtime.first_sync.wait()
-    if node.root_store.awaits_first_sync:
+    if node.root_store.completeness.awaits_first_sync:
         runtime.log.warning("node.out_of_touch", why=FIRST_SYNC_PENDING.message, hint=FIRST_SYNC_PENDING.hint)
     on_ready(runtime, runtime.first_sync_from)
     await keep_notified(runtime)
@@ -297,7 +297,7 @@ async def wait_until_formed(runtime: Runtime) -> None:
     while not formed.is_set():
         with trio.move_on_after(interval_s):
             await formed.wait()
-        if (error := runtime.node.root_store.first_sync_error) is not None:
+        if (error := runtime.node.claims.first_sync_error) is not None:
             failures = (
                 f"seed {seed}: {why}" for seed, why in sorted(runtime.dialer.unreachable_seeds.items())
             )

@@ -17,6 +17,10 @@ from ..store.wal import DISK_FULL_CODES
 from ..store.writer import StoreWriter
 from .fatal_errors import StartError
 
+COUNTER_LOST = (
+    "acknowledged writes may be gone from the store: the file commits.N is missing, "
+    "as it can be in a copy that was made while the node was running"
+)
 RECORDS_LOST = (
     "this node's records of members, tickets and pending transactions were damaged, and some may be lost"
 )
@@ -33,6 +37,8 @@ def report_recovery(writer: StoreWriter, data_dir: DataDir, log: Log, wall_ms: i
         cause = "the database or its journal was damaged, deleted, or replaced by an older copy"
         loss = f"the last {writer.commits_lost} commits are gone from the store, with their writes: {cause}"
         DataLossLog(data_dir, log).record(loss, wall_ms)
+    elif writer.lacks_counter:
+        DataLossLog(data_dir, log).record(COUNTER_LOST, wall_ms)
 
 
 def repair_store(data_dir: DataDir, why: BaseException, wall_ms: int) -> str | None:

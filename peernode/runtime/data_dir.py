@@ -30,7 +30,7 @@ from typing import TypeVar
 
 from peernode.protocol.identity.certificates import Chain, from_pem, to_pem
 from peernode.protocol.identity.keys import NodeKey
-from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncState
+from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
 from peernode.protocol.types import Grant, NodeId
 
 from ..store.journal.files import JOURNAL_SUFFIXES
@@ -161,7 +161,7 @@ class DataDir:
                 " EXISTS (SELECT 1 FROM mark WHERE name = ? AND value = ?),"
                 # System keys that start with a zero byte, such as tickets, are not the user's data.
                 " EXISTS (SELECT 1 FROM entry WHERE keyspace != 0 OR key >= x'01')",
-                (FIRST_SYNC_META_KEY, FirstSyncState.STATE_LOST.value),
+                (FIRST_SYNC_META_KEY, FirstSyncCause.STATE_LOST.value),
             ).fetchone()
         return bool(members or has_lost_state or self.known_peers()), bool(keys)
 
@@ -175,7 +175,7 @@ class DataDir:
             (is_used,) = store.execute(
                 "SELECT EXISTS (SELECT 1 FROM mark WHERE name = ? AND value != ?)"
                 " OR EXISTS (SELECT 1 FROM entry)",
-                (FIRST_SYNC_META_KEY, FirstSyncState.FORMING.value),
+                (FIRST_SYNC_META_KEY, FirstSyncCause.FORMING.value),
             ).fetchone()
         return not is_used
 

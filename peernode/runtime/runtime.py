@@ -19,7 +19,9 @@ from typing import Any, TypeVar
 
 import trio
 
+from peernode.protocol.antientropy.completeness import DiskCondition
 from peernode.protocol.antientropy.snapshot.transfer import FetchBlock
+from peernode.protocol.claims.publisher import DiskChecked
 from peernode.protocol.core.effects import (
     Dial,
     Disconnect,
@@ -166,13 +168,11 @@ class Runtime:
             lambda: self.node.time_ms(environment.now()),
             lambda: bool(self.node.root_store.unsynced_error),
         )
-        self.acknowledged_corrupt_keys = set[FullKey]()
-        """The keys whose corruption an operator has acknowledged."""
         self.dialer = OutboundConnector(self, self.node, keys, contexts, environment, log)
         self.foreign_dials = ForeignDials(
             log,
             trio.current_time,
-            lambda: not (self.node.members or self.node.root_store.awaits_first_sync),
+            lambda: not (self.node.members or self.node.root_store.completeness.awaits_first_sync),
             has_secret=bool(self.node.config.secret_id),
         )
         self.faults: FaultInjector | None = None
@@ -384,12 +384,19 @@ class Runtime:
                 self.disk.on_commit_failed(size, why)
                 self.committer.acknowledge_failure()
                 self.dispatch(PersistFailed(why))
+                self.report_disk()
             case JournalApplied(segment):
                 self.reader.on_applied(segment)
             case JournalStalled(why):
                 self.disk.on_commit_failed(0, why)
             case StoreFailed(error):
                 self._nursery.start_soon(raise_fatal, error)
+
+    def report_disk(self) -> None:
+        """Tell the core if the condition of the disk has changed, because it limits what the stores may claim."""
+        condition = DiskCondition(self.disk.unwritable_reason(), bool(self.losses.incidents))
+        if condition != self.core.components.disk:
+            self.dispatch(DiskChecked(condition))
 
     def disk_full_reason(self) -> str:
         """Return why the store accepts no writes, or only small ones, or "" if it has enough space."""
@@ -458,7 +465,9 @@ class Runtime:
         if not self.first_sync.is_set():
             self.first_sync_from = synced.node
             self.first_sync.set()
-        self.losses.on_synced()
+        if synced.is_source_complete:
+            self.losses.on_synced()
+            self.report_disk()
 
     def _store_altered(self, altered: StoreAltered) -> None:
         """Handle a mismatch between the stored rows and their digests: record data loss, and check the database."""

@@ -28,7 +28,7 @@ from peernode.protocol.collections.layout import TIMESTAMP_BYTES
 from peernode.protocol.core.effects import ReplicaRow
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.kv.idempotency import REQUEST_RECORD
-from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncState
+from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
 from peernode.protocol.recovery.write_gate import LOCATION_META_KEY, STORE_ID_META_KEY
 from peernode.protocol.replica.digests import require_recount
 from peernode.protocol.replica.replica import DIGESTS_META_KEY, HLC_META_KEY
@@ -97,7 +97,7 @@ def rebuild(path: Path, report_shard_loss: Callable[[str], None] = lambda text: 
             if lost_metadata or lost_records:
                 _set_meta(new, ROOT, LOCATION_META_KEY, b"elsewhere")
             for number in damaged & {it.number for it in read_replicas(new)}:
-                _set_meta(new, number, FIRST_SYNC_META_KEY, FirstSyncState.COPIED.value)
+                _set_meta(new, number, FIRST_SYNC_META_KEY, FirstSyncCause.COPIED.value)
             if lost_records and (shard_losses or _has_held_replicas(new)):
                 # The node may have forgotten which shards it founded, and must not found them again, empty. Unlike
                 # the id of a suspected copy, a deleted store id cannot be restored.

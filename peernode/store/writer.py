@@ -89,6 +89,10 @@ class StoreWriter:
         if any(it.exists() and it.stat().st_size for it in paths):
             self._check_before_replay()
         recovery = Recovery(self._connection, self.path)
+        self.lacks_counter = self._counter.is_missing and recovery.last_commit > 0
+        """Whether the store has counted commits, but the file that would reveal their loss is gone."""
+        if self._counter.is_missing and not self.lacks_counter:
+            self._counter.set(0)
         if recovery.last_seen_commit > self._counter.number and recovery.has_gap:
             self._counter.set(recovery.last_seen_commit)  # the evidence of the loss must outlast the journal
         for path in paths:

@@ -19,10 +19,14 @@ def state_text(placement: KeyspacePlacement) -> str:
     shards = [shard for shard in placement["map"] if shard["state"] == state]
     if state == "moving":
         return f"moving, {_move_text(shards)}"
+    if state == "degraded" and all(len(it["ready"]) >= placement["replicas"] for it in shards):
+        return f"degraded in {shards_text([it['shard'] for it in shards])} ({_doubt_text(shards)})"
     lack = (
         "no reachable replica" if state == "unavailable" else f"fewer than {placement['replicas']} replicas"
     )
     text = f"{state}, with {lack} of {shards_text([shard['shard'] for shard in shards])}"
+    if forgotten := sorted({name for shard in shards for name in shard.get("last_holders", ())}):
+        return f"{text} (last held by {short_list(forgotten)}, which the cluster has forgotten)"
     if missing := sorted({name for shard in shards for name in _missing(shard)}):
         alive = {member["name"] for member in placement["members"] if member["state"] == "alive"}
         if state == "unavailable" and alive.issuperset(missing):
@@ -39,6 +43,15 @@ def short_list(items: Sequence[object]) -> str:
     """Join the first few items, and count the rest."""
     rest = f" and {len(items) - ITEMS_SHOWN} more" if len(items) > ITEMS_SHOWN else ""
     return ", ".join(map(str, items[:ITEMS_SHOWN])) + rest
+
+
+def _doubt_text(shards: list[ShardPlacement]) -> str:
+    """Explain why shards that have all their replicas are degraded."""
+    behind = sorted({name for it in shards for name in it.get("behind", ())})
+    disconnected = sorted({name for it in shards for name in it.get("disconnected", ())})
+    texts = [f"replicas cannot reach each other: {short_list(disconnected)}"] if disconnected else []
+    texts += [f"behind, damaged or out of disk space: {short_list(behind)}"] if behind else []
+    return "; ".join(texts)
 
 
 def _move_text(shards: list[ShardPlacement]) -> str:

@@ -8,6 +8,7 @@ from itertools import islice
 
 import msgspec
 
+from ..core.completeness import Completeness
 from ..core.effects import MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
@@ -147,6 +148,9 @@ class PullSession(msgspec.Struct):
     """
     has_skipped: bool = False
     """Whether the sender has left out corrupt rows, so that the session does not prove a full copy."""
+    source: Completeness = Completeness.CURRENT
+    """The state of the sender's store when the session began, if that awaited its own first sync."""
+    is_source_damaged: bool = False
     is_repair: bool = False
     position: Head | None = None
     """The scan position up to which the vector checkpoints in `resume_vector` are valid."""
@@ -286,18 +290,6 @@ class PullSession(msgspec.Struct):
         return ResumePoint(self.node, lineage, as_truncated_heads(self.resume_vector), self.position)
 
 
-class AnnouncedHead(msgspec.Struct, frozen=True):
-    """A sequence number that a peer has announced for an origin, and that is not durable locally.
-
-    It is tracked even while its entries are staged, because their commit may fail. `tried_link` is the link from
-    which it was last pulled without success.
-    """
-
-    head: int
-    since_s: float
-    tried_link: LinkId | None = None
-
-
 class ReplicationLag(msgspec.Struct, frozen=True):
     """How many entries this node lacks of a peer's (`behind`), and the peer of ours (`ahead`).
 
@@ -339,6 +331,8 @@ class PullControl:
         """For each peer, the id of the latest session that staged everything the peer held when it began."""
         self.incomplete: set[NodeId] = set()
         """The peers whose latest finished session left out corrupt rows."""
+        self.damaged: set[NodeId] = set()
+        """The peers that have said so in any way. Some of the writes that they announce cannot be fetched."""
 
     def may_start(self, now_s: float) -> bool:
         return True
@@ -346,6 +340,9 @@ class PullControl:
     def on_finished(self, turn: Turn, session: PullSession) -> None:
         """Record whether a session that ran to its end has brought everything that the peer held."""
         self.incomplete.discard(session.node)
+        self.damaged.discard(session.node)
+        if session.has_skipped or session.is_source_damaged:
+            self.damaged.add(session.node)
         if session.has_skipped:
             self.incomplete.add(session.node)
             turn.log("shard.copy_incomplete", peer=node_text(session.node)[:8])
@@ -355,3 +352,4 @@ class PullControl:
     def forget(self, node: NodeId) -> None:
         self.completed.pop(node, None)
         self.incomplete.discard(node)
+        self.damaged.discard(node)

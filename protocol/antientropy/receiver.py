@@ -41,11 +41,11 @@ from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
 from ..wire.fields import Head
 from .chunk_timeouts import ChunkTimeouts
+from .missing_heads import MissingHeads
 from .pre_horizon import PreHorizonEntries
 from .pull_session import (
     END_POSITION,
     RESUME_META_KEY,
-    AnnouncedHead,
     PullControl,
     PullQueue,
     PullSession,
@@ -87,12 +87,14 @@ class SyncReceiver(Component):
         """The next item of `received_from_stale`, held until the session's rows are durable."""
         self.rejected_manifests = 0
         """The number of consecutive manifests that could not be applied. It determines the retry backoff."""
+        self._unfit_sessions = 0
+        """The number of sessions from stores that awaited their own first sync. It lengthens the retry delay."""
         self._links: dict[LinkId, NodeId] = {}
         self._established: dict[LinkId, EstablishedLink] = {}
         self._session: PullSession | None = None
         self._queue = PullQueue()
         self._timeouts = ChunkTimeouts(config.sync_idle_s)
-        self._missing_heads: dict[Origin, AnnouncedHead] = {}
+        self.missing_heads = MissingHeads(config, self._versions, self._links, self.peer_head)
         self._awaited_commit = AwaitedCommit()
         """The commit with the final rows of the previous session.
 
@@ -117,10 +119,8 @@ class SyncReceiver(Component):
         due_s = self._retry_at_s
         if self._session is not None:
             due_s = min(due_s, self._timeouts.deadline_s(self._session))
-        if self._missing_heads:
-            due_s = min(
-                due_s, min(it.since_s for it in self._missing_heads.values()) + self._config.catch_up_s
-            )
+        if self.missing_heads:
+            due_s = min(due_s, self.missing_heads.deadline_s)
         return due_s
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
@@ -193,14 +193,11 @@ class SyncReceiver(Component):
         if session is not None and now_s >= self._timeouts.deadline_s(session):
             self._timeouts.on_timeout(session.link)
             self._abort_and_requeue(turn, session)
-        for origin, missing in list(self._missing_heads.items()):
-            if self._versions.checkpoints.head_of(origin) >= missing.head:
-                del self._missing_heads[origin]
-            elif now_s >= missing.since_s + self._config.catch_up_s:
-                self._pull_missing_head(turn, origin, missing)
+        for link in self.missing_heads.links_to_pull(now_s):
+            self._enqueue(turn, QueuedPull(link))
         if self._replica.future.release_deferred(turn.now) or now_s >= self._retry_at_s:
             self._retry_at_s = float("inf")
-            self._missing_heads.clear()  # the pulls below request all of them
+            self.missing_heads.clear()  # the pulls below request all of them
             for link in self._links:
                 self._enqueue(turn, QueuedPull(link))
             if self._refetch_above:
@@ -258,13 +255,8 @@ class SyncReceiver(Component):
             if origin == self._replica.origin and head > self._versions.own_head:
                 self._write_gate.on_rollback_detected(turn, node)
             peer_vector[origin] = max(head, peer_vector.get(origin, 0))
-            is_lacking = (
-                head > self._versions.checkpoints.head_of(origin)
-                and origin not in self._replica.future.deferred
-            )
-            if is_lacking and len(self._missing_heads) < ORIGINS_MAX:
-                missing = self._missing_heads.get(origin, AnnouncedHead(head, turn.now.mono_s))
-                self._missing_heads[origin] = replace(missing, head=max(head, missing.head))
+            if origin not in self._replica.future.deferred:
+                self.missing_heads.add(origin, head, turn.now.mono_s)
         if any(lineage == CHECKPOINT_LINEAGE for _, lineage, _ in heads):
             peer_vector = self.peer_heads[node] = self._versions.checkpoints.prune(peer_vector)
         if len(peer_vector) > ORIGINS_MAX + ORIGINS_SPARE:
@@ -289,8 +281,12 @@ class SyncReceiver(Component):
 
     @property
     def is_busy(self) -> bool:
-        is_storing = self._awaited_commit.is_pending or bool(self._replica.staging.blocks)
-        return self._session is not None or is_storing or self.reconciler.is_active
+        return self._session is not None or self.is_storing or self.reconciler.is_active
+
+    @property
+    def is_storing(self) -> bool:
+        """Whether the last rows of a finished session, or the blocks of a snapshot, are waiting for the disk."""
+        return self._awaited_commit.is_pending or bool(self._replica.staging.blocks)
 
     @property
     def snapshot_bytes(self) -> tuple[int, int]:
@@ -351,6 +347,7 @@ class SyncReceiver(Component):
             return
         if chunk.cut is not None:
             session.cut, session.synced_until = as_vector(chunk.cut), chunk.synced_until
+            session.source = chunk.source
             session.manifest = (
                 self.reconciler.expect_manifest(chunk.gc_keyspaces)
                 if chunk.has_manifest and not session.refetch_above
@@ -396,6 +393,9 @@ class SyncReceiver(Component):
         with self._store.snapshot():  # without a snapshot, each key lookup locks and unlocks the file
             for origin, entries in chunk.entries():
                 self._merge_entries(turn, session, origin, entries)
+        if chunk.lost_keys:
+            session.is_source_damaged = True
+            self._replica.lost_keys.update(turn, chunk.lost_keys)
         if session.manifest is not None:
             session.manifest.add_parts(chunk.manifest_parts)
         if chunk.last:
@@ -456,7 +456,8 @@ class SyncReceiver(Component):
             and self.reconciler.reconcile(turn, manifest, session.cut, chunk.manifest_trailer, complete)
         ):
             self._save_resume_point(turn, session, END_POSITION, chunk.lineage)
-            self._first_sync.complete(turn, has_deferred=True)
+            if self._counts_as_full_sync(session):
+                self._first_sync.complete(turn, has_deferred=True)
             self.rejected_manifests += 1
             delay_s = self._config.catch_up_s * 2 ** min(self.rejected_manifests // 3, 10)
             self._schedule_retry(turn, min(delay_s, self._config.sync_deferred_s))
@@ -481,7 +482,12 @@ class SyncReceiver(Component):
             if self._write_gate.seq_reuse.on_refetched(turn, session.node):
                 self._enqueue(turn, QueuedPull(session.link))
         if self._counts_as_full_sync(session):
-            turn.emit_after_commit(Synced(session.node, session.rows))
+            turn.emit_after_commit(Synced(session.node, session.rows, not session.source.awaits_first_sync))
+        elif session.source.awaits_first_sync:  # it may become complete without announcing any new write
+            self._unfit_sessions += 1
+            self._schedule_retry(
+                turn, min(self._config.catch_up_s * self._unfit_sessions, self._config.sync_idle_s)
+            )
         self._close_session(turn)
 
     def _close_session(self, turn: Turn) -> None:
@@ -499,13 +505,11 @@ class SyncReceiver(Component):
             self._schedule_retry(turn, self._config.sync_deferred_s)
         if session.has_deferred:
             turn.log("sync.held_back", peer=node_text(session.node)[:8])
-            retry_at_s = turn.now.mono_s + self._config.sync_deferred_s
-            for origin, missing in self._missing_heads.items():
-                self._missing_heads[origin] = replace(missing, since_s=retry_at_s)
+            self.missing_heads.postpone(turn.now.mono_s + self._config.sync_deferred_s)
         else:
             self._versions.adopt(turn, session.cut)
             self._synced_runs[session.node] = session.peer_run
-            self._write_gate.seq_reuse.peers_to_resync.discard(session.node)
+            self._write_gate.seq_reuse.on_resynced(turn, session.node, session.link)
         if self._resume is not None:
             self._resume = None
             turn.stage(MetaRow(RESUME_META_KEY, b""))
@@ -520,10 +524,11 @@ class SyncReceiver(Component):
     def _counts_as_full_sync(self, session: PullSession) -> bool:
         """Return whether completing this session brings the node up to date.
 
-        A session with a witness does not while this node awaits its first sync, because a witness holds almost no
-        data.
+        While this node awaits its first sync, only a complete store can: not a witness, which holds almost no data,
+        and not a store that awaits its own first sync.
         """
-        return not self._is_witness(session.link) or not self._first_sync.is_pending
+        is_complete = not (self._is_witness(session.link) or session.source.awaits_first_sync)
+        return is_complete or not self._first_sync.is_pending
 
     def _save_resume_point(
         self, turn: Turn, session: PullSession, position: Head | None, lineage: int
@@ -542,23 +547,6 @@ class SyncReceiver(Component):
         """The lowest timestamp above which entries must be re-fetched, or 0 if none must be."""
         cutoffs = self._replica.retractions.earliest_cutoff, self._write_gate.seq_reuse.refetch_above
         return min(filter(None, cutoffs), default=0)
-
-    def _pull_missing_head(self, turn: Turn, origin: Origin, missing: AnnouncedHead) -> None:
-        """Pull an origin's missing entries from the peer with the highest head for that origin.
-
-        On a tie, prefer a peer other than the one tried last.
-        """
-        heads = [
-            (self.peer_head(node, origin), link != missing.tried_link, link)
-            for link, node in self._links.items()
-        ]
-        head, _, link = max(heads, default=(0, False, None))
-        if link is None or head <= self._versions.checkpoints.head_of(origin):
-            del self._missing_heads[origin]
-            return
-        self._missing_heads[origin] = AnnouncedHead(head, turn.now.mono_s + self._config.sync_idle_s, link)
-        if self._versions.staged_head(origin) < head:
-            self._enqueue(turn, QueuedPull(link))
 
     def _enqueue(self, turn: Turn, queued: QueuedPull) -> None:
         if queued.link in self._links and not (queued.is_refetch and self._is_witness(queued.link)):

@@ -8,7 +8,8 @@ vector from a different store would lose rows permanently, so it includes the li
 
 A corrupt row is skipped, and the receiver's version vector must not cover it. The session that finds the row has
 already sent its *cut* (the snapshot's version vector), so that session is never completed. The cut of the next
-session ends before the corrupt row. The receiver's resume point does not pass the row either.
+session ends before the corrupt row. The receiver's resume point does not pass the row either, and the
+receiver is told the row's key (replica/lost_keys.py).
 
 A receiver that is behind the GC horizon gets a manifest after the rows (replica/manifest.py), or is disconnected if
 its protocol version has no manifests. A witness gets only the keyspaces that it stores, and their tombstones are
@@ -25,11 +26,13 @@ import msgspec
 from msgspec.structs import replace
 
 from ..config import Config
+from ..core.completeness import COMPLETENESS_SINCE, Completeness
 from ..core.component import Component, MessageHandler
 from ..core.effects import Entry
 from ..core.turn import Turn
 from ..errors import CloseReason
-from ..limits import MANIFEST_CHUNK_MAX, SYNC_ROWS_MAX
+from ..limits import LOST_KEYS_MAX, MANIFEST_CHUNK_MAX, SYNC_ROWS_MAX
+from ..recovery.first_sync import FirstSync
 from ..replica.manifest import ManifestBuilder
 from ..replica.messages import (
     MANIFESTS_SINCE,
@@ -47,7 +50,7 @@ from ..replica.replica import Replica
 from ..replica.snapshot_scan import BucketScan, SnapshotScan
 from ..replica.store import CorruptRow, Origin, Store
 from ..replica.vector_checkpoints import Vector, is_checkpoint
-from ..types import LinkId, NodeId, Payload
+from ..types import FullKey, LinkId, NodeId, Payload
 from ..wire.fields import Head
 
 if TYPE_CHECKING:
@@ -73,7 +76,7 @@ class SendSession(msgspec.Struct):
 class SyncSender(Component):
     """Serves the pulls of peers, with at most one sync session per link.
 
-    Pulls wait while `has_lost_state` returns True (see recovery/first_sync.py). `synced_until` returns a member's
+    Pulls wait while `first_sync` shows that they could mislead the peer. `synced_until` returns a member's
     watermark (see peer_watermarks.py). `received_from_stale` returns the version vector of the entries that arrived
     on a link from a peer behind the GC horizon, which this node may not cover. `supports_snapshots` returns whether
     all members do.
@@ -84,7 +87,7 @@ class SyncSender(Component):
         config: Config,
         replica: Replica,
         store: Store,
-        has_lost_state: Callable[[], bool] = lambda: False,
+        first_sync: FirstSync,
         synced_until: Callable[[NodeId], int] = lambda node: 0,
         received_from_stale: Callable[[LinkId], Vector] = lambda link: {},
         is_for_witnesses: Callable[[int], bool] = lambda keyspace: True,
@@ -97,7 +100,7 @@ class SyncSender(Component):
         self._config = config
         self._replica = replica
         self._store = store
-        self._has_lost_state = has_lost_state
+        self._first_sync = first_sync
         self._synced_until, self._received_from_stale = synced_until, received_from_stale
         self._links: dict[LinkId, PeerLink] = {}
         self._sessions: dict[LinkId, SendSession] = {}
@@ -164,16 +167,21 @@ class SyncSender(Component):
         Each peer is served once per turn, because a chunk costs about 10 ms and hundreds of requests may arrive at
         once.
         """
-        if not self._requests or self._has_lost_state():
+        if not self._requests or self._first_sync.has_lost_state:
             return
-        requests, self._requests = self._requests, {}
-        for link, pull in requests.items():
+        for link in [it for it in self._requests if self._may_serve(it)]:
+            pull = self._requests.pop(link)
             if pull is not None:
                 self._start_session(link, pull)
             while (
                 session := self._sessions.get(link)
             ) is not None and session.next_index <= session.requested_index:
                 self._send_next(turn, link)
+
+    def _may_serve(self, link: LinkId) -> bool:
+        """Return False if the peer's version would mistake the rows of a filling store for a complete copy."""
+        is_older = link in self._links and self._links[link].established.version < COMPLETENESS_SINCE
+        return not (is_older and self._first_sync.completeness is Completeness.FILLING)
 
     def has_offered(self, peer: NodeId, session: int) -> bool:
         """Return whether `peer` may fetch blocks, because it was offered a snapshot in its latest sync session."""
@@ -312,13 +320,16 @@ class SyncSender(Component):
             refreshes=refreshes,
             sources=sources,
             skipped=session.skipped,
+            lost_keys=() if session.has_more_rows else self._lost_keys(link, scan),
         )
         self._send(turn, link, session, chunk if session.next_index else self._as_first(link, session, chunk))
 
     def _as_first(self, link: LinkId, session: SendSession, chunk: Chunk) -> Chunk:
         """Add the fields that only the first chunk of a session has."""
         synced_until = self._synced_until(self._links[link].peer) if self._supports_manifests(link) else 0
-        chunk = replace(chunk, cut=session.cut, synced_until=synced_until)
+        chunk = replace(
+            chunk, cut=session.cut, synced_until=synced_until, source=self._first_sync.completeness
+        )
         if session.scan.manifest is None:
             return chunk
         return replace(
@@ -340,6 +351,16 @@ class SyncSender(Component):
         if self._store.has_untraceable_rows():
             return SkippedRows.UNTRACEABLE
         return SkippedRows.BEYOND_CUT if scan.last_intact_seqs else SkippedRows.NONE
+
+    def _lost_keys(self, link: LinkId, scan: SnapshotScan | BucketScan) -> tuple[FullKey, ...]:
+        """Return the keys that a finished scan may have left out. A witness serves no key, and needs none."""
+        if link in self._links and self._links[link].established.is_witness:
+            return ()
+        corrupt = self._store.corrupt_keys
+        is_skipping = corrupt and (scan.last_intact_seqs or self._store.has_untraceable_rows())
+        return tuple(
+            sorted(self._replica.lost_keys.keys.union(corrupt if is_skipping else ()))[:LOST_KEYS_MAX]
+        )
 
     def _send_manifest_chunk(
         self, turn: Turn, link: LinkId, session: SendSession, builder: ManifestBuilder

@@ -211,10 +211,11 @@ class CollectionQueries:
         """
         unsynced_error = self._replica.unsynced_error
         try:
-            if unsynced_error is not None or not self._gate.has_rows:
-                entry = self._reader.entry(full_key)
-                if entry is None or packed_kind(entry.value) is None:
-                    return unsynced_error if entry is None or is_header(entry) else None
+            if unsynced_error is not None or self._replica.lost_keys.keys or not self._gate.has_rows:
+                if (entry := self._reader.entry(full_key)) is None:
+                    return self._replica.absence_error(full_key)
+                if packed_kind(entry.value) is None and (unsynced_error or not self._gate.has_rows):
+                    return unsynced_error if is_header(entry) else None
             view = self._cache.view(full_key, time_ms)
         except _CORRUPTION_ERRORS:
             return corrupt_collection_error(full_key[1])

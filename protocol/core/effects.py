@@ -271,10 +271,14 @@ class MemberChanged(Effect, frozen=True):
 
 
 class Synced(Effect, frozen=True):
-    """A sync session has completed: this node holds everything that `node` held when the session began."""
+    """A sync session has completed: this node holds everything that `node` held when the session began.
+
+    `is_source_complete` is false if that member awaited its own first sync.
+    """
 
     node: NodeId
     rows: int
+    is_source_complete: bool = True
 
 
 class EntriesFetched(Effect, frozen=True):

@@ -114,7 +114,7 @@ class Turn:
     def reply_early(self, ref: object, outcome: Outcome) -> None:
         """Reply immediately, although the entries that the reply reveals may not be durable yet.
 
-        Session tokens include those entries from now on (see `Queries.token_heads`).
+        Session tokens include those entries from now on (see `StoreQueries.token_heads`).
         """
         self.has_early_reply = True
         self.effects.append(Reply(ref, outcome))

@@ -15,6 +15,7 @@ from itertools import count
 from math import inf
 from typing import NamedTuple
 
+from ..core.completeness import Completeness
 from ..core.component import Component, InputHandler, MessageHandler, by_link
 from ..core.effects import Reply
 from ..core.turn import Turn
@@ -119,9 +120,13 @@ class RequestRouter(Component):
         The caller must ensure that the requests which it has routed to the shard before have started.
         """
         replica = self._local.ready(shard)
-        if replica is None or (at_primary and not replica.role.is_acting):
+        if replica is None or not (replica.role.is_acting if at_primary else self._is_preferred(replica)):
             return None
         return replica if self._watermarks.try_use(replica) else None
+
+    def _is_preferred(self, replica: ShardReplica) -> bool:
+        """Return whether a local replica should serve requests that do not need the primary."""
+        return replica.completeness is Completeness.CURRENT or not self._map.has_current_server(replica.shard)
 
     def begin_drain(self) -> None:
         self._server.is_stopping = True
@@ -243,7 +248,8 @@ class RequestRouter(Component):
     def _choose_target(self, lane: Lane, now_s: float) -> Target | None:
         """Return the most preferred replica that is reachable and has not been tried in this round."""
         me = self._here.node
-        if not lane.at_primary and me not in lane.failed and self._local.ready(lane.shard) is not None:
+        local = None if lane.at_primary or me in lane.failed else self._local.ready(lane.shard)
+        if local is not None and self._is_preferred(local):
             return self._here
         for node in self._map.servers(lane.shard):
             # The shard map lags, and a member that has left stops as soon as this node acknowledges that.
@@ -254,7 +260,7 @@ class RequestRouter(Component):
                 return self._here
             if self._is_live(node, now_s) and (link := self._membership.link_to(node)) in self._capable_links:
                 return Target(node, link)
-        return None
+        return None if local is None else self._here
 
     def _is_live(self, node: NodeId, now_s: float) -> bool:
         return node == self._here.node or self._membership.has_live_link(node, now_s)
@@ -354,13 +360,16 @@ class RequestRouter(Component):
     def _unavailable(self, shard: ShardId, is_behind: bool) -> RequestError:
         definition = self._definitions.get(shard[0])
         away = {*self._map.assigned(shard)} - self._map.reachable  # these may have a copy by now
-        names = sorted(map(self._name_of, self._map.holders(shard).keys() | away))
+        names = sorted(
+            map(self._name_of, {*self._map.holders(shard), *away} or self._map.forgotten_holders(shard))
+        )
         return shard_unavailable(
             definition.name if definition else str(shard[0]), shard[1], names, is_behind=is_behind
         )
 
     def _name_of(self, node: NodeId) -> str:
-        record = self._map.record_of(node)
+        member = self._membership.table.find(node)  # a forgotten member keeps its name
+        record = self._map.record_of(node) if member is None else member.record
         return record.name if record is not None else "a former member"
 
 

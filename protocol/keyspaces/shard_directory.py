@@ -14,7 +14,7 @@ from typing import Annotated, TypeVar
 import msgspec
 
 from ..errors import DECODE_ERRORS
-from ..limits import SHARD_REPLICAS_MAX, SHARDS_MAX
+from ..limits import MEMBERS_MAX, SHARD_REPLICAS_MAX, SHARDS_MAX
 from ..types import NodeId
 from .placement import Placement
 
@@ -32,7 +32,7 @@ class Holding(IntEnum):
     NONE = 0
     FILLING = 1
     READY = 2  # holds a complete copy; includes a replica that is being handed off
-    CURRENT = 3  # ready, and has caught up since the member started
+    CURRENT = 3  # ready, and its `Completeness` is CURRENT
 
 
 class Assignment(msgspec.Struct, frozen=True, array_like=True):
@@ -69,12 +69,23 @@ class Founders(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Holdings(msgspec.Struct, frozen=True, array_like=True):
-    """One member's replicas of a keyspace, as one `Holding` byte per shard. Only that member writes the row."""
+    """One member's replicas of a keyspace, as one `Holding` byte per shard. Only that member writes the row.
+
+    `unreached` lists the members that hold one of the same shards, but that this one has no working link to.
+    """
 
     store_id: bytes
     run: int
     is_leaving: bool
     states: Annotated[bytes, msgspec.Meta(max_length=SHARDS_MAX)]
+    unreached: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+
+    def encode(self) -> bytes:
+        """Encode the row. Without `unreached`, it has the form that version 0.3 writes."""
+        return msgspec.msgpack.encode(self if self.unreached else msgspec.structs.astuple(self)[:-1])
+
+    def state_of(self, shard: int) -> int:
+        return self.states[shard] if shard < len(self.states) else Holding.NONE
 
 
 class ShardDirectory:

@@ -248,7 +248,7 @@ class KeyReader(Component):
         try:
             entry = self._store.get(resolved.id, key)
             if entry is None:
-                return self._replica.unsynced_error
+                return self._replica.absence_error((resolved.id, key))
             if self._replica.unsynced_error is not None and (
                 entry.is_counter or entry.is_versioned or is_header(entry)
             ):
@@ -270,7 +270,7 @@ class KeyReader(Component):
         get, staged = self._store.get, self._replica.staging
         is_staged = self._replica.is_staged if staged.by_full_key or staged.dropped else None
         with suppress(CorruptRow):
-            for key in keys if self._replica.unsynced_error is None else ():
+            for key in () if self._replica.unsynced_error or self._replica.lost_keys.keys else keys:
                 if not key or (is_staged and is_staged((keyspace, key))):
                     return
                 if (entry := get(keyspace, key)) is None:
@@ -306,7 +306,7 @@ class KeyReader(Component):
             return resolved
         self.mark_staged_exposed()  # some staged entries may already be readable on disk
         is_hidden, renderer = self._replica.is_owner_gone, self._renderer if render else None
-        return read_page(
+        page = read_page(
             self._store,
             resolved.id,
             prefix,
@@ -318,6 +318,9 @@ class KeyReader(Component):
             renderer=renderer,
             bytes_max=bytes_max,
         )
+        if lost := self._replica.lost_keys.between(resolved.id, prefix, after, page.next):
+            return ScanPage(page.items, page.next, sorted({*page.corrupt, *lost}))
+        return page
 
     def scan_unresolved(
         self, keyspace: KeyspaceDefinition, prefix: bytes, after: bytes | None, limit: int, time_ms: int

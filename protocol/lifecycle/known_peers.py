@@ -15,7 +15,7 @@ from ..inputs import Input, Start
 from ..limits import KNOWN_PEERS_MAX, SEEDS_MAX
 from ..membership.membership import Membership
 from ..membership.table import GONE_STATES, MemberState
-from ..recovery.first_sync import FIRST_SYNC_META_KEY, FirstSync, FirstSyncState
+from ..recovery.first_sync import FIRST_SYNC_META_KEY, FirstSync, FirstSyncCause
 from ..recovery.write_gate import RunIdentity
 from ..replica.replica import Replica
 from ..replica.store import Store
@@ -106,12 +106,12 @@ class KnownPeers(Component):
         )
         is_unused = not start.known_peers and self._store.get_meta(FIRST_SYNC_META_KEY) is None
         if self._first_sync.is_forming or (start.is_from_secret and is_unused):
-            self._first_sync.start(turn, FirstSyncState.FORMING)
+            self._first_sync.start(turn, FirstSyncCause.FORMING)
             self._membership.update_record(forming=True)
         elif has_lost_members:
-            self._first_sync.start(turn, FirstSyncState.STATE_LOST)
+            self._first_sync.start(turn, FirstSyncCause.STATE_LOST)
         elif (is_new or self._identity.is_copy) and (dialer.has_seeds or members):
-            self._first_sync.start(turn, FirstSyncState.NEW_MEMBER if is_new else FirstSyncState.COPIED)
+            self._first_sync.start(turn, FirstSyncCause.NEW_MEMBER if is_new else FirstSyncCause.COPIED)
 
     def _on_resolved(self, turn: Turn, resolved: SeedsResolved) -> None:
         """Dial the seeds' addresses at which no live member is known, and stop dialing those that are gone."""

@@ -46,6 +46,15 @@ class ClusterView:
         """Return the other members, in any state, that are not witnesses."""
         return [node for node, member in self._table.members.items() if not member.record.witness]
 
+    def possible_holders(self) -> set[NodeId] | None:
+        """Return the other members that may hold more of this store than a copy does, or None if none is known."""
+        peers = [self._table.members[node] for node in self.data_peers()]
+        return (
+            {it.node for it in peers if not (it.state is MemberState.ALIVE and it.record.is_filling)}
+            if peers
+            else None
+        )
+
     def voter_candidates(self) -> list[VoterCandidate]:
         """Return all members that have not left: this node first, then the others ordered by id."""
         return self._membership.voter_candidates()
@@ -53,6 +62,11 @@ class ClusterView:
     def has_left(self, node: NodeId) -> bool:
         member = self._table.find(node)
         return member is not None and member.state is MemberState.LEFT
+
+    def is_gone(self, node: NodeId) -> bool:
+        """Return whether a listed member is dead or has left."""
+        member = self._table.members.get(node)
+        return member is not None and member.state in GONE_STATES
 
     def name_of(self, node: NodeId) -> str:
         """Return a member's name, or the start of its id if the member is unknown."""

@@ -15,6 +15,7 @@ from typing import Annotated
 import msgspec
 
 from ..config import Config
+from ..core.completeness import Completeness
 from ..keyspaces.voter_identity import STORE_ID_BYTES
 from ..limits import (
     ADDRESS_CHARS_MAX,
@@ -48,7 +49,7 @@ Certificate = Annotated[bytes, msgspec.Meta(max_length=CERTIFICATE_BYTES_MAX)]
 class MemberRecord(Payload, frozen=True):
     """A member's signed description of itself: name, address, versions, tags and certificates."""
 
-    later_fields = 6
+    later_fields = 8
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=r"^[a-z0-9-]+\Z")]
     address: Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX + 6)]
     software: Text
@@ -81,6 +82,14 @@ class MemberRecord(Payload, frozen=True):
     """Whether the member's version reads access rows. Older ones only store and relay them."""
     requires_user: bool = False
     """Whether the member runs with `--require-user`."""
+    completeness: Completeness = Completeness.CURRENT
+    """The state of the member's root store, once another one than `CURRENT` has lasted for `Config.behind_s`."""
+    cannot_store: bool = False
+    """Whether the member's disk is full or stuck. It may then be unable to update its rows in the shard directory."""
+
+    @property
+    def is_filling(self) -> bool:
+        return self.forming or self.completeness is Completeness.FILLING
 
 
 def initial_record(

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 
 import msgspec
 
+from ..core.effects import Entry
 from ..core.turn import Turn
 from ..keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition
 from ..keyspaces.shard_directory import (
@@ -43,13 +44,42 @@ class Assignments:
         """Return the members, reachable or not, that may be given replicas of a keyspace.
 
         A member that has left stays in the member list, but is expected back only while it is assigned a replica.
+        A member that has been replaced is not expected back.
         """
         cluster, assigned = self._root.cluster, self.assigned_members(definition)
         nodes = [
             self.map.me,
             *(it for it in cluster.data_peers() if it in assigned or not cluster.has_left(it)),
         ]
-        return [node for node in nodes if self.map.is_eligible(node, definition.id, placement_of(definition))]
+        replaced, placement = self.replacements(definition), placement_of(definition)
+        return [
+            it for it in nodes if it not in replaced and self.map.is_eligible(it, definition.id, placement)
+        ]
+
+    def replacements(self, definition: KeyspaceDefinition) -> dict[NodeId, NodeId]:
+        """Return the new member that takes over the replicas of each dead or departed member of the same name.
+
+        A name counts only if one such member is assigned replicas, and one other member, with none, is present.
+        """
+        cluster, assigned = self._root.cluster, self.assigned_members(definition)
+        if not (gone := [it for it in assigned if cluster.is_gone(it)]):
+            return {}
+        present: defaultdict[str, list[NodeId]] = defaultdict(list)
+        for node in (self.map.me, *(it.node for it in cluster.expected_peers())):
+            present[cluster.name_of(node)].append(node)
+        counts = Counter(map(cluster.name_of, gone))
+        return {
+            old: new
+            for old in gone
+            if counts[name := cluster.name_of(old)] == len(present[name]) == 1
+            for new in present[name]
+            if new not in assigned and self.map.is_eligible(new, definition.id, placement_of(definition))
+        }
+
+    def table_to_plan(self, definition: KeyspaceDefinition) -> list[Row]:
+        """Return the assignment with each replaced member exchanged for its replacement."""
+        replacements = self.replacements(definition)
+        return [[replacements.get(node, node) for node in row] for row in self.table(definition)]
 
     def candidates(self, definition: KeyspaceDefinition) -> dict[NodeId, Candidate]:
         """Describe the eligible members. Dropped keyspaces use up capacity until they are purged."""
@@ -76,7 +106,9 @@ class Assignments:
         if table != self.table(definition):
             self._put(turn, directory_key(ASSIGNMENT_PREFIX, definition.id), Assignment.of(table))
 
-    def store_founders(self, turn: Turn, keyspace: int, table: list[Row], forced: Sequence[int] = ()) -> None:
+    def store_founders(
+        self, turn: Turn, keyspace: int, table: list[Row], forced: Sequence[int] = ()
+    ) -> Entry:
         """Stage a new generation of founders, which makes the replicas in `table` ready without a copy."""
         assignment, previous = Assignment.of(table), self.map.directory.founders.get(keyspace)
         store_ids = [
@@ -84,7 +116,7 @@ class Assignments:
         ]
         generation, forced_before = (previous.generation + 1, previous.forced) if previous else (1, [])
         founders = Founders(assignment, store_ids, generation, sorted({*forced_before, *forced}))
-        self._put(turn, directory_key(FOUNDERS_PREFIX, keyspace), founders)
+        return self._put(turn, directory_key(FOUNDERS_PREFIX, keyspace), founders)
 
-    def _put(self, turn: Turn, key: bytes, row: Assignment | Founders) -> None:
-        self._root.replica.put(turn, (SYSTEM_KEYSPACE, key), msgspec.msgpack.encode(row), 0)
+    def _put(self, turn: Turn, key: bytes, row: Assignment | Founders) -> Entry:
+        return self._root.replica.put(turn, (SYSTEM_KEYSPACE, key), msgspec.msgpack.encode(row), 0)

@@ -17,7 +17,7 @@ from ..keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition, encode,
 from ..keyspaces.shard_directory import NAME_PREFIX, PLACEMENT_PREFIX, Holding, directory_key
 from ..kv.keyspace_admin import KeyspaceAdmin
 from ..limits import LOCAL_REPLICAS_MAX
-from ..outcomes import KeyspaceCreated
+from ..outcomes import Done, KeyspaceCreated
 from ..shards.supervisor import placement_of
 from ..store_wiring import StoreComponents
 from .assignments import Assignments
@@ -34,7 +34,8 @@ Together with the wait for the definition to replicate, this must stay below the
 
 class PendingCreation(NamedTuple):
     ref: object
-    created: KeyspaceCreated
+    outcome: KeyspaceCreated | Done
+    definition: KeyspaceDefinition
     entry: Entry
     deadline_s: float
 
@@ -58,11 +59,22 @@ class ShardedCreation(Component):
         self._map.refresh(turn.now.mono_s)
         self._jobs.add_request(turn, request.ref, self._plan(request, definition))
 
+    def reply_when_usable(
+        self,
+        turn: Turn,
+        ref: object,
+        outcome: KeyspaceCreated | Done,
+        definition: KeyspaceDefinition,
+        entry: Entry,
+    ) -> None:
+        """Respond once the replicas that the staged `entry` founds serve requests, or after `READY_WAIT_S`."""
+        self._pending.append(PendingCreation(ref, outcome, definition, entry, turn.now.mono_s + READY_WAIT_S))
+
     def tick(self, turn: Turn) -> None:
         for pending in list(self._pending):
-            if turn.now.mono_s >= pending.deadline_s or self._is_usable(pending.created.definition):
+            if turn.now.mono_s >= pending.deadline_s or self._is_usable(pending.definition):
                 self._pending.remove(pending)
-                self._root.key_writer.reply_when_replicated(turn, pending.ref, pending.created, pending.entry)
+                self._root.key_writer.reply_when_replicated(turn, pending.ref, pending.outcome, pending.entry)
                 self._root.key_writer.tick(turn)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
@@ -106,16 +118,16 @@ class ShardedCreation(Component):
             key = directory_key(prefix, definition.id)
             replica.put(turn, (SYSTEM_KEYSPACE, key), msgspec.msgpack.encode(row), 0)
         entry = replica.put(turn, (SYSTEM_KEYSPACE, definition.key), encode(definition), 0)
-        self._pending.append(PendingCreation(request.ref, created, entry, turn.now.mono_s + READY_WAIT_S))
+        self.reply_when_usable(turn, request.ref, created, definition, entry)
 
     def _is_usable(self, definition: KeyspaceDefinition) -> bool:
-        """Return whether all reachable assigned replicas are ready, and the primaries will not change again."""
+        """Return whether all reachable assigned replicas are current, so that the primaries will not change again."""
         if definition.id not in self._root.keyspaces.sharded:
             return False
         for index, row in enumerate(self._assignments.table(definition)):
             holders = self._map.holders((definition.id, index))
             states = [holders.get(node, Holding.NONE) for node in row if node in self._map.reachable]
-            if not states or min(states) < Holding.READY or (len(states) > 1 and states[0] < Holding.CURRENT):
+            if not states or min(states) < Holding.CURRENT:
                 return False
         return True
 

@@ -23,7 +23,7 @@ from ..shards.supervisor import ShardSupervisor, placement_of
 from ..store_wiring import StoreComponents
 from ..types import NodeId
 from .assignments import Assignments
-from .creation import no_eligible_member_error
+from .creation import ShardedCreation, no_eligible_member_error
 from .jobs import Job, PlanJobs
 from .plan import Candidate, Plan, Row
 
@@ -50,8 +50,14 @@ class Planner(Component):
     """Checks one sharded keyspace at a time, and plans it again if its members or its assignment have changed."""
 
     def __init__(
-        self, root: StoreComponents, assignments: Assignments, jobs: PlanJobs, supervisor: ShardSupervisor
+        self,
+        root: StoreComponents,
+        assignments: Assignments,
+        jobs: PlanJobs,
+        supervisor: ShardSupervisor,
+        creation: ShardedCreation,
     ) -> None:
+        self._creation = creation
         self._root, self._assignments, self._jobs, self._supervisor = root, assignments, jobs, supervisor
         self._map, self._placed = assignments.map, root.keyspaces.placed
         self._unchecked: deque[int] = deque()
@@ -118,7 +124,9 @@ class Planner(Component):
     def _replan(
         self, definition: KeyspaceDefinition, table: list[Row], candidates: dict[NodeId, Candidate]
     ) -> Job:
-        draft = Plan(table, candidates, placement_of(definition).replicas)
+        draft = Plan(
+            self._assignments.table_to_plan(definition), candidates, placement_of(definition).replicas
+        )
         yield from draft.steps()
 
         def store(turn: Turn) -> None:
@@ -146,7 +154,7 @@ class Planner(Component):
         }
         if all(candidate.is_away for candidate in candidates.values()):
             return lambda turn: turn.reply_after_commit(request.ref, no_eligible_member_error(definition))
-        table = self._assignments.table(definition)
+        table = self._assignments.table_to_plan(definition)
         lost = [
             it for it in range(len(table)) if request.force and not self._map.servers((definition.id, it))
         ]
@@ -159,9 +167,11 @@ class Planner(Component):
             self._store(turn, definition, draft.table)
             if forced := [index for index in lost if not self._map.servers((definition.id, index))]:
                 founders = [row if index in forced else [] for index, row in enumerate(draft.table)]
-                self._assignments.store_founders(turn, definition.id, founders, forced)
+                entry = self._assignments.store_founders(turn, definition.id, founders, forced)
                 turn.log("shard.forced", keyspace=definition.name, shards=",".join(map(str, forced)))
-            turn.reply_after_commit(request.ref, Done())
+                self._creation.reply_when_usable(turn, request.ref, Done(), definition, entry)
+            else:
+                turn.reply_after_commit(request.ref, Done())
 
         return store
 

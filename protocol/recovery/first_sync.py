@@ -6,25 +6,24 @@ connected to a peer.
 
 Only for a node that has merely restarted does the restriction end when its links close: a node that has its store
 and reaches no peer may be on one side of a network partition, and continues with the data that it has. In the other
-cases the node waits, across restarts, until a sync session completes or an operator runs `peernode sync skip`.
+cases the node waits, across restarts, until a sync session from a complete store has finished, or an operator runs
+`peernode sync skip`. A copy also stops waiting once it has compared with all members (antientropy/completeness.py).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from enum import Enum
 from math import inf
 from typing import TYPE_CHECKING
 
 from ..config import Config
-from ..core.component import Component, InputHandler
+from ..core.completeness import Completeness
+from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
 from ..core.effects import MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
-from ..inputs import SkipFirstSync
 from ..keyspaces.definitions import Keyspaces
-from ..outcomes import Done
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import CommitNumber, LinkId
@@ -35,8 +34,8 @@ if TYPE_CHECKING:
 FIRST_SYNC_META_KEY = "first_sync"
 
 
-class FirstSyncState(Enum):
-    """The persisted reason why this node is waiting for its first sync, or `COMPLETE`."""
+class FirstSyncCause(Enum):
+    """The stored reason why a store awaits its first sync, or `COMPLETE`. Claims read `Completeness` instead."""
 
     NEW_MEMBER = b"awaited"
     """The node awaits its first sync because it has just joined the cluster."""
@@ -48,10 +47,15 @@ class FirstSyncState(Enum):
     """The node awaits its first sync because it has lost its store."""
     COPIED = b"copied"
     """The node awaits its first sync because its data directory may be an old copy."""
+    SALVAGED = b"salvaged"
+    """The store is a shard replica that was rebuilt with damaged metadata. On disk, this is recorded as `COPIED`."""
     COMPLETE = b"over"
 
 
-_UNFIT_AS_SOURCE = (FirstSyncState.STATE_LOST, FirstSyncState.FORMING)
+_COMPLETENESS = dict.fromkeys(FirstSyncCause, Completeness.FILLING) | {
+    FirstSyncCause.COPIED: Completeness.COPIED,
+    FirstSyncCause.COMPLETE: Completeness.CURRENT,
+}
 
 
 def _unsynced_error(message: str, hint: str) -> RequestError:
@@ -64,8 +68,8 @@ JUST_STARTED = _unsynced_error(
 )
 FIRST_SYNC_PENDING = _unsynced_error(
     "first sync not complete: this node is new, lost its database or was restored from a copy, "
-    "and has not yet received keyspaces and keys from another member",
-    "start another member and check that the two can connect; "
+    "and has not yet received keyspaces and keys from a member that has all of them",
+    "start such a member and check that the two can connect; "
     "if all others are permanently gone, run: peernode sync skip",
 )
 NOT_FORMED = _unsynced_error(
@@ -86,7 +90,7 @@ class FirstSync(Component):
     def __init__(self, config: Config, replica: Replica, keyspaces: Keyspaces, store: Store) -> None:
         self._keyspaces = keyspaces
         self._config, self._replica = config, replica
-        self._state = FirstSyncState(store.get_meta(FIRST_SYNC_META_KEY) or FirstSyncState.COMPLETE.value)
+        self._cause = FirstSyncCause(store.get_meta(FIRST_SYNC_META_KEY) or FirstSyncCause.COMPLETE.value)
         self._links: set[LinkId] = set()
         self.wait_until_s = -inf
         """The time until which requests should wait for the first sync.
@@ -103,7 +107,12 @@ class FirstSync(Component):
     @property
     def is_pending(self) -> bool:
         """Whether this node must still complete a first sync, however long that takes."""
-        return self._state is not FirstSyncState.COMPLETE
+        return self._cause is not FirstSyncCause.COMPLETE
+
+    @property
+    def completeness(self) -> Completeness:
+        """The best state that the store can have, given what its first sync has proved."""
+        return _COMPLETENESS[self._cause]
 
     @property
     def has_synced_this_run(self) -> bool:
@@ -112,25 +121,30 @@ class FirstSync(Component):
     @property
     def is_new_replica(self) -> bool:
         """Whether the store is a shard replica that has never been complete, and so holds nothing of its own."""
-        return self._state is FirstSyncState.NEW_REPLICA
+        return self._cause is FirstSyncCause.NEW_REPLICA
 
     @property
     def is_forming(self) -> bool:
         """Whether this node was started from a secret, and has neither formed a cluster nor synced from one."""
-        return self._state is FirstSyncState.FORMING
+        return self._cause is FirstSyncCause.FORMING
 
     @property
     def has_lost_state(self) -> bool:
         """Whether peers must not sync from this node: it has lost its store, or may replace a node that has."""
-        return self._state in _UNFIT_AS_SOURCE
+        return self._cause in (FirstSyncCause.STATE_LOST, FirstSyncCause.FORMING)
 
-    def start(self, turn: Turn, reason: FirstSyncState) -> None:
+    def start(self, turn: Turn, reason: FirstSyncCause) -> None:
         """Start waiting for the first sync.
 
         A reason left over from the previous run is kept, unless the new `reason` is the loss of the store.
         """
-        if reason is FirstSyncState.STATE_LOST or not self.is_pending:
-            self._set_state(turn, reason)
+        if reason is FirstSyncCause.STATE_LOST or not self.is_pending:
+            self._set_cause(turn, reason)
+
+    def assume(self, cause: FirstSyncCause) -> None:
+        """Await the first sync for `cause` until the node stops, without changing what is stored."""
+        self._cause = cause
+        self._update_errors()
 
     def complete(self, turn: Turn, *, has_deferred: bool) -> None:
         """Complete the first sync as soon as the rows that a finished session has staged are durable.
@@ -147,7 +161,7 @@ class FirstSync(Component):
         if self._is_partial:
             return
         if self.is_pending:
-            turn.stage(MetaRow(FIRST_SYNC_META_KEY, FirstSyncState.COMPLETE.value))
+            turn.stage(MetaRow(FIRST_SYNC_META_KEY, FirstSyncCause.COMPLETE.value))
         if turn.rows:
             self._awaited_commit.wait_for(turn.commit_number)
         else:
@@ -158,8 +172,13 @@ class FirstSync(Component):
         if self._is_partial and self._links:
             self.complete(turn, has_deferred=True)
 
-    def input_handlers(self) -> Mapping[type, InputHandler]:
-        return {SkipFirstSync: self._skip}
+    def skip(self, turn: Turn) -> RequestError | None:
+        """Declare the store complete as it is, or return why that is not allowed."""
+        if self.is_forming and self._config.is_witness:  # the others would wait for its data forever
+            return WITNESS_CANNOT_FORM
+        if self.is_pending:
+            self._set_cause(turn, FirstSyncCause.COMPLETE)
+        return None
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         if not self._links and not self._has_synced_this_run:
@@ -183,22 +202,14 @@ class FirstSync(Component):
         self._awaited_commit.cancel()
         self._update_errors()
 
-    def _skip(self, turn: Turn, skip: SkipFirstSync) -> None:
-        if self.is_forming and self._config.is_witness:  # the others would wait for its data forever
-            turn.reply_after_commit(skip.ref, WITNESS_CANNOT_FORM)
-            return
-        if self.is_pending:
-            self._set_state(turn, FirstSyncState.COMPLETE)
-        turn.reply_after_commit(skip.ref, Done())
-
-    def _set_state(self, turn: Turn, state: FirstSyncState) -> None:
-        self._state = state
-        turn.stage(MetaRow(FIRST_SYNC_META_KEY, state.value))
+    def _set_cause(self, turn: Turn, cause: FirstSyncCause) -> None:
+        self._cause = cause
+        turn.stage(MetaRow(FIRST_SYNC_META_KEY, cause.value))
         self._update_errors()
 
     def _finish(self, turn: Turn) -> None:
         self.wait_until_s = turn.now.mono_s
-        self._state = FirstSyncState.COMPLETE
+        self._cause = FirstSyncCause.COMPLETE
         self._awaited_commit.cancel()
         self._has_synced_this_run = True
         self._update_errors()
@@ -209,4 +220,5 @@ class FirstSync(Component):
         is_filling = self.is_pending or self._replica.staging.blocks
         pending = NOT_FORMED if self.is_forming else FIRST_SYNC_PENDING if is_filling else None
         self._keyspaces.unsynced_error = pending or (JUST_STARTED if is_early else None)
-        self._replica.set_incomplete(None if self._state is FirstSyncState.COPIED else pending)
+        is_copy = self._cause in (FirstSyncCause.COPIED, FirstSyncCause.SALVAGED)
+        self._replica.unsynced_error = None if is_copy else pending

@@ -18,10 +18,11 @@ from msgspec.structs import replace
 
 from ..core.effects import Entry
 from ..core.turn import Turn
+from ..replica.messages import DurableAck
 from ..replica.replica import HLC_META_KEY, Replica
 from ..replica.store import Origin, Store
 from ..replica.write_provenance import SourceIndex, pack_source
-from ..types import NodeId
+from ..types import LinkId, NodeId
 
 
 class SeqReuseRepair:
@@ -83,6 +84,13 @@ class SeqReuseRepair:
         """
         is_lowered = peer in self.peers_to_resync and heads.get(self._start_origin, 0) > self._start_head
         return heads | {self._start_origin: self._start_head} if is_lowered else heads
+
+    def on_resynced(self, turn: Turn, peer: NodeId, link: LinkId) -> None:
+        """Tell a peer the real head after a pull with a lowered one, which it would otherwise remember for ever."""
+        if peer in self.peers_to_resync:
+            self.peers_to_resync.remove(peer)
+            head = self._replica.versions.staged_head(self._start_origin)
+            turn.send_after_commit((link,), DurableAck([(*self._start_origin, head)]))
 
     def rewrite(self, turn: Turn) -> None:
         """Rewrite, under the new lineage, the current entries whose sequence numbers may be reused."""

@@ -10,8 +10,9 @@ from typing import Annotated
 
 import msgspec
 
+from ..core.completeness import Completeness
 from ..core.effects import Entry
-from ..limits import BATCH_BYTES_MAX, MANIFEST_CHUNK_MAX, ORIGINS_MAX, ROW_BUCKETS
+from ..limits import BATCH_BYTES_MAX, LOST_KEYS_MAX, MANIFEST_CHUNK_MAX, ORIGINS_MAX, ROW_BUCKETS
 from ..types import NodeId, Payload
 from ..wire.fields import Counter, Head, Heads, Id32, Timestamp
 from ..wire.registry import MessageRoute, MessageStream
@@ -161,11 +162,13 @@ class Chunk(Payload, frozen=True):
     - `has_manifest`: whether the rows are followed by chunks with `manifest_parts`, and finally a
       `manifest_trailer`. If so, `gc_keyspaces` lists the keyspaces with tombstone GC enabled.
     - `snapshot_rows`: if not 0, the sender offers a snapshot of about this many rows, and sends no further chunk.
+    - `source`: the state of the sender's store, if that awaits its own first sync.
 
     `skipped` applies to the whole session once a chunk has carried it. Only shard replicas set it.
+    The last chunk with rows lists in `lost_keys` the keys that a damaged sender may have left out.
     """
 
-    later_fields = 9
+    later_fields = 11
     session: Counter
     index: Counter
     lineage: Counter
@@ -182,6 +185,8 @@ class Chunk(Payload, frozen=True):
     sources: tuple[Sources, ...] = ()
     skipped: SkippedRows = SkippedRows.NONE
     snapshot_rows: Counter = 0
+    source: Completeness = Completeness.CURRENT
+    lost_keys: Annotated[tuple[tuple[Counter, bytes], ...], msgspec.Meta(max_length=LOST_KEYS_MAX)] = ()
 
     def entries(self) -> Iterator[tuple[Origin, list[Entry]]]:
         """Yield (origin, entries) for each origin in the chunk."""

@@ -42,6 +42,9 @@ class Store(Protocol):
     All methods are fast, since they read single rows or ranges of an index. Reads may raise `CorruptRow`.
     """
 
+    corrupt_keys: set[FullKey]
+    """The keys whose rows have failed a read, and have not been replaced since. It may not hold all of them."""
+
     def get(self, keyspace: int, key: bytes) -> Entry | None: ...
 
     def get_many(self, keyspace: int, keys: Sequence[bytes]) -> list[Entry | None]:

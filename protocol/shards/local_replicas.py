@@ -194,7 +194,12 @@ class LocalReplicas(Component):
         turn.is_urgent |= own.is_urgent
         due_s = self._deadlines_s[replica] = replica.deadline_s
         self._deadline_s = min(self._deadline_s, due_s)
-        summary = (replica.state, replica.is_current, replica.role.is_acting, len(replica.handoffs.confirmed))
+        summary = (
+            replica.state,
+            replica.completeness,
+            replica.role.is_acting,
+            len(replica.handoffs.confirmed),
+        )
         if summary != self._summaries.get(replica):
             self._summaries[replica], self.has_changed = summary, True
 

@@ -9,6 +9,7 @@ from ..keyspaces.shard_directory import Holding
 from ..links.peer import PeerLink
 from ..membership.cluster_view import ClusterView
 from ..membership.membership import Membership
+from ..recovery.first_sync import FirstSync
 from ..types import LinkId, NodeId
 from .messages import ReplicaState, ShardStatus
 from .shard_map import ShardMap
@@ -30,10 +31,17 @@ class ShardPeers(ClusterView):
     """Restricts questions about data to the replicas of one shard. Questions about clocks still count all members."""
 
     def __init__(
-        self, membership: Membership, shard_map: ShardMap, shard: ShardId, run: int, first_run: int
+        self,
+        membership: Membership,
+        shard_map: ShardMap,
+        root: FirstSync,
+        shard: ShardId,
+        run: int,
+        first_run: int,
     ) -> None:
         super().__init__(membership, shard_map.me, run)
         self._map, self._shard, self.first_run = shard_map, shard, first_run
+        self._root = root
         self.connected: dict[NodeId, ShardPeer] = {}
 
     def links(self) -> list[LinkId]:
@@ -45,6 +53,17 @@ class ShardPeers(ClusterView):
 
     def data_peers(self) -> list[NodeId]:
         return sorted(self.remaining_peers())
+
+    def possible_holders(self) -> set[NodeId] | None:
+        if self._root.is_pending:  # the shard directory may be as old as the copy
+            return None
+        listed = filter(
+            self._map.record_of, {*self._map.assigned(self._shard), *self._map.holders(self._shard)}
+        )
+        return {*listed} - {
+            self._me,
+            *(node for node, peer in self.connected.items() if not peer.is_complete),
+        }
 
     def may_be_writing(self, origin: tuple[NodeId, int]) -> bool:
         node, lineage = origin

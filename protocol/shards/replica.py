@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from msgspec.structs import replace
 
 from ..antientropy.snapshot.transfer import BlockFetched
+from ..core.completeness import Completeness
 from ..core.component import Component, InputHandler, MessageHandler, components_overriding
 from ..core.effects import Entry, MetaRow, ReplicaRow
 from ..core.turn import Turn
@@ -28,6 +29,7 @@ from ..limits import SHARD_DIGEST_HISTORY_MAX
 from ..links.peer import PeerLink
 from ..membership.membership import Membership
 from ..membership.record import Heartbeat
+from ..recovery.first_sync import FirstSyncCause
 from ..recovery.write_gate import LINEAGE_RANDOM_BITS, RunIdentity, fresh_lineage
 from ..replica.messages import Batch, Chunk, ChunkRequest, DurableAck, Pull, as_truncated_heads
 from ..store_wiring import StoreComponents
@@ -91,11 +93,12 @@ class ShardReplica:
         self.definition, self.placement, self.row = definition, definition.placement, row
         self.shard = (row.keyspace, row.shard)
         store = root.store.shard(row.number)
+        is_from_earlier_run = not last_lineage and store.get_meta(FIRST_RUN_META_KEY) is not None
         last_lineage = max([last_lineage, *(lineage for node, lineage in store.coverage() if node == me)])
         lineage = fresh_lineage(root.identity.run, host.rng, last_lineage)
         run = lineage >> LINEAGE_RANDOM_BITS
         first_run = int.from_bytes(store.get_meta(FIRST_RUN_META_KEY) or b"", "big") or run
-        self.peers = ShardPeers(host.membership, host.map, self.shard, run, first_run)
+        self.peers = ShardPeers(host.membership, host.map, root.first_sync, self.shard, run, first_run)
         config = replace(
             root.config,
             tombstones_kept=root.config.tombstones_kept // self.placement.shards,
@@ -111,6 +114,7 @@ class ShardReplica:
             cluster=self.peers,
             ephemeral_owners=root.ephemeral_owners,
             memory=root.replica.memory.node,
+            disk=root.disk,
             rng=host.rng,
             now=now,
         )
@@ -130,12 +134,15 @@ class ShardReplica:
         )
         self.state = ReplicaState.FILLING if components.first_sync.is_pending else ReplicaState.READY
         self.state_since_s = now.mono_s
+        is_copy = root.identity.is_copy or root.first_sync.completeness is Completeness.COPIED
+        if components.first_sync.completeness is Completeness.COPIED:
+            components.first_sync.assume(FirstSyncCause.SALVAGED)
+        elif is_copy and self.state is ReplicaState.READY and is_from_earlier_run:
+            components.first_sync.assume(FirstSyncCause.COPIED)
         self.is_retained = definition.id not in root.keyspaces.sharded
         """Whether the keyspace is dropped, so that the replica is synced and handed off but serves no client."""
         self.freeze_s = config.shard_handoff_s
         """How long the current or next handoff attempt may take."""
-        self.is_current = False
-        """Whether the replica is ready, and has synced with a peer since then or has found none to sync with."""
         self._last_status: ShardStatus | None = None
         self._last_status_s = self._next_tick_s = -inf
         self._index_hooks()
@@ -169,6 +176,12 @@ class ShardReplica:
         turn.stage(MetaRow(FIRST_RUN_META_KEY, self.peers.first_run.to_bytes(8, "big")))
 
     @property
+    def completeness(self) -> Completeness:
+        """The state of the replica's store. A frozen replica is behind, because it takes no new writes."""
+        state = self.components.completeness.state
+        return max(state, Completeness.BEHIND) if self.state is ReplicaState.DRAINING else state
+
+    @property
     def is_stuck(self) -> bool:
         """Whether a filling replica keeps rejecting the manifests of its peers.
 
@@ -200,6 +213,7 @@ class ShardReplica:
     def resume(self, turn: Turn) -> None:
         """End a handoff attempt, and fetch the entries that were missed during it."""
         self._set_state(turn, ReplicaState.READY)
+        self.components.completeness.restart(turn)
         for link in self.components.links:
             self._sync.pull(turn, link)
 
@@ -221,7 +235,7 @@ class ShardReplica:
         )
 
     def _set_state(self, turn: Turn, state: ReplicaState) -> None:
-        self.state, self.state_since_s, self.is_current = state, turn.now.mono_s, False
+        self.state, self.state_since_s = state, turn.now.mono_s
         self._pulls.is_paused = state is ReplicaState.DRAINING
         if self._pulls.is_paused:
             self._pulls.completed.clear()
@@ -280,7 +294,6 @@ class ShardReplica:
         if not self._sync.is_busy:
             self._pulls.release()
         if self.state is ReplicaState.READY:
-            self.is_current = self.is_current or self._has_caught_up(turn.now.mono_s)
             self.handoffs.confirm_completed(turn)
         elif self.state is ReplicaState.DRAINING and turn.rows:
             self.handoffs.reset()  # a commit from before the freeze has caused further writes
@@ -288,11 +301,6 @@ class ShardReplica:
             self.handoffs.ask(turn, self._host.map.assigned(self.shard))
         self.role.advance(turn)
         self._ack_requests.answer_covered(turn)
-
-    def _has_caught_up(self, now_s: float) -> bool:
-        if self.components.links:
-            return bool(self._pulls.completed)
-        return now_s >= self.state_since_s + self._config.shard_alone_s
 
     # Peers
 

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from math import isfinite
+from typing import Literal, NamedTuple
 
+from ..core.completeness import COMPLETENESS_SINCE
 from ..keyspaces.definitions import Keyspaces
 from ..keyspaces.placement import SHARDS_SINCE, Placement, ShardId
 from ..keyspaces.shard_directory import Holding
@@ -11,6 +13,23 @@ from ..membership.membership import Membership
 from ..membership.record import MemberRecord
 from ..membership.table import GONE_STATES, MemberState
 from ..types import NodeId
+
+
+class ShardLocation(NamedTuple):
+    """The state of a shard, and the members that determine it. All but `assigned` and `last_holders` are reachable.
+
+    `ready[0]` is the primary. `behind` are the assigned ones of `ready` that are not current, and `disconnected`
+    those that cannot reach each other. `last_holders` had a complete replica, but have been forgotten.
+    """
+
+    shard: int
+    state: Literal["ok", "moving", "degraded", "unavailable"]
+    assigned: list[NodeId]
+    ready: list[NodeId]
+    filling: list[NodeId]
+    behind: list[NodeId]
+    disconnected: list[NodeId]
+    last_holders: list[NodeId]
 
 
 class ShardMap:
@@ -71,7 +90,7 @@ class ShardMap:
             keyspace, index = shard
             holders = self._holders[shard] = {}
             for node, holdings in self.directory.holdings.get(keyspace, {}).items():
-                state = holdings.states[index] if index < len(holdings.states) else Holding.NONE
+                state = holdings.state_of(index)
                 if state and (record := self.record_of(node)) and record.store_id == holdings.store_id:
                     holders[node] = min(
                         state, Holding.CURRENT if holdings.run == self._run_of(node) else Holding.READY
@@ -81,7 +100,7 @@ class ShardMap:
     def servers(self, shard: ShardId) -> list[NodeId]:
         """Return the reachable members with a complete replica of a shard. The first one is the shard's primary.
 
-        Replicas that have caught up come first, and within each group the order of the assignment applies.
+        Current replicas come first and those on a full disk last. Otherwise the order of the assignment applies.
         """
         if shard not in self._servers:
             holders, assigned = self.holders(shard), self.assigned(shard)
@@ -89,8 +108,56 @@ class ShardMap:
             ready = [
                 node for node in order if holders.get(node, 0) >= Holding.READY and node in self.reachable
             ]
-            self._servers[shard] = sorted(ready, key=lambda node: -holders[node])
+            self._servers[shard] = sorted(ready, key=lambda node: self._rank(shard, node))
         return self._servers[shard]
+
+    def has_current_server(self, shard: ShardId) -> bool:
+        """Return whether the primary of a shard is a current replica on another member."""
+        return any(it != self.me and self.is_current(shard, it) for it in self.servers(shard)[:1])
+
+    def is_current(self, shard: ShardId, node: NodeId) -> bool:
+        """Return whether a member has published that its replica of a shard is current, and can store rows."""
+        return self.holders(shard).get(node) == Holding.CURRENT and not self._cannot_store(node)
+
+    def locate(self, shard: ShardId, placement: Placement) -> ShardLocation:
+        """Return the state of a shard, according to what its replicas have published."""
+        assigned, ready, holders = self.assigned(shard), self.servers(shard), self.holders(shard)
+        filling = sorted(it for it in holders if holders[it] == Holding.FILLING and it in self.reachable)
+        behind = [it for it in assigned if it in ready and not self.is_current(shard, it)]
+        disconnected = self._disconnected(shard)
+        state: Literal["ok", "moving", "degraded", "unavailable"] = (
+            "ok" if {*ready} == {*assigned} else "moving"
+        )
+        if len(ready) < placement.replicas or behind or disconnected:
+            state = "degraded" if ready else "unavailable"
+        last_holders = [] if ready else self.forgotten_holders(shard)
+        return ShardLocation(shard[1], state, assigned, ready, filling, behind, disconnected, last_holders)
+
+    def forgotten_holders(self, shard: ShardId) -> list[NodeId]:
+        """Return the members that had a complete replica of a shard when they were forgotten or revoked."""
+        holdings = self.directory.holdings.get(shard[0], {})
+        return sorted(
+            node
+            for node, it in holdings.items()
+            if it.state_of(shard[1]) >= Holding.READY and self.record_of(node) is None
+        )
+
+    def _disconnected(self, shard: ShardId) -> list[NodeId]:
+        servers, holdings = self.servers(shard), self.directory.holdings.get(shard[0], {})
+        pairs = [(one, other) for one in servers for other in holdings[one].unreached if other in servers]
+        return sorted({node for pair in pairs for node in pair})
+
+    def _rank(self, shard: ShardId, node: NodeId) -> tuple[bool, int]:
+        holders = self.holders(shard)
+        # A member of an earlier version would not follow a change of the primary that only a member record shows.
+        is_full = self._cannot_store(node) and all(
+            record.protocol_max >= COMPLETENESS_SINCE
+            for record in filter(None, map(self.record_of, holders.keys() & self.reachable))
+        )
+        return is_full, -holders[node]
+
+    def _cannot_store(self, node: NodeId) -> bool:
+        return (record := self.record_of(node)) is not None and record.cannot_store
 
     def _run_of(self, node: NodeId) -> int:
         return self._run if node == self.me else self._membership.table.members[node].run

@@ -11,6 +11,7 @@ from math import inf
 
 import msgspec
 
+from ..core.completeness import Completeness
 from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
 from ..core.effects import Effect, MetaRow, PurgeReplica, RecordRow, ReplicaRow, ShardRows
@@ -21,8 +22,8 @@ from ..keyspaces.placement import Placement, ShardId
 from ..keyspaces.shard_directory import HOLDINGS_PREFIX, Holding, Holdings, directory_key
 from ..limits import LOCAL_REPLICAS_MAX, SHARD_FREEZE_MAX_S, SHARD_PURGE_ROWS_MAX
 from ..links.peer import PeerLink
-from ..recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncState
-from ..types import CommitNumber
+from ..recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
+from ..types import CommitNumber, NodeId
 from .local_replicas import LocalReplicas
 from .messages import ReplicaState
 from .replica import ShardHost, ShardReplica
@@ -169,7 +170,7 @@ class ShardSupervisor(Component):
                 replica = self._local.replicas.get((definition.id, index))
                 if replica is not None and replica.state is ReplicaState.FILLING:
                     self._close(turn, replica)  # it is opened again as a ready one
-                self._register(turn, (definition.id, index), FirstSyncState.COMPLETE)
+                self._register(turn, (definition.id, index), FirstSyncCause.COMPLETE)
 
     def _start_filling(self, turn: Turn) -> None:
         """Start one assigned replica, unless another one is receiving its copy or the root store is."""
@@ -185,7 +186,7 @@ class ShardSupervisor(Component):
                     and self._map.me in self._map.assigned(shard)
                     and self._map.servers(shard)
                 ):
-                    self._register(turn, shard, FirstSyncState.NEW_REPLICA)
+                    self._register(turn, shard, FirstSyncCause.NEW_REPLICA)
                     return
 
     def _is_copying(self, replica: ShardReplica, now_s: float) -> bool:
@@ -195,7 +196,7 @@ class ShardSupervisor(Component):
         is_receiving = sync.is_catching_up and not sync.pulls.incomplete
         return replica.state is ReplicaState.FILLING and (is_connecting or is_receiving)
 
-    def _register(self, turn: Turn, shard: ShardId, first_sync: FirstSyncState) -> None:
+    def _register(self, turn: Turn, shard: ShardId, first_sync: FirstSyncCause) -> None:
         if shard not in self._rows:
             if len(self._rows) >= LOCAL_REPLICAS_MAX:
                 return
@@ -293,21 +294,31 @@ class ShardSupervisor(Component):
             states = bytes(
                 self._holding((definition.id, index)) for index in range(placement_of(definition).shards)
             )
-            holdings = Holdings(root.write_gate.store_id, root.identity.run, self.is_leaving, states)
+            unreached = self._unreached(definition, turn.now.mono_s)
+            holdings = Holdings(
+                root.write_gate.store_id, root.identity.run, self.is_leaving, states, unreached
+            )
             published = self._map.directory.holdings.get(definition.id, {}).get(self._map.me)
             if holdings == published or (published is None and not any(states) and not self.is_leaving):
                 continue
             full_key = (SYSTEM_KEYSPACE, directory_key(HOLDINGS_PREFIX, definition.id, self._map.me))
             if not root.replica.is_staged(full_key) and root.readiness.may_write(turn):
-                root.replica.put(turn, full_key, msgspec.msgpack.encode(holdings), 0)
+                root.replica.put(turn, full_key, holdings.encode(), 0)
                 self._publish_at_s = turn.now.mono_s + self._config.shard_check_s
+
+    def _unreached(self, definition: KeyspaceDefinition, now_s: float) -> tuple[NodeId, ...]:
+        """Return the members without a working link that hold one of this node's shards of a keyspace."""
+        replicas = (it for it in self._local.replicas.values() if it.shard[0] == definition.id)
+        peers = {node for it in replicas for node in self._map.holders(it.shard)} - {self._map.me}
+        is_linked = self._host.membership.has_live_link
+        return tuple(sorted(it for it in peers if not (it in self._map.reachable and is_linked(it, now_s))))
 
     def _holding(self, shard: ShardId) -> Holding:
         if (replica := self._local.replicas.get(shard)) is None:
             return Holding.NONE
         if replica.state is ReplicaState.FILLING:
             return Holding.FILLING
-        return Holding.CURRENT if replica.is_current else Holding.READY
+        return Holding.CURRENT if replica.completeness is Completeness.CURRENT else Holding.READY
 
     def _scrub_next(self, turn: Turn) -> None:
         """Advance the background scrub of one replica. Replicas take turns, so its cost is bounded per node."""

@@ -14,9 +14,13 @@ from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.access.rows import AccessRow
+from peernode.protocol.antientropy.completeness import DiskCondition
 from peernode.protocol.antientropy.snapshot.blocks import BlockRequest
 from peernode.protocol.antientropy.snapshot.transfer import BlockFetched
 from peernode.protocol.blobs.rules import NeedLinks
+from peernode.protocol.claims.overrides import AcknowledgeDamage
+from peernode.protocol.claims.publisher import DiskChecked
+from peernode.protocol.claims.survey import SurveyStores
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.effects import DialOutcome, Effect, Entry, Reply
 from peernode.protocol.errors import CloseReason
@@ -281,6 +285,8 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     ),
     RevokeTicket: st.builds(RevokeTicket, ref, ticket_id),
     CertificatesInstalled: st.builds(CertificatesInstalled),
+    DiskChecked: st.builds(DiskChecked, st.builds(DiskCondition, texts, st.booleans())),
+    **{it: st.builds(it, ref) for it in (SurveyStores, AcknowledgeDamage)},
     SetVotingStatus: st.builds(SetVotingStatus, texts),
     ForgetMember: st.builds(ForgetMember, ref, st.sampled_from(["b", "c", "me", "d"])),
     Revoke: st.sampled_from([revocation(peer) for peer in new_peers()]).map(

@@ -19,8 +19,9 @@ from ..api import Api
 from ..blobs.methods import BlobCheck, BlobPin
 from ..data.conflicts import KvConflicts, KvResolve
 from ..data.event import EventRequest, EventSubscribe
-from ..data.kv import KvGet, KvPut, KvScan, MputItem
+from ..data.kv import KvGet, KvPut, MputItem
 from ..data.lock import LockAcquire, LockRelease
+from ..data.scan import KvScan
 from ..data.ttl_cache_methods import CacheInvalidate
 from ..data.txn import TxnCommit, WriteParams
 from ..diagnostics.report_responder import decode_request
@@ -144,6 +145,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "members.subscribe": _always(),
     "node.status": _always(READ_STATUS),
     "node.health": _always(READ_STATUS),
+    "node.ok_to_stop": _always(READ_STATUS),
     "node.log": _always(ADMIN_STATUS),
     "kv.get": partial(_key, READ),
     "kv.members": partial(_key, READ),
@@ -187,6 +189,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "lock.release": _lock,
     "sync.status": _always(READ_STATUS),
     "sync.keys": _range,
+    "sync.wait": _always(READ_ALL_KEYS),
     "store.info": _always(READ_ALL_KEYS),
     "store.check": _always(READ_ALL_KEYS),
     "event.publish": lambda api, params: [Permission(WRITE, Scope.TOPICS, prefix=params.topic)],

@@ -36,14 +36,15 @@ from ...runtime.data_dir import DataDirError, read_key
 from ...runtime.outbound import OTHER_CLUSTER, identify_foreign_listener
 from ..api import Api
 from ..rpc_types import EmptyResponse, Params, Responder, T
+from .claims import settled_survey
 from .keyspace import replace_voters
 
 
 class ClusterLeave(Params, frozen=True):
     """Parameters of `cluster.leave`.
 
-    `force` accepts that shards are left with too few replicas, and blobs with no copy. `wait` delays the response
-    until this node's shard replicas have been handed off.
+    `force` accepts that shards are left with too few replicas, and writes or blobs with no other copy. `wait`
+    delays the response until this node's shard replicas have been handed off.
     """
 
     force: bool = False
@@ -83,8 +84,11 @@ class JoinResponse(TypedDict):
 
 
 class ForgetResponse(TypedDict):
+    """Response to `cluster.forget`. `only_copies`, if present, describes the shards that only this member holds."""
+
     name: str
     id: str
+    only_copies: NotRequired[list[str]]
 
 
 class RevokeResponse(ForgetResponse):
@@ -117,7 +121,7 @@ def join(api: Api, params: ClusterJoin, respond: Responder[JoinResponse]) -> Non
     elif (
         api.node.members
         or api.store.queries.has_entries
-        or api.store.queries.awaits_first_sync  # the node may have had peers and lost its record of them
+        or api.store.queries.completeness.awaits_first_sync  # the node may have had peers and lost its record of them
     ):
         text = (
             "cannot join another cluster: this node already has a cluster of its own, "
@@ -172,21 +176,27 @@ async def is_other_cluster(api: Api, address: str) -> bool:
 
 
 def leave(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> None:
-    """Hand off this node's blobs, shard replicas and voter roles, and then leave the cluster."""
+    """Check that others hold this node's data, hand off its shard replicas and voter roles, and leave the cluster."""
     handoff = api.runtime.blobs.handoff
 
-    async def hand_off_blobs() -> None:
-        if error := await handoff.wait_for_copies():
+    own, refusal = api.node.own_reports(), api.node.stop_check.leave_refusal
+
+    async def wait_for_copies() -> None:
+        error = refusal(own, await settled_survey(api, own, refusal))
+        if error is None and api.runtime.blobs.is_in_use:
+            error = await handoff.wait_for_copies()
+        if error is None:
+            hand_off_shards(api, params, respond)
+        else:
             handoff.cancel_leave()
             respond(error)
-        else:
-            hand_off_shards(api, params, respond)
+        api.runtime.flush_clients()
 
     handoff.begin_leave()
-    if api.runtime.blobs.is_in_use and not params.force:
-        api.runtime.start_task(hand_off_blobs)
-    else:
+    if params.force:
         hand_off_shards(api, params, respond)
+    else:
+        api.runtime.start_task(wait_for_copies)
 
 
 def hand_off_shards(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> None:
@@ -241,7 +251,10 @@ def forget(api: Api, params: ClusterForget, respond: Responder[ForgetResponse]) 
     def on_outcome(outcome: Outcome) -> None:
         match outcome:
             case MemberForgotten(name, node):
-                respond({"name": name, "id": node_text(node)})
+                response: ForgetResponse = {"name": name, "id": node_text(node)}
+                if copies := api.node.claims.only_copies(node):
+                    response["only_copies"] = copies
+                respond(response)
             case _:
                 respond(outcome)
 
@@ -259,6 +272,8 @@ def revoke(api: Api, params: ClusterRevoke, respond: Responder[RevokeResponse]) 
         "id": node_text(revocation.node),
         "invited": revocation.invited,
     }
+    if copies := api.node.claims.only_copies(revocation.node):
+        response["only_copies"] = copies
     if secrets := api.node.known_secrets():
         response["secrets"] = list(map(node_text, secrets))
     if not revocation.statements:  # nothing is left to revoke

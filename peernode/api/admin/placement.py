@@ -13,7 +13,7 @@ from ...responses import KeyLocation, Keyspace
 from ..api import Api
 from ..rpc_types import Params, Responder
 from .keyspace import keyspace_view
-from .placement_view import locate_shard, shard_view
+from .placement_view import shard_view
 
 
 class KeyspaceLocate(Params, frozen=True):
@@ -34,7 +34,8 @@ def locate(api: Api, params: KeyspaceLocate, respond: Responder[KeyLocation]) ->
     if isinstance(definition, RequestError):
         respond(definition)
         return
-    location = locate_shard(api, definition, placement_of(definition).shard_of(params.key))
+    placement = placement_of(definition)
+    location = api.node.shards.map.locate((definition.id, placement.shard_of(params.key)), placement)
     respond({"slot": hash_slot(params.key), **shard_view(api, definition, location)})
 
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 from collections import Counter
-from typing import NamedTuple
 
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
-from peernode.protocol.keyspaces.shard_directory import Holding
 from peernode.protocol.placement.assignments import ZONE_TAG
 from peernode.protocol.placement.tag_rules import format_rules
-from peernode.protocol.shards.shard_map import weight_of
+from peernode.protocol.shards.shard_map import ShardLocation, weight_of
 from peernode.protocol.shards.supervisor import placement_of
-from peernode.protocol.types import NodeId, node_text
+from peernode.protocol.types import node_text
 
 from ...responses import KeyspacePlacement, PlacementMember, PlacementState, ShardPlacement
 from ..api import Api
@@ -21,36 +19,11 @@ STATES: tuple[PlacementState, ...] = ("ok", "moving", "degraded", "unavailable")
 """The states of a shard, from best to worst. A keyspace has the state of its worst shard."""
 
 
-class ShardLocation(NamedTuple):
-    """The members assigned to a shard, and the reachable members that hold it. `ready[0]` is the primary."""
-
-    shard: int
-    state: PlacementState
-    assigned: list[NodeId]
-    ready: list[NodeId]
-    filling: list[NodeId]
-
-
-def locate_shard(api: Api, definition: KeyspaceDefinition, index: int) -> ShardLocation:
-    shard_map, shard = api.node.shards.map, (definition.id, index)
-    assigned, ready = shard_map.assigned(shard), shard_map.servers(shard)
-    holders = shard_map.holders(shard)
-    filling = [node for node in holders if holders[node] == Holding.FILLING and node in shard_map.reachable]
-    state: PlacementState = "ok" if {*ready} == {*assigned} else "moving"
-    if len(ready) < placement_of(definition).replicas:
-        state = "degraded" if ready else "unavailable"
-    return ShardLocation(index, state, assigned, ready, sorted(filling))
-
-
-def locate_shards(api: Api, definition: KeyspaceDefinition) -> list[ShardLocation]:
-    return [locate_shard(api, definition, index) for index in range(placement_of(definition).shards)]
-
-
 def placement_view(api: Api, definition: KeyspaceDefinition) -> KeyspacePlacement | None:
     """Describe the placement of a keyspace, or return None if it is not sharded."""
     if (placement := definition.placement) is None:
         return None
-    locations = locate_shards(api, definition)
+    locations = api.node.claims.locations(definition.id)
     founders = api.node.shards.map.directory.founders.get(definition.id)
     return {
         "shards": placement.shards,
@@ -67,7 +40,7 @@ def shard_view(api: Api, definition: KeyspaceDefinition, location: ShardLocation
     slots = placement_of(definition).slots_of(location.shard)
     # In the order of the assignment, so that the two lists are equal when nothing moves.
     ready = [node for node in dict.fromkeys(location.assigned + location.ready) if node in location.ready]
-    return {
+    view: ShardPlacement = {
         "shard": location.shard,
         "slots": [slots[0], slots[-1]],
         "state": location.state,
@@ -76,6 +49,13 @@ def shard_view(api: Api, definition: KeyspaceDefinition, location: ShardLocation
         "ready": [name_of(api, node) for node in ready],
         "filling": [name_of(api, node) for node in location.filling],
     }
+    if location.behind:
+        view["behind"] = [name_of(api, node) for node in location.behind]
+    if location.disconnected:
+        view["disconnected"] = sorted(name_of(api, node) for node in location.disconnected)
+    if location.last_holders:
+        view["last_holders"] = sorted(name_of(api, node) for node in location.last_holders)
+    return view
 
 
 def member_views(

@@ -7,11 +7,13 @@ initial sync when no peer is left to sync from.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated, Literal, TypedDict
 
 import msgspec
 
 from peernode.protocol.blobs.format import reference_in
+from peernode.protocol.claims.survey import Survey
 from peernode.protocol.core.effects import Entry
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import SkipFirstSync
@@ -26,10 +28,11 @@ from peernode.protocol.types import NodeId
 
 from ...responses import SyncPeer, SyncStatus
 from ..api import Api
-from ..diagnostics.local_shards import ShardLag, complete_replicas, local_replicas
+from ..diagnostics.local_shards import LagTotals
 from ..diagnostics.transfers import NamedBlob, TransferReport, own_transfers, survey_peers
 from ..display_names import version_of
 from ..rpc_types import EmptyResponse, NoParams, Params, Responder
+from .claims import survey_stores
 
 HeldBlobs = dict[NodeId, set[NamedBlob]]
 """The blobs that each peer has confirmed to hold in full."""
@@ -58,12 +61,15 @@ class SyncKeysResponse(TypedDict):
 
 def status(api: Api, _: NoParams, respond: Responder[SyncStatus]) -> None:
     """Report how many writes this node is behind and ahead of each member, including superseded writes."""
+    survey_stores(api, partial(report_lag, api, respond))
+
+
+def report_lag(api: Api, respond: Responder[SyncStatus], survey: Survey) -> None:
     others = [
         member for _, member in sorted(api.node.members.items()) if member.state is not MemberState.LEFT
     ]
-    shard_lag = ShardLag(api)
-    views = {member.node: peer_view(api, member, shard_lag) for member in others}
-    is_filling = len(complete_replicas(api)) < len(local_replicas(api))
+    in_shards, reasons = LagTotals(api), api.node.claims.sync_problems(survey)
+    views = {member.node: peer_view(api, member, in_shards) for member in others}
     own, has_blobs = own_transfers(api.runtime), api.runtime.blobs.progress().blobs > 0
 
     # The peers are asked after the lag was read, so their reports cover every write that the lag credits them with.
@@ -71,10 +77,12 @@ def status(api: Api, _: NoParams, respond: Responder[SyncStatus]) -> None:
         for member in others:
             if has_blobs and not member.record.witness:
                 add_transfers(views[member.node], reports.get(member.node))
+        lacks_blobs = own.is_receiving or any(it.get("pending_blobs", 0) != 0 for it in views.values())
         respond(
             {
-                "in_sync": not (is_filling or own.is_receiving or any(map(has_lag, views.values()))),
+                "in_sync": not (reasons or lacks_blobs),
                 "peers": sorted(views.values(), key=lambda peer: peer["name"]),
+                "reasons": reasons,
                 "pending_blobs": own.pending_blobs,
                 "bytes_done": own.bytes_done,
                 "bytes_remaining": own.bytes_remaining,
@@ -87,19 +95,13 @@ def status(api: Api, _: NoParams, respond: Responder[SyncStatus]) -> None:
         respond_with({})
 
 
-def has_lag(peer: SyncPeer) -> bool:
-    return bool(
-        peer["behind"] or peer["ahead"] or peer.get("pending_shards") or peer.get("pending_blobs", 0) != 0
-    )
-
-
 def add_transfers(view: SyncPeer, report: TransferReport | None) -> None:
     view["pending_blobs"] = None if report is None else report.pending_blobs
     if report is not None:
         view["bytes_done"], view["bytes_remaining"] = report.bytes_done, report.bytes_remaining
 
 
-def peer_view(api: Api, member: Member, shard_lag: ShardLag) -> SyncPeer:
+def peer_view(api: Api, member: Member, shard_lag: LagTotals) -> SyncPeer:
     lag = api.store.queries.lag(member.node)
     view: SyncPeer = {
         "name": member.record.name,

@@ -46,7 +46,7 @@ def retire(api: Api, params: SecretRetire, respond: Responder[RetireResponse]) -
         respond(response)
     elif isinstance(key := load_cluster_key(api, params.key), RequestError):
         respond(key)
-    elif error := api.store.queries.first_sync_error or (None if params.force else check_all_reachable(api)):
+    elif error := api.node.claims.first_sync_error or (None if params.force else check_all_reachable(api)):
         respond(error)
     else:
         sign_and_apply(api, key, revocation.statements, response, respond)

@@ -70,7 +70,8 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
             "used_bytes": used_bytes,
             "refused": {fault.value: count for fault, count in node.close_counts.items()},
             "refusing_seeds": api.runtime.dialer.refusing_seeds,
-            "first_sync": waiting.message if (waiting := api.store.queries.first_sync_error) else "",
+            "completeness": api.store.queries.completeness.name.lower(),
+            "first_sync": waiting.message if (waiting := api.node.claims.first_sync_error) else "",
         }
     )
 
@@ -85,6 +86,7 @@ def store_info(api: Api, _: NoParams, respond: Responder[StoreInfo]) -> None:
             "disk_bytes": api.runtime.store_bytes()[0],
             "collection_rows": api.store.queries.collections.has_rows,
             "has_blobs": api.runtime.blobs.progress().blobs > 0,
+            "has_users": bool(api.node.users.users(limit=1)),
             "clock": clock_view(api),
         }
     )

@@ -9,8 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TypedDict
 
+from peernode.protocol.claims.overrides import AcknowledgeDamage
 from peernode.protocol.errors import RequestError
-from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
+from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SYSTEM_KEYSPACE
 
 from ...runtime.integrity_checks import IntegrityResult
 from ..api import Api
@@ -21,15 +22,17 @@ from ..sharding.store_check import check_shards
 CORRUPT_ENTRIES = "entries are corrupt on disk"
 
 
-class StoreCheck(Params, frozen=True):
+class StoreCheck(Params, frozen=True, omit_defaults=True):  # an older replica rejects unknown parameters
     """Parameters of `store.check`.
 
     `fresh` forces a new check. By default the previous result is reused if it is recent, relative to how long that
     check took. `keyspaces` names sharded keyspaces whose replicas are checked too, wherever they are.
+    `partial` skips the shards that are unavailable.
     """
 
     fresh: bool = False
     keyspaces: tuple[str, ...] = ()
+    partial: bool = False
 
 
 class StoreSeenResponse(TypedDict):
@@ -48,7 +51,9 @@ def check(api: Api, params: StoreCheck, respond: Responder[EmptyResponse]) -> No
         if error := listing_error(api, finding, "this node's list of keys"):
             respond(error)
         else:
-            check_shards(api, params.keyspaces, StoreCheck(params.fresh), respond)
+            check_shards(
+                api, params.keyspaces, StoreCheck(params.fresh), respond, skips_unavailable=params.partial
+            )
 
     if api.store.queries.unsynced_error is not None:
         respond(api.store.queries.unsynced_error)
@@ -93,6 +98,9 @@ def listing_error(api: Api, finding: IntegrityResult, listing: str) -> RequestEr
     if finding:
         reason = f"{finding} keys are missing from the node's disk"
         return incomplete_listing_error(listing, reason, "`peernode health` will show details soon")
+    if any(keyspace in (SYSTEM_KEYSPACE, MEMBERS_KEYSPACE) for keyspace, _ in api.store.queries.lost_keys):
+        reason = "rows are damaged on the member that the node copied"
+        return incomplete_listing_error(listing, reason, "`peernode health` shows details")
     if divergent and api.runtime.integrity_checker is not None:  # a full disk prevents the repair
         reason = f"the node's entries differ from those of {divergent[0]}"
         return incomplete_listing_error(listing, reason, "the two nodes are repairing the difference")
@@ -110,14 +118,21 @@ def seen(api: Api, _: NoParams, respond: Responder[StoreSeenResponse]) -> None:
     """Acknowledge the current reports of lost or corrupt data, which removes them from `node.health`."""
     problems = store_problems(api)
     api.runtime.losses.acknowledge()
-    api.runtime.acknowledged_corrupt_keys |= api.runtime.corrupt_keys
-    respond({"seen": problems})
+    api.runtime.report_disk()
+    api.dispatch(AcknowledgeDamage(lambda _: respond({"seen": problems})))
 
 
 def store_problems(api: Api) -> list[str]:
     """Return user-facing messages about lost or corrupt data that the operator has not acknowledged."""
     problems = list(api.runtime.losses.incidents)
-    unacknowledged = api.runtime.corrupt_keys - api.runtime.acknowledged_corrupt_keys
+    stores = [api.node.root_store, *map(api.node.store_of, api.node.shards.replicas.values())]
+    unacknowledged = {key for store in stores for key in store.damaged_keys - store.lost_keys}
+    if lost := {key for store in stores for key in store.lost_keys}:
+        key = min(lost)[1].decode(errors="backslashreplace")
+        problems.append(
+            f"{CORRUPT_ENTRIES} at the member that this node copied, such as {key!r}; "
+            "an entry arrives from another member that has it, or when you write its key again"
+        )
     if any(keyspace == MEMBERS_KEYSPACE for keyspace, _ in unacknowledged):
         problems.append(
             "members of hashes, sets or sorted sets are corrupt on disk; `peernode backup` lists their keys. "

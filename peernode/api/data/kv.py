@@ -1,4 +1,4 @@
-"""The basic key-value methods: `kv.put`, `get`, `delete`, `mput`, `mget`, `scan` and `token`."""
+"""The basic key-value methods: `kv.put`, `get`, `delete`, `mput`, `mget` and `token`."""
 
 from __future__ import annotations
 
@@ -28,11 +28,14 @@ from peernode.protocol.inputs import (
 )
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
-from peernode.protocol.kv.reads import ScanPage
-from peernode.protocol.limits import BATCH_ITEMS_MAX, SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SILENCE_S_MAX
+from peernode.protocol.limits import (
+    BATCH_ITEMS_MAX,
+    SCAN_BYTES_MAX,
+    SCAN_ITEMS_MAX,
+    SILENCE_S_MAX,
+)
 from peernode.protocol.outcomes import KeyAbsent, Written
 from peernode.protocol.replica.entry import row_bytes, version_text
-from peernode.protocol.replica.store import corrupt_row_error
 
 from ..api import Api
 from ..blobs.writes import dispatch_write
@@ -118,21 +121,6 @@ class KvMget(Params, frozen=True):
     after: str | None = None
 
 
-class KvScan(Params, frozen=True):
-    """Parameters of `kv.scan`.
-
-    `skip_damaged` omits corrupt entries and lists their keys separately; by default a corrupt entry is an error.
-    `after` is the key to resume after. The session token, which most methods call `after`, is `after_token`.
-    """
-
-    prefix: bytes = b""
-    after: bytes | None = None
-    limit: Annotated[int, msgspec.Meta(ge=1)] = SCAN_ITEMS_MAX
-    keyspace: str = DEFAULT_KEYSPACE
-    skip_damaged: bool = False
-    after_token: str | None = None
-
-
 class KvToken(Params, frozen=True):
     after: str | None = None
 
@@ -187,14 +175,6 @@ class MgetResponse(LagFields):
 
     items: list[ListedKey | MissingKey]
     next: int | None
-
-
-class ScanResponse(LagFields):
-    """A page of `kv.scan` results. `next` is the key to resume after, or None on the last page."""
-
-    items: list[ListedKey]
-    next: bytes | None
-    damaged: NotRequired[list[bytes]]
 
 
 def put(
@@ -414,27 +394,6 @@ def mget(api: Api, params: KvMget, respond: Responder[MgetResponse]) -> None:
     else:
         # Read lazily: many requests may have been waiting for the same session token.
         respond(read if params.after else read())
-
-
-def scan(api: Api, params: KvScan, respond: Responder[ScanResponse]) -> None:
-    def read() -> ScanResponse | RequestError:
-        store = api.store
-        page = store.queries.scan(
-            params.keyspace, params.prefix, params.after, params.limit, api.now(), bytes_max=store.page_bytes
-        )
-        if not isinstance(page, ScanPage):
-            return page
-        if page.corrupt and not params.skip_damaged:
-            return corrupt_row_error(page.corrupt[0])
-        response: ScanResponse = {
-            "items": [listed_key_view(api, entry) for entry in page.items],
-            "next": page.next,
-        }
-        if params.skip_damaged:
-            response["damaged"] = page.corrupt
-        return {**response, **local_lag(api, params.keyspace)}
-
-    api.when_durable(lambda: respond(read))
 
 
 def token(api: Api, _: KvToken, respond: Responder[TokenResponse]) -> None:

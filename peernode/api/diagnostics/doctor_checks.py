@@ -39,7 +39,7 @@ from ..api import Api
 from ..display_names import name_of
 from .advisories import advisory_findings
 from .health import full_disk_finding, health_findings, problem, slow_disk_finding, warning
-from .local_shards import ShardLag
+from .local_shards import LagTotals
 from .placement_checks import check_placement
 from .voter_availability import count_available_voters
 
@@ -137,7 +137,7 @@ def stored_so_far(api: Api) -> tuple[int, int]:
 def missing_write_count(api: Api) -> int:
     """Return how many writes this node is behind the live member that is furthest ahead of it."""
     alive = (it.node for it in api.node.members.values() if it.state is MemberState.ALIVE)
-    in_shards = ShardLag(api).behind
+    in_shards = LagTotals(api).behind
     return max((api.store.queries.lag(node).behind + in_shards[node] for node in alive), default=0)
 
 

@@ -26,7 +26,7 @@ from ...text.placement import state_text
 from ...text.progress import size_text
 from ..admin.bridge_heartbeat import bridge_problems
 from ..admin.members import live_names
-from ..admin.placement_view import locate_shards, placement_view
+from ..admin.placement_view import placement_view
 from ..admin.store_check import store_problems
 from ..api import Api, escape_non_utf8
 from ..connection_limit import RAISE_FILE_LIMIT_HINT
@@ -93,8 +93,8 @@ def unhealthy_reasons(api: Api) -> list[str]:
 def health_findings(api: Api) -> Iterator[NodeFinding]:
     """Yield a finding for each known problem of this node or its cluster.
 
-    A healthy node yields none: every keyspace accepts writes, no member is stalled, suspect or dead, and no
-    replicas have diverged.
+    A healthy node yields none: every keyspace accepts writes, no member is stalled, suspect or dead, every store is
+    current, and no replicas have diverged.
     """
     own_name = api.node.config.name
     if api.node.is_isolated:
@@ -103,7 +103,8 @@ def health_findings(api: Api) -> Iterator[NodeFinding]:
     yield from check_second_cluster(api)
     if (skew := api.node.skew).is_suspect:
         yield problem("clock", own_name, skew_text(api, skew), CLOCK_REMEDY)
-    for error in filter(None, [api.store.queries.first_sync_error, api.store.queries.new_origin_error]):
+    yield from check_completeness(api)
+    if error := api.store.queries.new_origin_error:
         yield problem("sync", own_name, f"{error.message}; {error.hint}")
     if api.node.record.forming:
         yield from check_foreign_seeds(api)
@@ -132,6 +133,21 @@ def health_findings(api: Api) -> Iterator[NodeFinding]:
     yield from check_users(api)
     yield from check_certificate(api)
     yield from check_bridges(api)
+
+
+def check_completeness(api: Api) -> Iterator[NodeFinding]:
+    """Report the stores of this node, and the root stores of other members, that are not current."""
+    claims, own_name = api.node.claims, api.node.config.name
+    for text in claims.unready_reasons():
+        yield problem("sync", own_name, text)
+    if not (
+        store_problems(api) or api.runtime.disk_full_reason()
+    ):  # `check_disk` reports these with their remedies
+        for text in claims.own_problems():
+            yield problem("sync", f"{own_name} {text}", text, "wait, and see: peernode sync status")
+    for node, text in claims.member_problems().items():
+        name = name_of(api, node)
+        yield problem("sync", f"{name} incomplete", text, f"on {name}: peernode health")
 
 
 def check_second_cluster(api: Api) -> Iterator[NodeFinding]:
@@ -235,7 +251,7 @@ def check_voters(api: Api) -> Iterator[NodeFinding]:
 def check_shards(api: Api) -> Iterator[NodeFinding]:
     """Report the sharded keyspaces in which a shard has too few reachable replicas, or none."""
     for definition in api.node.shards.definitions.values():
-        if all(location.state in ("ok", "moving") for location in locate_shards(api, definition)):
+        if all(location.state in ("ok", "moving") for location in api.node.claims.locations(definition.id)):
             continue
         placement = placement_view(api, definition)
         assert placement is not None
@@ -245,6 +261,8 @@ def check_shards(api: Api) -> Iterator[NodeFinding]:
                 f"if all replicas are permanently lost, run: "
                 f"peernode keyspace rebalance {quote(definition.name)} --force"
             )
+        elif all(len(it["ready"]) >= placement["replicas"] for it in placement["map"]):
+            remedy = "check the disks of these members and the network between them: peernode doctor"
         else:
             remedy += "to replace a lost member at once, run: peernode forget NAME"
         yield problem(

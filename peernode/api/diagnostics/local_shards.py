@@ -13,8 +13,11 @@ from peernode.protocol.wire.fields import COUNTER_MAX
 from ..api import Api
 
 
-class ShardLag:
-    """The replication lag between this node and each member, summed over the shards that both hold."""
+class LagTotals:
+    """The replication lag between this node and each member, summed over the shards that both hold.
+
+    These are figures for operators. Whether the members are in sync is decided in protocol/claims/.
+    """
 
     def __init__(self, api: Api) -> None:
         self.behind: Counter[NodeId] = Counter()

@@ -10,13 +10,14 @@ from statistics import mean
 
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition, define, id_text
 from peernode.protocol.placement.assignments import ZONE_TAG
+from peernode.protocol.shards.shard_map import ShardLocation
 from peernode.protocol.shards.supervisor import placement_of
 from peernode.protocol.types import node_text
 
 from ...limits import SHARD_MOVE_STUCK_S
 from ...responses import NodeFinding, PlacementMember
 from ...text.placement import shards_text, short_list
-from ..admin.placement_view import ShardLocation, locate_shards, member_views
+from ..admin.placement_view import member_views
 from ..api import Api
 from ..display_names import name_of
 from .health import problem, warning
@@ -25,7 +26,7 @@ from .local_shards import complete_replicas
 
 def check_placement(api: Api) -> Iterator[NodeFinding]:
     for definition in api.node.shards.definitions.values():
-        locations = locate_shards(api, definition)
+        locations = api.node.claims.locations(definition.id)
         members = member_views(api, definition, locations)
         yield from check_moves(api, definition)
         yield from check_zones(definition, locations, members)

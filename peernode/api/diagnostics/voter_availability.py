@@ -50,9 +50,10 @@ def cannot_vote_reason(api: Api, node: NodeId) -> str:
 
 
 async def publish_status(api: Api) -> None:
-    """Keep this node's member record up to date with its ability to vote, until cancelled."""
+    """Keep the condition of the disk and the ability to vote up to date in the member record, until cancelled."""
     ready_s = trio.current_time()
     while True:
+        api.runtime.report_disk()
         await sleep_aligned(VOTING_CHECK_S)
         if not api.node.is_unready_voter:
             ready_s = trio.current_time()

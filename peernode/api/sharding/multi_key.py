@@ -20,7 +20,8 @@ from peernode.protocol.shards.supervisor import placement_of
 from ...responses import Conflicts, Undecided
 from ..api import Api
 from ..data.conflicts import KvConflicts, read_conflicts_page
-from ..data.kv import KvMget, KvMput, KvScan, ListedKey, MgetResponse, MissingKey, MputResponse, ScanResponse
+from ..data.kv import KvMget, KvMput, ListedKey, MgetResponse, MissingKey, MputResponse
+from ..data.scan import KvScan, ScanResponse
 from ..rpc_types import Responder
 from ..subscriptions import NotificationSink
 from .routing import shards_of
@@ -101,7 +102,7 @@ def partial_write_error(errors: list[RequestError], written: list[int], total: i
 def scan(
     api: Api, definition: KeyspaceDefinition, params: KvScan, respond: Responder[Any], sink: NotificationSink
 ) -> None:
-    """Return one page of keys in order. The page fails if any shard is unavailable."""
+    """Return one page of keys in order. The page fails if any shard is unavailable, unless it is skipped."""
     limit, shards = min(params.limit, SCAN_ITEMS_MAX), shards_of(definition)
 
     def merge(pages: dict[ShardId, ScanResponse]) -> ScanResponse:
@@ -113,7 +114,8 @@ def scan(
             response["damaged"] = sorted(key for key in damaged if cursor is None or key <= cursor)
         return response
 
-    part = replace(params, limit=limit_per_shard(limit, len(shards)))
+    part = replace(params, limit=limit_per_shard(limit, len(shards)), skip_shards=())
+    shards = [it for it in shards if it[1] not in params.skip_shards]
     ShardedRequest(api, "kv.scan", params, respond, sink).run_on_all(dict.fromkeys(shards, part), merge)
 
 

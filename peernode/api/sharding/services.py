@@ -30,7 +30,7 @@ SERVICE_TABLE = {
     "kv.touch": "peernode.api.data.incr_touch.touch",
     "kv.mget": "peernode.api.data.kv.mget",
     "kv.mput": "peernode.api.data.kv.mput",
-    "kv.scan": "peernode.api.data.kv.scan",
+    "kv.scan": "peernode.api.data.scan.scan",
     "kv.watch": "peernode.api.sharding.watch.serve_poll",
     "kv.members": "peernode.api.data.collections.members",
     "kv.put_members": "peernode.api.data.collections.put_members",

@@ -11,7 +11,14 @@ from ..rpc_types import EmptyResponse, Params, Responder
 from .routing import route, shards_of
 
 
-def check_shards(api: Api, names: Iterable[str], params: Params, respond: Responder[EmptyResponse]) -> None:
+def check_shards(
+    api: Api,
+    names: Iterable[str],
+    params: Params,
+    respond: Responder[EmptyResponse],
+    *,
+    skips_unavailable: bool,
+) -> None:
     """Check every shard of the named keyspaces, and respond with the first error, if there is one.
 
     Names that are not those of sharded keyspaces are ignored. The requests that reach a member together share one
@@ -22,7 +29,8 @@ def check_shards(api: Api, names: Iterable[str], params: Params, respond: Respon
     outcomes: list[object] = []
 
     def on_outcome(outcome: object) -> None:
-        outcomes.append(outcome)
+        is_skipped = skips_unavailable and isinstance(outcome, RequestError) and outcome.code == "unavailable"
+        outcomes.append({} if is_skipped else outcome)
         if len(outcomes) == len(shards):
             error = next((it for it in outcomes if isinstance(it, RequestError)), None)
             respond(error or {})

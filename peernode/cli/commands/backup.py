@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, nullcontext
 from functools import partial
 from itertools import groupby
+from typing import Any
 
 import click
 
@@ -17,8 +18,11 @@ from ...client.blobs import Blobs
 from ...client.bulk import pages
 from ...client.calls import requests
 from ...client.calls.requests import RpcRequest
+from ...client.errors import PeernodeError
 from ...client.transport.channel import Channel
+from ...responses import CaughtUp
 from ..blob_transfer import KeyspaceSaver
+from ..catch_up import catch_up, report_gaps, require_all
 from ..formats.backup_file import BackupWriter, has_valid_checksum, open_backup, open_target, read_backup
 from ..formats.directory import Skipped
 from ..formats.jsonl import (
@@ -50,10 +54,18 @@ from .import_export import (
     write_all,
 )
 
+USERS_LEFT_OUT = "users and their grants are not part of a backup; a new cluster needs `peernode user add`"
+
 
 @client_command("backup")
 @click.argument("target", metavar="FILE|-")
-def backup(context: Context, target: str) -> int:
+@click.option(
+    "--partial",
+    "is_partial",
+    is_flag=True,
+    help="Save what is available if some data is not, and exit with 1.",
+)
+def backup(context: Context, target: str, is_partial: bool) -> int:
     """Back up all keys and keyspaces to one file.
 
     The backup includes keyspace policies, expiry times and the large files of `files` and `sql keep`, but not users,
@@ -63,13 +75,16 @@ def backup(context: Context, target: str) -> int:
     appears only when it is complete, replaces any existing file, and is readable only by its owner. Its last line
     has a key count and a checksum, so `peernode restore` detects a truncated or damaged file.
 
+    The backup first waits until it can read everything that the reachable members hold, and names the members that
+    it cannot reach. If a shard is unavailable or writes do not arrive, no FILE is written unless you pass --partial.
+
     A backup is not a point-in-time snapshot. A key that is written during the backup may have its old or its new
     value, and keys that are written together may be only partly included. For a consistent snapshot, stop the
     writers first. A database of `sql keep` is saved consistently even while it is written.
 
-    Exit code 1 means that data is damaged on this node's disk and is missing from FILE; use --node to back up
-    another node. The node checks its database first, and so does each member that serves a shard for the backup. If
-    damage may have hidden or lost keys, no FILE is written.
+    Exit code 1 means that data is missing from FILE, as listed. If it is damaged on this node's disk, use --node to
+    back up another node. The node checks its database first, and so does each member that serves a shard for the
+    backup. If damage may have hidden or lost keys, no FILE is written.
 
     \b
     peernode backup all.jsonl
@@ -82,8 +97,13 @@ def backup(context: Context, target: str) -> int:
         context.connect() as node,
         Channel(node.path, timeout_s=context.timeout_s) as channel,
     ):
+        caught_up = catch_up(node, output, None)
+        if not is_partial:
+            require_all(
+                caught_up, "try again later, use another node with --node, or save the rest with --partial"
+            )
         sharded = sharded_names(node)
-        check_store(node, sharded, is_fresh=True)
+        check_store(node, sharded, is_fresh=True, is_partial=is_partial)
         time_ms = cluster_clock(node)
         candidates = [
             keyspace
@@ -105,7 +125,14 @@ def backup(context: Context, target: str) -> int:
                 if keyspace["defined"]:
                     writer.add_keyspace(keyspace)
             for name in (DEFAULT_KEYSPACE, *(keyspace["name"] for keyspace in keyspaces)):
-                scan = timestamped_pages(channel, name, time_ms, report, is_sharded=name in sharded)
+                scan = timestamped_pages(
+                    channel,
+                    name,
+                    time_ms,
+                    report,
+                    caught_up if name in sharded else None,
+                    is_partial=is_partial,
+                )
                 with closing(
                     KeyspaceSaver(context, node, name, writer.add_line, report, time_ms=time_ms)
                 ) as saver:
@@ -116,10 +143,13 @@ def backup(context: Context, target: str) -> int:
                             saver.add(item, time_ms() if isinstance(item, CollectionPart) else requested_ms)
                         step(len(page))
                     saver.finish()
-            recheck_shards(node, sharded)
-            writer.finish(report.count)
+            recheck_shards(node, sharded, is_partial=is_partial)
+            report_gaps(caught_up, report)
+            has_users = store_info(node).get("has_users", False)
+            writer.finish(report.count, has_users=has_users, is_partial=report.exit_code(strict=False) != 0)
     count = 1 + len(keyspaces)
-    report.extra_fields = {"keyspaces": count, "one_moment": False}
+    report.extra_fields |= {"keyspaces": count, "one_moment": False}
+    report.notes += [USERS_LEFT_OUT] if has_users else []
     report.notes.append(
         f"{count} keyspace{'s' * (count > 1)}; writes made during the backup may or may not be included"
     )
@@ -132,29 +162,46 @@ def timestamped_pages(
     keyspace: str,
     time_ms: Callable[[], float],
     report: TransferSummary,
+    shards: CaughtUp | None = None,
     *,
-    is_sharded: bool = False,
+    is_partial: bool = False,
 ) -> Iterator[tuple[float, list[Item]]]:
     """Yield each page of a keyspace scan with the time at which the page was requested.
 
-    The TTLs in a page count from that time, so expiry times stay correct even if the consumer is slow.
+    The TTLs in a page count from that time, so expiry times stay correct even if the consumer is slow. `shards` is
+    given for a sharded keyspace. With `is_partial`, a shard that becomes unavailable is added to its missing data.
     """
     request_times: deque[float] = deque()
+    token, missing = (shards["token"] or None, shards["missing"]) if shards else (None, [])
+    skipped = [
+        it["shard"] for it in missing if it.get("keyspace") == keyspace and it["state"] == "unavailable"
+    ]
+    resume_after: bytes | None = None
 
     def scan_request(cursor: bytes | None) -> RpcRequest[requests.ScanResultPage]:
         request_times.append(time_ms())
-        return requests.scan(b"", cursor, keyspace, None, skip_damaged=True, after=None)
+        request = requests.scan(b"", cursor or resume_after, keyspace, None, skip_damaged=True, after=token)
+        request.params["skip_shards"] = skipped or None
+        return request
 
-    for page in pages(channel, scan_request):
-        for key in page.damaged:
-            report.skip(
-                Skipped(
-                    key,
-                    f"{damaged_key_text(may_be_remote=is_sharded)}, in the keyspace {keyspace}",
-                    is_failure=True,
-                )
-            )
-        yield request_times.popleft(), page.items
+    while True:
+        try:
+            for page in pages(channel, scan_request):
+                for key in page.damaged:
+                    reason = (
+                        f"{damaged_key_text(may_be_remote=shards is not None)}, in the keyspace {keyspace}"
+                    )
+                    report.skip(Skipped(key, reason, is_failure=True))
+                resume_after = page.next
+                yield request_times.popleft(), page.items
+            return
+        except PeernodeError as error:
+            if not is_partial or (shard := error.details.get("shard")) is None or shard in skipped:
+                raise
+            request_times.clear()
+            skipped.append(shard)
+            reason = f"shard {shard} of the keyspace {keyspace} became unavailable during the backup"
+            missing.append({"state": "unavailable", "reason": reason, "keyspace": keyspace, "shard": shard})
 
 
 def cluster_clock(node: Client) -> Callable[[], float]:
@@ -188,9 +235,9 @@ def restore(context: Context, source: str, overwrite: bool) -> int:
     peernode restore all.jsonl.gz --overwrite
     grep '"keyspace": "bank"' all.jsonl | peernode restore -
     """
-    report, stats = TransferSummary("restored"), RestoreStats()
+    report, stats, trailer = TransferSummary("restored"), RestoreStats(), dict[str, Any]()
     with translate_os_errors(source), open_backup(source) as (file, rewind), context.connect() as node:
-        time_ms = cluster_clock(node)
+        time_ms, has_users = cluster_clock(node), store_info(node).get("has_users")
         if rewind is not None:
             if not has_valid_checksum(file):
                 rewind()
@@ -203,7 +250,7 @@ def restore(context: Context, source: str, overwrite: bool) -> int:
             report.printing_skipped(context.output),
             progress(context.output, "restoring", lambda: None) as step,
         ):
-            key_lines = apply_definitions(read_backup(source, file, time_ms), node, stats)
+            key_lines = apply_definitions(read_backup(source, file, time_ms, trailer), node, stats)
             lines = live_items(restorable_lines(key_lines, node, report, overwrite=overwrite), stats, step)
             for keyspace, group in groupby(lines, lambda line: line[0]):
                 definition = node.keyspace(keyspace or DEFAULT_KEYSPACE)
@@ -219,6 +266,10 @@ def restore(context: Context, source: str, overwrite: bool) -> int:
         "keyspaces_created": stats.created,
     }
     report.notes = stats.notes
+    if has_users or trailer.get("had_users"):
+        report.notes.append(USERS_LEFT_OUT)
+    if trailer.get("partial"):
+        report.notes.append("the backup is incomplete: some data was unavailable or damaged when it was made")
     if stats.created:
         report.notes.append(f"created {', '.join(printable(name.encode()) for name in stats.created)}")
     if unchanged:

@@ -22,6 +22,7 @@ from ...client.transport.channel import Channel
 from ...responses import StoreInfo
 from ..argument_parsers import encoded
 from ..blob_transfer import BlobLoader, KeyspaceSaver
+from ..catch_up import catch_up, report_gaps, require_all
 from ..collection_paging import write_missing_parts, write_parts
 from ..formats.detect import FORMAT_DESCRIPTIONS, FORMATS, ImportRecord, ImportSource, open_source
 from ..formats.directory import DirectoryWriter, Skipped, reason_of
@@ -290,9 +291,13 @@ def export_keys(
     with translate_os_errors(target), context.connect() as node:
         if is_whole or may_read_all(node):
             sharded = sharded_names(node, keyspace) if is_whole or keyspace is not None else []
+            caught_up = catch_up(node, output, sharded)
+            require_all(caught_up, "try again later, or use another node with --node")
+            report_gaps(caught_up, report)
             check_store(node, sharded, is_fresh=is_whole)
+            token = caught_up["token"] or None
         else:
-            sharded, keyspace = [], keyspace or DEFAULT_KEYSPACE
+            sharded, keyspace, token = [], keyspace or DEFAULT_KEYSPACE, None
             report.notes.append(
                 "the database was not checked for lost keys; that needs: read --all-keyspaces"
             )
@@ -307,7 +312,10 @@ def export_keys(
             (
                 name,
                 fill_in_values(
-                    node, node.scan(encoded(prefix), keyspace=name, damaged=corrupt_keys), name, report
+                    node,
+                    node.scan(encoded(prefix), keyspace=name, damaged=corrupt_keys, after=token),
+                    name,
+                    report,
                 ),
             )
             for name in names
@@ -344,7 +352,7 @@ def store_info(node: Client) -> StoreInfo:
     return info
 
 
-def check_store(node: Client, sharded: Sequence[str], *, is_fresh: bool) -> None:
+def check_store(node: Client, sharded: Sequence[str], *, is_fresh: bool, is_partial: bool = False) -> None:
     """Have the daemon check its database, and raise PeernodeError if a scan might miss keys.
 
     The members that serve the `sharded` keyspaces check theirs too. Does nothing if the daemon is too old to support
@@ -354,16 +362,16 @@ def check_store(node: Client, sharded: Sequence[str], *, is_fresh: bool) -> None
         timeout_s = node.timeout_s + store_info(node)["disk_bytes"] / CHECKED_BYTES_PER_S
         params: dict[str, object] = {"fresh": is_fresh}
         if sharded:
-            params["keyspaces"] = sharded
+            params |= {"keyspaces": sharded, "partial": is_partial or None}
             timeout_s += SHARD_CHECK_TIMEOUT_S
         with Channel(node.path, timeout_s=timeout_s) as channel:
             channel.call(RpcRequest("store.check", params))
 
 
-def recheck_shards(node: Client, sharded: Sequence[str]) -> None:
+def recheck_shards(node: Client, sharded: Sequence[str], *, is_partial: bool = False) -> None:
     """Repeat `check_store` after a scan, during which unchecked replicas may have taken over some shards."""
     if sharded:
-        check_store(node, sharded, is_fresh=False)
+        check_store(node, sharded, is_fresh=False, is_partial=is_partial)
 
 
 def sharded_names(node: Client, only: str | None = None) -> list[str]:

@@ -7,6 +7,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 from shlex import quote
+from typing import Any
 
 import click
 
@@ -17,7 +18,7 @@ from ...text.pasted_input import as_utf8
 from .. import argument_parsers
 from ..completion import MEMBERS
 from ..global_options import Context, client_command, client_group
-from ..output import format_age
+from ..output import format_age, one_line
 from .tags import own_tags
 from .watch_members import STATES, watch
 
@@ -97,7 +98,7 @@ def leave(context: Context, force: bool) -> None:
 
     If the node holds replicas of sharded keyspaces, the command waits until other members have taken them over. It
     is refused if too few eligible members would remain. Interrupting the command does not stop the handoff.
-    It is also refused while this node has the only copy of a blob, such as a large file.
+    It is also refused while the remaining members lack writes or blobs that this node has, or a complete copy.
 
     \b
     peernode leave --node b
@@ -131,6 +132,15 @@ def forget(context: Context, name: str) -> None:
         context.output.document(removed)
     else:
         context.output.notice(f"forgot {removed['name']} ({removed['id'][:8]})")
+    warn_of_only_copies(context, removed, "start it again to get them back")
+
+
+def warn_of_only_copies(context: Context, removed: dict[str, Any], remedy: str) -> None:
+    for shards in () if context.output.is_json else removed.get("only_copies", ()):
+        context.output.notice(
+            f"warning: {removed['name']} has the only copy of {one_line(shards)}; {remedy}, "
+            "or give the keys up with: peernode keyspace rebalance NAME --force"
+        )
 
 
 @client_command("revoke")
@@ -166,6 +176,7 @@ def revoke(context: Context, name: str, key_file: Path | None, with_invited: boo
         return
     suffix = ", along with all members that it admitted" if with_invited else ""
     context.output.notice(f"revoked {revoked['name']} ({revoked['id'][:8]}) permanently{suffix}")
+    warn_of_only_copies(context, revoked, "restore a backup")
     for secret in revoked.get("secrets", ()):
         context.output.notice(
             f"warning: {revoked['name']} may know the secret {secret[:8]}, which still admits new nodes; "

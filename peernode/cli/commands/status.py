@@ -1,14 +1,22 @@
-"""The `status` and `health` commands, which report a node's state to operators and monitoring systems."""
+"""The `status`, `health` and `ok-to-stop` commands, which report a node's state to operators and their tools."""
 
 from __future__ import annotations
+
+import time
 
 import click
 
 from ...client.answers import Clock
+from ...client.errors import PeernodeError
+from ...responses import OkToStop
 from ...system.python_build import ADVICE
-from ..global_options import Context, client_command
+from ..global_options import Context, Duration, client_command
 from ..output import format_age, one_line
 from .status_all import collect_rows, show_health, show_status
+
+RECHECK_S = 0.25
+CHECK_TIMEOUT_S = 15.0
+"""Covers the surveys of the members that one check makes, if some member does not answer."""
 
 ALL = click.option("--all", "of_all", is_flag=True, help="Query every member, not only this node.")
 
@@ -41,6 +49,7 @@ def status(context: Context, of_all: bool) -> None:
         "id": info["id"],
         "state": info["state"],
         "not ready": info.get("first_sync", ""),
+        "data": "" if (data := info.get("completeness", "current")) == "current" else data,
         "address": info["address"],
         "members": members,
         "seeds": seeds,
@@ -101,8 +110,8 @@ def deferred_text(clock: Clock) -> str:
 def health(context: Context, seen: bool, of_all: bool) -> int:
     """Report whether this node is healthy, and list its known problems.
 
-    The exit code is 0 if the node accepts writes, all members are healthy, and no `files` or `sql` command on this
-    node is stuck. Otherwise it is 8.
+    The exit code is 0 if the node accepts writes, all members are healthy and have all their data, and no `files` or
+    `sql` command on this node is stuck. Otherwise it is 8. Before you stop a node, use `peernode ok-to-stop`.
 
     \b
     peernode health && echo fine
@@ -123,4 +132,43 @@ def health(context: Context, seen: bool, of_all: bool) -> int:
     return 0 if report["healthy"] else 8
 
 
-COMMANDS = {"status": status, "health": health}
+@client_command("ok-to-stop")
+@click.option(
+    "--wait", type=Duration(), metavar="5m", help="Keep checking for this long. Default: check once."
+)
+def ok_to_stop(context: Context, wait: int | None) -> int:
+    """Check that this node can be stopped without an outage or a lost write.
+
+    The exit code is 0 if every keyspace, shard and majority of voters would stay available, and another member has
+    every write that was acknowledged before the command began. Otherwise it is 8, and the reasons are listed.
+    What was configured without redundancy, such as a keyspace with one replica, only causes a warning.
+
+    The command reserves nothing, so stop one node at a time, and check again before the next one.
+
+    \b
+    peernode ok-to-stop --wait 10m && systemctl restart peernode
+    """
+    deadline_s, shown = time.monotonic() + (wait or 0) / 1000, list[str]()
+    with context.connect() as node:
+        if "node.ok_to_stop" not in node.info()["methods"]:
+            raise PeernodeError(
+                "the daemon is older than 0.4, and cannot tell whether it may be stopped",
+                hint="wait for `peernode health` and for `in_sync` in `peernode sync status --json` instead",
+            )
+        node.timeout_s = context.timeout_s if context.has_timeout else CHECK_TIMEOUT_S
+        report: OkToStop = node.call("node.ok_to_stop")
+        while not report["ok"] and time.monotonic() < deadline_s:
+            if report["reasons"] != shown and not context.output.is_json:
+                context.output.notice(f"waiting: {one_line('; '.join(shown := report['reasons']))}")
+            time.sleep(RECHECK_S)
+            report = node.call("node.ok_to_stop")
+    if context.output.is_json:
+        context.output.document(report)
+    else:
+        print("ok to stop" if report["ok"] else "not ok to stop")
+        for line in (*report["reasons"], *(f"warning: {it}" for it in report["warnings"])):
+            print(f"  {one_line(line)}")
+    return 0 if report["ok"] else 8
+
+
+COMMANDS = {"status": status, "health": health, "ok-to-stop": ok_to_stop}

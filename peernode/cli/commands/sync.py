@@ -18,7 +18,7 @@ from ...text.json_bytes import jsonable
 from ...text.progress import progress_text, size_text
 from ..completion import KEYS
 from ..global_options import Context, client_command, plain_group
-from ..output import format_age, printable
+from ..output import format_age, one_line, printable
 from .kv_crud import KEYSPACE, encoded
 
 
@@ -40,6 +40,9 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
 
     The counts include the shards that both nodes hold. A shard is "pending" while it is moving, or while its two
     replicas are not connected.
+
+    The cluster is not in sync while a member does not answer, or the replicas of any shard differ. Lines below the
+    table give the reasons.
 
     The content of large files and databases follows their writes as blobs. SYNC shows the bytes that a peer is
     still receiving, and a line below the table shows those of this node, including a snapshot while it joins.
@@ -66,8 +69,14 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
     elif not report["peers"]:
         output.notice("there is no other node")
     else:
-        rows = peer_rows(report["peers"], "same writes" if is_receiving else "in sync")
+        rows = peer_rows(
+            report["peers"],
+            "same writes" if is_receiving else "in sync",
+            is_confirmed=not report.get("reasons"),
+        )
         output.table(("NAME", "STATE", "SYNC", "BEHIND", "AHEAD", "LAST SYNC"), rows)
+    for reason in () if output.is_json else report.get("reasons", ()):
+        print(f"not in sync: {one_line(reason)}")
     if is_receiving and not output.is_json:
         print(f"this node is {receiving_text(report['bytes_done'], remaining)}")
 
@@ -122,13 +131,13 @@ def skip(context: Context) -> None:
         )
 
 
-def peer_rows(peers: list[SyncPeer], no_lag_text: str) -> list[tuple[object, ...]]:
+def peer_rows(peers: list[SyncPeer], no_lag_text: str, *, is_confirmed: bool) -> list[tuple[object, ...]]:
     now_ms = time.time() * 1000
     return [
         (
             peer["name"],
             peer["state"],
-            lag_text(peer) or no_lag_text,
+            lag_text(peer) or (no_lag_text if is_confirmed else "no known lag"),
             peer["behind"],
             peer["ahead"],
             "-"

@@ -117,8 +117,14 @@ class BackupWriter:
         self._digest.update(content)
         self._file.write(content)
 
-    def finish(self, keys: int) -> None:
-        self._file.write(encode_line({"backup": "end", "keys": keys, "sha256": self._digest.hexdigest()}))
+    def finish(self, keys: int, *, has_users: bool = False, is_partial: bool = False) -> None:
+        """Write the trailer. It records whether users or data were left out, so that a restore can say so."""
+        left_out = {
+            name: True for name, is_so in (("had_users", has_users), ("partial", is_partial)) if is_so
+        }
+        self._file.write(
+            encode_line({"backup": "end", "keys": keys, **left_out, "sha256": self._digest.hexdigest()})
+        )
         self._file.flush()
 
 
@@ -194,8 +200,13 @@ def has_valid_checksum(file: BinaryIO) -> bool:
     return reader.checksum().encode() in reader.last_line
 
 
-def read_backup(name: str, file: BinaryIO, time_ms: Callable[[], float]) -> Iterator[ParsedLine]:
-    """Yield the key and keyspace lines of a backup. Raises PeernodeError at the first invalid line."""
+def read_backup(
+    name: str, file: BinaryIO, time_ms: Callable[[], float], trailer: dict[str, Any] | None = None
+) -> Iterator[ParsedLine]:
+    """Yield the key and keyspace lines of a backup. Raises PeernodeError at the first invalid line.
+
+    The fields of the last line are added to `trailer`.
+    """
     line_number = keys = 0
     is_backup = has_trailer = False
     try:
@@ -207,6 +218,8 @@ def read_backup(name: str, file: BinaryIO, time_ms: Callable[[], float]) -> Iter
             if metadata.get("backup") == "end":
                 has_trailer = True
                 check_trailer(name, line_number, metadata, keys, reader.checksum())
+                if trailer is not None:
+                    trailer |= metadata
             elif "backup" in metadata:
                 is_backup = True
                 check_header(name, line_number, metadata)

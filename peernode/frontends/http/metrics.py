@@ -19,9 +19,9 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.types import node_text
 
 from ...api.access.control import ACCESS
-from ...api.admin.placement_view import STATES, locate_shards
+from ...api.admin.placement_view import STATES
 from ...api.api import Api
-from ...api.diagnostics.local_shards import ShardLag, complete_replicas, key_count, local_replicas
+from ...api.diagnostics.local_shards import LagTotals, complete_replicas, key_count, local_replicas
 from ...api.diagnostics.metrics import BUCKET_BOUNDS_S, DurationHistogram
 from ...api.diagnostics.voter_availability import count_available_voters
 from ...limits import METRICS_MEMBERS_MAX
@@ -121,7 +121,7 @@ def member_metrics(api: Api, status: Status) -> Iterator[Metric]:
     rtts_ms = {labels: node.rtt_ms(member.node) for labels, member in by_labels.items()}
     up = {labels: member.state is MemberState.ALIVE for labels, member in by_labels.items()}
     rtts_s = {labels: ms / 1000 for labels, ms in rtts_ms.items() if ms is not None}
-    in_shards = ShardLag(api)
+    in_shards = LagTotals(api)
     behind = {labels: lag.behind + in_shards.behind[by_labels[labels].node] for labels, lag in lags.items()}
     ahead = {labels: lag.ahead + in_shards.ahead[by_labels[labels].node] for labels, lag in lags.items()}
     yield gauge("member_up", "Whether a member is alive.", up, "member", "id")
@@ -175,7 +175,9 @@ def transfer_metrics(api: Api) -> Iterator[Metric]:
 def shard_metrics(api: Api) -> Iterator[Metric]:
     definitions = api.node.shards.definitions.values()
     shards = Counter({(it.name, state): 0 for it in definitions for state in STATES})
-    shards.update((it.name, location.state) for it in definitions for location in locate_shards(api, it))
+    shards.update(
+        (it.name, location.state) for it in definitions for location in api.node.claims.locations(it.id)
+    )
     replicas = Counter(
         {(it.name, state): 0 for it in definitions for state in ("filling", "ready", "draining")}
     )

@@ -37,8 +37,8 @@ async def readyz(api: Api, request: HttpRequest) -> HttpResponse:
     partition. Otherwise returns 503 with `reasons`."""
     node, full_reason = api.node, api.runtime.disk_full_reason()
     errors = [WITNESS_ERROR] if node.config.is_witness else []
-    errors += filter(None, [api.store.queries.first_sync_error, api.store.queries.new_origin_error])
-    reasons = [f"{error.message}; {error.hint}" for error in errors]
+    errors += filter(None, [api.store.queries.new_origin_error])
+    reasons = [f"{error.message}; {error.hint}" for error in errors] + api.node.claims.unready_reasons()
     reasons += (
         [f"the database cannot accept writes, or accepts only small ones: {full_reason}"]
         if full_reason

@@ -51,6 +51,10 @@ class Handoff:
             retryable=True,
         )
 
+    async def sole_copies(self) -> str:
+        """Describe the blobs that no reachable member holds besides this node, or return an empty string."""
+        return _describe(blobs) if (blobs := await self._only_here()) else ""
+
     def cancel_leave(self) -> None:
         self._context.departures -= 1
 

@@ -54,7 +54,7 @@ class BlobService:
     async def run(self) -> None:
         """Check, fetch and collect chunks, from the first use of a blob on. Call this after the input `Start`."""
         owner = self._context.owner
-        if owner.node.root_store.awaits_first_sync or owner.losses.incidents:
+        if owner.node.root_store.completeness.awaits_first_sync or owner.losses.incidents:
             self.on_entries_lost()
         await self._context.in_use.wait()
         async with trio.open_nursery() as nursery:

@@ -139,6 +139,7 @@ CASES: dict[str, CommandCase] = {
     "backup": CommandCase("{new_file}", None, "{file}/below"),
     "restore": CommandCase("{file}", None, "{new_file}"),
     "health": CommandCase("", None, BAD_DURATION),
+    "ok-to-stop": CommandCase("", None, BAD_DURATION),
     "doctor": CommandCase("", None, BAD_DURATION),
     "logs": CommandCase("--all -n 2", None, "--level loud"),
     "top": CommandCase("--every 10ms", None, "--count 0"),

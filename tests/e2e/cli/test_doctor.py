@@ -31,7 +31,7 @@ IGNORES_REPLICATION = """
 from peernode.protocol.replica import replica
 from peernode.protocol.antientropy import receiver
 replica.Replica.merge_batch = lambda *_: False
-receiver.SyncReceiver._pull_missing_head = lambda self, turn, origin, wanted: self._missing_heads.pop(origin)
+receiver.MissingHeads.links_to_pull = lambda self, now_s: self.postpone(now_s) or ()
 """
 OLDER = "from peernode.daemon import serve; serve.VERSION = '0.1.9'"
 

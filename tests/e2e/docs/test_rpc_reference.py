@@ -52,7 +52,7 @@ def test_group_accessible_methods_are_documented() -> None:
     """The RPC reference lists, by name or prefix, exactly the methods that `--socket-group` users may call."""
     section = SOCKET.partition("\n## Access control\n")[2].partition("\n## ")[0]
     documented = " ".join(section.split()).partition("only these methods:")[2]
-    theirs = tuple(re.findall(r"`([a-z]+\.[a-z]*)`", documented))
+    theirs = tuple(re.findall(r"`([a-z]+\.[a-z_]*)`", documented))
 
     assert {method for method in METHODS if not method.startswith(theirs)} == OWNER_ONLY_METHODS
 

@@ -113,7 +113,7 @@ def test_interrupted_first_sync_resumes_within_checkpointed_origins() -> None:
     cluster, a = compacted_cluster(40, rows=50, sync_rows_max=30)
     cluster.break_after_rows = 1500
     b = cluster.start("b")
-    assert b.node.queries.root_store.awaits_first_sync
+    assert b.node.queries.root_store.completeness.awaits_first_sync
     cluster.link(b, a)
     assert (b.node.queries.root_store.content.keys, b.node.components.replica.versions.vector) == (
         2000,

@@ -99,6 +99,7 @@ class Disk:
         self._by_origin: dict[Origin, set[tuple[int, FullKey]]] = {}
         """The (seq, key) pairs of each origin. After a disk rollback, two entries may share a sequence number."""
         self._coverage: dict[Origin, Coverage] = {}
+        self.corrupt_keys: set[FullKey] = set()
         self.is_damaged = False
         """Whether a row was lost or altered without the node's knowledge."""
         self._marks: dict[str, bytes] = {}

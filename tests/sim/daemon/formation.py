@@ -110,7 +110,7 @@ class Deployment:
     def check(self) -> None:
         assert len(self.holders) <= 1, f"two holders of one lock: {self.holders}"
         for host in self.hosts:
-            if host.is_serving and not host.runtime.node.root_store.awaits_first_sync:
+            if host.is_serving and not host.runtime.node.root_store.completeness.awaits_first_sync:
                 names = {host.name, *(it.record.name for it in host.runtime.node.members.values())}
                 assert len(names) >= self._size, f"a cluster of only {sorted(names)}"
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from peernode.protocol.core.effects import DroppedRow, Effect, Entry, ReplicaRow, Send, ShardRows, Stage
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
-from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncState
+from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
 from peernode.protocol.replica.messages import Batch, Chunk
 from peernode.protocol.replica.store import FullKey
 from peernode.protocol.shards.messages import ShardBulk
@@ -226,4 +226,4 @@ class ShardChecks:
 
 
 def is_complete(disk: Disk) -> bool:
-    return disk.get_meta(FIRST_SYNC_META_KEY) == FirstSyncState.COMPLETE.value
+    return disk.get_meta(FIRST_SYNC_META_KEY) == FirstSyncCause.COMPLETE.value

@@ -29,9 +29,11 @@ class DamagedDisk(Disk):
         super()._remove(full_key)
         if full_key == self.corrupt_key:
             self.corrupt_key = None
+            self.corrupt_keys.clear()
 
     def get(self, keyspace: int, key: bytes) -> Entry | None:
         if (keyspace, key) == self.corrupt_key:
+            self.corrupt_keys.add((keyspace, key))
             raise CorruptRow(key)
         return super().get(keyspace, key)
 
@@ -45,6 +47,7 @@ class DamagedDisk(Disk):
             if (entry.keyspace, entry.key) != self.corrupt_key:
                 yield entry
             elif self.is_traceable:
+                self.corrupt_keys.add((entry.keyspace, entry.key))
                 if corrupt is None:
                     raise CorruptRow(entry.key)
                 corrupt.append(entry.key)

@@ -8,7 +8,7 @@ from peernode.protocol.keyspaces.definitions import encode
 from peernode.protocol.limits import SHARD_PULLS_MAX
 from peernode.protocol.outcomes import CountResult
 from peernode.protocol.placement.planner import Rebalance
-from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncState
+from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
 from peernode.protocol.replica.messages import Batch, Pull
 
 from .clients import RoutedClients
@@ -61,7 +61,7 @@ def test_a_shard_with_only_damaged_replicas_waits_for_a_forced_rebalance():
     fact = put(cluster, a)
     for machine, disk in cluster.checks.disks(0).items():
         cluster.crash(machine)
-        disk.apply((MetaRow(FIRST_SYNC_META_KEY, FirstSyncState.COPIED.value),))
+        disk.apply((MetaRow(FIRST_SYNC_META_KEY, FirstSyncCause.COPIED.value),))
     cluster.heal()
     cluster.advance(6)
     assert [cluster.ready(a), cluster.ready(b)] == [None, None]

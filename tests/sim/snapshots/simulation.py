@@ -14,7 +14,7 @@ from peernode.protocol.antientropy.snapshot.blocks import SNAPSHOTS_SINCE, Block
 from peernode.protocol.antientropy.snapshot.transfer import BlockFetched, FetchBlock
 from peernode.protocol.core.effects import Effect, EmitLog, MetaRow, RowBlock, Stage, StoreRow
 from peernode.protocol.inputs import Delete, Put
-from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncState
+from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
 
 from ..cluster import faults
 from ..cluster.checks import require
@@ -32,7 +32,7 @@ class SnapshotSwarm(GcSwarm):
 
     def boot(self, host: Host, *seeds: str) -> None:
         if seeds and not host.boot_count:
-            host.disk.apply((MetaRow(FIRST_SYNC_META_KEY, FirstSyncState.NEW_MEMBER.value),))
+            host.disk.apply((MetaRow(FIRST_SYNC_META_KEY, FirstSyncCause.NEW_MEMBER.value),))
         super().boot(host, *seeds)
 
     def store(self, host: Host, stage: Stage) -> None:

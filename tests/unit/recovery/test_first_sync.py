@@ -39,7 +39,7 @@ def test_node_with_slow_clock_waits_for_deferred_rows() -> None:
     session(rig, peer, 2)
     assert (
         rig.node.queries.root_store.get("default", b"k", rig.now).value,
-        rig.node.queries.root_store.awaits_first_sync,
+        rig.node.queries.root_store.completeness.awaits_first_sync,
     ) == (
         b"v",
         False,

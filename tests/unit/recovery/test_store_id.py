@@ -306,7 +306,7 @@ def test_full_disk_does_not_restore_old_store_id() -> None:
     )
 
     effects = rig.wait(rig.node.components.config.redial_max_s + 0.1)
-    assert announced_store_ids(effects) == [store_id]
+    assert {*announced_store_ids(effects)} == {store_id}
     assert rig.node.components.write_gate.is_confirmed
     assert rig.disk.get_meta(STORE_ID_META_KEY) == store_id
     assert rig.disk.get_meta(LINEAGE_META_KEY) == lineage.to_bytes(8, "big")

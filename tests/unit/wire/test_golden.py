@@ -148,10 +148,14 @@ GOLDEN["v6/sharded-watch-token.txt"] = Golden(
     TokenEncoder(5, b"k", [HEAD]).encode({1: _POSITION}).encode(),
     lambda b: decode_token(b.decode()),
 )
+for version, unreached in ((6, ()), (7, (HEAD[0],))):
+    _HOLDINGS = Holdings(b"a" * 16, 1_000, False, b"\3\0", unreached)
+    GOLDEN[f"v{version}/holdings.bin"] = Golden(
+        _HOLDINGS, _HOLDINGS.encode(), msgspec.msgpack.Decoder(Holdings).decode
+    )
 for record in (
     _ASSIGNMENT,
     Founders(_ASSIGNMENT, [b"a" * 16, b"b" * 16], 2, [1]),
-    Holdings(b"a" * 16, 1_000, False, b"\3\0"),
     ForwardedRequest(7, 6, (5, 1), True, False, [HEAD], b"call"),
     ForwardedResponse(7, Disposition.SERVED, [HEAD], b"result"),
     WatchPoll("wait", b"k", _POSITION, b"handle", True, 4096),

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from peernode.protocol.errors import RequestError
+from peernode.protocol.forwarding.write_positions import WritePosition
 from peernode.protocol.keyspaces.placement import ShardId
 
 from ....api.access.forwarding import check_caller
@@ -23,7 +24,7 @@ from ..resp.encoder import CommandError, error
 from ..resp.parser import RespParser
 from ..session import LOGIN_ENDED, Command, RedisSession
 from .forwarder import routing_error
-from .messages import Call, CommandBatch, WritePosition
+from .messages import Call, CommandBatch
 from .primaries import LocalPrimaries
 from .shard_commands import FORWARDED_COMMANDS, is_forwardable
 

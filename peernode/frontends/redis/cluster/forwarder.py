@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from peernode.protocol.errors import RequestError
+from peernode.protocol.forwarding.write_positions import WritePositions
 from peernode.protocol.keyspaces.placement import ShardId
 
 from ....api.access.forwarding import caller_of
@@ -25,7 +26,7 @@ from ....limits import REDIS_BATCH_BYTES, REDIS_PRIMARY_WAIT_S, TRANSACTION_BYTE
 from ..database import to_command_error
 from ..resp.encoder import CommandError, error
 from ..session import LOGIN_ENDED, RedisSession
-from .messages import BatchResult, Call, CommandBatch, WritePosition
+from .messages import BatchResult, Call, CommandBatch
 
 T = TypeVar("T")
 
@@ -126,11 +127,11 @@ class ShardQueue:
 
 
 class ShardClient:
-    """Runs the calls of one Redis client on shards. `written` has the client's last write to each shard."""
+    """Runs the calls of one Redis client on shards. `written` has the positions of the client's writes."""
 
     def __init__(self, session: RedisSession, forwarder: Forwarder) -> None:
         self.session, self.forwarder = session, forwarder
-        self.written: dict[ShardId, WritePosition] = {}
+        self.written = WritePositions()
 
     async def run(self, calls: list[tuple[ShardId, Call]], *, is_write: bool) -> list[bytes]:
         """Run calls, in order within each shard, and return their replies. A failure is an error reply."""
@@ -181,7 +182,7 @@ class ShardClient:
                 queues[shard].complete(result.replies)
                 size += sum(map(len, result.replies))
                 if result.written is not None:
-                    self.written[shard] = result.written
+                    self.written.add(shard, result.written)
             elif result.code != "overloaded":
                 queues[shard].fail(routing_error(result))
         return size

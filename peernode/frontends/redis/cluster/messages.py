@@ -6,14 +6,12 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from peernode.protocol.replica.store import Origin
+from peernode.protocol.forwarding.write_positions import WritePosition
 
 from ....api.access.forwarding import Caller
 from ..shared_services import DATABASE_COUNT
 
 Arguments = Annotated[list[bytes], msgspec.Meta(min_length=1)]
-WritePosition = tuple[Origin, int]
-"""The writer id of a shard replica, and the sequence number of one of its writes."""
 
 ENCODING_OVERHEAD_BYTES = 5
 """The most that MessagePack adds to a byte string or to a list."""

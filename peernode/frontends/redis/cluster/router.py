@@ -84,7 +84,7 @@ class ShardRouter:
         return not self._session.is_cluster and self._keyspace() is None
 
     def record_write(self, shard: LocalStore) -> None:
-        self._client.written[shard.replica.shard] = shard.queries.origin, shard.queries.next_seq - 1
+        self._client.written.add(shard.replica.shard, (shard.queries.origin, shard.queries.next_seq - 1))
 
     def _keyspace(self) -> KeyspaceDefinition | None:
         """Return the keyspace of the selected database if it is sharded, otherwise None."""
@@ -176,12 +176,10 @@ class ShardRouter:
                 else session.database
             )
         if command.name == "wait":
-            client.written = {
-                shard: it for shard, it in client.written.items() if shard[0] in self._shards.definitions
-            }
+            client.written.keep_keyspaces(self._shards.definitions)
             return (
                 self._reply_later(partial(wait, client, arguments))
-                if keyspace and client.written
+                if keyspace and client.written.rounds()
                 else session.database
             )
         if keyspace is None:

@@ -7,7 +7,8 @@ from math import ceil
 
 import trio
 
-from peernode.protocol.errors import Outcome
+from peernode.protocol.errors import Outcome, RequestError
+from peernode.protocol.forwarding.write_positions import count_copies
 from peernode.protocol.inputs import WaitForReplicas
 from peernode.protocol.outcomes import CountResult
 
@@ -25,10 +26,14 @@ async def wait(client: ShardClient, arguments: list[bytes]) -> bytes:
     replicas, wait_ms = parse_wait(arguments)
     session, deadline_s = client.session, trio.current_time() + wait_ms / 1000
     while True:
-        poll_ms = min(max(0, ceil((deadline_s - trio.current_time()) * 1000)), WAIT_POLL_MS)
-        requests = {shard: AckRequest(it, replicas, poll_ms) for shard, it in client.written.items()}
-        results = await client.forwarder.call_each("redis.wait", requests, int, is_long_poll=True)
-        count = min(it if isinstance(it, int) else 0 for it in results.values())
+        results: list[int | RequestError] = []
+        for positions in client.written.rounds():
+            poll_ms = min(max(0, ceil((deadline_s - trio.current_time()) * 1000)), WAIT_POLL_MS)
+            requests = {shard: AckRequest(it, replicas, poll_ms) for shard, it in positions.items()}
+            results += (
+                await client.forwarder.call_each("redis.wait", requests, int, is_long_poll=True)
+            ).values()
+        count = min(it if isinstance(it, int) else 0 for it in results)
         if (
             count >= replicas
             or trio.current_time() >= deadline_s
@@ -40,12 +45,11 @@ async def wait(client: ShardClient, arguments: list[bytes]) -> bytes:
 
 def count_acks(api: Api, request: AckRequest, respond: Callable[[object], None]) -> None:
     """Respond with the number of replicas that hold a write, not counting the first one."""
-    (origin, seq), store = request.position, api.store.queries
 
     def on_outcome(outcome: Outcome) -> None:
         respond(outcome.number if isinstance(outcome, CountResult) else 0)
 
-    if origin == store.origin:
+    if request.position[0] == api.store.queries.origin:
         api.dispatch(WaitForReplicas(on_outcome, request.replicas, request.wait_ms))
     else:  # the write was made by an earlier primary
-        respond(max(0, store.count_holders(origin, seq) + store.has_write(origin, seq) - 1))
+        respond(count_copies(api.store.replica, request.position))

@@ -113,7 +113,7 @@ def memory(session: RedisSession) -> dict[str, object]:
 def persistence(session: RedisSession) -> dict[str, object]:
     store = session.context.api.store.queries
     return {
-        "loading": int(store.awaits_first_sync),  # clients wait until loading is 0
+        "loading": int(store.completeness.awaits_first_sync),  # clients wait until loading is 0
         "async_loading": 0,
         "rdb_bgsave_in_progress": 0,
         "rdb_last_bgsave_status": "ok",

@@ -1,0 +1,176 @@
+"""The methods whose answer rests on a survey of the members' stores: `node.ok_to_stop` and `sync.wait`.
+
+The decisions are made in protocol/claims/. This module waits for them, and adds what only the runtime knows.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Annotated, TypeVar
+
+import msgspec
+import trio
+
+from peernode.protocol.claims.stopping import OwnReports
+from peernode.protocol.claims.survey import Survey, SurveyStores
+from peernode.protocol.claims.wording import shards_text, short_list
+from peernode.protocol.errors import Outcome, RequestError
+from peernode.protocol.forwarding.tokens import ScopedHead
+from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
+from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.shards.supervisor import placement_of
+
+from ...limits import CLAIM_POLL_S, STOP_CHECK_S, SYNC_WAIT_MS_MAX
+from ...responses import CaughtUp, MissingData, OkToStop
+from ..api import Api
+from ..data.kv import KvMget
+from ..display_names import name_of
+from ..rpc_types import NoParams, Params, Responder
+from ..session_tokens import encode_token
+from ..sharding.routing import ROUTER, shards_of, token_heads_of
+from ..sharding.services import ServiceCall
+
+T = TypeVar("T")
+
+
+class SyncWait(Params, frozen=True):
+    """Parameters of `sync.wait`. `keyspaces` names the sharded keyspaces to include; by default, all are."""
+
+    keyspaces: tuple[str, ...] | None = None
+    timeout_ms: Annotated[int, msgspec.Meta(ge=0, le=SYNC_WAIT_MS_MAX)] = 1000
+
+
+def survey_stores(api: Api, on_survey: Callable[[Survey], None]) -> None:
+    """Ask the members about their stores. A node that is unable to ask, as on a full disk, has reached none."""
+
+    def on_outcome(outcome: Outcome) -> None:
+        on_survey(outcome if isinstance(outcome, Survey) else api.node.survey_without_peers())
+
+    api.dispatch(SurveyStores(on_outcome))
+
+
+async def result_of(start: Callable[[Callable[[T], None]], None]) -> T:
+    """Call a function that takes a callback, and return what it passes to the callback."""
+    results: list[T] = []
+    done = trio.Event()
+
+    def on_result(result: T) -> None:
+        results.append(result)
+        done.set()
+
+    start(on_result)
+    await done.wait()
+    return results[0]
+
+
+async def settled_survey(
+    api: Api, own: OwnReports, has_obstacle: Callable[[OwnReports, Survey], object]
+) -> Survey:
+    """Survey the members until this node could stop, or for `STOP_CHECK_S`, and return the last survey."""
+    deadline_s = trio.current_time() + STOP_CHECK_S
+    while True:
+        survey: Survey = await result_of(partial(survey_stores, api))
+        if not has_obstacle(own, survey) or trio.current_time() >= deadline_s:
+            return survey
+        await trio.sleep(CLAIM_POLL_S)
+
+
+def ok_to_stop(api: Api, _: NoParams, respond: Responder[OkToStop]) -> None:
+    """Report whether everything stays available without this node, with all writes that were acknowledged so far."""
+    own, check = api.node.own_reports(), api.node.stop_check
+
+    async def judge() -> None:
+        survey = await settled_survey(api, own, lambda *evidence: check.verdict(*evidence).reasons)
+        reasons, warnings = check.verdict(own, survey)
+        if (
+            not reasons
+            and api.runtime.blobs.is_in_use
+            and (blobs := await api.runtime.blobs.handoff.sole_copies())
+        ):
+            reasons.append(f"no reachable member has a copy of {blobs}")
+        respond({"ok": not reasons, "reasons": reasons, "warnings": warnings})
+        api.runtime.flush_clients()
+
+    api.runtime.start_task(judge)
+
+
+def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
+    """Wait until reads through this node see all that the reachable members hold now, and report what they do not."""
+
+    async def catch_up() -> None:
+        deadline_s, stored = (
+            trio.current_time() + params.timeout_ms / 1000,
+            api.runtime.write_trace.stored_count,
+        )
+        survey: Survey = await result_of(partial(survey_stores, api))
+        while (ahead := api.node.claims.members_ahead(survey)) and trio.current_time() < deadline_s:  # noqa: ASYNC110
+            await trio.sleep(CLAIM_POLL_S)
+        missing: list[MissingData] = [{"state": "lost", "reason": it} for it in api.runtime.losses.incidents]
+        if ahead:
+            names = short_list(sorted(name_of(api, it) for it in ahead))
+            cause = f", because {problem}" if (problem := api.runtime.disk.unwritable_reason()) else ""
+            missing.append(
+                {"state": "behind", "reason": f"this node has not received all writes of {names}{cause}"}
+            )
+        heads: list[ScopedHead] = []
+        async with trio.open_nursery() as nursery:
+            for definition in sharded_keyspaces(api, params.keyspaces):
+                for shard in shards_of(definition):
+                    nursery.start_soon(wait_for_shard, api, definition, shard, survey, heads, missing)
+        respond(
+            {
+                "token": encode_token(api, heads),
+                "unreachable": [name_of(api, it) for it in api.node.claims.unreached_members(survey)],
+                "missing": sorted(missing, key=lambda it: (it.get("keyspace", ""), it.get("shard", 0))),
+                "has_progress": bool(ahead) and api.runtime.write_trace.stored_count > stored,
+            }
+        )
+        api.runtime.flush_clients()
+
+    if error := api.store.queries.unsynced_error:
+        respond(error)
+    else:
+        api.runtime.start_task(catch_up)
+
+
+def sharded_keyspaces(api: Api, names: tuple[str, ...] | None) -> list[KeyspaceDefinition]:
+    shards = api.node.shards
+    names = tuple(it.name for it in shards.definitions.values()) if names is None else names
+    return list(dict.fromkeys(filter(None, map(shards.find, names))))
+
+
+async def wait_for_shard(
+    api: Api,
+    definition: KeyspaceDefinition,
+    shard: ShardId,
+    survey: Survey,
+    token_heads: list[ScopedHead],
+    missing: list[MissingData],
+) -> None:
+    """Add a shard to `token_heads` once the replica that serves it has all reported writes, or else to `missing`."""
+    heads = token_heads_of(api, shard, api.node.claims.heads_to_read(survey, shard))
+    read_nothing = ServiceCall("kv.mget", KvMget([], definition.name), False, heads)
+    outcome: object = await result_of(
+        lambda on_result: ROUTER.get(api).call(
+            shard, read_nothing, lambda it, _: on_result(it), is_long_poll=True
+        )
+    )
+    if not isinstance(outcome, RequestError):
+        token_heads += heads
+        return
+    location, gap = (
+        api.node.shards.map.locate(shard, placement_of(definition)),
+        shards_text(definition.name, [shard[1]]),
+    )
+    if isinstance(replicas := dict(outcome.details).get("replicas"), list):
+        names = short_list(replicas) or "none known"
+        item: MissingData = {
+            "state": "unavailable",
+            "reason": f"{gap} has no reachable replica (replicas: {names})",
+        }
+    else:
+        names = short_list(sorted(name_of(api, it) for it in survey.of(shard)))
+        cause = "cannot reach each other" if location.disconnected else "have not exchanged all writes"
+        item = {"state": "behind", "reason": f"the replicas of {gap} {cause} ({names})"}
+    missing.append(item | {"keyspace": definition.name, "shard": shard[1]})

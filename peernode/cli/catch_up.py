@@ -1,0 +1,73 @@
+"""Waits until reads through a node see all that the reachable members hold, before a backup or an export."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+
+from ..client import Client
+from ..client.calls.requests import RpcRequest
+from ..client.errors import PeernodeError
+from ..client.transport.channel import Channel
+from ..responses import CaughtUp, MissingData
+from .formats.directory import Skipped
+from .output import Output, one_line
+from .transfer_summary import TransferSummary
+
+FIRST_WAIT_MS = 1000
+WAIT_MS_MAX = 32_000
+PATIENCE_S = 6.0
+"""How long missing data is waited for while nothing arrives. A replica that has just restarted takes less."""
+OVERHEAD_S = 15.0
+"""The time that `sync.wait` may need beyond its own wait, for the members to answer and for the shards."""
+
+
+def catch_up(node: Client, output: Output, sharded: Sequence[str] | None) -> CaughtUp:
+    """Wait for as long as writes keep arriving, and return what is missing in the end.
+
+    `sharded` names the sharded keyspaces to include, or is None for all. An older daemon cannot wait.
+    """
+    result: CaughtUp = {"token": "", "unreachable": [], "missing": [], "has_progress": False}
+    wait_ms, until_s, shown = FIRST_WAIT_MS, time.monotonic() + PATIENCE_S, ""
+    while "sync.wait" in node.info()["methods"]:
+        with Channel(node.path, timeout_s=node.timeout_s + OVERHEAD_S + wait_ms / 1000) as channel:
+            result = channel.call(
+                RpcRequest[CaughtUp]("sync.wait", {"keyspaces": sharded, "timeout_ms": wait_ms})
+            )
+        awaited = [it for it in result["missing"] if it["state"] != "lost"]
+        if result["has_progress"]:
+            wait_ms, until_s = min(2 * wait_ms, WAIT_MS_MAX), time.monotonic() + PATIENCE_S
+        if not awaited or time.monotonic() >= until_s:
+            break
+        if (text := describe(awaited)) != shown and not output.is_json:
+            output.notice(f"waiting: {one_line(shown := text)}")
+    return result
+
+
+def require_all(result: CaughtUp, hint: str) -> None:
+    """Raise PeernodeError if reads would miss data that still exists."""
+    if awaited := [it for it in result["missing"] if it["state"] != "lost"]:
+        raise PeernodeError(
+            f"nothing was saved: {describe(awaited)}", code="unavailable", hint=hint, retryable=True
+        )
+
+
+def report_gaps(result: CaughtUp, report: TransferSummary) -> None:
+    """Add the members that were not reached to a summary as a note, and all missing data as failures."""
+    if names := result["unreachable"]:
+        report.extra_fields["unreachable"] = names
+        report.notes.append(
+            f"could not reach {', '.join(names)}: writes that no other member has are not included"
+        )
+    if result["missing"]:
+        report.extra_fields["missing"] = result["missing"]
+    for it in result["missing"]:
+        remedy = "; to acknowledge this, run: peernode health --seen" if it["state"] == "lost" else ""
+        report.skip(
+            Skipped(it.get("keyspace", "*").encode(), one_line(it["reason"]) + remedy, is_failure=True)
+        )
+
+
+def describe(missing: list[MissingData]) -> str:
+    more = f", and {len(missing) - 1} more parts are missing" if len(missing) > 1 else ""
+    return missing[0]["reason"] + more

@@ -1,0 +1,187 @@
+"""Derives from evidence how complete a store is. Every claim about the store reads the result.
+
+The evidence is the stored cause of a first sync (recovery/first_sync.py), the corrupt and lost rows, the condition of
+the disk, and the heads that connected peers have announced.
+
+Under continuous writes a store always lacks something, so lag is measured against a fixed sample of the announced
+heads. A store falls behind when it has not reached a sample after `Config.behind_s`, and is current again when it
+reaches one in half of that time. A steady lag near the limit therefore does not make the state flap.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ..config import Config
+from ..core.completeness import Completeness
+from ..core.component import Component
+from ..core.effects import Synced
+from ..core.turn import Turn
+from ..membership.cluster_view import ClusterView
+from ..recovery.first_sync import FirstSync
+from ..replica.replica import Replica
+from ..replica.store import Origin, Store
+from ..types import FullKey, LinkId, NodeId
+from .divergence import DivergenceDetector
+from .receiver import SyncReceiver
+
+if TYPE_CHECKING:
+    from ..links.peer import PeerLink
+
+LOST_KEYS_CHECK_S = 1.0
+
+
+class DiskCondition(msgspec.Struct):
+    """What the runtime knows about the disk that all stores of a node share."""
+
+    problem: str = ""
+    """Why the disk is not expected to store further rows, or an empty string."""
+    has_lost_commits: bool = False
+    """Whether acknowledged writes are gone from the disk, and neither a sync nor an operator has dealt with that."""
+
+
+class CompletenessTracker(Component):
+    """Holds the `Completeness` of one store. `links` are its links to the peers that it can sync from."""
+
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        store: Store,
+        first_sync: FirstSync,
+        sync: SyncReceiver,
+        divergence: DivergenceDetector,
+        cluster: ClusterView,
+        links: Mapping[LinkId, PeerLink],
+        disk: DiskCondition,
+    ) -> None:
+        self._behind_s, self._store, self._lost = config.behind_s, store, replica.lost_keys
+        self._first_sync, self._sync, self._cluster = first_sync, sync, cluster
+        self._links, self._disk, self._head_of = links, disk, replica.versions.checkpoints.head_of
+        self._divergence = divergence
+        self._started_s = inf
+        self._is_starting = True
+        self._uncompared: set[NodeId] = set()
+        """The peers that connected at the start, and have not been synced from. Their writes get no grace period."""
+        self._sample: dict[Origin, int] = {}
+        self._sampled_s = self._check_lost_at_s = 0.0
+        self._is_lagging = False
+        self._deadline_s = inf
+
+    @property
+    def state(self) -> Completeness:
+        if (best := self._first_sync.completeness) is not Completeness.CURRENT:
+            return best
+        has_damaged_keys = (self._store.corrupt_keys or self._lost.keys) and self.damaged_keys
+        if has_damaged_keys or self._disk.has_lost_commits or self.awaits_refetch:
+            return Completeness.DAMAGED
+        return Completeness.BEHIND if self.lag_reason else Completeness.CURRENT
+
+    @property
+    def lag_reason(self) -> str:
+        """Why a store that has had its first sync is behind, or an empty string if it is not."""
+        if self._disk.problem:
+            return self._disk.problem
+        if self._is_lagging or (self._uncompared and self._lacks_from_uncompared()):
+            return "it has not yet received writes that other members have"
+        return (
+            "it has just started, and has not yet compared with another member" if self._is_starting else ""
+        )
+
+    @property
+    def awaits_refetch(self) -> bool:
+        """Whether rows are gone from the disk without a trace of their keys, and a peer may yet supply them."""
+        return self._divergence.is_suspect and bool(self._links)
+
+    @property
+    def damaged_keys(self) -> set[FullKey]:
+        """The corrupt and lost keys that no operator has acknowledged."""
+        return (self._store.corrupt_keys | self._lost.keys) - self._lost.acknowledged
+
+    def awaited_members(self) -> set[NodeId] | None:
+        """Return the members that a copy has yet to compare with, or None if it cannot know who they are."""
+        holders = self._cluster.possible_holders()
+        return None if holders is None else holders - self._sync.last_sync_ms.keys()
+
+    def acknowledge_damage(self, turn: Turn) -> None:
+        """Accept the present corrupt and lost rows, so that they no longer make the store count as damaged."""
+        self._lost.acknowledged |= self.damaged_keys
+        self._lost.update(turn)
+
+    def restart(self, turn: Turn) -> None:
+        """Count the store as behind until it has compared again, because it has ignored its peers for a while."""
+        self._started_s, self._is_starting = turn.now.mono_s, True
+
+    @property
+    def deadline_s(self) -> float:
+        return self._deadline_s
+
+    def on_link_up(self, turn: Turn, link: PeerLink) -> None:
+        if not self._first_sync.has_synced_this_run or turn.now.mono_s < self._started_s + self._behind_s:
+            self._uncompared.add(link.peer)
+
+    def on_peer_lost(self, turn: Turn, node: NodeId) -> None:
+        self._uncompared.discard(node)
+
+    def tick(self, turn: Turn) -> None:
+        now_s = turn.now.mono_s
+        self._started_s = min(self._started_s, now_s)
+        if self._first_sync.completeness is Completeness.COPIED:
+            self._complete_copy(turn)
+        if self._lost.keys and now_s >= self._check_lost_at_s:
+            self._check_lost_at_s = now_s + LOST_KEYS_CHECK_S
+            self._lost.update(turn)
+        self._update(now_s)
+
+    def end_turn(self, turn: Turn) -> None:
+        if self._is_starting or self._is_lagging:  # only a change for the better cannot wait for a tick
+            self._update(turn.now.mono_s)
+
+    def _complete_copy(self, turn: Turn) -> None:
+        """End the first sync of a copy that has compared with every member, as in a wholly restored cluster."""
+        if self.awaited_members() == set() and not self._sync.is_storing:
+            self._first_sync.complete(turn, has_deferred=False)
+            if self._sync.last_sync_ms:
+                turn.emit_after_commit(Synced(min(self._sync.last_sync_ms), 0, is_source_complete=False))
+
+    def _update(self, now_s: float) -> None:
+        self._uncompared -= self._sync.last_sync_ms.keys()
+        alone_at_s = self._started_s + self._behind_s
+        if self._is_starting and self._started_s < inf:
+            self._is_starting = not self._has_compared(is_late=now_s >= alone_at_s)
+        self._measure_lag(now_s)
+        due_s = (
+            alone_at_s if self._is_starting else inf,
+            self._sampled_s + self._behind_s if self._sample else inf,
+        )
+        self._deadline_s = min((it for it in due_s if it > now_s), default=inf)
+
+    def _has_compared(self, *, is_late: bool) -> bool:
+        """Return whether the store has synced with a peer since it started, or has found none to sync with."""
+        if self._links:
+            return self._first_sync.has_synced_this_run and (is_late or bool(self._sync.pulls.completed))
+        return is_late or not self._cluster.remaining_peers()
+
+    def _measure_lag(self, now_s: float) -> None:
+        age_s = now_s - self._sampled_s
+        if any(self._lacks(*it) for it in self._sample.items()):
+            self._is_lagging |= age_s >= self._behind_s
+            return
+        announced = self._sync.missing_heads.items()
+        self._sample = {origin: it.head for origin, it in announced if self._lacks(origin, it.head)}
+        self._sampled_s = now_s
+        self._is_lagging &= bool(self._sample) and age_s > self._behind_s / 2
+
+    def _lacks(self, origin: Origin, head: int) -> bool:
+        """Return whether this store lacks writes that a connected peer holds and is able to send."""
+        return self._head_of(origin) < head and any(
+            link.peer not in self._sync.pulls.damaged and self._sync.peer_head(link.peer, origin) >= head
+            for link in self._links.values()
+        )
+
+    def _lacks_from_uncompared(self) -> bool:
+        return any(self._sync.lag(it).behind for it in self._uncompared - self._sync.last_sync_ms.keys())

@@ -1,0 +1,79 @@
+"""Tracks the heads that peers have announced and this store has not reached, and decides when to pull them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from math import inf
+
+import msgspec
+from msgspec.structs import replace
+
+from ..config import Config
+from ..limits import ORIGINS_MAX
+from ..replica.store import Origin
+from ..replica.version_vector import VersionVector
+from ..types import LinkId, NodeId
+
+
+class AnnouncedHead(msgspec.Struct, frozen=True):
+    """A sequence number that a peer has announced for an origin, and that is not durable locally.
+
+    It is tracked even while its entries are staged, because their commit may fail. `tried_link` is the link from
+    which it was last pulled without success.
+    """
+
+    head: int
+    since_s: float
+    tried_link: LinkId | None = None
+
+
+class MissingHeads(dict[Origin, AnnouncedHead]):
+    """The highest announced head of each origin whose entries are awaited. Some may have been reached since.
+
+    `peer_head` returns the head of an origin that one of the peers in `links` has announced.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        versions: VersionVector,
+        links: Mapping[LinkId, NodeId],
+        peer_head: Callable[[NodeId, Origin], int],
+    ) -> None:
+        super().__init__()
+        self._config, self._versions, self._links, self._peer_head = config, versions, links, peer_head
+
+    @property
+    def deadline_s(self) -> float:
+        return min((it.since_s for it in self.values()), default=inf) + self._config.catch_up_s
+
+    def add(self, origin: Origin, head: int, now_s: float) -> None:
+        if head > self._versions.checkpoints.head_of(origin) and len(self) < ORIGINS_MAX:
+            missing = self.get(origin, AnnouncedHead(head, now_s))
+            self[origin] = replace(missing, head=max(head, missing.head))
+
+    def postpone(self, until_s: float) -> None:
+        for origin, missing in self.items():
+            self[origin] = replace(missing, since_s=until_s)
+
+    def links_to_pull(self, now_s: float) -> Iterator[LinkId]:
+        """Drop the heads that have been reached, and yield a link for each one that gossip has not delivered."""
+        for origin, missing in list(self.items()):
+            if self._versions.checkpoints.head_of(origin) >= missing.head:
+                del self[origin]
+            elif now_s >= missing.since_s + self._config.catch_up_s:
+                yield from self._choose_link(origin, missing, now_s)
+
+    def _choose_link(self, origin: Origin, missing: AnnouncedHead, now_s: float) -> Iterator[LinkId]:
+        """Yield the link to the peer with the highest head. On a tie, prefer one other than the one tried last."""
+        heads = [
+            (self._peer_head(node, origin), link != missing.tried_link, link)
+            for link, node in self._links.items()
+        ]
+        head, _, link = max(heads, default=(0, False, None))
+        if link is None or head <= self._versions.checkpoints.head_of(origin):
+            del self[origin]
+            return
+        self[origin] = AnnouncedHead(head, now_s + self._config.sync_idle_s, link)
+        if self._versions.staged_head(origin) < head:
+            yield link

@@ -1,0 +1,198 @@
+"""Judges whether a node can be stopped, or can leave, without the loss of a write or of availability.
+
+The node's own version vectors are taken once, when the question is asked, and are compared with later surveys.
+Under continuous writes the answer is therefore yes as soon as the other members have what was acknowledged before.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from ..commit.reconfig.voter_sets import VoterSets
+from ..core.completeness import Completeness
+from ..errors import RequestError
+from ..keyspaces.definitions import KeyspaceDefinition
+from ..keyspaces.placement import ShardId
+from ..membership.membership import Membership
+from ..membership.table import MemberState
+from ..replica.messages import as_vector
+from ..shards.local_replicas import LocalReplicas
+from ..shards.shard_map import ShardMap
+from ..shards.supervisor import placement_of
+from ..store_wiring import StoreComponents
+from ..types import NodeId
+from .messages import ROOT_STORE, StoreId, StoreReport
+from .survey import Survey
+from .wording import STATE_TEXTS, shards_text, short_list
+
+OwnReports = Mapping[StoreId, StoreReport]
+"""This node's reports on its stores at the time of the question."""
+
+
+class StopVerdict(NamedTuple):
+    """Why a node should not be stopped now, and what stopping it would interrupt because it has no redundancy."""
+
+    reasons: list[str]
+    warnings: list[str]
+
+
+class StopCheck:
+    """Compares what this node holds with what the other members hold."""
+
+    def __init__(
+        self,
+        root: StoreComponents,
+        membership: Membership,
+        voter_sets: VoterSets,
+        shard_map: ShardMap,
+        local: LocalReplicas,
+    ) -> None:
+        self._root, self._membership, self._voter_sets = root, membership, voter_sets
+        self._map, self._local, self._name_of = shard_map, local, root.cluster.name_of
+        self._written_at_start = (root.replica.origin, root.replica.versions.own_head)
+
+    def verdict(self, own: OwnReports, survey: Survey) -> StopVerdict:
+        """Judge whether every keyspace, shard and majority stays available, with all writes in `own`."""
+        verdict, peers = StopVerdict([], []), self._root.cluster.data_peers()
+        if self._root.completeness.state.awaits_first_sync and not peers:
+            verdict.reasons.append(
+                "this node has not yet reached its cluster, and knows nothing about the members"
+            )
+        elif not peers:
+            verdict.warnings.append(
+                "no other member stores data, so all keys are unavailable while this node is down"
+            )
+        elif obstacle := self._obstacle(ROOT_STORE, self._root, own, survey, peers):
+            verdict.reasons.append(f"the keyspaces that every member stores {obstacle}")
+        for definition in self._root.keyspaces.all():
+            if definition.id in self._root.keyspaces.sharded:
+                self._check_shards(verdict, definition, own, survey)
+            else:
+                self._check_voters(verdict, definition, survey)
+        return verdict
+
+    def leave_refusal(self, own: OwnReports, survey: Survey) -> RequestError | None:
+        """Return why the root store keeps this node from leaving. The last member may leave, and keeps its data."""
+        cluster, report = self._root.cluster, own.get(ROOT_STORE)
+        remaining = [it for it in cluster.data_peers() if not cluster.has_left(it)]
+        if report is None or not remaining:
+            return None
+        others = self._others(survey, ROOT_STORE)
+        complete = [it for it in others.values() if it.completeness is not Completeness.FILLING]
+        if others and not complete and report.completeness is not Completeness.FILLING:
+            problem = f"it has the only complete copy of the data ({self._describe(remaining, others)})"
+        elif not (
+            self._are_held(self._root, report, others.values()) if complete else self._has_passed_on_writes()
+        ):
+            problem = f"no other member has all of its writes yet ({self._describe(remaining, others)})"
+        else:
+            return None
+        return RequestError(
+            "not_allowed",
+            f"this node cannot leave yet: {problem}",
+            "wait until `peernode ok-to-stop` succeeds, or keep the data directory and run: peernode leave --force",
+            retryable=True,
+        )
+
+    def _has_passed_on_writes(self) -> bool:
+        """Return whether a member has announced that it holds what this node has written since it started."""
+        replica = self._root.replica
+        written = (replica.origin, replica.versions.own_head)
+        return (
+            not written[1]
+            or written == self._written_at_start
+            or self._root.sync_receiver.count_holders(*written) > 0
+        )
+
+    def _check_shards(
+        self, verdict: StopVerdict, definition: KeyspaceDefinition, own: OwnReports, survey: Survey
+    ) -> None:
+        obstacles: defaultdict[str, list[int]] = defaultdict(list)
+        unreplicated: list[int] = []
+        for index in range(placement_of(definition).shards):
+            shard: ShardId = (definition.id, index)
+            replica, assigned = self._local.replicas.get(shard), self._map.assigned(shard)
+            holders = {*assigned, *self._map.holders(shard)} - {self._map.me}
+            if not (
+                obstacle := self._obstacle(
+                    shard, replica.components if replica else None, own, survey, holders
+                )
+            ):
+                continue
+            if len(assigned) > 1 or (holders and replica is not None):
+                obstacles[obstacle].append(index)
+            else:
+                unreplicated.append(index)
+        verdict.reasons.extend(f"{shards_text(definition.name, it)} {text}" for text, it in obstacles.items())
+        if unreplicated:
+            shards = shards_text(definition.name, unreplicated)
+            verdict.warnings.append(f"{shards} would be unavailable, because there is only one replica")
+
+    def _obstacle(
+        self,
+        store: StoreId,
+        components: StoreComponents | None,
+        own: OwnReports,
+        survey: Survey,
+        holders: Iterable[NodeId],
+    ) -> str:
+        """Return what would happen to a store without this node, as a predicate, or an empty string if nothing."""
+        report, others = own.get(store), self._others(survey, store)
+        is_serving = report is not None and report.completeness is not Completeness.FILLING
+        # Without a copy of its own, this node takes nothing away from one that is merely behind.
+        worst = Completeness.CURRENT if is_serving else Completeness.COPIED
+        if not any(it.completeness <= worst for it in others.values()):
+            return f"would have no {'current' if is_serving else 'complete'} copy ({self._describe(holders, others)})"
+        intact = [it for it in others.values() if it.completeness <= Completeness.BEHIND]
+        needs_holder = is_serving or store == ROOT_STORE  # a filling root store accepts writes
+        if (
+            report is not None
+            and components is not None
+            and needs_holder
+            and not self._are_held(components, report, intact)
+        ):
+            return f"would lack writes that only this node has ({self._describe(holders, others)})"
+        return ""
+
+    def _check_voters(self, verdict: StopVerdict, definition: KeyspaceDefinition, survey: Survey) -> None:
+        voters = self._voter_sets.configured_voters((definition.id, self._voter_sets.epoch(definition.id)))
+        others = [it for it in voters if it.node != self._map.me]
+        able = [
+            it
+            for it in others
+            if it.node in survey.voters and self._membership.store_id_of(it.node) == it.store
+        ]
+        if not voters or 2 * len(able) > len(voters):
+            return
+        text = f"the keyspace {definition.name} would have no majority of its voters"
+        if len(voters) < 3:
+            verdict.warnings.append(f"{text}, because it has only {len(voters)}")
+        else:
+            unable = sorted(self._name_of(it.node) for it in others if it not in able)
+            verdict.reasons.append(f"{text} ({short_list(unable)} cannot vote)")
+
+    def _are_held(self, store: StoreComponents, own: StoreReport, others: Iterable[StoreReport]) -> bool:
+        """Return whether each write that `own` covers is covered by one of `others`."""
+        checkpoints, vectors = store.replica.versions.checkpoints, [as_vector(it.heads) for it in others]
+        return all(
+            any(checkpoints.head_in(vector, origin) >= head for vector in vectors)
+            for origin, head in checkpoints.expand(as_vector(own.heads)).items()
+        )
+
+    def _others(self, survey: Survey, store: StoreId) -> dict[NodeId, StoreReport]:
+        return {node: it for node, it in survey.of(store).items() if node != self._map.me}
+
+    def _describe(self, members: Iterable[NodeId], reports: Mapping[NodeId, StoreReport]) -> str:
+        def describe(node: NodeId) -> str:
+            if (report := reports.get(node)) is None:
+                member = self._membership.table.members.get(node)
+                if member is None or member.state is MemberState.ALIVE:
+                    return "has not reported a copy"
+                return "is stopped or has left" if member.state is MemberState.LEFT else f"is {member.state}"
+            return STATE_TEXTS[report.completeness] if report.completeness else "has yet to receive them"
+
+        return (
+            short_list(sorted(f"{self._name_of(it)} {describe(it)}" for it in members)) or "no member has one"
+        )

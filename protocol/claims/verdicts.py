@@ -1,0 +1,204 @@
+"""Judges the claims of a node from the completeness of its own stores and from what the members report.
+
+Each method returns the reasons that speak against a claim, so an empty result means that the node may make it.
+docs/operations/readiness.md defines the claims for users.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from shlex import quote
+
+from msgspec.structs import replace
+
+from ..core.completeness import Completeness
+from ..errors import RequestError
+from ..forwarding.tokens import join_heads
+from ..keyspaces.placement import ShardId
+from ..keyspaces.shard_directory import Holding
+from ..lifecycle.formation import ClusterFormation
+from ..membership.membership import Membership
+from ..membership.table import MemberState
+from ..placement.initial_replicas import InitialReplicas
+from ..recovery.first_sync import FIRST_SYNC_PENDING
+from ..replica.messages import as_vector
+from ..shards.local_replicas import LocalReplicas
+from ..shards.shard_map import ShardLocation, ShardMap
+from ..shards.supervisor import placement_of
+from ..store_wiring import StoreComponents
+from ..types import NodeId
+from ..wire.fields import Head
+from .messages import ROOT_STORE
+from .survey import Survey
+from .wording import STATE_TEXTS, group_by_keyspace, shards_text, short_list
+
+
+class Claims:
+    """Says whether this node is ready, has all data that it should, is in sync, and can make a complete backup."""
+
+    def __init__(
+        self,
+        root: StoreComponents,
+        membership: Membership,
+        formation: ClusterFormation,
+        shard_map: ShardMap,
+        local: LocalReplicas,
+        initial_replicas: InitialReplicas,
+    ) -> None:
+        self._root, self._members, self._formation = root, membership.table.members, formation
+        self._map, self._local, self._initial = shard_map, local, initial_replicas
+        self._name_of = root.cluster.name_of
+
+    # Ready
+
+    @property
+    def first_sync_error(self) -> RequestError | None:
+        """Why the root store is filling or is an uncompared copy, or None if it is neither."""
+        if self._root.first_sync.is_forming:
+            return self._formation.waiting_error(self._map.me)
+        state = self._root.completeness.state
+        if state is Completeness.COPIED and (awaited := self._root.completeness.awaited_members()):
+            names = short_list(sorted(map(self._name_of, awaited)))
+            return replace(FIRST_SYNC_PENDING, message=f"{FIRST_SYNC_PENDING.message} (waiting for {names})")
+        return FIRST_SYNC_PENDING if state.awaits_first_sync else None
+
+    def unready_reasons(self) -> list[str]:
+        """Return why this node does not have its data yet. A node that is behind or damaged stays ready."""
+        if (error := self.first_sync_error) is not None:
+            return [f"{error.message}; {error.hint}"]
+        return [
+            f"this member is new, and has not yet received its replicas of {shards_text(name, shards)}; "
+            f"to see what they wait for, run: peernode keyspace show {quote(name)} --shards"
+            for name, shards in self._by_keyspace(self._initial.missing())
+        ]
+
+    # Healthy
+
+    def own_problems(self) -> list[str]:
+        """Return why a store of this node that has had its first sync is not current."""
+        root, problems = self._root.completeness, list[str]()
+        if root.state is Completeness.BEHIND:
+            problems.append(f"this node is behind: {root.lag_reason}")
+        elif root.state is Completeness.DAMAGED:
+            problems.append(f"this node {STATE_TEXTS[root.state]}")
+        for state in (Completeness.BEHIND, Completeness.DAMAGED, Completeness.COPIED):
+            shards = [
+                it
+                for it in self._local.replicas
+                if (own := self._local.ready(it)) and own.completeness is state
+            ]
+            problems += [
+                f"this node {STATE_TEXTS[state]} in {shards_text(name, indexes)}"
+                for name, indexes in self._by_keyspace(shards if state is not root.state else ())
+            ]
+        return problems
+
+    def member_problems(self) -> dict[NodeId, str]:
+        """Return a description of each live member that has published that its root store is not current."""
+        problems = {}
+        for node, member in sorted(self._members.items()):
+            record = member.record
+            state = (
+                Completeness.FILLING
+                if record.forming and not self._root.first_sync.is_forming
+                else record.completeness
+            )
+            if member.state is MemberState.ALIVE and (state or record.cannot_store):
+                text = (
+                    "cannot store writes: its disk is full or does not respond"
+                    if record.cannot_store
+                    else STATE_TEXTS[state]
+                )
+                problems[node] = f"{record.name} {text}"
+        return problems
+
+    def locations(self, keyspace: int) -> list[ShardLocation]:
+        placement = placement_of(self._root.keyspaces.placed[keyspace])
+        return [self._map.locate((keyspace, index), placement) for index in range(placement.shards)]
+
+    # In sync
+
+    def sync_problems(self, survey: Survey) -> list[str]:
+        """Return why the members that have not left cannot be shown to hold the same writes in every store."""
+        problems = self.unready_reasons() + self.own_problems()
+        unreached = [it for it in self.unreached_members(survey) if not self._root.cluster.has_left(it)]
+        if unreached:
+            problems.append(
+                f"no report from {short_list(map(self._name_of, unreached))}, which may have other writes"
+            )
+        for node, report in survey.of(ROOT_STORE).items():
+            lag = self._root.sync_receiver.lag(node)
+            if node != self._map.me and report.completeness:
+                problems.append(f"{self._name_of(node)} {STATE_TEXTS[report.completeness]}")
+            elif node != self._map.me and (lag.behind or lag.ahead) and not self._root.config.is_witness:
+                problems.append(f"{self._name_of(node)} and this node have not yet exchanged all writes")
+        differing = [it for it in self._shards() if not self._is_shard_in_sync(survey, it)]
+        return problems + [
+            f"the replicas of {shards_text(name, shards)} are not known to hold the same writes"
+            for name, shards in self._by_keyspace(differing)
+        ]
+
+    def _is_shard_in_sync(self, survey: Survey, shard: ShardId) -> bool:
+        reports, expected = survey.of(shard), {*self._map.assigned(shard), *self._map.holders(shard)}
+        # The version vector of an older member is known only for a shard that this node holds too.
+        unknown = () if shard in self._local.replicas else survey.inferred
+        vectors = {
+            frozenset(head for head in it.heads if head[2])
+            for node, it in reports.items()
+            if node not in unknown
+        }
+        return (
+            bool(reports)
+            and all(node in reports or self._root.cluster.has_left(node) for node in expected)
+            and not any(it.completeness for it in reports.values())
+            and len(vectors) <= 1
+        )
+
+    # A complete backup
+
+    def unreached_members(self, survey: Survey) -> list[NodeId]:
+        """Return the members that store keys and have not answered, ordered by name."""
+        listed = (
+            it for it in survey.unreached if it in self._members and not self._members[it].record.witness
+        )
+        return sorted(listed, key=self._name_of)
+
+    def members_ahead(self, survey: Survey) -> list[NodeId]:
+        """Return the members that had reported writes to the root store which this node does not hold yet.
+
+        A damaged member cannot send all of them. This node lists the keys that are affected as lost instead.
+        """
+        head_of, damaged = (
+            self._root.replica.versions.checkpoints.head_of,
+            self._root.sync_receiver.pulls.damaged,
+        )
+        return [
+            node
+            for node, report in survey.of(ROOT_STORE).items()
+            if node != self._map.me
+            and node not in damaged
+            and any(head_of(origin) < head for origin, head in as_vector(report.heads).items())
+        ]
+
+    def heads_to_read(self, survey: Survey, shard: ShardId) -> list[Head]:
+        """Return the version vector that a replica must reach to hold all writes that were reported for a shard."""
+        reports = survey.of(shard).values()
+        return join_heads(*(it.heads for it in reports if it.completeness is not Completeness.FILLING))
+
+    # Removing a member
+
+    def only_copies(self, node: NodeId) -> list[str]:
+        """Describe the shards of which no other member has a complete replica."""
+
+        def is_only_copy(shard: ShardId) -> bool:
+            holders = {it for it, state in self._map.holders(shard).items() if state >= Holding.READY}
+            return holders == {node} or (not holders and node in self._map.forgotten_holders(shard))
+
+        return [shards_text(name, it) for name, it in self._by_keyspace(filter(is_only_copy, self._shards()))]
+
+    def _shards(self) -> Iterator[ShardId]:
+        for definition in self._root.keyspaces.sharded.values():
+            yield from ((definition.id, index) for index in range(placement_of(definition).shards))
+
+    def _by_keyspace(self, shards: Iterable[ShardId]) -> Iterator[tuple[str, list[int]]]:
+        return group_by_keyspace(self._root.keyspaces.placed, shards)
