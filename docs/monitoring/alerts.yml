@@ -46,7 +46,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} shards of the keyspace {{ $labels.keyspace }} are {{ $labels.state }}"
-          description: "Run 'peernode keyspace show NAME' to see which members are missing. Start them, or replace them with 'peernode forget'."
+          description: "Run 'peernode keyspace show NAME' to see which members are missing, behind or disconnected. Start the missing ones, or replace them with 'peernode forget'."
       - alert: PeernodeClockSuspect
         expr: peernode_clock_suspect == 1
         for: 5m
