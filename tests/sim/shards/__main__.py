@@ -6,9 +6,13 @@ import argparse
 import sys
 import time
 from collections import Counter
+from itertools import product
 
 from ..cluster.checks import Violation
+from .claim_runs import ClaimRun
 from .runs import RandomRun
+
+SCHEDULES = {"moves": RandomRun, "claims": ClaimRun}
 
 
 def main() -> int:
@@ -16,24 +20,27 @@ def main() -> int:
     parser.add_argument("--seeds", type=int, default=1, help="how many seeds to run")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--trace", action="store_true", help="print faults, log events and stored rows")
+    parser.add_argument("--only", choices=SCHEDULES, help="run one of the two schedules of each seed")
     args = parser.parse_args()
     totals: Counter[str] = Counter()
-    failures = 0
-    for seed in range(args.first, args.first + args.seeds):
-        run, has_passed = RandomRun(seed), False
+    failed: set[int] = set()
+    for seed, kind in product(
+        range(args.first, args.first + args.seeds), [args.only] if args.only else SCHEDULES
+    ):
+        run, has_passed = SCHEDULES[kind](seed), False
         try:
             totals += run.play()
             has_passed = True
         except Violation as violation:
-            failures += 1
+            failed.add(seed)
             print(violation)
         finally:
             for event in run.cluster.trace if args.trace else ():
                 print(*event)
             if not has_passed:
-                print(f"  replay: {parser.prog} --first {seed} --trace", flush=True)
-    print(f"{failures} of {args.seeds} seeds failed in {time.process_time():.0f} s of CPU: {dict(totals)}")
-    return min(failures, 1)
+                print(f"  replay: {parser.prog} --only {kind} --first {seed} --trace", flush=True)
+    print(f"{len(failed)} of {args.seeds} seeds failed in {time.process_time():.0f} s of CPU: {dict(totals)}")
+    return min(len(failed), 1)
 
 
 if __name__ == "__main__":

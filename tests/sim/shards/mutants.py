@@ -201,6 +201,7 @@ def filling_confirms(patch):
 def filling_serves(patch):
     """A replica can be filled from one that is itself filling."""
     patch.setattr(ShardPeer, "is_complete", True)
+    patch.setattr(SyncReceiver, "_counts_as_full_sync", lambda self, session: True)
     accept(patch, FILLING, Pull, ChunkRequest)
 
 

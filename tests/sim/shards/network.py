@@ -42,10 +42,11 @@ from peernode.protocol.node import Node
 from peernode.protocol.recovery.write_gate import next_identity
 from peernode.protocol.shards.messages import ITEM_REGISTRY, ShardBulk, ShardControl
 from peernode.protocol.types import Instant, LinkId
+from peernode.protocol.wire.envelope import read_header
 from peernode.protocol.wire.frames import HEADER
 from peernode.protocol.wire.hello import EstablishedLink
 
-from ...unit.fixtures.node import EPOCH_MS, payloads
+from ...unit.fixtures.node import EPOCH_MS, REGISTRY
 from ..cluster.checks import require
 from ..cluster.fakes import Authority, Disk, FakeKeys
 from ..cluster.stored_digests import check_stored_digests
@@ -88,14 +89,16 @@ class Network:
     """Runs machines, and links every pair that is running and not in `cuts`."""
 
     def __init__(self, configs: list[Config], rng: Random) -> None:
-        authority = Authority(rng.randbytes(8))
-        self.machines, self.rng = [Machine(config, authority) for config in configs], rng
+        self.authority = Authority(rng.randbytes(8))
+        self.machines, self.rng = [Machine(config, self.authority) for config in configs], rng
         self.observers: list[Observer] = []
         self.now_s = 100.0
         self.trace: list[tuple[object, ...]] = []
         self.cuts: set[frozenset[Machine]] = set()
         self.holds: set[tuple[Machine, Machine, type]] = set()
         """(sender, receiver, item type): a lane stalls while its first frame has a shard item of that type."""
+        self.slow_links: set[tuple[Machine, Machine]] = set()
+        """(sender, receiver): the bulk lane stalls, so that heartbeats arrive but no rows of any store."""
         self.has_planner = False
         self.jitter = 0.0
         """The probability that a lane or a disk skips a round."""
@@ -120,8 +123,8 @@ class Network:
         machine.node = Node(machine.config, machine.keys, machine.disk, rng, identity, now)
         if not self.has_planner:
             machine.node.components.planner._check_at_s = inf
-        seed = next(it.config.address for it in self.machines if it is not machine)
-        self.handle(machine, Start(() if is_first else (seed,)))
+        others = tuple(it.config.address for it in self.machines if it is not machine)
+        self.handle(machine, Start(() if is_first else others[:1]))
 
     def crash(self, machine: Machine) -> None:
         """Kill a process. Some of its staged commits still reach the disk."""
@@ -174,7 +177,7 @@ class Network:
     def heal(self) -> None:
         """End all faults of links and disks, and start all machines."""
         self.note("heal")
-        self.cuts, self.holds = set(), set()
+        self.cuts, self.holds, self.slow_links = set(), set(), set()
         for machine in self.machines:
             machine.fails_commit, machine.disk_stalled_until_s = None, 0.0
             self.boot(machine)
@@ -228,6 +231,8 @@ class Network:
         return is_delayed
 
     def _is_held(self, sender: Machine, receiver: Machine, send: Send) -> bool:
+        if send.bulk and (sender, receiver) in self.slow_links:
+            return True
         held = {kind for one, other, kind in self.holds if one is sender and other is receiver}
         return bool(held and held & item_types(send))
 
@@ -299,5 +304,7 @@ class Network:
 
 def item_types(send: Send) -> set[type]:
     """Return the types of the shard items in a frame."""
-    items = [item for bundle in payloads([send], ShardControl | ShardBulk) for item in bundle.items]
+    header = read_header(send.frame[HEADER.size :]).header
+    payload = REGISTRY.decode(REGISTRY.find(header.type, PROTOCOL_MAX), header.payload)
+    items = payload.items if isinstance(payload, ShardControl | ShardBulk) else []
     return {ITEM_REGISTRY.find(number, PROTOCOL_MAX).payload for _, _, number, _ in items}

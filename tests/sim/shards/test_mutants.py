@@ -3,6 +3,7 @@
 import pytest
 
 from ..cluster.checks import Violation
+from . import claim_mutants  # noqa: F401 - registers its mutants
 from .mutants import MUTANTS
 
 SCENARIOS = {it.scenario.__name__: it.scenario for it in MUTANTS.values()}

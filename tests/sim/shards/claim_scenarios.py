@@ -1,0 +1,180 @@
+"""Scripted schedules in which a node lacks data, and could claim otherwise. claims.py and questions.py judge them."""
+
+from __future__ import annotations
+
+from peernode.protocol.replica.messages import Batch, Chunk
+from peernode.protocol.types import FullKey
+
+from .claim_cluster import ClaimCluster
+from .claims import NEWS_S
+from .network import Machine
+from .questions import WaitingClient
+from .truth import ROOT
+
+
+def started(names: str, replicas: int, joiners: str = "") -> tuple[ClaimCluster, *tuple[Machine, ...]]:
+    """Return a cluster with a key in each store, followed by its machines and those that may join it."""
+    cluster = ClaimCluster(names, replicas, joiners=joiners)
+    cluster.start()
+    cluster.advance(4)
+    write(cluster, cluster.machines[0], *cluster.truth.stores)
+    return cluster, *cluster.machines, *cluster.joiners
+
+
+def write(cluster: ClaimCluster, machine: Machine, *stores: int) -> list[FullKey]:
+    keys = [cluster.write(machine, store) for store in stores]
+    cluster.advance(1)
+    return keys
+
+
+def ask_all(cluster: ClaimCluster) -> None:
+    for machine in cluster.running():
+        cluster.ask(machine)
+    cluster.advance(4)
+
+
+def two_new_members() -> None:
+    """Two members join at once, and the only complete one stops before they have its rows."""
+    cluster, a, b, c = started("a", 1, joiners="bc")
+    cluster.slow_down(b, a)
+    cluster.slow_down(c, a)
+    cluster.join()
+    cluster.advance(1)
+    cluster.crash(a)
+    cluster.advance(6)
+    ask_all(cluster)
+    cluster.settle_claims()
+
+
+def rolling_replacement() -> None:
+    """Each member is replaced by a new one of the same name as soon as the previous replacement is ready."""
+    cluster, *machines = started("abc", 2)
+    for machine in machines:
+        cluster.replace_member(machine)
+        cluster.until(lambda it=machine: not it.node.components.claims.unready_reasons(), within_s=60)
+    cluster.settle_claims()
+    assert all(cluster.truth.settled.values())
+
+
+def full_primary() -> None:
+    """The disk of the primary is full, and the other replica has a later write."""
+    cluster, a, b, _ = started("abx", 2)
+    cluster.fill_disk(a)
+    write(cluster, b, 0)
+    ask_all(cluster)
+    cluster.advance(NEWS_S)
+    cluster.settle_claims()
+
+
+def lagging_primary() -> None:
+    """The primary hears of a write at the other replica, but does not receive it."""
+    cluster, a, b, _ = started("abx", 2)
+    cluster.hold(b, a, Batch)
+    cluster.hold(b, a, Chunk)
+    write(cluster, b, 0)
+    cluster.advance(NEWS_S + 1)
+    cluster.settle_claims()
+
+
+def separated_replicas() -> None:
+    """Two replicas cannot reach each other, and a third node reaches both. The one that is not the primary writes."""
+    cluster, a, b, _ = started("abx", 2)
+    cluster.cut(a, b)
+    write(cluster, b, 0)
+    cluster.advance(NEWS_S)
+    ask_all(cluster)
+    cluster.settle_claims()
+
+
+def slow_catch_up() -> None:
+    """A node restarts, and the writes that it has missed are slow to arrive."""
+    cluster, a, b, c = started("abc", 2)
+    cluster.crash(c)
+    write(cluster, a, ROOT)
+    cluster.slow_down(c, a, b)
+    cluster.boot(c)
+    cluster.advance(1)
+    ask_all(cluster)
+    cluster.settle_claims()
+
+
+def only_complete_member() -> None:
+    """The first member is asked whether it may go while the second one is still fetching its rows."""
+    cluster, a, b = started("a", 1, joiners="b")
+    cluster.slow_down(b, a)
+    cluster.join()
+    cluster.advance(1)
+    ask_all(cluster)
+    cluster.settle_claims()
+
+
+def unreplicated_write() -> None:
+    """A node is asked whether it may stop right after a write that has not reached the other replica."""
+    cluster, a, b = started("ab", 2)
+    cluster.slow_down(b, a)
+    cluster.write(a, 0)
+    cluster.drain()
+    ask_all(cluster)
+    cluster.settle_claims()
+
+
+def write_at_lost_primary() -> None:
+    """A client writes at a primary that is cut from its replicas and then killed, writes again, and waits."""
+    cluster, a, b, c, x = started("abcx", 3)
+    client = WaitingClient(cluster, x)
+    cluster.cut(a, b, c)
+    client.put()
+    cluster.advance()
+    cluster.crash(a)
+    cluster.until(lambda: cluster.primary(x))
+    client.put()
+    cluster.advance()
+    client.wait()
+    cluster.advance(2)
+    assert (len(client.keys), client.count) == (2, 0)
+    cluster.settle_claims()
+
+
+def start_from_old_copy() -> None:
+    """A node starts from a copy and writes. A peer proves the rollback once no heartbeat repeats that head."""
+    cluster, a, b, c = started("abc", 2)
+    backup = c.disk.copy()
+    cluster.crash(b)
+    write(cluster, c, ROOT, ROOT, ROOT)
+    cluster.crash(a)
+    cluster.restore(c, backup)
+    cluster.boot(b)
+    cluster.boot(c)
+    cluster.advance(3)
+    write(cluster, c, ROOT, ROOT)
+    cluster.advance(NEWS_S)
+    cluster.settle_claims()
+
+
+def restored_cluster() -> None:
+    """All members start from copies, of which one is newer than the others and arrives last."""
+    cluster, a, b, c = started("abc", 3)
+    backups = {it: it.disk.copy() for it in (a, b)}
+    write(cluster, c, ROOT, 0)
+    backups[c] = c.disk.copy()
+    for machine, backup in backups.items():
+        cluster.restore(machine, backup)
+    cluster.boot(a)
+    cluster.boot(b)
+    cluster.advance(6)
+    cluster.settle_claims()
+
+
+def damaged_source() -> None:
+    """A member joins, and a row of the only other one is corrupt."""
+    cluster, a, _ = started("a", 1, joiners="b")
+    cluster.corrupt(a, ROOT, *write(cluster, a, ROOT))
+    cluster.join()
+    cluster.advance(NEWS_S + 1)
+    ask_all(cluster)
+
+
+def continuous_writes() -> None:
+    """Every store always lacks the latest write, but none for long."""
+    cluster, *_ = started("abc", 2)
+    cluster.write_continuously(30)
