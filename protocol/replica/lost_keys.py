@@ -21,7 +21,10 @@ LOST_KEYS_META_KEY = "lost_keys"
 
 
 class LostKeys:
-    """The keys that exist in the cluster, but of which this store has no entry. `is_stored` looks a key up."""
+    """The keys that exist in the cluster, but of which this store has no entry.
+
+    `is_stored` looks a key up on the disk. A staged row does not count: no scan finds it, and its commit may fail.
+    """
 
     def __init__(self, store: Store, is_stored: Callable[[FullKey], bool]) -> None:
         stored, self._is_stored = store.get_meta(LOST_KEYS_META_KEY), is_stored

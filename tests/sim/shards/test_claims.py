@@ -2,7 +2,13 @@
 
 import pytest
 
+from peernode.protocol.inputs import Put
+from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
+
 from .claim_runs import ClaimRun
+from .claim_scenarios import started, write
+from .simulation import ignore
+from .truth import ROOT
 
 
 @pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.fast), *range(5, 13)])
@@ -16,3 +22,17 @@ def test_a_seed_always_gives_the_same_claims():
     first, second = ClaimRun(2), ClaimRun(2)
     assert first.play() == second.play()
     assert repr(first.cluster.trace) == repr(second.cluster.trace)
+
+
+def test_a_lost_key_stays_in_listings_until_its_row_is_durable():
+    """The key is written again, but the commit is slow and then fails."""
+    cluster, a, b = started("a", 1, joiners="b")
+    (key,) = write(cluster, a, ROOT)
+    cluster.corrupt(a, ROOT, key)
+    cluster.join()
+    cluster.until(lambda: not b.node.components.claims.unready_reasons())
+    b.disk_stalled_until_s = cluster.now_s + 3
+    cluster.fill_disk(b)
+    cluster.handle(b, Put(ignore, DEFAULT_KEYSPACE, key[1], b"again"))
+    cluster.advance(5)
+    cluster.settle_claims()
