@@ -111,6 +111,8 @@ class SyncReceiver(Component):
         It may refer to vector checkpoints, so read it with `peer_head`.
         """
         self.last_sync_ms: dict[NodeId, int] = {}
+        self.compared: set[NodeId] = set()
+        """The peers with which a session has finished, and whose rows no failed commit has discarded since."""
         self._synced_runs: dict[NodeId, int] = {}
         """For each peer, its run id at the time when this node last fetched all its entries."""
 
@@ -222,6 +224,7 @@ class SyncReceiver(Component):
         self._session = self._staged_from_stale = None
         self._awaited_commit.cancel()
         self._synced_runs.clear()
+        self.compared.clear()
         self.pulls.completed.clear()
 
     def _on_pull(self, turn: Turn, link: LinkId, pull: Pull) -> None:
@@ -270,6 +273,7 @@ class SyncReceiver(Component):
         """Discard the sync state of a node that is no longer a member."""
         self.peer_heads.pop(node, None)
         self.last_sync_ms.pop(node, None)
+        self.compared.discard(node)
         self._synced_runs.pop(node, None)
         self.pulls.forget(node)
         self._refetched_peers.discard(node)
@@ -514,6 +518,7 @@ class SyncReceiver(Component):
             self._resume = None
             turn.stage(MetaRow(RESUME_META_KEY, b""))
         self.last_sync_ms[session.node] = turn.now.wall_ms
+        self.compared.add(session.node)
         if self._counts_as_full_sync(session):
             self._first_sync.complete(turn, has_deferred=session.has_deferred or session.has_skipped)
 

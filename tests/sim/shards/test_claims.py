@@ -36,3 +36,16 @@ def test_a_lost_key_stays_in_listings_until_its_row_is_durable():
     cluster.handle(b, Put(ignore, DEFAULT_KEYSPACE, key[1], b"again"))
     cluster.advance(5)
     cluster.settle_claims()
+
+
+def test_a_copy_is_not_completed_by_sessions_whose_commits_failed():
+    """It has compared with every member, but its disk was full."""
+    cluster, a, b = started("ab", 2)
+    backup = b.disk.copy()
+    write(cluster, a, ROOT, 0)
+    cluster.restore(b, backup)
+    cluster.boot(b)
+    cluster.drain()
+    cluster.fill_disk(b)
+    cluster.advance(2)
+    cluster.settle_claims()
