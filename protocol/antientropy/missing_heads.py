@@ -19,12 +19,14 @@ class AnnouncedHead(msgspec.Struct, frozen=True):
     """A sequence number that a peer has announced for an origin, and that is not durable locally.
 
     It is tracked even while its entries are staged, because their commit may fail. `tried_link` is the link from
-    which it was last pulled without success.
+    which it was last pulled without success. `relay_link` has passed on an entry with that number, and is tried
+    once if no peer has announced the head.
     """
 
     head: int
     since_s: float
     tried_link: LinkId | None = None
+    relay_link: LinkId | None = None
 
 
 class MissingHeads(dict[Origin, AnnouncedHead]):
@@ -47,10 +49,12 @@ class MissingHeads(dict[Origin, AnnouncedHead]):
     def deadline_s(self) -> float:
         return min((it.since_s for it in self.values()), default=inf) + self._config.catch_up_s
 
-    def add(self, origin: Origin, head: int, now_s: float) -> None:
+    def add(self, origin: Origin, head: int, now_s: float, relay_link: LinkId | None = None) -> None:
         if head > self._versions.checkpoints.head_of(origin) and len(self) < ORIGINS_MAX:
             missing = self.get(origin, AnnouncedHead(head, now_s))
-            self[origin] = replace(missing, head=max(head, missing.head))
+            self[origin] = replace(
+                missing, head=max(head, missing.head), relay_link=relay_link or missing.relay_link
+            )
 
     def postpone(self, until_s: float) -> None:
         for origin, missing in self.items():
@@ -73,6 +77,8 @@ class MissingHeads(dict[Origin, AnnouncedHead]):
         head, _, link = max(heads, default=(0, False, None))
         if link is None or head <= self._versions.checkpoints.head_of(origin):
             del self[origin]
+            if missing.relay_link is not None and self._versions.staged_head(origin) < missing.head:
+                yield missing.relay_link
             return
         self[origin] = AnnouncedHead(head, now_s + self._config.sync_idle_s, link)
         if self._versions.staged_head(origin) < head:

@@ -78,7 +78,10 @@ class EntryPusher(Component):
         author, lineage = envelope.author, batch.lineage
         can_wait = not turn.is_urgent and self.precedes_commit(author, batch)
         if not self._replica.merge_batch(turn, author, batch):
-            self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
+            if link.peer == author:
+                self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
+            else:
+                self._sync.on_head_relayed(turn, link.id, (author, lineage), batch.last)
         elif batch.needs_ack and link.peer == author and self._replica.advertises((author, lineage)):
             turn.send_after_commit((link.id,), DurableAck([(author, lineage, batch.last)]))
         elif can_wait:

@@ -269,6 +269,13 @@ class SyncReceiver(Component):
                 "which is the limit",
             )
 
+    def on_head_relayed(self, turn: Turn, link: LinkId, origin: Origin, head: int) -> None:
+        """Note a head that exists, but that the peer may not have reached: it also relays batches beyond a gap."""
+        if origin == self._replica.origin and head > self._versions.own_head and link in self._links:
+            self._write_gate.on_rollback_detected(turn, self._links[link])
+        if origin not in self._replica.future.deferred:
+            self.missing_heads.add(origin, head, turn.now.mono_s, link)
+
     def forget(self, node: NodeId) -> None:
         """Discard the sync state of a node that is no longer a member."""
         self.peer_heads.pop(node, None)

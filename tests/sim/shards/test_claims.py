@@ -7,6 +7,7 @@ from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 
 from .claim_runs import ClaimRun
 from .claim_scenarios import started, write
+from .claims import NEWS_S
 from .simulation import ignore
 from .truth import ROOT
 
@@ -49,3 +50,20 @@ def test_a_copy_is_not_completed_by_sessions_whose_commits_failed():
     cluster.fill_disk(b)
     cluster.advance(2)
     cluster.settle_claims()
+
+
+def test_a_member_that_relays_a_write_is_not_taken_to_hold_the_earlier_ones():
+    """The earlier write is lost with its author, so a node that waited for it would be behind for ever."""
+    cluster, a, b, c = started("abc", 2)
+    cluster.cut(a, c)
+    cluster.slow_down(b, a)
+    cluster.write(a, ROOT)
+    cluster.drain()
+    cluster.shed(b)
+    cluster.slow_links.clear()
+    cluster.write(a, ROOT)
+    while not (b.inbox or b.staged):
+        cluster.run_round()
+    cluster.restore(a, None)
+    cluster.advance(NEWS_S)
+    assert c.node.components.claims.own_problems() == []
