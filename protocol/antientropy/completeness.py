@@ -164,7 +164,7 @@ class CompletenessTracker(Component):
         """Return whether the store has synced with a peer since it started, or has found none to sync with."""
         if self._links:
             return self._first_sync.has_synced_this_run and (is_late or bool(self._sync.pulls.completed))
-        return is_late or not self._cluster.remaining_peers()
+        return is_late or self._cluster.is_only_holder()
 
     def _measure_lag(self, now_s: float) -> None:
         age_s = now_s - self._sampled_s

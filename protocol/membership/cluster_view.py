@@ -42,6 +42,10 @@ class ClusterView:
         """Return the other members that have not left, including dead ones, which may return with their data."""
         return self._table.remaining()
 
+    def is_only_holder(self) -> bool:
+        """Return whether no other member is known to have a copy of this store."""
+        return not self.remaining_peers()
+
     def data_peers(self) -> list[NodeId]:
         """Return the other members, in any state, that are not witnesses."""
         return [node for node, member in self._table.members.items() if not member.record.witness]

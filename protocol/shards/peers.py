@@ -51,6 +51,11 @@ class ShardPeers(ClusterView):
         complete = {node for node, state in self._map.holders(self._shard).items() if state >= Holding.READY}
         return (complete | {node for node, peer in self.connected.items() if peer.is_complete}) - {self._me}
 
+    def is_only_holder(self) -> bool:
+        # Until the root store has compared with a peer, the shard directory may be as old as this replica.
+        is_informed = self._root.has_synced_this_run or not super().remaining_peers()
+        return is_informed and not self.remaining_peers()
+
     def data_peers(self) -> list[NodeId]:
         return sorted(self.remaining_peers())
 

@@ -67,3 +67,15 @@ def test_a_member_that_relays_a_write_is_not_taken_to_hold_the_earlier_ones():
     cluster.restore(a, None)
     cluster.advance(NEWS_S)
     assert c.node.components.claims.own_problems() == []
+
+
+def test_an_old_replica_is_not_current_because_its_old_directory_names_no_other():
+    """The node cannot tell that it was rolled back to a time before it gave the shard away."""
+    cluster, a, b = started("ab", 1)
+    backup = a.disk.copy()
+    cluster.assign(a, [[b]])
+    cluster.until(lambda: not cluster.replica(a))
+    write(cluster, b, 0)
+    cluster.restore(a, backup, is_recognizable=False)
+    cluster.boot(a)
+    cluster.settle_claims()
