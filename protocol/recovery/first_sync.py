@@ -102,6 +102,9 @@ class FirstSync(Component):
         """Whether the last session deferred some entries, and has not been accepted as the first sync yet."""
         self._awaited_commit = AwaitedCommit()
         """The commit that contains the last rows of the first sync."""
+        self._cause_commit = AwaitedCommit()
+        self._is_cause_unstored = False
+        """Whether the commit that recorded the cause has failed."""
         self._update_errors()
 
     @property
@@ -193,6 +196,7 @@ class FirstSync(Component):
         self._update_errors()
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
+        self._cause_commit.finish(commit_number)
         if self._awaited_commit.finish(commit_number):
             self._finish(turn)
         elif self._replica.staging.committed_blocks:
@@ -200,10 +204,18 @@ class FirstSync(Component):
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._awaited_commit.cancel()
+        self._is_cause_unstored |= self._cause_commit.is_pending
+        self._cause_commit.cancel()
         self._update_errors()
 
+    def end_turn(self, turn: Turn) -> None:
+        """Add an unstored cause to the next commit. After a restart, rows without it would pass for complete."""
+        if self._is_cause_unstored and turn.rows and not self._awaited_commit.is_pending:
+            self._set_cause(turn, self._cause)
+
     def _set_cause(self, turn: Turn, cause: FirstSyncCause) -> None:
-        self._cause = cause
+        self._cause, self._is_cause_unstored = cause, False
+        self._cause_commit.wait_for(turn.commit_number)
         turn.stage(MetaRow(FIRST_SYNC_META_KEY, cause.value))
         self._update_errors()
 

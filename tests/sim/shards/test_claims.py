@@ -79,3 +79,21 @@ def test_an_old_replica_is_not_current_because_its_old_directory_names_no_other(
     cluster.restore(a, backup, is_recognizable=False)
     cluster.boot(a)
     cluster.settle_claims()
+
+
+def test_a_first_sync_is_still_awaited_after_its_record_could_not_be_stored():
+    """The disk is full when the node starts, has room again later, and the node restarts before it has synced."""
+    cluster, a, b = started("ab", 2)
+    write(cluster, a, ROOT)
+    cluster.restore(b, None)
+    cluster.cut(a, b)
+    cluster.fill_disk(b)
+    cluster.boot(b)
+    cluster.advance(1)
+    cluster.heal()
+    cluster.cut(a, b)
+    cluster.advance(3)
+    write(cluster, b, ROOT)
+    cluster.crash(b)
+    cluster.boot(b)
+    cluster.settle_claims()
