@@ -140,7 +140,7 @@ class StoreComponents(ABC):
             rng=self._rng,
             publish=self._publish_store_id,
         )
-        self.first_sync = FirstSync(config, replica, self.keyspaces, store)
+        self.first_sync = FirstSync(config, replica, self.keyspaces, store, self.identity.copy_id)
 
     def _build_anti_entropy(self) -> None:
         config, replica, store, cluster = self.config, self.replica, self.store, self.cluster

@@ -220,7 +220,7 @@ class Components(StoreComponents):
             replication=self.key_writer,
         )
         self.drain = Drain(replica, self.sync_receiver, self.membership)
-        self.known_peers = KnownPeers(self.identity, store, replica, self.first_sync, self.membership)
+        self.known_peers = KnownPeers(store, replica, self.first_sync, self.membership)
         self.formation = ClusterFormation(
             self.config, self.membership, self.known_peers, self.first_sync, self.sync_receiver, self.links
         )

@@ -16,7 +16,6 @@ from ..limits import KNOWN_PEERS_MAX, SEEDS_MAX
 from ..membership.membership import Membership
 from ..membership.table import GONE_STATES, MemberState
 from ..recovery.first_sync import FIRST_SYNC_META_KEY, FirstSync, FirstSyncCause
-from ..recovery.write_gate import RunIdentity
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import NodeId
@@ -41,13 +40,12 @@ class KnownPeers(Component):
 
     def __init__(
         self,
-        identity: RunIdentity,
         store: Store,
         replica: Replica,
         first_sync: FirstSync,
         membership: Membership,
     ) -> None:
-        self._identity, self._store = identity, store
+        self._store = store
         self._replica, self._first_sync, self._membership = replica, first_sync, membership
         self._resolved: set[str] = set()
         """The addresses that are dialed only because a seed's name resolves to them. They are not stored."""
@@ -110,8 +108,10 @@ class KnownPeers(Component):
             self._membership.update_record(forming=True)
         elif has_lost_members:
             self._first_sync.start(turn, FirstSyncCause.STATE_LOST)
-        elif (is_new or self._identity.is_copy) and (dialer.has_seeds or members):
+        elif (is_new or self._first_sync.is_from_copy) and (dialer.has_seeds or members):
             self._first_sync.start(turn, FirstSyncCause.NEW_MEMBER if is_new else FirstSyncCause.COPIED)
+        elif self._first_sync.is_from_copy:
+            self._first_sync.accept_copy(turn)
 
     def _on_resolved(self, turn: Turn, resolved: SeedsResolved) -> None:
         """Dial the seeds' addresses at which no live member is known, and stop dialing those that are gone."""

@@ -32,6 +32,8 @@ if TYPE_CHECKING:
     from ..links.peer import PeerLink
 
 FIRST_SYNC_META_KEY = "first_sync"
+COMPARED_META_KEY = "compared"
+"""Holds the `RunIdentity.copy_id` under which a store last became complete."""
 
 
 class FirstSyncCause(Enum):
@@ -84,10 +86,23 @@ WITNESS_CANNOT_FORM = RequestError(
 )
 
 
+def cause_rows(cause: FirstSyncCause, copy_id: bytes) -> tuple[MetaRow, ...]:
+    """Return the rows that record a cause. A store that becomes complete no longer counts as a copy."""
+    row = MetaRow(FIRST_SYNC_META_KEY, cause.value)
+    return (
+        (row, MetaRow(COMPARED_META_KEY, copy_id)) if copy_id and cause is FirstSyncCause.COMPLETE else (row,)
+    )
+
+
 class FirstSync(Component):
     """Tracks whether the first sync is complete, and sets the errors that lookups return until then."""
 
-    def __init__(self, config: Config, replica: Replica, keyspaces: Keyspaces, store: Store) -> None:
+    def __init__(
+        self, config: Config, replica: Replica, keyspaces: Keyspaces, store: Store, copy_id: bytes = b""
+    ) -> None:
+        self._copy_id = copy_id
+        self.is_from_copy = bool(copy_id) and copy_id != store.get_meta(COMPARED_META_KEY)
+        """Whether the store, as it was opened, came from a copy of a data directory and had not compared since."""
         self._keyspaces = keyspaces
         self._config, self._replica = config, replica
         self._cause = FirstSyncCause(store.get_meta(FIRST_SYNC_META_KEY) or FirstSyncCause.COMPLETE.value)
@@ -144,6 +159,10 @@ class FirstSync(Component):
         if reason is FirstSyncCause.STATE_LOST or not self.is_pending:
             self._set_cause(turn, reason)
 
+    def accept_copy(self, turn: Turn) -> None:
+        """Stop counting the store as a copy, because there is no member to compare it with."""
+        turn.stage(MetaRow(COMPARED_META_KEY, self._copy_id))
+
     def assume(self, cause: FirstSyncCause) -> None:
         """Await the first sync for `cause` until the node stops, without changing what is stored."""
         self._cause = cause
@@ -164,7 +183,7 @@ class FirstSync(Component):
         if self._is_partial:
             return
         if self.is_pending:
-            turn.stage(MetaRow(FIRST_SYNC_META_KEY, FirstSyncCause.COMPLETE.value))
+            self._stage_cause(turn, FirstSyncCause.COMPLETE)
         if turn.rows:
             self._awaited_commit.wait_for(turn.commit_number)
         else:
@@ -216,8 +235,12 @@ class FirstSync(Component):
     def _set_cause(self, turn: Turn, cause: FirstSyncCause) -> None:
         self._cause, self._is_cause_unstored = cause, False
         self._cause_commit.wait_for(turn.commit_number)
-        turn.stage(MetaRow(FIRST_SYNC_META_KEY, cause.value))
+        self._stage_cause(turn, cause)
         self._update_errors()
+
+    def _stage_cause(self, turn: Turn, cause: FirstSyncCause) -> None:
+        for row in cause_rows(cause, self._copy_id):
+            turn.stage(row)
 
     def _finish(self, turn: Turn) -> None:
         self.wait_until_s = turn.now.mono_s

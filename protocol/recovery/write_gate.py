@@ -56,6 +56,7 @@ RUN_META_KEY = "run"
 STORE_ID_META_KEY = "store"
 LOCATION_META_KEY = "place"
 FORMER_META_KEY = "former"
+COPY_META_KEY = "copy"
 LINEAGE_RANDOM_BITS = 20
 RUN_RANDOM_BITS = 20
 PLAUSIBLE_CLOCK_MIN_MS = 1_577_836_800_000
@@ -75,6 +76,7 @@ class RunIdentity(msgspec.Struct, frozen=True):
     `run` orders the node's member records and messages. `lineage` is the writer id in its entries. `previous_run`
     is 0 in a new data directory. `former` is set while the directory is suspected of being a copy, until an
     operator vouches for it or a peer proves the rollback. `is_copy` means that the suspicion arose at this start.
+    `copy_id` identifies the latest start at which it arose, and is empty if there was none.
     """
 
     run: int
@@ -83,6 +85,7 @@ class RunIdentity(msgspec.Struct, frozen=True):
     store_id: bytes
     former: FormerIdentity | None = None
     is_copy: bool = False
+    copy_id: bytes = b""
 
 
 def next_identity(
@@ -104,14 +107,16 @@ def next_identity(
     if is_copy:
         former = former or FormerIdentity(store_id, lineage)
         lineage, store_id = fresh_lineage(run, rng, lineage), rng.randbytes(STORE_ID_BYTES)
+    copy_id = store_id if is_copy else store.get_meta(COPY_META_KEY) or b""
     rows = (
         MetaRow(RUN_META_KEY, run.to_bytes(8, "big")),
         MetaRow(LINEAGE_META_KEY, lineage.to_bytes(8, "big")),
         MetaRow(STORE_ID_META_KEY, store_id),
         MetaRow(LOCATION_META_KEY, location),
         MetaRow(FORMER_META_KEY, encode_former(former)),
+        *([MetaRow(COPY_META_KEY, copy_id)] if is_copy else []),
     )
-    return RunIdentity(run, previous, lineage, store_id, former, is_copy), rows
+    return RunIdentity(run, previous, lineage, store_id, former, is_copy, copy_id), rows
 
 
 def next_run(previous: int, wall_ms: int, rng: Random) -> int:

@@ -93,7 +93,6 @@ class ShardReplica:
         self.definition, self.placement, self.row = definition, definition.placement, row
         self.shard = (row.keyspace, row.shard)
         store = root.store.shard(row.number)
-        is_from_earlier_run = not last_lineage and store.get_meta(FIRST_RUN_META_KEY) is not None
         last_lineage = max([last_lineage, *(lineage for node, lineage in store.coverage() if node == me)])
         lineage = fresh_lineage(root.identity.run, host.rng, last_lineage)
         run = lineage >> LINEAGE_RANDOM_BITS
@@ -107,7 +106,7 @@ class ShardReplica:
         self.components = components = ShardComponents(
             config=config,
             node=me,
-            identity=RunIdentity(run, 0, lineage, root.identity.store_id),
+            identity=RunIdentity(run, 0, lineage, root.identity.store_id, copy_id=root.identity.copy_id),
             store=store,
             keyspaces=Keyspaces.of_shard(definition),
             time=root.time,
@@ -134,10 +133,9 @@ class ShardReplica:
         )
         self.state = ReplicaState.FILLING if components.first_sync.is_pending else ReplicaState.READY
         self.state_since_s = now.mono_s
-        is_copy = root.identity.is_copy or root.first_sync.completeness is Completeness.COPIED
         if components.first_sync.completeness is Completeness.COPIED:
             components.first_sync.assume(FirstSyncCause.SALVAGED)
-        elif is_copy and self.state is ReplicaState.READY and is_from_earlier_run:
+        elif components.first_sync.is_from_copy and self.state is ReplicaState.READY:
             components.first_sync.assume(FirstSyncCause.COPIED)
         self.is_retained = definition.id not in root.keyspaces.sharded
         """Whether the keyspace is dropped, so that the replica is synced and handed off but serves no client."""

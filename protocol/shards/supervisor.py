@@ -22,7 +22,7 @@ from ..keyspaces.placement import Placement, ShardId
 from ..keyspaces.shard_directory import HOLDINGS_PREFIX, Holding, Holdings, directory_key
 from ..limits import LOCAL_REPLICAS_MAX, SHARD_FREEZE_MAX_S, SHARD_PURGE_ROWS_MAX
 from ..links.peer import PeerLink
-from ..recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
+from ..recovery.first_sync import FirstSyncCause, cause_rows
 from ..types import CommitNumber, NodeId
 from .local_replicas import LocalReplicas
 from .messages import ReplicaState
@@ -204,7 +204,7 @@ class ShardSupervisor(Component):
             self._rows[shard] = ReplicaRow(self._last_number, *shard)
             turn.stage(self._rows[shard])
             turn.stage(MetaRow(LAST_REPLICA_META_KEY, self._last_number.to_bytes(8, "big")))
-        turn.stage(ShardRows(self._rows[shard].number, (MetaRow(FIRST_SYNC_META_KEY, first_sync.value),)))
+        turn.stage(ShardRows(self._rows[shard].number, cause_rows(first_sync, self._root.identity.copy_id)))
 
     def _may_drop(self, replica: ShardReplica) -> bool:
         if replica.state is ReplicaState.FILLING:

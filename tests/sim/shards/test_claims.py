@@ -97,3 +97,31 @@ def test_a_first_sync_is_still_awaited_after_its_record_could_not_be_stored():
     cluster.crash(b)
     cluster.boot(b)
     cluster.settle_claims()
+
+
+def test_a_copy_is_still_a_copy_if_it_stops_before_its_first_commit():
+    """The start has already replaced the fingerprint that revealed the copy."""
+    cluster, a, b = started("ab", 2)
+    backup = b.disk.copy()
+    write(cluster, a, ROOT)
+    cluster.restore(b, backup)
+    cluster.fill_disk(b)
+    cluster.boot(b)
+    cluster.drain()
+    cluster.crash(b)
+    cluster.settle_claims()
+
+
+def test_a_copied_replica_is_still_a_copy_after_a_restart():
+    """Its root store has meanwhile been completed by a member that does not hold the shard."""
+    cluster, a, b, _ = started("abx", 2)
+    backup = b.disk.copy()
+    write(cluster, a, 0)
+    cluster.restore(b, backup)
+    cluster.cut(a, b)
+    cluster.boot(b)
+    cluster.advance(3)
+    cluster.crash(b)
+    cluster.boot(b)
+    cluster.advance(3)
+    cluster.settle_claims()
