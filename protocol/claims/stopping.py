@@ -66,6 +66,10 @@ class StopCheck:
             )
         elif obstacle := self._obstacle(ROOT_STORE, self._root, own, survey, peers):
             verdict.reasons.append(f"the keyspaces that every member stores {obstacle}")
+        elif self._root.completeness.state.awaits_first_sync:
+            verdict.reasons.append(
+                "this node awaits its first sync, and may not know all keyspaces and shards"
+            )
         for definition in self._root.keyspaces.all():
             if definition.id in self._root.keyspaces.sharded:
                 self._check_shards(verdict, definition, own, survey)

@@ -125,3 +125,16 @@ def test_a_copied_replica_is_still_a_copy_after_a_restart():
     cluster.boot(b)
     cluster.advance(3)
     cluster.settle_claims()
+
+
+def test_a_member_without_the_keyspace_definitions_does_not_vouch_for_the_shards():
+    """It has a complete peer, but cannot know that all replicas of a shard are stopped."""
+    cluster, a, b, c, x = started("abc", 2, joiners="x")
+    cluster.crash(a)
+    cluster.crash(b)
+    cluster.slow_down(x, c)
+    cluster.join()
+    cluster.advance(1)
+    question = cluster.ask(x)
+    cluster.advance(4)
+    assert "first sync" in question.refusals["ok to stop"][0]
