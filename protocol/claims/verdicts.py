@@ -28,7 +28,7 @@ from ..shards.supervisor import placement_of
 from ..store_wiring import StoreComponents
 from ..types import NodeId
 from ..wire.fields import Head
-from .messages import ROOT_STORE
+from .messages import ROOT_STORE, StoreReport
 from .survey import Survey
 from .wording import STATE_TEXTS, group_by_keyspace, shards_text, short_list
 
@@ -152,7 +152,15 @@ class Claims:
             and all(node in reports or self._root.cluster.has_left(node) for node in expected)
             and not any(it.completeness for it in reports.values())
             and len(vectors) <= 1
+            and self._has_stored(shard, reports.get(self._map.me))
         )
+
+    def _has_stored(self, shard: ShardId, own: StoreReport | None) -> bool:
+        """Return whether this node's report is durable. Unlike those of its peers, it has not waited for a commit."""
+        if own is None or (replica := self._local.replicas.get(shard)) is None:
+            return True
+        head_of = replica.components.replica.versions.checkpoints.head_of
+        return all(head_of(origin) >= head for origin, head in as_vector(own.heads).items())
 
     # A complete backup
 

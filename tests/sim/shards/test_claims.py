@@ -138,3 +138,16 @@ def test_a_member_without_the_keyspace_definitions_does_not_vouch_for_the_shards
     question = cluster.ask(x)
     cluster.advance(4)
     assert "first sync" in question.refusals["ok to stop"][0]
+
+
+def test_a_replica_is_not_in_sync_while_a_write_waits_for_its_disk():
+    """Its peers report only what they have stored, and so must the node that asks."""
+    cluster, a, b = started("ab", 2)
+    write(cluster, b, 0)
+    cluster.advance(2)
+    a.disk_stalled_until_s = cluster.now_s + 2
+    cluster.write(b, 0)
+    cluster.drain()
+    question = cluster.ask(a)
+    cluster.drain()
+    assert "shard 0" in question.refusals["in sync"][0]
