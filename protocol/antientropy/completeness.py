@@ -105,7 +105,7 @@ class CompletenessTracker(Component):
     def awaited_members(self) -> set[NodeId] | None:
         """Return the members that a copy has yet to compare with, or None if it cannot know who they are."""
         holders = self._cluster.possible_holders()
-        return None if holders is None else holders - self._sync.compared
+        return None if holders is None else holders - self._sync.compared.keys()
 
     def acknowledge_damage(self, turn: Turn) -> None:
         """Accept the present corrupt and lost rows, so that they no longer make the store count as damaged."""

@@ -111,8 +111,8 @@ class SyncReceiver(Component):
         It may refer to vector checkpoints, so read it with `peer_head`.
         """
         self.last_sync_ms: dict[NodeId, int] = {}
-        self.compared: set[NodeId] = set()
-        """The peers with which a session has finished, and whose rows no failed commit has discarded since."""
+        self.compared: dict[NodeId, int] = {}
+        """For each peer, the id of the latest finished session, unless a commit has failed since."""
         self._synced_runs: dict[NodeId, int] = {}
         """For each peer, its run id at the time when this node last fetched all its entries."""
 
@@ -280,7 +280,7 @@ class SyncReceiver(Component):
         """Discard the sync state of a node that is no longer a member."""
         self.peer_heads.pop(node, None)
         self.last_sync_ms.pop(node, None)
-        self.compared.discard(node)
+        self.compared.pop(node, None)
         self._synced_runs.pop(node, None)
         self.pulls.forget(node)
         self._refetched_peers.discard(node)
@@ -525,7 +525,7 @@ class SyncReceiver(Component):
             self._resume = None
             turn.stage(MetaRow(RESUME_META_KEY, b""))
         self.last_sync_ms[session.node] = turn.now.wall_ms
-        self.compared.add(session.node)
+        self.compared[session.node] = session.id
         if self._counts_as_full_sync(session):
             self._first_sync.complete(turn, has_deferred=session.has_deferred or session.has_skipped)
 

@@ -54,12 +54,14 @@ class Survey(Outcome, frozen=True):
     """The reports on each store by member, including this node's own, and the members that made none.
 
     `inferred` are the members of an earlier version. `voters` are the members that answered and are able to vote.
+    `last_pull` is the id of the last sync session that the root store had started when the survey began.
     """
 
     reports: dict[StoreId, dict[NodeId, StoreReport]]
     unreached: list[NodeId]
     inferred: set[NodeId]
     voters: set[NodeId]
+    last_pull: int = 0
 
     def of(self, store: StoreId) -> dict[NodeId, StoreReport]:
         return self.reports.get(store, {})
@@ -135,7 +137,8 @@ class Surveyor(Component):
 
     def _begin(self, turn: Turn) -> None:
         self._refs, self._next_refs, self._number = self._next_refs, [], self._number + 1
-        self._result, self._parts = Survey(defaultdict(dict), [], set(), set()), {}
+        last_pull = self._root.sync_receiver.pulls.last_id
+        self._result, self._parts = Survey(defaultdict(dict), [], set(), set(), last_pull), {}
         self._until_s = turn.now.mono_s + self._root.config.survey_s
         self._awaited = dict.fromkeys(self._members_to_ask())
         self._advance(turn)
@@ -199,6 +202,8 @@ class Surveyor(Component):
         for report in message.reports:
             if report.store == ROOT_STORE:
                 self._root.sync_receiver.on_heads_announced(turn, link.id, report.heads)
+                if link.peer in self._root.sync_receiver.pulls.damaged:  # see `Claims.members_ahead`
+                    self._root.sync_receiver.pull(turn, link.id)
         if len(reports) >= min(message.total, LOCAL_REPLICAS_MAX + 1):
             self._accept(link.peer, reports, abstains=message.abstains)
             if not self._awaited:

@@ -174,17 +174,16 @@ class Claims:
     def members_ahead(self, survey: Survey) -> list[NodeId]:
         """Return the members that had reported writes to the root store which this node does not hold yet.
 
-        A damaged member cannot send all of them. This node lists the keys that are affected as lost instead.
+        A damaged member cannot send all of them, so a sync session that began after the survey stands for its heads.
+        This node lists the keys that are affected as lost.
         """
-        head_of, damaged = (
-            self._root.replica.versions.checkpoints.head_of,
-            self._root.sync_receiver.pulls.damaged,
-        )
+        head_of, sync = self._root.replica.versions.checkpoints.head_of, self._root.sync_receiver
+        drained = {it for it in sync.pulls.damaged if sync.compared.get(it, 0) > survey.last_pull}
         return [
             node
             for node, report in survey.of(ROOT_STORE).items()
             if node != self._map.me
-            and node not in damaged
+            and (node not in drained or sync.is_storing)
             and any(head_of(origin) < head for origin, head in as_vector(report.heads).items())
         ]
 

@@ -151,3 +151,18 @@ def test_a_replica_is_not_in_sync_while_a_write_waits_for_its_disk():
     question = cluster.ask(a)
     cluster.drain()
     assert "shard 0" in question.refusals["in sync"][0]
+
+
+def test_a_backup_waits_for_the_intact_rows_of_a_damaged_member():
+    """The heads of that member cannot be reached, so only a later session shows that the rest has arrived."""
+    cluster, a, b = started("a", 1, joiners="b")
+    cluster.corrupt(a, ROOT, *write(cluster, a, ROOT))
+    cluster.join()
+    cluster.until(lambda: not b.node.components.claims.unready_reasons())
+    cluster.slow_down(b, a)
+    write(cluster, a, ROOT)
+    question = cluster.ask(b)
+    cluster.advance(1)
+    assert "backup" in question.refusals
+    cluster.slow_links.clear()
+    cluster.until(lambda: "backup" not in question.refusals, within_s=1)
