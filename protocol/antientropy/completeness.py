@@ -138,7 +138,8 @@ class CompletenessTracker(Component):
         self._update(now_s)
 
     def end_turn(self, turn: Turn) -> None:
-        if self._is_starting or self._is_lagging:  # only a change for the better cannot wait for a tick
+        # Only a change for the better cannot wait for a tick.
+        if self._is_starting or self._is_lagging or self._uncompared:
             self._update(turn.now.mono_s)
 
     def _complete_copy(self, turn: Turn) -> None:
@@ -149,7 +150,12 @@ class CompletenessTracker(Component):
                 turn.emit_after_commit(Synced(min(self._sync.last_sync_ms), 0, is_source_complete=False))
 
     def _update(self, now_s: float) -> None:
-        self._uncompared -= self._sync.last_sync_ms.keys()
+        if not self._sync.is_storing:
+            self._uncompared -= self._sync.compared.keys()
+        if self._uncompared and now_s >= self._started_s + self._behind_s:
+            # Gossip may have supplied everything before a failed session is retried.
+            announced = self._uncompared & self._sync.peer_heads.keys()
+            self._uncompared -= {it for it in announced if not self._sync.lag(it).behind}
         alone_at_s = self._started_s + self._behind_s
         if self._is_starting and self._started_s < inf:
             self._is_starting = not self._has_compared(is_late=now_s >= alone_at_s)
@@ -184,4 +190,4 @@ class CompletenessTracker(Component):
         )
 
     def _lacks_from_uncompared(self) -> bool:
-        return any(self._sync.lag(it).behind for it in self._uncompared - self._sync.last_sync_ms.keys())
+        return any(self._sync.lag(it).behind for it in self._uncompared)

@@ -12,7 +12,7 @@ from .simulation import ignore
 from .truth import ROOT
 
 
-@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.fast), *range(5, 13)])
+@pytest.mark.parametrize("seed", [pytest.param(1, marks=pytest.mark.fast), *range(5, 12), 39])
 def test_all_claims_are_true_in_a_random_schedule(seed):
     """Replay a failure with `python -m tests.sim.shards --only claims --first SEED --trace`."""
     ClaimRun(seed).play()
@@ -166,3 +166,18 @@ def test_a_backup_waits_for_the_intact_rows_of_a_damaged_member():
     assert "backup" in question.refusals
     cluster.slow_links.clear()
     cluster.until(lambda: "backup" not in question.refusals, within_s=1)
+
+
+def test_a_restarted_node_is_behind_until_the_rows_of_each_peer_are_stored():
+    """It has compared with a stale peer first, and its disk stalls at the end of the session with the other."""
+    cluster, a, b, c = started("abc", 2)
+    cluster.crash(c)
+    cluster.cut(a, b, c)
+    write(cluster, a, ROOT)
+    cluster.boot(c)
+    cluster.advance()
+    c.disk_stalled_until_s = cluster.now_s + 2
+    cluster.cuts.remove(frozenset((a, c)))
+    cluster.advance(1)
+    assert c.node.components.claims.own_problems()
+    cluster.settle_claims()
