@@ -94,8 +94,9 @@ class Status(TypedDict):
     used_bytes: int
     refused: dict[str, int]
     first_sync: str
-    completeness: NotRequired[str]
     """Why the node has not completed its first sync or formed its cluster, or an empty string if it has."""
+    completeness: NotRequired[str]
+    """The state of the root store: current, behind, damaged, copied or filling."""
     refusing_seeds: dict[str, str]
 
 

@@ -442,7 +442,7 @@ PEER_WATERMARKS_MAX = 1024
 """Members for which a node stores the time up to which they had all its writes. The members that have been away
 longest are dropped first."""
 LOST_KEYS_MAX = 64
-"""Keys that a store records as damaged at the member that it copied. At the limit, it reports no key as absent."""
+"""Keys that a store records as damaged at the member that it copied. With more, it reports no key as absent."""
 SURVEY_REQUESTS_MAX = 1024
 """Requests that wait for the members' reports on their stores. Further ones are `overloaded`."""
 SURVEY_MESSAGE_HEADS = 2048

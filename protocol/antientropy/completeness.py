@@ -109,8 +109,7 @@ class CompletenessTracker(Component):
 
     def acknowledge_damage(self, turn: Turn) -> None:
         """Accept the present corrupt and lost rows, so that they no longer make the store count as damaged."""
-        self._lost.acknowledged |= self.damaged_keys
-        self._lost.update(turn)
+        self._lost.acknowledge(turn, self._store.corrupt_keys)
 
     def restart(self, turn: Turn) -> None:
         """Count the store as behind until it has compared again, because it has ignored its peers for a while."""
@@ -134,7 +133,7 @@ class CompletenessTracker(Component):
             self._complete_copy(turn)
         if self._lost.keys and now_s >= self._check_lost_at_s:
             self._check_lost_at_s = now_s + LOST_KEYS_CHECK_S
-            self._lost.update(turn)
+            self._lost.remove_arrived(turn)
         self._update(now_s)
 
     def end_turn(self, turn: Turn) -> None:

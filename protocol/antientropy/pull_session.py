@@ -150,7 +150,7 @@ class PullSession(msgspec.Struct):
     """Whether the sender has left out corrupt rows, so that the session does not prove a full copy."""
     source: Completeness = Completeness.CURRENT
     """The state of the sender's store when the session began, if that awaited its own first sync."""
-    is_source_damaged: bool = False
+    lost_keys: tuple[FullKey, ...] = ()
     is_repair: bool = False
     position: Head | None = None
     """The scan position up to which the vector checkpoints in `resume_vector` are valid."""
@@ -341,7 +341,7 @@ class PullControl:
         """Record whether a session that ran to its end has brought everything that the peer held."""
         self.incomplete.discard(session.node)
         self.damaged.discard(session.node)
-        if session.has_skipped or session.is_source_damaged:
+        if session.has_skipped or session.lost_keys:
             self.damaged.add(session.node)
         if session.has_skipped:
             self.incomplete.add(session.node)

@@ -404,12 +404,11 @@ class SyncReceiver(Component):
         with self._store.snapshot():  # without a snapshot, each key lookup locks and unlocks the file
             for origin, entries in chunk.entries():
                 self._merge_entries(turn, session, origin, entries)
-        if chunk.lost_keys:
-            session.is_source_damaged = True
-            self._replica.lost_keys.update(turn, chunk.lost_keys)
+        session.lost_keys = chunk.lost_keys or session.lost_keys
         if session.manifest is not None:
             session.manifest.add_parts(chunk.manifest_parts)
         if chunk.last:
+            self._replica.lost_keys.on_session_end(turn, session.lost_keys)
             self._record_stale_session(turn, session)
         if chunk.last and session.manifest is not None and not session.has_deferred:
             self._apply_manifest(turn, session, session.manifest, chunk)

@@ -17,7 +17,7 @@ from ..keyspaces.definitions import KeyspaceDefinition
 from ..keyspaces.placement import ShardId
 from ..membership.membership import Membership
 from ..membership.table import MemberState
-from ..replica.messages import as_vector
+from ..replica.messages import as_truncated_heads, as_vector
 from ..shards.local_replicas import LocalReplicas
 from ..shards.shard_map import ShardMap
 from ..shards.supervisor import placement_of
@@ -51,7 +51,6 @@ class StopCheck:
     ) -> None:
         self._root, self._membership, self._voter_sets = root, membership, voter_sets
         self._map, self._local, self._name_of = shard_map, local, root.cluster.name_of
-        self._written_at_start = (root.replica.origin, root.replica.versions.own_head)
 
     def verdict(self, own: OwnReports, survey: Survey) -> StopVerdict:
         """Judge whether every keyspace, shard and majority stays available, with all writes in `own`."""
@@ -84,31 +83,30 @@ class StopCheck:
         if report is None or not remaining:
             return None
         others = self._others(survey, ROOT_STORE)
-        complete = [it for it in others.values() if it.completeness is not Completeness.FILLING]
-        if others and not complete and report.completeness is not Completeness.FILLING:
-            problem = f"it has the only complete copy of the data ({self._describe(remaining, others)})"
-        elif not (
-            self._are_held(self._root, report, others.values()) if complete else self._has_passed_on_writes()
-        ):
-            problem = f"no other member has all of its writes yet ({self._describe(remaining, others)})"
+        known = self._last_known(remaining) | others
+        complete = [it for it in known.values() if it.completeness is not Completeness.FILLING]
+        if not complete and report.completeness is not Completeness.FILLING:
+            problem = "no other member is known to have a complete copy of the data"
+        elif not self._are_held(self._root, report, known.values()):
+            problem = "no other member has all of its writes yet"
         else:
             return None
         return RequestError(
             "not_allowed",
-            f"this node cannot leave yet: {problem}",
+            f"this node cannot leave yet: {problem} ({self._describe(remaining, others)})",
             "wait until `peernode ok-to-stop` succeeds, or keep the data directory and run: peernode leave --force",
             retryable=True,
         )
 
-    def _has_passed_on_writes(self) -> bool:
-        """Return whether a member has announced that it holds what this node has written since it started."""
-        replica = self._root.replica
-        written = (replica.origin, replica.versions.own_head)
-        return (
-            not written[1]
-            or written == self._written_at_start
-            or self._root.sync_receiver.count_holders(*written) > 0
-        )
+    def _last_known(self, members: Iterable[NodeId]) -> dict[NodeId, StoreReport]:
+        """Describe the root stores of members by what they last announced, if they have since this node started."""
+        heads, table = self._root.sync_receiver.peer_heads, self._membership.table.members
+        return {
+            node: StoreReport(ROOT_STORE, state, as_truncated_heads(heads[node]))
+            for node in members
+            if node in heads
+            for state in [Completeness.FILLING if table[node].record.is_filling else Completeness.BEHIND]
+        }
 
     def _check_shards(
         self, verdict: StopVerdict, definition: KeyspaceDefinition, own: OwnReports, survey: Survey

@@ -25,6 +25,7 @@ class WritePositions:
 
     def add(self, shard: ShardId, position: WritePosition) -> None:
         seqs = self._by_shard.setdefault(shard, {})
+        seqs.pop(position[0], None)  # keeps the writers in the order of their last writes
         seqs[position[0]] = position[1]
         if len(seqs) > WAIT_WRITERS_MAX:
             del seqs[next(iter(seqs))]

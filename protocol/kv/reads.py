@@ -301,7 +301,8 @@ class KeyReader(Component):
         bytes_max: int = SCAN_BYTES_MAX,
     ) -> ScanPage | RequestError:
         """Return one page of the keys that begin with `prefix` and sort after `after` (see `read_page`)."""
-        resolved = self._replica.unsynced_error or self._keyspaces.resolve_local(keyspace)
+        error = self._replica.unsynced_error or self._replica.lost_keys.listing_error
+        resolved = error or self._keyspaces.resolve_local(keyspace)
         if isinstance(resolved, RequestError):
             return resolved
         self.mark_staged_exposed()  # some staged entries may already be readable on disk

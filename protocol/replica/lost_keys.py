@@ -6,7 +6,7 @@ read fails, and a listing names them, until any version of the key arrives or an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -28,19 +28,28 @@ class LostKeys:
 
     def __init__(self, store: Store, is_stored: Callable[[FullKey], bool]) -> None:
         stored, self._is_stored = store.get_meta(LOST_KEYS_META_KEY), is_stored
-        self.keys: set[FullKey] = msgspec.msgpack.decode(stored, type=set[FullKey]) if stored else set()
+        keys, has_more = (
+            msgspec.msgpack.decode(stored, type=tuple[set[FullKey], bool]) if stored else ((), False)
+        )
+        self.keys: set[FullKey] = set(keys)
+        self.has_more = has_more
+        """Whether more keys are lost than can be named. `keys` then keeps those that have arrived since, too."""
+        self._is_last_sender_intact = False
         self.acknowledged: set[FullKey] = set()
         """The corrupt or lost keys that an operator has accepted since the node started."""
 
     def error_for(self, full_key: FullKey) -> RequestError | None:
-        """Return an error if a key without an entry may be a lost one. At the limit, any key may be."""
-        if full_key not in self.keys and len(self.keys) < LOST_KEYS_MAX:
-            return None
-        return RequestError(
-            "internal",
-            f"key {full_key[1]!r} cannot be read: entries are damaged on the member that this node copied",
-            "write the key again, start a member that has it, or accept the loss with: peernode health --seen",
+        """Return an error if a key without an entry may be a lost one."""
+        return (
+            lost_error(f"key {full_key[1]!r} cannot be read")
+            if self.has_more or full_key in self.keys
+            else None
         )
+
+    @property
+    def listing_error(self) -> RequestError | None:
+        """The error for a listing that could not name all the keys that it lacks."""
+        return lost_error("the keys cannot be listed") if self.has_more else None
 
     def between(self, keyspace: int, prefix: bytes, after: bytes | None, last: bytes | None) -> list[bytes]:
         """Return the lost keys that belong on the page of a scan from `after` to `last`. None means no bound."""
@@ -54,10 +63,40 @@ class LostKeys:
             and not self._is_stored((keyspace, key))
         ]
 
-    def update(self, turn: Turn, reported: Iterable[FullKey] = ()) -> None:
-        """Add the keys that a peer could not send, and remove those that have arrived or were acknowledged."""
-        candidates = self.keys.union(reported) - self.acknowledged
-        keys = sorted(it for it in candidates if not self._is_stored(it))[:LOST_KEYS_MAX]
-        if self.keys != {*keys} or (reported and keys):  # the commit of an earlier report may have failed
-            self.keys = {*keys}
-            turn.stage(MetaRow(LOST_KEYS_META_KEY, msgspec.msgpack.encode(keys)))
+    def on_session_end(self, turn: Turn, reported: Sequence[FullKey]) -> None:
+        """Add the keys that the sender of a sync session could not send."""
+        if not (reported or self.keys):
+            return
+        keys = self._still_lost(self.keys.union(reported))
+        is_cut_short = len(reported) >= LOST_KEYS_MAX or len(keys) > LOST_KEYS_MAX
+        self._is_last_sender_intact = not reported
+        self._store(turn, keys, bool(keys) and (is_cut_short or (self.has_more and not reported)))
+
+    def remove_arrived(self, turn: Turn) -> None:
+        """Forget the keys that are stored by now."""
+        keys = self._still_lost(self.keys)
+        # A sender that names no key may just lack them too. Only their arrival shows that it had the unnamed ones.
+        if keys != self.keys and (not self.has_more or (self._is_last_sender_intact and not keys)):
+            self._store(turn, keys, has_more=False)
+
+    def acknowledge(self, turn: Turn, corrupt: set[FullKey]) -> None:
+        """Accept the loss of the lost keys, and of the store's own `corrupt` rows."""
+        self.acknowledged |= self.keys | corrupt
+        if self.keys:
+            self._store(turn, set(), has_more=False)
+
+    def _still_lost(self, keys: set[FullKey]) -> set[FullKey]:
+        return {it for it in keys - self.acknowledged if not self._is_stored(it)}
+
+    def _store(self, turn: Turn, keys: set[FullKey], has_more: bool) -> None:
+        named = sorted(keys)[:LOST_KEYS_MAX]
+        self.keys, self.has_more = set(named), has_more
+        turn.stage(MetaRow(LOST_KEYS_META_KEY, msgspec.msgpack.encode((named, has_more))))
+
+
+def lost_error(subject: str) -> RequestError:
+    return RequestError(
+        "internal",
+        f"{subject}: entries are damaged on the member that this node copied",
+        "write their keys again, start a member that has them, or accept the loss with: peernode health --seen",
+    )
