@@ -53,7 +53,7 @@ def require_all(result: CaughtUp, hint: str) -> None:
 
 
 def report_gaps(result: CaughtUp, report: TransferSummary) -> None:
-    """Add the members that were not reached to a summary as a note, and all missing data as failures."""
+    """Add the unreached members and past losses to a summary as notes, and other missing data as failures."""
     if names := result["unreachable"]:
         report.extra_fields["unreachable"] = names
         report.notes.append(
@@ -62,10 +62,10 @@ def report_gaps(result: CaughtUp, report: TransferSummary) -> None:
     if result["missing"]:
         report.extra_fields["missing"] = result["missing"]
     for it in result["missing"]:
-        remedy = "; to acknowledge this, run: peernode health --seen" if it["state"] == "lost" else ""
-        report.skip(
-            Skipped(it.get("keyspace", "*").encode(), one_line(it["reason"]) + remedy, is_failure=True)
-        )
+        if it["state"] == "lost":  # repeating the backup would not bring these writes back
+            report.notes.append(f"this node has lost data: {one_line(it['reason'])}")
+        else:
+            report.skip(Skipped(it.get("keyspace", "*").encode(), one_line(it["reason"]), is_failure=True))
 
 
 def describe(missing: list[MissingData]) -> str:

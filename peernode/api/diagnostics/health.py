@@ -137,6 +137,7 @@ def health_findings(api: Api) -> Iterator[NodeFinding]:
 
 def check_completeness(api: Api) -> Iterator[NodeFinding]:
     """Report the stores of this node, and the root stores of other members, that are not current."""
+    api.runtime.report_disk()  # space may have been freed a moment ago
     claims, own_name = api.node.claims, api.node.config.name
     for text in claims.unready_reasons():
         yield problem("sync", own_name, text)

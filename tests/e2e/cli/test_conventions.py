@@ -41,7 +41,7 @@ def test_help_lists_one_command_per_line(cli: Shell) -> None:
 
     assert (result.code, result.err) == (0, "")
     assert max(map(len, lines)) < 80
-    assert [line[:14].strip() for line in lines if re.match(r"  [a-z][a-z ]{9}  [A-Z]", line)] == [*MODULES]
+    assert [line[:14].strip() for line in lines if re.match(r"  [a-z][a-z -]{9}  [A-Z]", line)] == [*MODULES]
 
 
 def test_no_command_shows_the_help_on_stderr(cli: Shell) -> None:

@@ -153,7 +153,8 @@ def test_missing_rows_are_reported(daemons: Daemons) -> None:
     a.terminate()
     with a.start().connect() as node:
         wait_until(lambda: "7 keys are gone from the disk" in str(node.health()))
-    assert daemons.command("backup", "-").returncode == 0
+    result = daemons.command("backup", "-")
+    assert (result.returncode, "7 keys are gone from the disk" in result.stderr) == (0, True)
 
 
 def test_loss_is_reported_after_crash_before_integrity_check(daemons: Daemons) -> None:
