@@ -139,7 +139,9 @@ class Claims:
         ]
 
     def _is_shard_in_sync(self, survey: Survey, shard: ShardId) -> bool:
-        reports, expected = survey.of(shard), {*self._map.assigned(shard), *self._map.holders(shard)}
+        # A member that was stopped keeps its assignment, and misses writes until it is back or is replaced.
+        holders = (it for it in self._map.holders(shard) if not self._root.cluster.has_left(it))
+        reports, expected = survey.of(shard), {*self._map.assigned(shard), *holders}
         # The version vector of an older member is known only for a shard that this node holds too.
         unknown = () if shard in self._local.replicas else survey.inferred
         vectors = {
@@ -149,7 +151,7 @@ class Claims:
         }
         return (
             bool(reports)
-            and all(node in reports or self._root.cluster.has_left(node) for node in expected)
+            and expected <= reports.keys()
             and not any(it.completeness for it in reports.values())
             and len(vectors) <= 1
             and self._has_stored(shard, reports.get(self._map.me))
