@@ -108,10 +108,10 @@ class SyncSender(Component):
         """The requests to serve at the end of this turn, by link: a `Pull` starts a session, and None continues
         one.
         """
-        self._last_intact_seqs: dict[Origin, int] = {}
-        """For each origin with a corrupt row, the last sequence number before that row.
+        self._last_intact_seqs: set[tuple[Origin, int]] = set()
+        """For each corrupt row that a session has found, its origin and the last sequence number before it.
 
-        The version vectors sent to receivers stop there.
+        The version vector sent to a receiver that lacks the row stops there.
         """
         self.reports_skipped_rows = False
         """Whether chunks say that corrupt rows are left out. Shard replicas need this to prove a full copy."""
@@ -208,15 +208,10 @@ class SyncSender(Component):
         if pull.refetch_above:
             receiver_heads = {}
         scan = self._replica.start_scan(link, receiver_heads, pull.refetch_above)
-        self._last_intact_seqs = {
-            origin: seq
-            for origin, seq in self._last_intact_seqs.items()
-            if self._is_next_row_corrupt(origin, seq)
-        }
-        scan.cut |= {
-            origin: min(seq, scan.cut.get(origin, 0)) for origin, seq in self._last_intact_seqs.items()
-        }
-        self._sessions[link] = SendSession(pull.session, scan, self._cut_of(scan))
+        self._last_intact_seqs = {it for it in self._last_intact_seqs if self._is_next_row_corrupt(*it)}
+        limits = self._cut_limits(scan)
+        scan.cut |= {origin: min(seq, scan.cut.get(origin, 0)) for origin, seq in limits.items()}
+        self._sessions[link] = SendSession(pull.session, scan, self._cut_of(scan, limits))
         self._sessions[link].offers_snapshot = pull.accepts_snapshot and self._may_offer_snapshot(link)
         if link in self._links and self._links[link].established.is_witness:
             scan.includes_keyspace = self._is_for_witnesses
@@ -266,7 +261,19 @@ class SyncSender(Component):
                     expanded[origin] = max(sent, expanded.get(origin, 0))
         return expanded
 
-    def _cut_of(self, scan: SnapshotScan) -> list[Head]:
+    def _cut_limits(self, scan: SnapshotScan) -> dict[Origin, int]:
+        """Return, by origin, the last sequence number before the first known corrupt row that the receiver lacks.
+
+        A receiver that has the row must be able to reach this store's version vector, or it could never repair it.
+        """
+        limits: dict[Origin, int] = {}
+        for origin, seq in sorted(self._last_intact_seqs):
+            head = scan.receiver_heads.get(origin)
+            if head is not None and (head <= seq or self._is_next_row_corrupt(origin, head)):
+                limits.setdefault(origin, max(head, seq))
+        return limits
+
+    def _cut_of(self, scan: SnapshotScan, limits: dict[Origin, int]) -> list[Head]:
         """Return the version vector that the receiver may adopt after this scan.
 
         If a vector checkpoint would cover a corrupt row, no checkpoints are used, and the result lists only the
@@ -275,13 +282,9 @@ class SyncSender(Component):
         checkpoints, own = self._replica.versions.checkpoints, self._replica.origin
         if self._config.is_witness:
             return [(*own, scan.cut.get(own, 0))]
-        if any(
-            checkpoints.is_checkpointed(origin, seq + 1) for origin, seq in self._last_intact_seqs.items()
-        ):
+        if any(checkpoints.is_checkpointed(origin, seq + 1) for origin, seq in limits.items()):
             return as_truncated_heads({origin: scan.cut.get(origin, 0) for origin in scan.receiver_heads})
-        return as_truncated_heads(
-            dict(checkpoints.heads) | {origin: scan.cut[origin] for origin in self._last_intact_seqs}
-        )
+        return as_truncated_heads(dict(checkpoints.heads) | {origin: scan.cut[origin] for origin in limits})
 
     def _send_next(self, turn: Turn, link: LinkId) -> None:
         session = self._sessions[link]
@@ -302,7 +305,7 @@ class SyncSender(Component):
             return
         if last and any(scan.cut.get(origin, 0) > seq for origin, seq in scan.last_intact_seqs.items()):
             turn.log("sync.damaged_rows", origins=str(len(scan.last_intact_seqs)))
-            self._last_intact_seqs |= scan.last_intact_seqs
+            self._last_intact_seqs.update(scan.last_intact_seqs.items())
             self.stop(link)
             return
         session.has_more_rows, last = not last, last and scan.manifest is None
