@@ -405,6 +405,7 @@ class ShardReplica:
         if (
             timeless != self._last_status
             or self.state is ReplicaState.FILLING  # peers ignore it until they know this member's tags
+            or self.completeness is Completeness.DAMAGED  # a repair starts after several differing digests
             or turn.now.mono_s >= self._last_status_s + self._config.shard_idle_status_s
         ):
             self._last_status, self._last_status_s = timeless, turn.now.mono_s
