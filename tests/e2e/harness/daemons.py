@@ -55,6 +55,10 @@ class Daemon:
         """Start the daemon in a fresh interpreter, without waiting until it is ready."""
         self._launch(options, listen, prefix, may_fork=False)
 
+    def spawn(self, *options: str, listen: str | None = "127.0.0.1:0", prefix: tuple[str, ...] = ()) -> None:
+        """Start the daemon, from a fork server if possible, without waiting until it is ready."""
+        self._launch(options, listen, prefix, may_fork=True)
+
     def _launch(
         self, options: tuple[str, ...], listen: str | None, prefix: tuple[str, ...], *, may_fork: bool
     ) -> None:
@@ -73,7 +77,7 @@ class Daemon:
         self, *options: str, listen: str | None = "127.0.0.1:0", prefix: tuple[str, ...] = ()
     ) -> Daemon:
         """Start the daemon, from a fork server if possible, and wait until it is ready."""
-        self._launch(options, listen, prefix, may_fork=True)
+        self.spawn(*options, listen=listen, prefix=prefix)
         return self.await_ready()
 
     def await_ready(self) -> Daemon:

@@ -26,6 +26,11 @@ def small_disk(directory: Path, size_mib: int = 2) -> Iterator[None]:
         subprocess.run(["umount", str(directory)], check=True)
 
 
+def enlarge(directory: Path, size_mib: int = 64) -> None:
+    """Enlarge the file system that `small_disk` has mounted at `directory`."""
+    subprocess.run(["mount", "-o", f"remount,size={size_mib}m", str(directory)], check=True)
+
+
 def fill(client: Client) -> dict[bytes, bytes]:
     """Write keys until the disk is full, and return the acknowledged writes."""
     stored: dict[bytes, bytes] = {}

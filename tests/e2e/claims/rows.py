@@ -1,0 +1,419 @@
+"""The rows of the table: the faults under which every claim is asked.
+
+To add a fault, write a generator with the decorator `fault`. It forms the cluster, and yields a description whenever
+the claims are to be asked. When it returns, the fault has ended and the operator has done what the manual requires.
+A state that would pass in a moment, such as that of a new node, is held by cutting the links that would end it.
+"""
+
+from __future__ import annotations
+
+import socket
+import sqlite3
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from functools import partial
+from itertools import product
+
+from peernode.client import Client
+from peernode.runtime.fault_injection import set_packet_loss
+
+from ...integration.net.certificates import install
+from ...release import NEWEST
+from ...waiting import wait_until
+from ..access.users import add_user, login_outcome
+from ..harness import old_releases
+from ..harness.daemons import environment
+from ..harness.full_disk import enlarge
+from .testbed import Testbed
+from .truth import SHARDED
+
+Moments = Iterator[str]
+Fault = Callable[[Testbed], Moments]
+
+FAULTS: dict[str, Fault] = {}
+
+
+def fault(function: Fault) -> Fault:
+    FAULTS[function.__name__] = function
+    return function
+
+
+# Disk
+
+
+@fault
+def full_disk_on_a_replica(bed: Testbed) -> Moments:
+    yield from full_disk(bed, "a", SHARDED)
+
+
+@fault
+def full_disk_without_a_replica(bed: Testbed) -> Moments:
+    yield from full_disk(bed, "c", "default")
+
+
+def full_disk(bed: Testbed, name: str, keyspace: str) -> Moments:
+    bed.use_small_disk(name)
+    bed.form()
+    bed.truth.full.add(name)
+    bed.write("b", [keyspace], exceeds_small_disk=True)
+    bed.write("b")
+    yield f"{name} cannot store what b has accepted"
+    enlarge(bed.nodes[name].daemon.directory)
+
+
+@fault
+def power_cut(bed: Testbed) -> Moments:
+    bed.form()
+    bed.kill("a")
+    bed.write("bc")
+    bed.kill("bc")
+    bed.start("a")
+    bed.write("a")  # a node that restarts alone serves its data
+    yield "a is back alone, and lacks the last writes"
+    bed.start("c")
+    yield "c is back too"
+    bed.start("b")
+    yield "all are back"
+
+
+@fault
+def damaged_row(bed: Testbed) -> Moments:
+    bed.form()
+    bed.stop("a")
+    keys = damage_rows(bed, "a")
+    bed.cut("a", "bc")
+    bed.start("a")
+    yield "a cannot repair its rows"
+    bed.heal("a", "c")
+    bed.stop("b")
+    yield "c depends on the damaged replica"
+    bed.heal()
+    bed.start("b")
+    acknowledge_repair(bed, "a", keys)
+
+
+@fault
+def damaged_row_at_the_source(bed: Testbed) -> Moments:
+    bed.form()
+    bed.stop("cba")
+    keys = damage_rows(bed, "a")
+    bed.erase("b")
+    bed.start("ab")
+    wait_until(lambda: bed.listing("b", "default"), what="b to copy a")
+    bed.truth.damaged.add("b")
+    bed.truth.filling.add("b")  # a shard is not copied while the only copy of one of its keys is damaged
+    yield "b has copied what a can read"
+    bed.start("c")
+    bed.insist("a", lambda it: it.put(keys[SHARDED], "v", keyspace=SHARDED))  # no intact copy is left
+    acknowledge_repair(bed, "ab", keys)
+    bed.forget_former()
+
+
+def acknowledge_repair(bed: Testbed, names: str, keys: dict[str, str]) -> None:
+    """Wait until the members can read the damaged keys, and then end the reports that `health` makes of them."""
+    for name, (keyspace, key) in product(names, keys.items()):
+        assert bed.insist(name, partial(Client.get, key=key, keyspace=keyspace))
+    bed.await_placement()  # until then, the read of a shard may have been forwarded
+    for name in names:
+        bed.command(name, "health", "--seen")
+        bed.stop(name)  # a repaired divergence is otherwise reported for a minute
+        bed.start(name)
+
+
+def damage_rows(bed: Testbed, name: str) -> dict[str, str]:
+    """Alter one value in an ordinary keyspace and one in a shard of a stopped member. Return their keys."""
+    keys = {it: min(bed.truth.keys(it)) for it in ("default", SHARDED)}
+    with closing(sqlite3.connect(bed.nodes[name].daemon.directory / "store.sqlite")) as database, database:
+        for table, key in zip(("entry", "shard_entry"), keys.values(), strict=True):
+            assert database.execute(
+                f"UPDATE {table} SET value = x'00' WHERE key = ?", (key.encode(),)
+            ).rowcount
+    bed.truth.damaged.add(name)
+    return keys
+
+
+# Identity
+
+
+@fault
+def lost_directory(bed: Testbed) -> Moments:
+    bed.form()
+    bed.kill("a")
+    bed.erase("a")
+    bed.write("b")
+    bed.cut("a", "bc")
+    bed.start("a")
+    bed.truth.filling.add("a")
+    yield "a has nothing"
+    bed.heal("a", "c")
+    wait_until(lambda: bed.listing("a", "default"), what="a to copy c")
+    yield "a has the ordinary keyspaces, but cannot reach the other replica"
+    bed.heal()
+    bed.await_ready("a")
+    bed.forget_former()
+
+
+@fault
+def old_copy(bed: Testbed) -> Moments:
+    bed.form()
+    bed.stop("a")
+    copy = bed.copy("a")
+    bed.start("a")
+    bed.write("abc")
+    bed.settle()
+    bed.stop("a")
+    bed.restore(copy)
+    bed.cut("a", "bc")
+    bed.start("a")
+    yield "a has compared with no member"
+    bed.heal("a", "c")
+    wait_until(lambda: bed.listing("a", "default") == bed.truth.keys("default"), what="a to sync with c")
+    yield "a has compared with c, but not with the other replica"
+    bed.heal()
+
+
+@fault
+def old_copy_of_a_former_replica(bed: Testbed) -> Moments:
+    bed.add("d")
+    bed.form()
+    bed.stop("a")
+    copy = bed.copy("a")
+    bed.start("a")
+    bed.move_to_zone("c", "eu")
+    bed.move_to_zone("a", "us")
+    bed.await_placement()
+    bed.write("bc")
+    bed.settle()
+    bed.stop("a")
+    bed.restore(copy)
+    bed.cut("a", "bcd")
+    bed.start("a")
+    yield "a does not know that its shards have moved"
+    bed.heal("a", "d")
+    wait_until(lambda: bed.listing("a", "default") == bed.truth.keys("default"), what="a to sync with d")
+    yield "a knows, but cannot reach the new replicas"
+    bed.heal()
+
+
+@fault
+def old_copy_of_the_cluster(bed: Testbed) -> Moments:
+    bed.form()
+    bed.stop("ac")
+    copies = [bed.copy("a"), bed.copy("c")]
+    bed.write("b")
+    bed.stop("b")
+    copies.append(bed.copy("b"))
+    bed.start("abc")
+    bed.write("abc")
+    bed.settle()
+    bed.stop("abc")
+    for copy in copies:
+        bed.restore(copy)
+    bed.start("ac")
+    yield "the newest copy has not started"
+    assert not any(bed.nodes[it].is_ready() for it in "ac")
+    bed.start("b")
+
+
+@fault
+def two_new_nodes(bed: Testbed) -> Moments:
+    bed.form()
+    bed.admit_without_sync("de", through="a")
+    bed.nodes["d"].options += ["--seed", bed.nodes["e"].address]
+    bed.cut("de", "abc")
+    bed.start("de")
+    bed.truth.filling |= {"d", "e"}
+    wait_until(lambda: "e" in bed.alive("d") and "d" in bed.alive("e"), what="the link of the new nodes")
+    bed.unasked = {"a", "b", "c"}  # they may never have had a link to the new nodes
+    yield "d and e reach only each other"
+    bed.heal()
+
+
+# Network
+
+
+@fault
+def link_cut_between_replicas(bed: Testbed) -> Moments:
+    bed.form()
+    yield from cut_replicas(bed)
+
+
+def cut_replicas(bed: Testbed) -> Moments:
+    bed.cut("a", "b")
+    bed.write("abc")
+    yield "the replicas cannot reach each other"
+    bed.heal()
+
+
+@fault
+def link_cut_to_a_replica(bed: Testbed) -> Moments:
+    bed.form()
+    bed.cut("a", "c")
+    bed.write("abc")
+    yield "c reaches only one replica"
+    bed.heal()
+
+
+@fault
+def partition_of_a_replica(bed: Testbed) -> Moments:
+    bed.form()
+    bed.cut("a", "bc")
+    bed.write("abc")
+    yield "a is alone"
+    bed.heal()
+
+
+@fault
+def partition_without_a_replica(bed: Testbed) -> Moments:
+    bed.form()
+    bed.cut("c", "ab")
+    bed.write("ab")
+    bed.write("c", ["default", "plain"])
+    yield "c is alone"
+    bed.heal()
+
+
+@fault
+def slow_link(bed: Testbed) -> Moments:
+    bed.form()
+    for other in "bc":
+        bed.delay("a", other, 400)
+    bed.write("cba")
+    yield "the writes of a are on their way"
+    for other in "bc":
+        bed.delay("a", other, 0)
+
+
+@fault
+def no_inbound_connections(bed: Testbed) -> Moments:
+    """The member advertises an address that drops all packets, as a NAT router does. That never ends."""
+    router = bed.resources.enter_context(socket.create_server(("127.0.0.1", 0)))
+    set_packet_loss(router, 100)
+    bed.nodes["a"].address = f"127.0.0.1:{router.getsockname()[1]}"
+    bed.form()
+    bed.write("abc")
+    yield "only a can open its links"
+    bed.kill("b")
+    bed.write("a")
+    bed.start("b")
+    yield "b has restarted, and must wait until a dials it"
+
+
+# Members
+
+
+@fault
+def stopped_member(bed: Testbed) -> Moments:
+    yield from absent_member(bed, bed.stop, bed.start)
+
+
+@fault
+def paused_member(bed: Testbed) -> Moments:
+    yield from absent_member(bed, bed.pause, bed.resume)
+
+
+@fault
+def dead_member(bed: Testbed) -> Moments:
+    yield from absent_member(bed, bed.kill, bed.start)
+
+
+def absent_member(bed: Testbed, remove: Callable[[str], None], bring_back: Callable[[str], None]) -> Moments:
+    bed.form()
+    remove("a")
+    bed.write("bc")
+    yield "a is away"
+    bring_back("a")
+    yield "a has just returned"
+
+
+@fault
+def rolling_restart(bed: Testbed) -> Moments:
+    bed.form()
+    for name in "abc":
+        result = bed.command(name, "ok-to-stop", "--wait", "1m")
+        assert result.returncode == 0, result.stdout
+        bed.stop(name)
+        bed.write(sorted(bed.truth.running))
+        bed.start(name)
+        yield f"{name} has just restarted"
+
+
+@fault
+def rolling_replacement(bed: Testbed) -> Moments:
+    bed.form()
+    for name in "abc":
+        bed.stop(name)
+        bed.erase(name)
+        bed.start(name)
+        bed.await_ready(name)
+        for batch in bed.truth.batches:  # that is what ready means
+            batch.certain |= {name} & bed.truth.stores(batch.keyspace)
+    yield "each member was replaced as soon as the previous one was ready"
+    bed.forget_former()
+
+
+@fault
+def previous_release(bed: Testbed) -> Moments:
+    try:
+        bed.nodes["b"].prefix = ("env", f"PYTHONPATH={old_releases.code_of(NEWEST, bed.home / 'release')}")
+    except old_releases.NoHistory as missing:
+        old_releases.skip(missing)
+    bed.unasked = {"b"}
+    bed.form()
+    bed.write("abc")
+    yield "b runs the previous release"
+    yield from cut_replicas(bed)
+    bed.stop("b")
+    bed.nodes["b"].prefix = ()
+    bed.start("b")
+
+
+# Configuration
+
+
+@fault
+def tls_and_users(bed: Testbed) -> Moments:
+    certificate, key = install(bed.home)
+    for node in bed.nodes.values():
+        node.options += ["--require-user", f"--tls-cert={certificate}", f"--tls-key={key}"]
+        node.has_tls = True
+    bed.form()
+    password = bed.insist("a", lambda it: add_user(it, "reader", "read --all-keyspaces"))
+    for node in bed.nodes.values():
+        wait_until(lambda node=node: login_outcome(node.daemon, password) == "reader", what="the user")
+    bed.password_file.touch(0o600)
+    bed.password_file.write_text(password)
+    yield from cut_replicas(bed)
+
+
+@fault
+def bridges(bed: Testbed) -> Moments:
+    bed.form()
+    for name in "ac":
+        (bed.home / name / "files").mkdir(parents=True)
+    (bed.home / "a/files/large").write_bytes(bytes(range(256)) * 8192)
+    with closing(sqlite3.connect(bed.home / "a/kept.db")) as database:
+        database.executescript("PRAGMA journal_mode = WAL; CREATE TABLE t (x); INSERT INTO t VALUES (1)")
+    for name in "ac":
+        run_bridge(bed, name, "files", "files")
+        run_bridge(bed, name, "sql", "keep", "kept.db", "--ttl", "1m")  # health reports expired leases
+        wait_until(lambda: bed.listing("a", "sql/kept.db"), what="the database")
+    for path in ("c/files/large", "c/kept.db"):
+        wait_until((bed.home / path).exists, what=path)
+    yield from cut_replicas(bed)
+
+
+def run_bridge(bed: Testbed, name: str, *arguments: str) -> None:
+    """Run a bridge on a member until the end of the test, in a directory with the name of the member."""
+    with bed.new_path("log").open("w") as log:
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "peernode", "--node", name, *arguments],
+            cwd=bed.home / name,
+            env=environment(bed.home),
+            stdout=log,
+            stderr=log,
+        )
+    bed.resources.enter_context(process)
+    bed.resources.callback(process.kill)

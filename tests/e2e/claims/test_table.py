@@ -1,0 +1,60 @@
+"""Every claim of columns.py under every fault of rows.py, through replicas and through a node without one.
+
+By default, a seeded sample of the faults runs. These commands run all of them, and one:
+
+    bin/test tests/e2e/claims/test_table.py --all-faults
+    bin/test tests/e2e/claims/test_table.py --all-faults -k power_cut
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from itertools import product
+
+import pytest
+
+from .columns import CLAIMS, Claim
+from .rows import FAULTS
+from .testbed import Testbed, await_none
+from .truth import Truth
+
+Judge = Callable[[Claim, Testbed, str], None]
+
+
+@pytest.mark.timeout(600)
+def test_claims(bed: Testbed, fault: str) -> None:
+    """No claim is false during the fault, and every claim is made after it."""
+    for moment in FAULTS[fault](bed):
+        names = sorted(bed.truth.running - bed.unasked)
+        ask(bed, moment, check, ("active", "passive"), names)
+        ask(bed, moment, check, ("passive",), names)
+        for name in names:
+            ask(bed, moment, check, ("final",), [name])
+
+    truth = bed.truth
+    assert not truth.down and not truth.cuts, "the fault has not ended"
+    bed.truth = Truth(truth.members, truth.replicas, batches=truth.batches)
+    bed.truth.spread()
+    ask(bed, "the fault has ended", await_claim, ("active", "passive"), sorted(truth.members))
+    for name in (min(truth.members - truth.replicas), min(truth.replicas)):
+        ask(bed, "the fault has ended", await_claim, ("final",), [name])
+
+
+def check(claim: Claim, bed: Testbed, name: str) -> None:
+    claim.check(bed, name)
+
+
+def await_claim(claim: Claim, bed: Testbed, name: str) -> None:
+    await_none(lambda: claim.obstacle(bed, name), "the claim")
+
+
+def ask(bed: Testbed, moment: str, judge: Judge, kinds: Iterable[str], names: list[str]) -> None:
+    """Judge the claims of these kinds on all named members at once, and fail with a line for each wrong cell."""
+    cells = list(product((title for title, it in CLAIMS.items() if it.kind in kinds), names))
+    with ThreadPoolExecutor(len(cells)) as pool:
+        results = {(title, name): pool.submit(judge, CLAIMS[title], bed, name) for title, name in cells}
+    errors = {cell: error for cell, it in results.items() if (error := it.exception())}
+    if errors:
+        lines = (f"{title} through {name}: {error!r}" for (title, name), error in errors.items())
+        raise AssertionError("\n".join([f"when {moment}:", *lines])) from next(iter(errors.values()))
