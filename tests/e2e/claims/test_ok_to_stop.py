@@ -1,0 +1,93 @@
+"""`peernode ok-to-stop` on real daemons. The table in test_table.py also asks it under every fault."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from ...waiting import DEADLINE_S, wait_until
+from ..harness.clusters import Cluster, WriteLoad
+from ..harness.daemons import Daemons, environment
+from ..harness.ordering import await_first_syncs, await_keyspaces
+
+WAIT = ("ok-to-stop", "--wait", "50s")
+
+
+@pytest.mark.fast
+def test_exit_codes(daemons: Daemons) -> None:
+    """The exit code is 0 while another member has the data, and 8 with a reason once that member has stopped."""
+    a, b = daemons.start("ab")
+    with a.connect() as node:
+        node.put("key", "v")
+    allowed = daemons.command("--node", "a", *WAIT)
+    assert (allowed.returncode, allowed.stdout) == (0, "ok to stop\n")
+
+    b.terminate()
+    refused = daemons.command("--node", "a", "ok-to-stop", "--json")
+    report = json.loads(refused.stdout)
+    assert (refused.returncode, report["ok"], report["warnings"]) == (8, False, [])
+    assert "b is stopped" in report["reasons"][0]
+
+
+def test_lack_of_redundancy_is_only_a_warning(daemons: Daemons) -> None:
+    """A single member, a single replica and a single voter do not prevent a stop."""
+    a = daemons("a").start("--tag", "zone=eu")
+    with a.connect() as node:
+        node.create_keyspace("single", shards=2, replicas=1, on="zone=eu")
+        node.create_keyspace("bank", "coordinated", voters=["a"])
+        node.put("key", "v", keyspace="single")
+    alone = daemons.command("--node", "a", *WAIT)
+    assert (alone.returncode, "warning: no other member stores data" in alone.stdout) == (0, True)
+
+    b = daemons("b").start("--seed", a.address)
+    await_first_syncs(a, b)
+    result = daemons.command("--node", "a", *WAIT, "--json")
+    voter, replica = sorted(json.loads(result.stdout)["warnings"], key=lambda it: "single" in it)
+    assert (result.returncode, "bank" in voter, "only one replica" in replica) == (0, True, True)
+    other = daemons.command("--node", "b", *WAIT)
+    assert (other.returncode, other.stdout) == (0, "ok to stop\n")
+
+
+def test_wait_for_a_majority(daemons: Daemons) -> None:
+    """With one of three voters dead, `--wait` fails when its time is up, and succeeds when that voter returns."""
+    a, _, c = daemons.start("abc")
+    with a.connect() as node:
+        wait_until(lambda: len(node.members()) == 3, what="all member records")
+        node.create_keyspace("bank", "coordinated", voters=["a", "b", "c"])
+    await_keyspaces(daemons.all, "bank")
+    c.kill()
+
+    expired = daemons.command("--node", "a", "ok-to-stop", "--wait", "100ms")
+    assert expired.returncode == 8
+    assert "bank would have no majority of its voters (c cannot vote)" in expired.stdout
+
+    command = [sys.executable, "-P", "-m", "peernode", "--node", "a", *WAIT]
+    with subprocess.Popen(
+        command, env=environment(daemons.home), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
+    ) as waiting:
+        assert waiting.stderr.readline().startswith("waiting: ")
+        c.start()
+        assert (waiting.communicate(timeout=DEADLINE_S)[0], waiting.returncode) == ("ok to stop\n", 0)
+
+
+def test_continuous_writes(cluster: Cluster) -> None:
+    """A node that never stops accepting writes may be killed, and the other has all that were acknowledged before."""
+    cluster.up(2)
+    cluster.slow("n1", "n2", 150)  # so that some writes are always on their way
+    one, other = cluster.clients("n1", "n2")
+    one.timeout_s = other.timeout_s = DEADLINE_S
+
+    def keys_covered() -> set[bytes]:
+        before = set(load.acknowledged.copy())
+        return before if one.call("node.ok_to_stop")["ok"] else set()
+
+    with WriteLoad(cluster, ["n1", "n2"]) as load:
+        wait_until(lambda: len(load.acknowledged) > 200, what="the load")
+        covered = wait_until(keys_covered, what="ok-to-stop")
+        cluster.cut("n1", "n2")
+        cluster.kill(["n1"])
+
+    assert covered <= {it.key for it in other.scan()}
