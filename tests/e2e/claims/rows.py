@@ -61,6 +61,10 @@ def full_disk(bed: Testbed, name: str, keyspace: str) -> Moments:
     bed.write("b")
     yield f"{name} cannot store what b has accepted"
     enlarge(bed.nodes[name].daemon.directory)
+    bed.write(
+        name
+    )  # a node that was restarted on the full disk closes its connections when it becomes writable
+    wait_until(bed.nodes[name].answers, what=f"{name} to answer")
 
 
 @fault
