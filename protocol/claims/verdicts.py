@@ -143,12 +143,9 @@ class Claims:
         holders = (it for it in self._map.holders(shard) if not self._root.cluster.has_left(it))
         reports, expected = survey.of(shard), {*self._map.assigned(shard), *holders}
         # The version vector of an older member is known only for a shard that this node holds too.
-        unknown = () if shard in self._local.replicas else survey.inferred
-        vectors = {
-            frozenset(head for head in it.heads if head[2])
-            for node, it in reports.items()
-            if node not in unknown
-        }
+        if shard not in self._local.replicas and len(reports) > 1 and survey.inferred & reports.keys():
+            return False
+        vectors = {frozenset(head for head in it.heads if head[2]) for it in reports.values()}
         return (
             bool(reports)
             and expected <= reports.keys()
