@@ -124,7 +124,7 @@ class ShardMap:
         assigned, ready, holders = self.assigned(shard), self.servers(shard), self.holders(shard)
         filling = sorted(it for it in holders if holders[it] == Holding.FILLING and it in self.reachable)
         behind = [it for it in assigned if it in ready and not self.is_current(shard, it)]
-        disconnected = self._disconnected(shard)
+        disconnected = self.disconnected(shard)
         state: Literal["ok", "moving", "degraded", "unavailable"] = (
             "ok" if {*ready} == {*assigned} else "moving"
         )
@@ -142,7 +142,8 @@ class ShardMap:
             if it.state_of(shard[1]) >= Holding.READY and self.record_of(node) is None
         )
 
-    def _disconnected(self, shard: ShardId) -> list[NodeId]:
+    def disconnected(self, shard: ShardId) -> list[NodeId]:
+        """Return the reachable members whose replicas of a shard have published that they cannot reach each other."""
         servers, holdings = self.servers(shard), self.directory.holdings.get(shard[0], {})
         pairs = [(one, other) for one in servers for other in holdings[one].unreached if other in servers]
         return sorted({node for pair in pairs for node in pair})
