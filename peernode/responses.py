@@ -156,7 +156,7 @@ class OkToStop(TypedDict):
 class MissingData(TypedDict):
     """Data that reads through this node may lack. Without `keyspace`, it concerns the unsharded keyspaces."""
 
-    state: Literal["behind", "unavailable", "lost"]
+    state: Literal["behind", "unavailable", "rolled_back", "lost"]
     reason: str
     keyspace: NotRequired[str]
     shard: NotRequired[int]

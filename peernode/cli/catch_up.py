@@ -34,7 +34,7 @@ def catch_up(node: Client, output: Output, sharded: Sequence[str] | None) -> Cau
             result = channel.call(
                 RpcRequest[CaughtUp]("sync.wait", {"keyspaces": sharded, "timeout_ms": wait_ms})
             )
-        awaited = [it for it in result["missing"] if it["state"] != "lost"]
+        awaited = awaited_parts(result)
         if result["has_progress"]:
             wait_ms, until_s = min(2 * wait_ms, WAIT_MS_MAX), time.monotonic() + PATIENCE_S
         if not awaited or time.monotonic() >= until_s:
@@ -46,7 +46,7 @@ def catch_up(node: Client, output: Output, sharded: Sequence[str] | None) -> Cau
 
 def require_all(result: CaughtUp, hint: str) -> None:
     """Raise PeernodeError if reads would miss data that still exists."""
-    if awaited := [it for it in result["missing"] if it["state"] != "lost"]:
+    if awaited := awaited_parts(result):
         raise PeernodeError(
             f"nothing was saved: {describe(awaited)}", code="unavailable", hint=hint, retryable=True
         )
@@ -62,10 +62,14 @@ def report_gaps(result: CaughtUp, report: TransferSummary) -> None:
     if result["missing"]:
         report.extra_fields["missing"] = result["missing"]
     for it in result["missing"]:
-        if it["state"] == "lost":  # repeating the backup would not bring these writes back
+        if it["state"] == "lost":  # unlike after a rollback, no other directory can be more complete
             report.notes.append(f"this node has lost data: {one_line(it['reason'])}")
         else:
             report.skip(Skipped(it.get("keyspace", "*").encode(), one_line(it["reason"]), is_failure=True))
+
+
+def awaited_parts(result: CaughtUp) -> list[MissingData]:
+    return [it for it in result["missing"] if it["state"] in ("behind", "unavailable")]
 
 
 def describe(missing: list[MissingData]) -> str:

@@ -20,6 +20,8 @@ from .data_dir import DataDir
 from .integrity_checks import IntegrityResult, is_corruption
 
 PEER_RECOVERY_SUFFIX = "; this node can recover only the data that other members hold"
+ROLLED_BACK = "gone from the store"
+"""Part of each incident in which the store has returned to an earlier state, as an incomplete copy has."""
 
 
 class DataLossLog:

@@ -23,6 +23,7 @@ from peernode.protocol.shards.supervisor import placement_of
 
 from ...limits import CLAIM_POLL_S, STOP_CHECK_S, SYNC_WAIT_MS_MAX
 from ...responses import CaughtUp, MissingData, OkToStop
+from ...runtime.data_loss_log import ROLLED_BACK
 from ..api import Api
 from ..data.kv import KvMget
 from ..display_names import name_of
@@ -106,7 +107,10 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
         survey: Survey = await result_of(partial(survey_stores, api))
         while (ahead := api.node.claims.members_ahead(survey)) and trio.current_time() < deadline_s:  # noqa: ASYNC110
             await trio.sleep(CLAIM_POLL_S)
-        missing: list[MissingData] = [{"state": "lost", "reason": it} for it in api.runtime.losses.incidents]
+        missing: list[MissingData] = [
+            {"state": "rolled_back" if ROLLED_BACK in it else "lost", "reason": it}
+            for it in api.runtime.losses.incidents
+        ]
         if ahead:
             names = short_list(sorted(name_of(api, it) for it in ahead))
             cause = f", because {problem}" if (problem := api.runtime.disk.unwritable_reason()) else ""
