@@ -73,5 +73,5 @@ def awaited_parts(result: CaughtUp) -> list[MissingData]:
 
 
 def describe(missing: list[MissingData]) -> str:
-    more = f", and {len(missing) - 1} more parts are missing" if len(missing) > 1 else ""
+    more = f" (and {len(missing) - 1} more)" if len(missing) > 1 else ""
     return missing[0]["reason"] + more

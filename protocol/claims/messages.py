@@ -8,9 +8,9 @@ import msgspec
 
 from ..core.completeness import COMPLETENESS_SINCE, Completeness
 from ..keyspaces.definitions import SYSTEM_KEYSPACE
-from ..limits import LOCAL_REPLICAS_MAX
+from ..limits import LOCAL_REPLICAS_MAX, MEMBERS_MAX
 from ..types import Payload
-from ..wire.fields import Counter, Heads
+from ..wire.fields import Counter, Heads, Id32
 from ..wire.registry import MessageRoute, MessageStream
 
 StoreId = tuple[int, int]
@@ -33,12 +33,16 @@ class AskStores(Payload, frozen=True):
 
 
 class StoreReports(Payload, frozen=True):
-    """Some of the `total` reports that answer a survey. `abstains` means that the sender cannot vote at present."""
+    """Some of the `total` reports that answer a survey.
+
+    `abstains` means that the sender cannot vote at present. `unlinked` lists the members that it cannot reach.
+    """
 
     survey: Counter
     reports: Annotated[list[StoreReport], msgspec.Meta(max_length=LOCAL_REPLICAS_MAX + 1)]
     total: Counter
     abstains: bool
+    unlinked: Annotated[list[Id32], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
 ROUTES = (

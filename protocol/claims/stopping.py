@@ -7,7 +7,7 @@ Under continuous writes the answer is therefore yes as soon as the other members
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 
 from ..commit.reconfig.voter_sets import VoterSets
@@ -15,6 +15,7 @@ from ..core.completeness import Completeness
 from ..errors import RequestError
 from ..keyspaces.definitions import KeyspaceDefinition
 from ..keyspaces.placement import ShardId
+from ..keyspaces.voter_identity import VoterId
 from ..membership.membership import Membership
 from ..membership.table import MemberState
 from ..replica.messages import as_truncated_heads, as_vector
@@ -117,11 +118,8 @@ class StopCheck:
             shard: ShardId = (definition.id, index)
             replica, assigned = self._local.replicas.get(shard), self._map.assigned(shard)
             holders = {*assigned, *self._map.holders(shard)} - {self._map.me}
-            if not (
-                obstacle := self._obstacle(
-                    shard, replica.components if replica else None, own, survey, holders
-                )
-            ):
+            obstacle = self._obstacle(shard, replica.components if replica else None, own, survey, holders)
+            if not (obstacle := obstacle or self._routing_obstacle(shard, survey)):
                 continue
             if len(assigned) > 1 or (holders and replica is not None):
                 obstacles[obstacle].append(index)
@@ -130,7 +128,7 @@ class StopCheck:
         verdict.reasons.extend(f"{shards_text(definition.name, it)} {text}" for text, it in obstacles.items())
         if unreplicated:
             shards = shards_text(definition.name, unreplicated)
-            verdict.warnings.append(f"{shards} would be unavailable, because there is only one replica")
+            verdict.warnings.append(f"{shards} would be unavailable, because only one replica is assigned")
 
     def _obstacle(
         self,
@@ -158,6 +156,22 @@ class StopCheck:
             return f"would lack writes that only this node has ({self._describe(holders, others)})"
         return ""
 
+    def _routing_obstacle(self, shard: ShardId, survey: Survey) -> str:
+        """Return, as a predicate, which members reach no replica of a shard but the one on this node."""
+        serving = [
+            node for node, it in survey.of(shard).items() if it.completeness is not Completeness.FILLING
+        ]
+        cut_off = [it for it in self._needing_me(survey, serving, 1) if it in survey.of(ROOT_STORE)]
+        return f"would be unavailable on {self._cut_off_text(cut_off, 'another replica')}" if cut_off else ""
+
+    def _needing_me(self, survey: Survey, servers: Collection[NodeId], needed: int) -> list[NodeId]:
+        """Return the members that reach exactly as many of `servers` as they need, with this node among them."""
+        reached = {node: {*servers} - unlinked for node, unlinked in survey.unlinked.items()}
+        return [node for node, it in reached.items() if self._map.me in it and len(it) == needed]
+
+    def _cut_off_text(self, members: Iterable[NodeId], target: str) -> str:
+        return f"{short_list(sorted(map(self._name_of, members)))}, which cannot reach {target}"
+
     def _check_voters(self, verdict: StopVerdict, definition: KeyspaceDefinition, survey: Survey) -> None:
         voters = self._voter_sets.configured_voters((definition.id, self._voter_sets.epoch(definition.id)))
         others = [it for it in voters if it.node != self._map.me]
@@ -166,14 +180,41 @@ class StopCheck:
             for it in others
             if it.node in survey.voters and self._membership.store_id_of(it.node) == it.store
         ]
-        if not voters or 2 * len(able) > len(voters):
-            return
-        text = f"the keyspace {definition.name} would have no majority of its voters"
-        if len(voters) < 3:
+        text, majority = (
+            f"the keyspace {definition.name} would have no majority of its voters",
+            len(voters) // 2 + 1,
+        )
+        if len(able) >= majority:
+            voting = [it.node for it in voters if it in able or it.node == self._map.me]
+            if cut_off := self._needing_me(survey, voting, majority):
+                verdict.reasons.append(f"{text} on {self._cut_off_text(cut_off, 'enough of the others')}")
+        elif len(voters) >= 3:
+            unable = sorted(self._describe_voter(it, survey) for it in others if it not in able)
+            verdict.reasons.append(f"{text} ({short_list(unable)})")
+        elif voters:
             verdict.warnings.append(f"{text}, because it has only {len(voters)}")
-        else:
-            unable = sorted(self._name_of(it.node) for it in others if it not in able)
-            verdict.reasons.append(f"{text} ({short_list(unable)} cannot vote)")
+
+    def _describe_voter(self, voter: VoterId, survey: Survey) -> str:
+        member = self._membership.table.members.get(voter.node)
+        if member is None or voter.node in survey.unreached:
+            return f"{self._name_of(voter.node)} {self._absence(voter.node)}"
+        cause = member.record.cannot_vote or "it is still starting"
+        if member.record.store_id != voter.store:
+            cause = "it has a new database"
+        return f"{member.record.name} cannot vote: {cause}"
+
+    def _absence(self, node: NodeId) -> str:
+        """Return why a member has made no report, as a predicate."""
+        cluster, member = self._root.cluster, self._membership.table.members.get(node)
+        if member is None:
+            return "is no longer a member"
+        if cluster.is_gone(node) and any(
+            it.record.name == member.record.name for it in cluster.expected_peers()
+        ):
+            return "has been replaced, and the new member has not taken its place yet"
+        if member.state is MemberState.ALIVE:
+            return "has made no report"
+        return "is stopped or has left" if member.state is MemberState.LEFT else f"is {member.state}"
 
     def _are_held(self, store: StoreComponents, own: StoreReport, others: Iterable[StoreReport]) -> bool:
         """Return whether each write that `own` covers is covered by one of `others`."""
@@ -189,10 +230,7 @@ class StopCheck:
     def _describe(self, members: Iterable[NodeId], reports: Mapping[NodeId, StoreReport]) -> str:
         def describe(node: NodeId) -> str:
             if (report := reports.get(node)) is None:
-                member = self._membership.table.members.get(node)
-                if member is None or member.state is MemberState.ALIVE:
-                    return "has not reported a copy"
-                return "is stopped or has left" if member.state is MemberState.LEFT else f"is {member.state}"
+                return self._absence(node)
             return STATE_TEXTS[report.completeness] if report.completeness else "has yet to receive them"
 
         return (

@@ -61,6 +61,8 @@ class Survey(Outcome, frozen=True):
     unreached: list[NodeId]
     inferred: set[NodeId]
     voters: set[NodeId]
+    unlinked: dict[NodeId, set[NodeId]]
+    """For each member that answered, the members that it cannot reach."""
     last_pull: int = 0
 
     def of(self, store: StoreId) -> dict[NodeId, StoreReport]:
@@ -86,7 +88,7 @@ class Surveyor(Component):
         self._awaited: dict[NodeId, LinkId | None] = {}
         """The members that have yet to answer, each with the link on which it was asked."""
         self._parts: dict[NodeId, list[StoreReport]] = {}
-        self._result = Survey({}, [], set(), set())
+        self._result = Survey({}, [], set(), set(), {})
         self._until_s = self._deadline_s = inf
 
     def own_reports(self) -> dict[StoreId, StoreReport]:
@@ -109,7 +111,7 @@ class Surveyor(Component):
 
     def without_peers(self) -> Survey:
         """Return the result of a survey that has reached no member."""
-        return self._with_own(Survey({}, sorted(self._membership.table.members), set(), set()))
+        return self._with_own(Survey({}, sorted(self._membership.table.members), set(), set(), {}))
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {SurveyStores: self._on_request}
@@ -138,7 +140,7 @@ class Surveyor(Component):
     def _begin(self, turn: Turn) -> None:
         self._refs, self._next_refs, self._number = self._next_refs, [], self._number + 1
         last_pull = self._root.sync_receiver.pulls.last_id
-        self._result, self._parts = Survey(defaultdict(dict), [], set(), set(), last_pull), {}
+        self._result, self._parts = Survey(defaultdict(dict), [], set(), set(), {}, last_pull), {}
         self._until_s = turn.now.mono_s + self._root.config.survey_s
         self._awaited = dict.fromkeys(self._members_to_ask())
         self._advance(turn)
@@ -205,6 +207,7 @@ class Surveyor(Component):
                 if link.peer in self._root.sync_receiver.pulls.damaged:  # see `Claims.members_ahead`
                     self._root.sync_receiver.pull(turn, link.id)
         if len(reports) >= min(message.total, LOCAL_REPLICAS_MAX + 1):
+            self._result.unlinked[link.peer] = {*map(NodeId, message.unlinked)}
             self._accept(link.peer, reports, abstains=message.abstains)
             if not self._awaited:
                 self._advance(turn)
@@ -223,7 +226,7 @@ class Surveyor(Component):
     def _finish(self, turn: Turn) -> None:
         self._map.refresh(turn.now.mono_s)
         result, refs = self._with_own(self._result), self._refs
-        self._refs, self._parts, self._result = [], {}, Survey({}, [], set(), set())
+        self._refs, self._parts, self._result = [], {}, Survey({}, [], set(), set(), {})
         for ref in refs:
             turn.emit(Reply(ref, result))
         if self._next_refs:
@@ -237,7 +240,7 @@ class Surveyor(Component):
     # The members that answer
 
     def _on_ask(self, turn: Turn, link: LinkId, ask: AskStores) -> None:
-        reports, abstains = self.own_reports(), self._abstains()
+        reports, abstains, unlinked = self.own_reports(), self._abstains(), self._unlinked(turn.now.mono_s)
         parts: list[list[StoreReport]] = [[]]
         size = 0
         for report in reports.values():
@@ -247,4 +250,17 @@ class Surveyor(Component):
             parts[-1].append(report)
             size += len(report.heads)
         for part in parts:
-            turn.send_after_commit((link,), StoreReports(ask.survey, part, len(reports), abstains))
+            turn.send_after_commit((link,), StoreReports(ask.survey, part, len(reports), abstains, unlinked))
+
+    def _unlinked(self, now_s: float) -> list[bytes]:
+        """Return the members that have not left, and that a request from this node would not reach."""
+        membership, is_mesh = self._membership, self._membership.dialer.overlay.is_mesh
+        return [
+            node
+            for node, it in sorted(membership.table.members.items())
+            if it.state is not MemberState.LEFT
+            and (
+                it.state in GONE_STATES
+                or not (membership.has_live_link(node, now_s) if is_mesh else it.state is MemberState.ALIVE)
+            )
+        ]

@@ -19,7 +19,9 @@ from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.forwarding.tokens import ScopedHead
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.membership.table import GONE_STATES, MemberState
 from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.types import node_text
 
 from ...limits import CLAIM_POLL_S, STOP_CHECK_S, SYNC_WAIT_MS_MAX
 from ...responses import CaughtUp, MissingData, OkToStop
@@ -31,6 +33,7 @@ from ..rpc_types import NoParams, Params, Responder
 from ..session_tokens import encode_token
 from ..sharding.routing import ROUTER, shards_of, token_heads_of
 from ..sharding.services import ServiceCall
+from .members import live_names
 
 T = TypeVar("T")
 
@@ -125,7 +128,7 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
         respond(
             {
                 "token": encode_token(api, heads),
-                "unreachable": [name_of(api, it) for it in api.node.claims.unreached_members(survey)],
+                "unreachable": unreachable_names(api, survey),
                 "missing": sorted(missing, key=lambda it: (it.get("keyspace", ""), it.get("shard", 0))),
                 "has_progress": bool(ahead) and api.runtime.write_trace.stored_count > stored,
             }
@@ -136,6 +139,18 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
         respond(error)
     else:
         api.runtime.start_task(catch_up)
+
+
+def unreachable_names(api: Api, survey: Survey) -> list[str]:
+    """Name the members that did not answer, except those that left cleanly and have been replaced."""
+    names, in_use = [], live_names(api)
+    for member in (api.node.members[it] for it in api.node.claims.unreached_members(survey)):
+        name = member.record.name
+        if member.state not in GONE_STATES or name not in in_use:
+            names.append(name)
+        elif member.state is MemberState.DEAD:
+            names.append(f"{name} (the former member {node_text(member.node)[:8]})")
+    return names
 
 
 def sharded_keyspaces(api: Api, names: tuple[str, ...] | None) -> list[KeyspaceDefinition]:

@@ -7,7 +7,7 @@ import time
 import click
 
 from ...client.answers import Clock
-from ...client.errors import PeernodeError
+from ...client.errors import NoDaemon, PeernodeError, TimedOut
 from ...responses import OkToStop
 from ...system.python_build import ADVICE
 from ..global_options import Context, Duration, client_command
@@ -149,6 +149,30 @@ def ok_to_stop(context: Context, wait: int | None) -> int:
     peernode ok-to-stop --wait 10m && systemctl restart peernode
     """
     deadline_s, shown = time.monotonic() + (wait or 0) / 1000, list[str]()
+    while True:
+        try:
+            report = check_stop(context)
+        except (NoDaemon, TimedOut) as error:  # the daemon may be starting, or be paused
+            if time.monotonic() >= deadline_s:
+                raise
+            report = {"ok": False, "reasons": [error.message], "warnings": []}
+        if report["ok"] or time.monotonic() >= deadline_s:
+            break
+        if report["reasons"] != shown and not context.output.is_json:
+            context.output.notice(f"waiting: {one_line('; '.join(shown := report['reasons']))}")
+        time.sleep(RECHECK_S)
+    if context.output.is_json:
+        context.output.document(report)
+    else:
+        print("ok to stop" if report["ok"] else "not ok to stop")
+        for line in (*report["reasons"], *(f"warning: {it}" for it in report["warnings"])):
+            print(f"  {one_line(line)}")
+        if not report["ok"]:
+            context.output.notice("if waiting does not help, `peernode health` lists the remedies")
+    return 0 if report["ok"] else 8
+
+
+def check_stop(context: Context) -> OkToStop:
     with context.connect() as node:
         if "node.ok_to_stop" not in node.info()["methods"]:
             raise PeernodeError(
@@ -157,18 +181,7 @@ def ok_to_stop(context: Context, wait: int | None) -> int:
             )
         node.timeout_s = context.timeout_s if context.has_timeout else CHECK_TIMEOUT_S
         report: OkToStop = node.call("node.ok_to_stop")
-        while not report["ok"] and time.monotonic() < deadline_s:
-            if report["reasons"] != shown and not context.output.is_json:
-                context.output.notice(f"waiting: {one_line('; '.join(shown := report['reasons']))}")
-            time.sleep(RECHECK_S)
-            report = node.call("node.ok_to_stop")
-    if context.output.is_json:
-        context.output.document(report)
-    else:
-        print("ok to stop" if report["ok"] else "not ok to stop")
-        for line in (*report["reasons"], *(f"warning: {it}" for it in report["warnings"])):
-            print(f"  {one_line(line)}")
-    return 0 if report["ok"] else 8
+    return report
 
 
 COMMANDS = {"status": status, "health": health, "ok-to-stop": ok_to_stop}

@@ -62,7 +62,7 @@ def test_wait_for_a_majority(daemons: Daemons) -> None:
 
     expired = daemons.command("--node", "a", "ok-to-stop", "--wait", "100ms")
     assert expired.returncode == 8
-    assert "bank would have no majority of its voters (c cannot vote)" in expired.stdout
+    assert "bank would have no majority of its voters (c " in expired.stdout
 
     command = [sys.executable, "-P", "-m", "peernode", "--node", "a", *WAIT]
     with subprocess.Popen(
@@ -71,6 +71,24 @@ def test_wait_for_a_majority(daemons: Daemons) -> None:
         assert waiting.stderr.readline().startswith("waiting: ")
         c.start()
         assert (waiting.communicate(timeout=DEADLINE_S)[0], waiting.returncode) == ("ok to stop\n", 0)
+
+
+def test_remaining_members_must_reach_each_other(cluster: Cluster) -> None:
+    """The only member that both sides of a cut link can reach is needed for majorities and for shards."""
+    cluster.up(3)
+    (node,) = cluster.clients("n3")
+    node.timeout_s = DEADLINE_S
+    node.create_keyspace("bank", "coordinated", voters=["n1", "n2", "n3"])
+    node.create_keyspace("big", shards=6, replicas=2)
+    wait_until(lambda: node.call("node.ok_to_stop")["ok"], what="ok-to-stop")
+
+    cluster.cut("n1", "n2")
+
+    def has_both_reasons() -> bool:
+        reasons = [it for it in node.call("node.ok_to_stop")["reasons"] if "which cannot reach" in it]
+        return any("bank" in it for it in reasons) and any("big" in it for it in reasons)
+
+    wait_until(has_both_reasons, what="a refusal for the majority and for the shards")
 
 
 def test_continuous_writes(cluster: Cluster) -> None:
