@@ -125,15 +125,18 @@ class CollectionClients:
         return entry is not None and packed.packed_kind(entry.value) is not None and bool(rows)
 
     def _store_packed(self, host: Host, command: Command, on_response: Callable[[object], None]) -> None:
-        """Write a collection as one value, as versions before 0.3 did."""
+        """Write a collection as one value, as versions before 0.3 did.
+
+        If the key has no TTL of its own and every field has one, the key expires with its last field.
+        """
         turn = host.node.begin(self._swarm.instant(host))
         if host.node.components.write_gate.try_open(turn):
             value = packed.pack(
                 command.kind, [CollectionMember(name, *it) for name, it in command.changes.items()]
             )
-            entry = host.node.components.replica.put(
-                turn, (KEYSPACE, command.key), value, command.deadline_ms or 0
-            )
+            deadlines = [expires_ms for _, expires_ms in command.changes.values()]
+            expires_ms = command.deadline_ms or (max(deadlines) if all(deadlines) else 0)
+            entry = host.node.components.replica.put(turn, (KEYSPACE, command.key), value, expires_ms)
             turn.reply_after_commit(on_response, entry)
         else:
             command.is_refused = True
