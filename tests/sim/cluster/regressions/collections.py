@@ -93,6 +93,12 @@ class CollectionScript(ScriptedCluster):
         )
         self.advance(0.5)
 
+    def clean_up(self, host: Host) -> None:
+        """Queue the key for repair and sweeping, as the routine scan does, and wait until the host has visited it."""
+        queue = host.node.components.repair
+        queue.add((KEYSPACE, KEY))
+        self.until(lambda: not queue.is_queued((KEYSPACE, KEY)), 10, "the key is not visited")
+
     def expect(self, host: Host, names: str) -> None:
         shown = b"".join(sorted(self.clients.read(host, KEY).members)).decode()
         require(shown == names, f"M8: {host.name} shows {shown!r} instead of {names!r}")
@@ -163,7 +169,9 @@ def persisted_during_a_short_partition() -> None:
     script.expire(script.a, 1000)
     script.isolate(script.c)
     script.expire(script.c, 0)
-    script.advance(DELAY_S)
+    script.until(lambda: not script.clients.read(script.a, KEY).members, 2, "the set does not expire")
+    script.clean_up(script.a)
+    script.clean_up(script.b)
     script.end_with("xy")
 
 
@@ -429,7 +437,10 @@ def converted_twice() -> None:
 def added_beside_a_packed_value() -> None:
     """A node adds a member before it receives the packed (single-value) set, so no client write converts the set."""
     script = CollectionScript()
-    script.pack(script.a, "x", then_s=0.001)
+    script.pack(script.a, "x", then_s=0)
+    # The clocks differ by milliseconds, and the packed set would replace a member with an earlier timestamp.
+    script.b.node.components.clock.observe(script.a.node.components.clock.last + 1)
+    require(script.value(script.b) is None, "the packed set arrives before the add")
     script.add(script.b, "y")
     script.end_with("xy")
 

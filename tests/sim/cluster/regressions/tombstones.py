@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from peernode.protocol.inputs import Put
 
+from ..checks import require
 from ..scripted import CALM_S, KEY, KEYSPACE, ScriptedCluster, is_receiving_manifest, pull_session
 from ..tombstone_runs import GC_AGE_S, ignore
 
@@ -101,11 +102,16 @@ def purged_during_interrupted_sync() -> VisibleValues:
     cluster = ScriptedCluster(2)
     a, c = cluster.nodes
     cluster.isolate(c)
+    cluster.lose_batches(c)
     cluster.put(a)
     cluster.fill(a, 40)
     cluster.link(a, c)
     cluster.step_until(lambda: cluster.value(c))
+    require(pull_session(c) is not None, "the key arrives outside a sync session")
     cluster.isolate(c)
+    cluster.step_until(lambda: c.disk.get(KEYSPACE, KEY))
+    entry, heads = c.disk.get(KEYSPACE, KEY), c.node.components.replica.versions.vector
+    require(heads.get(entry.origin, 0) < entry.seq, "the version vector covers the key")
     cluster.delete_and_purge(a, KEY)
     cluster.heal()
     return cluster.visible_values()
