@@ -15,15 +15,18 @@ from peernode.protocol.core.effects import Effect, Entry
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete, Input, Put, WriteKeys
+from peernode.protocol.membership.table import MemberState
 from peernode.protocol.node import Node
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.replica.replica import DIGESTS_META_KEY, HLC_META_KEY
 from peernode.protocol.replica.seq_ranges import Coverage
 from peernode.protocol.types import NodeId
 
+from .checks import Violation, require
 from .hosts import Plan, plan_of, wrong_clock_plan
 from .mutation import assert_caught
 from .simulation import Swarm
+from .tombstone_runs import without_faults
 
 SEEDS = range(40)
 
@@ -347,7 +350,6 @@ MUTANTS: list[Mutant] = [
     (ReusesSeqs, "S1", plan_of),
     (ForgetsTheClock, "H1", skewed_plan),
     (LastArrivalWins, "S", plan_of),
-    (NeverRedialsDead, "I9", plan_of),
     (NeverDials, "L1", plan_of),
     (LowersHeads, "D2", plan_of),
     (CountsTheExpired, "T1", plan_of),
@@ -370,6 +372,28 @@ MUTANTS: list[Mutant] = [
 def test_mutant_is_caught(mutant: type[Node], check: str, plan: Callable[[int], Plan]) -> None:
     """Each replication mutant violates its expected invariant for at least one seed."""
     assert_caught(mutant, check, plan, SEEDS)
+
+
+def run_outage_of_the_dialed_node(node_class: type[Node]) -> None:
+    """Keep n3 down until the faults end. It cannot dial n2, which does not have it as a seed either."""
+    plan = without_faults(Plan(nodes=3, writes_per_s=2, outbound_only=("n2",)))
+    swarm = Swarm(0, plan, node_class)
+    swarm.at(plan.faults_s - 5, lambda: swarm.crash(swarm.hosts["n3"]))
+    swarm.at(
+        plan.faults_s - 0.1,
+        lambda: require(swarm.views.state("n2", "n3") is not MemberState.ALIVE, "n2 does not miss n3"),
+    )
+    swarm.run()
+
+
+def test_never_redialing_a_dead_member_is_caught() -> None:
+    """A member that cannot dial is found again after its restart, except by `NeverRedialsDead`.
+
+    Random faults rarely catch this mutant, because a returning member usually dials the others itself.
+    """
+    run_outage_of_the_dialed_node(Node)
+    with pytest.raises(Violation, match=r"^I9"):
+        run_outage_of_the_dialed_node(NeverRedialsDead)
 
 
 @pytest.mark.parametrize("plan", [apart_plan, skewed_plan], ids=["apart", "skewed"])

@@ -23,8 +23,10 @@ from peernode.protocol.replica.digests import StoreDigests
 from peernode.protocol.replica.gc_horizon import is_before_horizon
 from peernode.protocol.replica.replica import Replica
 
+from .checks import Violation
 from .hosts import Plan
 from .mutation import assert_some_seed_violates
+from .regressions.tombstones import PRESENT, old_version_arrives_during_manifest
 from .rejoin_runs import RejoinSwarm
 from .test_regressions import Mutation, all_have_left, noop, wrapped
 from .tombstone_runs import NEVER_S, GcSwarm, gc_plan
@@ -210,8 +212,10 @@ def test_treating_a_losing_version_as_deleted_is_caught(monkeypatch: pytest.Monk
     The mutant expects the peer's manifest to list every version that arrived, even those that this node never
     stored.
     """
+    assert old_version_arrives_during_manifest() == PRESENT
     covers_held = reconcile._covers_held_version
     monkeypatch.setattr(
         reconcile, "_covers_held_version", lambda vector, dots: covers_held(vector, dict.fromkeys(dots, True))
     )
-    assert_some_seed_violates("losers_are_evidence", "E2", [391], lambda seed: RejoinSwarm(seed).play())
+    with pytest.raises(Violation, match=r"^E2"):
+        old_version_arrives_during_manifest()

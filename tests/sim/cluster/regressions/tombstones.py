@@ -337,6 +337,39 @@ def refresh_staged_on_sender() -> VisibleValues:
     return {held and held.value}
 
 
+def old_version_arrives_during_manifest() -> VisibleValues:
+    """The first version of a key reaches a node during a manifest, after two refreshes have replaced it.
+
+    The manifest lists only the first refresh, which the receiver has replaced with its own before the sync.
+    """
+    cluster = ScriptedCluster()
+    a, b, c = cluster.nodes
+    cluster.isolate(c)
+    cluster.put(b)
+    cluster.step_until(lambda: a.disk.get(KEYSPACE, KEY))
+    first = a.disk.get(KEYSPACE, KEY)
+    cluster.advance(0.2)
+    cluster.touch(a)
+    cluster.step_until(lambda: a.disk.get(KEYSPACE, KEY) != first)
+    cluster.deliver_entry(c, a.disk.get(KEYSPACE, KEY), covers=True)
+    cluster.advance(0.2)
+    cluster.touch(c)
+    cluster.delete_and_purge(a)
+    cluster.fill(a, 100)
+    for host in cluster.nodes:
+        cluster.lose_batches(host)
+    for host in (a, b):
+        cluster.hold_pulls(host, 3 * CALM_S)
+    cluster.hold_pulls(c, CALM_S)
+    cluster.link(a, c)
+    cluster.step_until(lambda: is_receiving_manifest(c))
+    require(a.disk.get(KEYSPACE, KEY).node == a.keys.node_id, "the sender has the second refresh")
+    cluster.deliver_entry(c, first)
+    cluster.step_until(lambda: not c.node.components.replica.observers.compared)
+    cluster.heal()
+    return cluster.visible_values()
+
+
 def manifest_passed_on() -> VisibleValues:
     """A node learns of a purged delete from a manifest, and must pass it on after the original sender crashes."""
     cluster = cluster_with_key()
