@@ -84,7 +84,11 @@ class StopCheck:
         if report is None or not remaining:
             return None
         others = self._others(survey, ROOT_STORE)
-        known = self._last_known(remaining) | others
+        # A silent member may have lost its disk. Its last word counts only so that the last survivor can leave.
+        is_survivor = not any(
+            self._membership.table.members[it].state is MemberState.ALIVE for it in remaining
+        )
+        known = others or (self._last_known(remaining) if is_survivor else {})
         complete = [it for it in known.values() if it.completeness is not Completeness.FILLING]
         if not complete and report.completeness is not Completeness.FILLING:
             problem = "no other member is known to have a complete copy of the data"

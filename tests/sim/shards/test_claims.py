@@ -181,3 +181,16 @@ def test_a_restarted_node_is_behind_until_the_rows_of_each_peer_are_stored():
     cluster.advance(1)
     assert c.node.components.claims.own_problems()
     cluster.settle_claims()
+
+
+def test_leave_does_not_count_on_a_member_that_has_fallen_silent():
+    """That member had announced the write before it lost its disk, and the remaining one cannot store it."""
+    cluster, a, b, c = started("abc", 2)
+    cluster.fill_disk(c)
+    cluster.write(a, ROOT)
+    cluster.advance(5)
+    cluster.replace_member(b)
+    cluster.crash(b)
+    question = cluster.ask(a)
+    cluster.advance(3)
+    assert "cannot leave yet" in question.refusals["leave"].message
