@@ -143,10 +143,11 @@ class CompletenessTracker(Component):
 
     def _complete_copy(self, turn: Turn) -> None:
         """End the first sync of a copy that has compared with every member, as in a wholly restored cluster."""
-        if self.awaited_members() == set() and not self._sync.is_storing:
-            self._first_sync.complete(turn, has_deferred=False)
-            if self._sync.last_sync_ms:
-                turn.emit_after_commit(Synced(min(self._sync.last_sync_ms), 0, is_source_complete=False))
+        if self.awaited_members() != set() or self._sync.is_storing:
+            return
+        has_deferred = not self._sync.compared.keys() <= self._sync.pulls.completed.keys()
+        if self._first_sync.complete(turn, has_deferred=has_deferred) and self._sync.compared:
+            turn.emit_after_commit(Synced(min(self._sync.compared), 0, is_source_complete=False))
 
     def _update(self, now_s: float) -> None:
         if not self._sync.is_storing:

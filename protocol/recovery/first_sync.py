@@ -168,26 +168,27 @@ class FirstSync(Component):
         self._cause = cause
         self._update_errors()
 
-    def complete(self, turn: Turn, *, has_deferred: bool) -> None:
+    def complete(self, turn: Turn, *, has_deferred: bool) -> bool:
         """Complete the first sync as soon as the rows that a finished session has staged are durable.
 
         `has_deferred` means that entries with future timestamps were skipped. They may only appear to be in the
         future because the clock offset has not been measured yet, and then arrive in another session. Such a
-        session is therefore accepted only after `wait_until_s`.
+        session is therefore accepted only after `wait_until_s`. Return whether this call has accepted one.
         """
         if self._has_synced_this_run or self._awaited_commit.is_pending:
-            return
+            return False
         if has_deferred and self.is_new_replica:
-            return
+            return False
         self._is_partial = has_deferred and turn.now.mono_s < self.wait_until_s
         if self._is_partial:
-            return
+            return False
         if self.is_pending:
             self._stage_cause(turn, FirstSyncCause.COMPLETE)
         if turn.rows:
             self._awaited_commit.wait_for(turn.commit_number)
         else:
             self._finish(turn)
+        return True
 
     def on_sync_idle(self, turn: Turn) -> None:
         """Retry completing a first sync that deferred entries. Called when no session is running or queued."""

@@ -34,7 +34,7 @@ MUTANTS = CORE_MUTANTS | {
     "witness-tells-all-heads": Mutant(
         "others cover what a witness has only covered",
         "history",
-        (Patch(SyncSender, "_cut_of", lambda self, walk: as_heads(walk.cut)),),
+        (Patch(SyncSender, "_cut_of", lambda self, walk, limits: as_heads(walk.cut)),),
     ),
     "witness-keeps-everything": Mutant(
         "a witness stores what no voters decide",

@@ -84,7 +84,7 @@ def assignment_picks_primary(patch):
 @caught_by(scenarios.separated_replicas, "healthy")
 def reachable_is_connected(patch):
     """Replicas that this node reaches are assumed to reach each other."""
-    patch.setattr(ShardMap, "_disconnected", lambda self, shard: [])
+    patch.setattr(ShardMap, "disconnected", lambda self, shard: [])
 
 
 @caught_by(scenarios.slow_catch_up, "healthy")
