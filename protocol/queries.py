@@ -27,10 +27,10 @@ from .lifecycle.removal import PreparedRevocation
 from .membership.detector.evidence import TcpAckState
 from .membership.record import MemberRecord
 from .membership.table import Member
-from .placement.move_monitor import MoveMonitor
 from .primary.lease_view import FencedLease
-from .shards.queries import ShardQueries
-from .shards.replica import ShardReplica
+from .sharding.placement.move_monitor import MoveMonitor
+from .sharding.replicas.queries import ShardQueries
+from .sharding.replicas.replica import ShardReplica
 from .store_queries import StoreQueries
 from .types import Instant, LinkId, NodeId
 from .wiring import Components

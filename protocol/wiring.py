@@ -29,8 +29,6 @@ from .errors import CloseReason
 from .events import messages as event_messages
 from .events.bus import EventBus
 from .events.request_reply import RequestTracker
-from .forwarding import messages as forwarding_messages
-from .forwarding.router import RequestRouter
 from .gossip import Gossip
 from .inputs import CreateKeyspace
 from .invalidation import Invalidations
@@ -61,26 +59,28 @@ from .membership.record import HeartbeatPayload
 from .membership.table import decode_member
 from .membership.tags import TAGS_MARK, TagManager
 from .membership.voting_status import VotingStatus
-from .placement.assignments import Assignments
-from .placement.creation import ShardedCreation
-from .placement.departure import Departure
-from .placement.initial_replicas import InitialReplicas
-from .placement.jobs import PlanJobs
-from .placement.move_monitor import MoveMonitor
-from .placement.planner import Planner
 from .primary import messages as primary_messages
 from .primary.component import Primaries
 from .recovery.clock_repair import RetractionCutoffs, stored_retractions
 from .recovery.write_gate import RunIdentity
 from .replica import messages as replication
 from .replica.store import Store, holds_keys
-from .shards import messages as shard_messages
-from .shards.local_replicas import LocalReplicas
-from .shards.pull_scheduler import PullScheduler
-from .shards.replica import ShardHost
-from .shards.replica_links import ReplicaLinks
-from .shards.shard_map import ShardMap
-from .shards.supervisor import ShardSupervisor
+from .sharding.forwarding import messages as forwarding_messages
+from .sharding.forwarding.router import RequestRouter
+from .sharding.placement.assignments import Assignments
+from .sharding.placement.creation import ShardedCreation
+from .sharding.placement.departure import Departure
+from .sharding.placement.initial_replicas import InitialReplicas
+from .sharding.placement.jobs import PlanJobs
+from .sharding.placement.move_monitor import MoveMonitor
+from .sharding.placement.planner import Planner
+from .sharding.replicas import messages as shard_messages
+from .sharding.replicas.local_replicas import LocalReplicas
+from .sharding.replicas.pull_scheduler import PullScheduler
+from .sharding.replicas.replica import ShardHost
+from .sharding.replicas.replica_links import ReplicaLinks
+from .sharding.replicas.shard_map import ShardMap
+from .sharding.replicas.supervisor import ShardSupervisor
 from .store_wiring import StoreComponents, stored_hlc
 from .types import Instant, Keys
 from .wire import hello

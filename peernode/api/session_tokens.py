@@ -16,17 +16,17 @@ import msgspec
 
 from peernode.protocol.commit.request_types import ReadSnapshot, TxnConflicted
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.forwarding.tokens import (
+from peernode.protocol.inputs import ReadRepair, WaitForHeads
+from peernode.protocol.limits import ORIGINS_MAX
+from peernode.protocol.outcomes import Done
+from peernode.protocol.sharding.forwarding.tokens import (
     NODE_ID_BYTES,
     SCOPED_WRITER_BYTES,
     ScopedHead,
     TokenHeads,
     advance_heads,
 )
-from peernode.protocol.inputs import ReadRepair, WaitForHeads
-from peernode.protocol.limits import ORIGINS_MAX
-from peernode.protocol.outcomes import Done
-from peernode.protocol.watch.tokens import PACKED_PREFIX, expand_heads
+from peernode.protocol.sharding.watch.tokens import PACKED_PREFIX, expand_heads
 from peernode.protocol.wire.fields import Head
 
 from .access.control import WRONG_CREDENTIAL

@@ -44,7 +44,6 @@ from peernode.protocol.core.effects import (
 )
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestError
-from peernode.protocol.forwarding.inputs import ServeRequest
 from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Durable, Input, LinkDown, LinkUp, PersistFailed, Received, Tick
@@ -52,9 +51,10 @@ from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.access.cert_renewal import CertificatesInstalled, InstallCertificates
 from peernode.protocol.membership.detector.evidence import TcpAckState
 from peernode.protocol.node import Node
-from peernode.protocol.shards.local_replicas import ShardChanges
-from peernode.protocol.shards.replica import ShardReplica
-from peernode.protocol.shards.supervisor import ShardRolesChanged
+from peernode.protocol.sharding.forwarding.inputs import ServeRequest
+from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
+from peernode.protocol.sharding.replicas.replica import ShardReplica
+from peernode.protocol.sharding.replicas.supervisor import ShardRolesChanged
 from peernode.protocol.types import FullKey, Instant, LinkId, NodeId, node_text
 from peernode.protocol.wire.hello import Hello, close_frame
 

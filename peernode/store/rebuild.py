@@ -33,7 +33,7 @@ from peernode.protocol.recovery.write_gate import LOCATION_META_KEY, STORE_ID_ME
 from peernode.protocol.replica.digests import require_recount
 from peernode.protocol.replica.replica import DIGESTS_META_KEY, HLC_META_KEY
 from peernode.protocol.replica.store import CorruptRow
-from peernode.protocol.shards.supervisor import LAST_REPLICA_META_KEY
+from peernode.protocol.sharding.replicas.supervisor import LAST_REPLICA_META_KEY
 
 from .check import check_structure
 from .journal.recovery import COMMITS_META_KEY, Recovery

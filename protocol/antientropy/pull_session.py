@@ -321,7 +321,7 @@ class ReplicationLag(msgspec.Struct, frozen=True):
 class PullControl:
     """Numbers a store's sync sessions, records which have succeeded, and decides when the next may start.
 
-    The root store always starts at once. Shard replicas take turns (shards/pull_scheduler.py).
+    The root store always starts at once. Shard replicas take turns (sharding/replicas/pull_scheduler.py).
     """
 
     def __init__(self, last_id: int = 0) -> None:

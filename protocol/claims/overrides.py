@@ -9,7 +9,7 @@ from ..core.component import Component, InputHandler
 from ..core.turn import Turn
 from ..inputs import Input, SkipFirstSync
 from ..outcomes import Done
-from ..shards.local_replicas import LocalReplicas
+from ..sharding.replicas.local_replicas import LocalReplicas
 from ..store_wiring import StoreComponents
 
 

@@ -1,7 +1,7 @@
 """Publishes the state of this node's root store and of its disk in its member record.
 
 The record needs no commit, so it also works on a full disk. The states of shard replicas are too many for it, and are
-in the shard directory instead (shards/supervisor.py).
+in the shard directory instead (sharding/replicas/supervisor.py).
 """
 
 from __future__ import annotations

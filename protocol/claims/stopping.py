@@ -19,9 +19,9 @@ from ..keyspaces.voter_identity import VoterId
 from ..membership.membership import Membership
 from ..membership.table import MemberState
 from ..replica.messages import as_truncated_heads, as_vector
-from ..shards.local_replicas import LocalReplicas
-from ..shards.shard_map import ShardMap
-from ..shards.supervisor import placement_of
+from ..sharding.replicas.local_replicas import LocalReplicas
+from ..sharding.replicas.shard_map import ShardMap
+from ..sharding.replicas.supervisor import placement_of
 from ..store_wiring import StoreComponents
 from ..types import NodeId
 from .messages import ROOT_STORE, StoreId, StoreReport

@@ -25,9 +25,9 @@ from ..links.peer import PeerLink
 from ..membership.membership import Membership
 from ..membership.table import GONE_STATES, Member, MemberState
 from ..replica.messages import as_truncated_heads
-from ..shards.local_replicas import LocalReplicas
-from ..shards.shard_map import ShardMap
-from ..shards.supervisor import placement_of
+from ..sharding.replicas.local_replicas import LocalReplicas
+from ..sharding.replicas.shard_map import ShardMap
+from ..sharding.replicas.supervisor import placement_of
 from ..store_wiring import StoreComponents
 from ..types import LinkId, NodeId, Payload
 from ..wire.envelope import UnverifiedEnvelope

@@ -13,18 +13,18 @@ from msgspec.structs import replace
 
 from ..core.completeness import Completeness
 from ..errors import RequestError
-from ..forwarding.tokens import join_heads
 from ..keyspaces.placement import ShardId
 from ..keyspaces.shard_directory import Holding
 from ..lifecycle.formation import ClusterFormation
 from ..membership.membership import Membership
 from ..membership.table import MemberState
-from ..placement.initial_replicas import InitialReplicas
 from ..recovery.first_sync import FIRST_SYNC_PENDING
 from ..replica.messages import as_vector
-from ..shards.local_replicas import LocalReplicas
-from ..shards.shard_map import ShardLocation, ShardMap
-from ..shards.supervisor import placement_of
+from ..sharding.forwarding.tokens import join_heads
+from ..sharding.placement.initial_replicas import InitialReplicas
+from ..sharding.replicas.local_replicas import LocalReplicas
+from ..sharding.replicas.shard_map import ShardLocation, ShardMap
+from ..sharding.replicas.supervisor import placement_of
 from ..store_wiring import StoreComponents
 from ..types import NodeId
 from ..wire.fields import Head

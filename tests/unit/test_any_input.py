@@ -26,7 +26,6 @@ from peernode.protocol.core.effects import DialOutcome, Effect, Entry, Reply
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.events.bus import Publish, PublishLocal, Unsubscribe
 from peernode.protocol.events.request_reply import PublishRequest, Respond
-from peernode.protocol.forwarding.inputs import RequestServed, RouteRequest
 from peernode.protocol.identity.tickets import JoinRequest
 from peernode.protocol.inputs import (
     AddressChanged,
@@ -85,13 +84,14 @@ from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.membership.tags import ChangeTags
 from peernode.protocol.membership.voting_status import SetVotingStatus
 from peernode.protocol.outcomes import Written
-from peernode.protocol.placement.departure import HandOffShards
-from peernode.protocol.placement.planner import Rebalance
 from peernode.protocol.replica.messages import Batch, Chunk, DurableAck, Pull
 from peernode.protocol.replica.pending_writes import SeqReservation
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE
 from peernode.protocol.replica.version_vector import RESERVED_META_KEY
-from peernode.protocol.shards.local_replicas import ShardInput
+from peernode.protocol.sharding.forwarding.inputs import RequestServed, RouteRequest
+from peernode.protocol.sharding.placement.departure import HandOffShards
+from peernode.protocol.sharding.placement.planner import Rebalance
+from peernode.protocol.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.types import LinkId, Payload
 
 from ..sim.cluster.fakes import Authority

@@ -16,11 +16,11 @@ from peernode.protocol.claims.stopping import OwnReports
 from peernode.protocol.claims.survey import Survey, SurveyStores
 from peernode.protocol.claims.wording import shards_text, short_list
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.forwarding.tokens import ScopedHead
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.membership.table import GONE_STATES, MemberState
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.forwarding.tokens import ScopedHead
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 from peernode.protocol.types import node_text
 
 from ...limits import CLAIM_POLL_S, STOP_CHECK_S, SYNC_WAIT_MS_MAX

@@ -31,8 +31,8 @@ from peernode.protocol.kv.keyspace_admin import find_members
 from peernode.protocol.limits import SHARD_REPLICAS_MAX, SHARDS_MAX, VOTERS_MAX
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.outcomes import Done, KeyspaceCreated, KeyspaceDropped, KeyspaceKept, VotersChanged
-from peernode.protocol.placement.tag_rules import parse_rules
 from peernode.protocol.primary.component import no_primary_policy_error
+from peernode.protocol.sharding.placement.tag_rules import parse_rules
 from peernode.protocol.types import node_text
 
 from ...responses import Forced as ForcedView

@@ -26,7 +26,7 @@ from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
 from peernode.protocol.limits import SEEDS_MAX
 from peernode.protocol.membership.access.revocation import DOMAIN
 from peernode.protocol.outcomes import Done, MemberForgotten
-from peernode.protocol.placement.departure import HandOffShards
+from peernode.protocol.sharding.placement.departure import HandOffShards
 from peernode.protocol.types import node_text
 
 from ...limits import CLOSE_WAIT_S, LEAVE_DRAIN_S, SEED_PROBE_S

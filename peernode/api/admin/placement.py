@@ -6,8 +6,8 @@ from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import hash_slot
 from peernode.protocol.outcomes import Done
-from peernode.protocol.placement.planner import Rebalance
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.placement.planner import Rebalance
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 
 from ...responses import KeyLocation, Keyspace
 from ..api import Api

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import Counter
 
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
-from peernode.protocol.placement.assignments import ZONE_TAG
-from peernode.protocol.placement.tag_rules import format_rules
-from peernode.protocol.shards.shard_map import ShardLocation, weight_of
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.placement.assignments import ZONE_TAG
+from peernode.protocol.sharding.placement.tag_rules import format_rules
+from peernode.protocol.sharding.replicas.shard_map import ShardLocation, weight_of
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 from peernode.protocol.types import node_text
 
 from ...responses import KeyspacePlacement, PlacementMember, PlacementState, ShardPlacement

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 
-from peernode.protocol.shards.messages import ReplicaState
-from peernode.protocol.shards.replica import ShardReplica
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.replicas.messages import ReplicaState
+from peernode.protocol.sharding.replicas.replica import ShardReplica
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 from peernode.protocol.types import NodeId
 from peernode.protocol.wire.fields import COUNTER_MAX
 

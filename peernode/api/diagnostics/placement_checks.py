@@ -9,9 +9,9 @@ from shlex import quote
 from statistics import mean
 
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition, define, id_text
-from peernode.protocol.placement.assignments import ZONE_TAG
-from peernode.protocol.shards.shard_map import ShardLocation
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.placement.assignments import ZONE_TAG
+from peernode.protocol.sharding.replicas.shard_map import ShardLocation
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 from peernode.protocol.types import node_text
 
 from ...limits import SHARD_MOVE_STUCK_S

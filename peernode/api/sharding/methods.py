@@ -10,9 +10,9 @@ from functools import partial
 from typing import Any
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.forwarding.tokens import join_heads
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.forwarding.tokens import join_heads
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 
 from ..api import Api
 from ..data.collections import KvMembers, KvPutMembers

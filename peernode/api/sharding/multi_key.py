@@ -10,12 +10,12 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.forwarding.scan import limit_per_shard, merge_pages
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.kv.write_validation import check_item
 from peernode.protocol.limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.forwarding.scan import limit_per_shard, merge_pages
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 
 from ...responses import Conflicts, Undecided
 from ..api import Api

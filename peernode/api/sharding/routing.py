@@ -13,16 +13,16 @@ from typing import Any
 import msgspec
 
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.forwarding.inputs import RequestServed, Routed, RouteRequest, ServeRequest
-from peernode.protocol.forwarding.tokens import ScopedHead, join_heads, scope_heads, unscope_heads
-from peernode.protocol.forwarding.watermarks import has_reached
 from peernode.protocol.inputs import WaitForHeads
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.outcomes import Done
-from peernode.protocol.shards.local_replicas import NOT_HERE
-from peernode.protocol.shards.messages import ReplicaState
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.forwarding.inputs import RequestServed, Routed, RouteRequest, ServeRequest
+from peernode.protocol.sharding.forwarding.tokens import ScopedHead, join_heads, scope_heads, unscope_heads
+from peernode.protocol.sharding.forwarding.watermarks import has_reached
+from peernode.protocol.sharding.replicas.local_replicas import NOT_HERE
+from peernode.protocol.sharding.replicas.messages import ReplicaState
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 from peernode.protocol.wire.fields import Head
 
 from ..access.forwarding import Caller, check_caller

@@ -16,7 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from peernode.protocol.errors import DECODE_ERRORS, RequestError
-from peernode.protocol.forwarding.tokens import TokenHeads
+from peernode.protocol.sharding.forwarding.tokens import TokenHeads
 
 from ..access.forwarding import Caller
 

@@ -9,8 +9,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.forwarding.tokens import ScopedHead, heads_of_shard, join_heads
 from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.sharding.forwarding.tokens import ScopedHead, heads_of_shard, join_heads
 
 from ...method_table import METHOD_TABLE
 from ..access.forwarding import caller_of

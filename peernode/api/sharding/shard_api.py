@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from peernode.protocol.shards.local_replicas import NOT_HERE
-from peernode.protocol.shards.messages import ReplicaState
-from peernode.protocol.shards.replica import ShardReplica
-from peernode.protocol.shards.supervisor import ShardRolesChanged
+from peernode.protocol.sharding.replicas.local_replicas import NOT_HERE
+from peernode.protocol.sharding.replicas.messages import ReplicaState
+from peernode.protocol.sharding.replicas.replica import ShardReplica
+from peernode.protocol.sharding.replicas.supervisor import ShardRolesChanged
 
 from ..api import Api, FeatureState
 

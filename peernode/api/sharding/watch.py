@@ -1,4 +1,4 @@
-"""`kv.watch` on a sharded keyspace: connects protocol/watch to clients, request routing and a timer.
+"""`kv.watch` on a sharded keyspace: connects protocol/sharding/watch to clients, request routing and a timer.
 
 Polls are sent by a background task. A local replica responds to them immediately, so a long listing would otherwise
 block the event loop.
@@ -15,16 +15,16 @@ import trio
 
 from peernode.protocol.core.effects import Entry
 from peernode.protocol.errors import RequestError
-from peernode.protocol.forwarding.tokens import ScopedHead, heads_of_shard
 from peernode.protocol.inputs import Input
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.limits import SHARD_WATCHERS_MAX
-from peernode.protocol.shards.local_replicas import ShardChanges
-from peernode.protocol.shards.supervisor import ShardRolesChanged, placement_of
-from peernode.protocol.watch.polls import KeyChange, PollResult, WatchPoll
-from peernode.protocol.watch.server import CLOSED, TOO_MANY_WATCHERS, WatchServer
-from peernode.protocol.watch.sharded_watch import ShardedWatch, WatchUpdate
-from peernode.protocol.watch.tokens import RESYNC_TOKEN, TokenEncoder, decode_token
+from peernode.protocol.sharding.forwarding.tokens import ScopedHead, heads_of_shard
+from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
+from peernode.protocol.sharding.replicas.supervisor import ShardRolesChanged, placement_of
+from peernode.protocol.sharding.watch.polls import KeyChange, PollResult, WatchPoll
+from peernode.protocol.sharding.watch.server import CLOSED, TOO_MANY_WATCHERS, WatchServer
+from peernode.protocol.sharding.watch.sharded_watch import ShardedWatch, WatchUpdate
+from peernode.protocol.sharding.watch.tokens import RESYNC_TOKEN, TokenEncoder, decode_token
 
 from ..access.forwarding import caller_of
 from ..access.method_needs import needs_of

@@ -16,7 +16,7 @@ import msgspec
 import trio
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.watch.tokens import RESYNC_TOKEN, is_sharded_token
+from peernode.protocol.sharding.watch.tokens import RESYNC_TOKEN, is_sharded_token
 
 from ...api.access.control import Login
 from ...api.api import Api, FeatureState

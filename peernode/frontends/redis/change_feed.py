@@ -16,7 +16,7 @@ from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.kv.change_feed import ChangeFeed
 from peernode.protocol.kv.user_key_mapping import MemberChange
-from peernode.protocol.shards.local_replicas import ShardChanges
+from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
 from peernode.protocol.types import FullKey
 
 from ...runtime.local_store import LocalStore

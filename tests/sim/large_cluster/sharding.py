@@ -13,9 +13,9 @@ from peernode.protocol.inputs import CreateKeyspace, Put
 from peernode.protocol.keyspaces.placement import SHARDS_SINCE, Placement
 from peernode.protocol.limits import SHARDS_MAX
 from peernode.protocol.outcomes import KeyspaceCreated, Written
-from peernode.protocol.shards.local_replicas import ShardInput
-from peernode.protocol.shards.messages import ReplicaState
-from peernode.protocol.shards.queries import ShardQueries
+from peernode.protocol.sharding.replicas.local_replicas import ShardInput
+from peernode.protocol.sharding.replicas.messages import ReplicaState
+from peernode.protocol.sharding.replicas.queries import ShardQueries
 
 from .machines import Machine
 from .scenarios import Cluster, Outcome

@@ -14,7 +14,7 @@ from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
 from peernode.protocol.replica.messages import Batch, Chunk
 from peernode.protocol.replica.store import FullKey
-from peernode.protocol.shards.messages import ShardBulk
+from peernode.protocol.sharding.replicas.messages import ShardBulk
 
 from ...unit.fixtures.node import payloads
 from ..cluster.checks import require

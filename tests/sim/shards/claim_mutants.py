@@ -6,12 +6,12 @@ from peernode.protocol.antientropy.completeness import CompletenessTracker
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.claims.stopping import StopCheck
 from peernode.protocol.claims.verdicts import Claims
-from peernode.protocol.forwarding.write_positions import WritePositions
-from peernode.protocol.placement.assignments import Assignments
-from peernode.protocol.placement.initial_replicas import InitialReplicas
 from peernode.protocol.recovery.seq_reuse import SeqReuseRepair
 from peernode.protocol.replica.lost_keys import LostKeys
-from peernode.protocol.shards.shard_map import ShardMap
+from peernode.protocol.sharding.forwarding.write_positions import WritePositions
+from peernode.protocol.sharding.placement.assignments import Assignments
+from peernode.protocol.sharding.placement.initial_replicas import InitialReplicas
+from peernode.protocol.sharding.replicas.shard_map import ShardMap
 
 from . import claim_scenarios as scenarios
 from .mutants import caught_by, wrap

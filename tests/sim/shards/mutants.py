@@ -13,21 +13,21 @@ from peernode.protocol import store_wiring
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.core.effects import Entry, HeadRow
-from peernode.protocol.forwarding import scan, tokens
-from peernode.protocol.forwarding.router import RequestRouter
-from peernode.protocol.forwarding.watermarks import Watermarks
 from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.replica.messages import Batch, ChunkRequest, Pull, as_truncated_heads, as_vector
 from peernode.protocol.replica.replica import Replica
-from peernode.protocol.shards import replica as replica_module
-from peernode.protocol.shards.components import ShardComponents
-from peernode.protocol.shards.handoff import Handoffs
-from peernode.protocol.shards.local_replicas import LocalReplicas
-from peernode.protocol.shards.messages import HandoffDone, ReplicaState
-from peernode.protocol.shards.peers import ShardPeer, ShardPeers
-from peernode.protocol.shards.replica import ACCEPTED_MESSAGES, ShardReplica
-from peernode.protocol.shards.supervisor import ShardSupervisor
-from peernode.protocol.shards.takeover import PrimaryRole
+from peernode.protocol.sharding.forwarding import scan, tokens
+from peernode.protocol.sharding.forwarding.router import RequestRouter
+from peernode.protocol.sharding.forwarding.watermarks import Watermarks
+from peernode.protocol.sharding.replicas import replica as replica_module
+from peernode.protocol.sharding.replicas.components import ShardComponents
+from peernode.protocol.sharding.replicas.handoff import Handoffs
+from peernode.protocol.sharding.replicas.local_replicas import LocalReplicas
+from peernode.protocol.sharding.replicas.messages import HandoffDone, ReplicaState
+from peernode.protocol.sharding.replicas.peers import ShardPeer, ShardPeers
+from peernode.protocol.sharding.replicas.replica import ACCEPTED_MESSAGES, ShardReplica
+from peernode.protocol.sharding.replicas.supervisor import ShardSupervisor
+from peernode.protocol.sharding.replicas.takeover import PrimaryRole
 
 from ..cluster.mutation import Patch
 from . import scenarios

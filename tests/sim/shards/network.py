@@ -40,7 +40,7 @@ from peernode.protocol.inputs import (
 )
 from peernode.protocol.node import Node
 from peernode.protocol.recovery.write_gate import next_identity
-from peernode.protocol.shards.messages import ITEM_REGISTRY, ShardBulk, ShardControl
+from peernode.protocol.sharding.replicas.messages import ITEM_REGISTRY, ShardBulk, ShardControl
 from peernode.protocol.types import Instant, LinkId
 from peernode.protocol.wire.envelope import read_header
 from peernode.protocol.wire.frames import HEADER

@@ -8,7 +8,7 @@ from random import Random
 from peernode.protocol.core.effects import ReplicaRow
 from peernode.protocol.membership.tags import ChangeTags
 from peernode.protocol.replica.messages import Batch, Chunk, Pull
-from peernode.protocol.shards.messages import Handoff, HandoffDone, ShardStatus
+from peernode.protocol.sharding.replicas.messages import Handoff, HandoffDone, ShardStatus
 
 from ..cluster.fakes import Disk
 from .clients import RoutedClients

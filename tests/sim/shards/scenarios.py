@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from peernode.protocol.core.effects import MetaRow, ShardRows, Stage
 from peernode.protocol.replica.messages import Batch, Chunk, Pull
-from peernode.protocol.shards.components import RETRACTIONS_META_KEY
-from peernode.protocol.shards.messages import Handoff, HandoffDone, ReplicaState, ShardStatus
+from peernode.protocol.sharding.replicas.components import RETRACTIONS_META_KEY
+from peernode.protocol.sharding.replicas.messages import Handoff, HandoffDone, ReplicaState, ShardStatus
 
 from .checks import Fact
 from .clients import RoutedClients

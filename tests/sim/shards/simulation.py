@@ -24,8 +24,8 @@ from peernode.protocol.keyspaces.shard_directory import (
     directory_key,
 )
 from peernode.protocol.outcomes import CountResult, Done, Written
-from peernode.protocol.shards.local_replicas import ShardInput
-from peernode.protocol.shards.replica import ShardReplica
+from peernode.protocol.sharding.replicas.local_replicas import ShardInput
+from peernode.protocol.sharding.replicas.replica import ShardReplica
 
 from ..cluster.checks import require
 from ..cluster.fakes import Disk

@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from peernode.protocol.kv.watcher import Watcher
-from peernode.protocol.watch.server import WatchServer
+from peernode.protocol.sharding.watch.server import WatchServer
 
 from ..cluster.checks import Violation
 from .mutants import wrap

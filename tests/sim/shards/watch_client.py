@@ -13,11 +13,11 @@ from msgspec.structs import replace
 
 from peernode.protocol.core.effects import Effect, Entry, Stage
 from peernode.protocol.inputs import Input
-from peernode.protocol.shards.local_replicas import ShardChanges
-from peernode.protocol.watch.polls import PollResult, WatchPoll
-from peernode.protocol.watch.server import WatchServer
-from peernode.protocol.watch.sharded_watch import ShardedWatch
-from peernode.protocol.watch.tokens import TokenEncoder, decode_token
+from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
+from peernode.protocol.sharding.watch.polls import PollResult, WatchPoll
+from peernode.protocol.sharding.watch.server import WatchServer
+from peernode.protocol.sharding.watch.sharded_watch import ShardedWatch
+from peernode.protocol.sharding.watch.tokens import TokenEncoder, decode_token
 
 from ..cluster.checks import require
 from .network import Machine

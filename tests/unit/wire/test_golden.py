@@ -17,7 +17,6 @@ import pytest
 from msgspec.structs import replace
 
 from peernode.protocol.errors import CloseReason
-from peernode.protocol.forwarding.messages import Disposition, ForwardedRequest, ForwardedResponse
 from peernode.protocol.identity import tickets
 from peernode.protocol.identity.tickets import (
     JoinChallenge,
@@ -35,9 +34,10 @@ from peernode.protocol.keyspaces.shard_directory import Assignment, Founders, Ho
 from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.replica.messages import Batch, Chunk, Horizon, ManifestPart, ManifestTrailer, Pull
 from peernode.protocol.replica.write_provenance import pack_source
+from peernode.protocol.sharding.forwarding.messages import Disposition, ForwardedRequest, ForwardedResponse
+from peernode.protocol.sharding.watch.polls import KeyChange, PollResult, ShardPosition, WatchPoll
+from peernode.protocol.sharding.watch.tokens import ResumePoint, TokenEncoder, decode_token
 from peernode.protocol.types import Payload
-from peernode.protocol.watch.polls import KeyChange, PollResult, ShardPosition, WatchPoll
-from peernode.protocol.watch.tokens import ResumePoint, TokenEncoder, decode_token
 from peernode.protocol.wire.envelope import EnvelopeSigner, check_signature, read_header
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 from peernode.protocol.wire.hello import Close, Hello, SignedBody, close_frame, read_close

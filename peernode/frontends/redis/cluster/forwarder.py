@@ -15,8 +15,8 @@ import msgspec
 import trio
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.forwarding.write_positions import WritePositions
 from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.sharding.forwarding.write_positions import WritePositions
 
 from ....api.access.forwarding import caller_of
 from ....api.api import Api

@@ -6,7 +6,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from peernode.protocol.forwarding.write_positions import WritePosition
+from peernode.protocol.sharding.forwarding.write_positions import WritePosition
 
 from ....api.access.forwarding import Caller
 from ..shared_services import DATABASE_COUNT

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from peernode.protocol.keyspaces.placement import ShardId
-from peernode.protocol.shards.supervisor import ShardRolesChanged
+from peernode.protocol.sharding.replicas.supervisor import ShardRolesChanged
 
 from ..database import RedisDatabase
 from ..shared_services import FrontendState

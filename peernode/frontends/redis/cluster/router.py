@@ -10,7 +10,7 @@ import trio
 
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, ShardId
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 
 from ....api.sharding.routing import direct_api
 from ....runtime.local_store import LocalStore

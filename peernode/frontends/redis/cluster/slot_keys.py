@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, ShardId
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 
 from ..resp.encoder import ZERO, CommandError, bulk, number
 from ..resp.numbers import parse_int

@@ -6,8 +6,8 @@ from typing import NamedTuple
 
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
-from peernode.protocol.shards.shard_map import ShardMap
-from peernode.protocol.shards.supervisor import placement_of
+from peernode.protocol.sharding.replicas.shard_map import ShardMap
+from peernode.protocol.sharding.replicas.supervisor import placement_of
 from peernode.protocol.types import NodeId
 
 from ....net.address import split_address

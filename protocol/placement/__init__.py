@@ -1,4 +1,0 @@
-"""Decides which members should hold the shards of each sharded keyspace.
-
-This package writes the assignment. The `shards` package makes each member's replicas follow it.
-"""

@@ -1,0 +1,1 @@
+"""Unit tests of `peernode.protocol.sharding.forwarding`."""
