@@ -18,7 +18,7 @@ BLOBS_SINCE = 6
 
 REF_MAGIC = b"\x95\xc4\x3dpeernodeblob1"
 """The first bytes of a reference. UTF-8 text cannot start with them. The first three are MessagePack headers, so that
-older file bridges preserve such values: see peernode/bridges/files/large_format.py."""
+older file bridges preserve such values: see peernode/bridges/files/large/large_format.py."""
 
 _REF = Struct(">16s32sQ")
 _LIST_ITEM = Struct(">32sI")

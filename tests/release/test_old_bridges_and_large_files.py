@@ -4,7 +4,7 @@ from zlib import crc32
 
 import pytest
 
-from peernode.bridges.files.convergence_check import directory_statuses
+from peernode.bridges.files.comparison.convergence_check import directory_statuses
 
 from ..e2e.bridges.test_large_files import checksums
 from ..waiting import wait_until

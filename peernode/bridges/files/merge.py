@@ -17,9 +17,11 @@ from itertools import chain
 from ...client import PeernodeError
 from ..version_store import VersionStore, VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
-from .directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, UnreadContent, UnsupportedPath
-from .ignore_rules import IGNORE_FILE, IgnoreRules
-from .large_files import CHANGED_REASON, LargeFiles, TransferPending
+from .disk.directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, UnreadContent, UnsupportedPath
+from .disk.staged_file import StagedFile
+from .disk.watcher import walk
+from .ignore.rules import IGNORE_FILE, IgnoreRules
+from .large.large_files import CHANGED_REASON, LargeFiles, TransferPending
 from .path_versions import (
     ABSENT,
     DIRECTORY,
@@ -38,10 +40,8 @@ from .path_versions import (
     summarized,
     times_of,
 )
-from .saved_copies import SavedFiles
-from .staged_file import StagedFile
+from .safeguards.saved_copies import SavedFiles
 from .state_db import StateDb
-from .watcher import walk
 
 PREEXISTING_MS = 0
 """The timestamp for a local file that existed before its path was first synchronized.

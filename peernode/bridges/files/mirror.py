@@ -26,14 +26,14 @@ from ...text.progress import ProgressBar
 from ..child_command import check_command
 from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge, exclusive_lock, invalid_error
 from ..replica_freshness import is_catching_up
-from .convergence_check import FilesStatusResponder, path_fields, skipped_problem
-from .directory_io import SyncedDirectory
-from .ignore_rules import IGNORE_FILE, IgnoreRules, ignored_by_version_0_2
-from .large_files import LargeFiles
-from .large_format import file_version_store
+from .comparison.convergence_check import FilesStatusResponder, path_fields, skipped_problem
+from .comparison.verify import FileScrubber
+from .disk.directory_io import SyncedDirectory
+from .disk.watcher import FileWatcher
+from .ignore.rules import IGNORE_FILE, IgnoreRules, ignored_by_version_0_2
+from .large.large_files import LargeFiles
+from .large.large_format import file_version_store
 from .merge import PathMerger, write_order
-from .missing_files import find_obstacle, has_lost_all_files, is_ignore_file, pause_message
-from .mount_monitor import RESUME_FILE, VolumeMonitor, birth_time_ns
 from .path_versions import (
     ABSENT,
     DIRECTORY,
@@ -44,12 +44,12 @@ from .path_versions import (
     is_safe_path,
     is_within,
 )
-from .reload_command import Reloader
-from .restore_detection import QUIET_S, RestoreDetector
-from .saved_copies import SavedFiles
+from .reload.command import Reloader
+from .safeguards.missing_files import find_obstacle, has_lost_all_files, is_ignore_file, pause_message
+from .safeguards.mount_monitor import RESUME_FILE, VolumeMonitor, birth_time_ns
+from .safeguards.restore_detection import QUIET_S, RestoreDetector
+from .safeguards.saved_copies import SavedFiles
 from .state_db import StateDb
-from .verify import FileScrubber
-from .watcher import FileWatcher
 
 DEBOUNCE_S = 0.2
 OPEN_FILE_DEBOUNCE_S = 10.0

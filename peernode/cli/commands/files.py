@@ -8,10 +8,14 @@ from typing import Any
 
 import click
 
-from ...bridges.files.convergence_check import NO_MAJORITY_MESSAGE, NO_RESPONSE_MESSAGE, directory_statuses
-from ...bridges.files.directory_io import SyncedDirectory
+from ...bridges.files.comparison.convergence_check import (
+    NO_MAJORITY_MESSAGE,
+    NO_RESPONSE_MESSAGE,
+    directory_statuses,
+)
+from ...bridges.files.comparison.verify import compare
+from ...bridges.files.disk.directory_io import SyncedDirectory
 from ...bridges.files.mirror import mirror
-from ...bridges.files.verify import compare
 from ...bridges.main_loop import Bridge, invalid_error, read_reports
 from ...bridges.replica_freshness import staleness_reasons
 from ...limits import SYNCED_FILE_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES

@@ -12,8 +12,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from peernode.bridges.files.convergence_check import directory_statuses
-from peernode.bridges.files.ignore_rules import TEMP_PREFIX
+from peernode.bridges.files.comparison.convergence_check import directory_statuses
+from peernode.bridges.files.ignore.rules import TEMP_PREFIX
 
 from ...waiting import wait_until
 from .files import contents

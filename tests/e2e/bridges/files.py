@@ -23,7 +23,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from random import Random
 
-from peernode.bridges.files.convergence_check import directory_statuses
+from peernode.bridges.files.comparison.convergence_check import directory_statuses
 
 from .keep import chaos_enabled
 from .running import NODES, BridgeProcess, Bridges, edit_lock, main, repeating

@@ -8,7 +8,7 @@ import os
 import sys
 from pathlib import Path
 
-from peernode.bridges.files.transfers import Transfer
+from peernode.bridges.files.large.transfers import Transfer
 from peernode.cli.root import main
 
 from .running import pause_for

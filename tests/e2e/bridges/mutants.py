@@ -17,7 +17,9 @@ from pathlib import Path
 from typing import Any
 
 from peernode.bridges.files import merge as merge_module
-from peernode.bridges.files import mirror, transfers, verify
+from peernode.bridges.files import mirror
+from peernode.bridges.files.comparison import verify
+from peernode.bridges.files.large import transfers
 from peernode.bridges.files.mirror import DirectoryMirror
 from peernode.bridges.sql_keep import (
     base_image,

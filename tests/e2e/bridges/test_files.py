@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from peernode.bridges.files.directory_io import SyncedDirectory
+from peernode.bridges.files.disk.directory_io import SyncedDirectory
 from peernode.bridges.files.path_versions import FILE, LINK, PathState
 from peernode.bridges.versions import ItemVersion
 
@@ -261,7 +261,7 @@ def test_an_edit_at_the_last_moment_is_not_overwritten(tmp_path, monkeypatch, ha
     It becomes a conflict copy next to the incoming file, or stays in place if the incoming change is a delete.
     """
     if not has_exchange:
-        monkeypatch.setattr("peernode.bridges.files.directory_io.RENAMEAT2", None)
+        monkeypatch.setattr("peernode.bridges.files.disk.directory_io.RENAMEAT2", None)
     directory = SyncedDirectory(tmp_path, "n1")
     for name, body in (("a", PathState(FILE, b"came", 0o644)), ("b", PathState())):
         (tmp_path / name).write_text("seen")

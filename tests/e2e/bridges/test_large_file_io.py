@@ -6,10 +6,10 @@ from contextlib import closing
 
 import pytest
 
-from peernode.bridges.files import transfers
-from peernode.bridges.files.directory_io import SyncedDirectory, signature_of
+from peernode.bridges.files.disk.directory_io import SyncedDirectory, signature_of
+from peernode.bridges.files.disk.staged_file import StagedFile
+from peernode.bridges.files.large import transfers
 from peernode.bridges.files.path_versions import FILE, LargeContent, PathState
-from peernode.bridges.files.staged_file import StagedFile
 from peernode.client.blobs import chunk_of, reference_of
 
 from ..harness.full_disk import small_disk

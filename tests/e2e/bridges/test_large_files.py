@@ -10,8 +10,8 @@ from zlib import crc32
 
 import pytest
 
-from peernode.bridges.files.ignore_rules import TEMP_PREFIX
-from peernode.bridges.files.large_format import file_version_store
+from peernode.bridges.files.ignore.rules import TEMP_PREFIX
+from peernode.bridges.files.large.large_format import file_version_store
 
 from ...waiting import wait_until
 from .directories import DirectoryPair, restore_data_directory, suspended

@@ -3,7 +3,7 @@
 import os
 from contextlib import closing
 
-from peernode.bridges.files.staged_file import StagedFile
+from peernode.bridges.files.disk.staged_file import StagedFile
 
 
 def test_chunks_of_zeros_take_no_space(tmp_path):

@@ -15,7 +15,7 @@ from random import Random
 
 import pytest
 
-from peernode.bridges.files.ignore_rules import IgnoreRules
+from peernode.bridges.files.ignore.rules import IgnoreRules
 from peernode.client import PeernodeError
 
 from ...e2e.redis.servers import require_program

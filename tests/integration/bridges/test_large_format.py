@@ -6,10 +6,10 @@ from random import Random
 import click
 import pytest
 
-from peernode.bridges.files import large_format
-from peernode.bridges.files.directory_io import SyncedDirectory
+from peernode.bridges.files.disk.directory_io import SyncedDirectory
+from peernode.bridges.files.disk.staged_file import StagedFile
+from peernode.bridges.files.large import large_format
 from peernode.bridges.files.path_versions import FILE, LINK, LargeContent, PathState, body_of, may_escape
-from peernode.bridges.files.staged_file import StagedFile
 from peernode.bridges.versions import ItemVersion, unpack_version
 from peernode.cli.commands.files import FileSize
 from peernode.client.blobs import BLOB_CHUNKS_MAX, CHUNK_BYTES_MAX, chunk_of, reference_of, split_value

@@ -2,7 +2,7 @@
 
 import pytest
 
-from peernode.bridges.files.directory_io import SyncedDirectory, UnsupportedPath
+from peernode.bridges.files.disk.directory_io import SyncedDirectory, UnsupportedPath
 
 
 @pytest.fixture

@@ -16,8 +16,8 @@ from types import SimpleNamespace
 from unittest.mock import patch
 
 from peernode.bridges.files import merge
-from peernode.bridges.files.directory_io import SyncedDirectory
-from peernode.bridges.files.saved_copies import SavedFiles
+from peernode.bridges.files.disk.directory_io import SyncedDirectory
+from peernode.bridges.files.safeguards.saved_copies import SavedFiles
 from peernode.bridges.files.state_db import StateDb
 
 from .replicas import replicas

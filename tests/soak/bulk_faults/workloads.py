@@ -10,7 +10,7 @@ from pathlib import Path
 from random import Random
 from typing import Protocol
 
-from peernode.bridges.files.ignore_rules import TEMP_PREFIX
+from peernode.bridges.files.ignore.rules import TEMP_PREFIX
 from peernode.client import PeernodeError
 from peernode.client.blobs import Blobs, chunk_of, split_value
 from tests.e2e.bridges.running import NODES, BridgeProcess

@@ -20,10 +20,10 @@ from functools import lru_cache
 from itertools import chain
 from pathlib import Path
 
-from ...limits import BRIDGED_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
-from ...text.progress import size_text
-from .ignore_rules import IGNORE_FILE, TEMP_PREFIX
-from .path_versions import (
+from ....limits import BRIDGED_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
+from ....text.progress import size_text
+from ..ignore.rules import IGNORE_FILE, TEMP_PREFIX
+from ..path_versions import (
     ABSENT,
     DIRECTORY,
     FILE,

@@ -14,9 +14,9 @@ from collections import deque
 from contextlib import suppress
 from pathlib import Path
 
-from ..main_loop import REPORTS_KEYSPACE, Bridge, read_reports
-from ..versions import ItemVersion
-from .path_versions import CONFLICT_SUFFIX
+from ...main_loop import REPORTS_KEYSPACE, Bridge, read_reports
+from ...versions import ItemVersion
+from ..path_versions import CONFLICT_SUFFIX
 
 OUTPUTS_PREFIX = "reload-outputs"
 """The key prefix under which bridges list the changes made by their reload commands.

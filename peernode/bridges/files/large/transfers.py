@@ -13,13 +13,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, closing
 from queue import PriorityQueue
 
-from ...client import Client, PeernodeError
-from ...client.blobs import Blobs
-from ...limits import FILE_TRANSFERS_MAX
-from .directory_io import SyncedDirectory, signature_of
+from ....client import Client, PeernodeError
+from ....client.blobs import Blobs
+from ....limits import FILE_TRANSFERS_MAX
+from ..disk.directory_io import SyncedDirectory, signature_of
+from ..disk.staged_file import StagedFile
+from ..path_versions import LargeContent, StatSignature, size_of, times_of
 from .large_format import read_chunks
-from .path_versions import LargeContent, StatSignature, size_of, times_of
-from .staged_file import StagedFile
 
 POLL_RANGE_S = 0.1, 0.5
 """How long a transfer waits for missing chunks before the next one has its turn. A long queue shortens the wait."""

@@ -16,9 +16,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from zlib import crc32
 
-from .directory_io import SyncedDirectory, UnreadContent
-from .path_versions import ABSENT, PathState, display_path, is_within, parents_of, size_of
-from .state_db import StateDb
+from ..disk.directory_io import SyncedDirectory, UnreadContent
+from ..path_versions import ABSENT, PathState, display_path, is_within, parents_of, size_of
+from ..state_db import StateDb
 
 RESUME_FILE = b".peernode-resume"
 """A file that an administrator creates in the directory to accept the current mounts. The bridge then removes it."""

@@ -11,7 +11,7 @@ import os
 import posixpath
 import stat
 
-from .path_versions import may_escape
+from ..path_versions import may_escape
 
 LINKS_FOLLOWED_MAX = 40
 """The maximum number of symbolic links followed in one target, as in Linux; see path_resolution(7)."""

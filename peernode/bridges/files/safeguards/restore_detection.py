@@ -24,9 +24,8 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
 
-from .directory_io import SyncedDirectory, UnreadContent, signature_of
-from .mount_monitor import birth_time_ns
-from .path_versions import (
+from ..disk.directory_io import SyncedDirectory, UnreadContent, signature_of
+from ..path_versions import (
     ABSENT,
     DIRECTORY,
     Distrust,
@@ -39,7 +38,8 @@ from .path_versions import (
     size_of,
     times_of,
 )
-from .state_db import StateDb
+from ..state_db import StateDb
+from .mount_monitor import birth_time_ns
 
 QUIET_S, QUIET_WAIT_S_MAX = 0.5, 3.0
 """A change that may be part of a restore is sent after `QUIET_S` without further such changes, or after

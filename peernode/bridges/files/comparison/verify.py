@@ -12,17 +12,18 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 from itertools import islice
 
-from ...client import Client
-from ...client.blobs import Blobs, Chunk, chunk_of, reference_of
-from ...limits import BRIDGE_BATCH_KEYS_MAX, CHUNKS_SCRUBBED_PER_S, FILES_SCRUBBED_PER_S
-from ...text.progress import ProgressBar
-from ..version_store import VersionStore
-from ..versions import StoredVersions
-from .directory_io import SyncedDirectory, UnreadContent, UnsupportedPath
-from .ignore_rules import IgnoreRules
-from .large_files import CHANGED_REASON, unsupported_reason
-from .large_format import file_version_store, read_chunks
-from .path_versions import (
+from ....client import Client
+from ....client.blobs import Blobs, Chunk, chunk_of, reference_of
+from ....limits import BRIDGE_BATCH_KEYS_MAX, CHUNKS_SCRUBBED_PER_S, FILES_SCRUBBED_PER_S
+from ....text.progress import ProgressBar
+from ...version_store import VersionStore
+from ...versions import StoredVersions
+from ..disk.directory_io import SyncedDirectory, UnreadContent, UnsupportedPath
+from ..disk.watcher import walk
+from ..ignore.rules import IgnoreRules
+from ..large.large_files import CHANGED_REASON, unsupported_reason
+from ..large.large_format import file_version_store, read_chunks
+from ..path_versions import (
     ABSENT,
     DIRECTORY,
     LargeContent,
@@ -34,8 +35,7 @@ from .path_versions import (
     resolve_siblings,
     size_of,
 )
-from .state_db import StateDb
-from .watcher import walk
+from ..state_db import StateDb
 
 VERIFY_STEP_CHUNKS = 32
 PASS_INTERVAL_S = 10.0

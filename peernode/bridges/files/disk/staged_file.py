@@ -7,9 +7,9 @@ import os
 from collections.abc import Iterable
 from contextlib import suppress
 
-from ...limits import FILE_SPACE_RESERVE_BYTES_MAX, FILE_SPACE_RESERVE_BYTES_MIN, FILE_UNSYNCED_BYTES_MAX
-from ...text.progress import size_text
-from .ignore_rules import TEMP_PREFIX
+from ....limits import FILE_SPACE_RESERVE_BYTES_MAX, FILE_SPACE_RESERVE_BYTES_MIN, FILE_UNSYNCED_BYTES_MAX
+from ....text.progress import size_text
+from ..ignore.rules import TEMP_PREFIX
 
 STAGED_PREFIX = TEMP_PREFIX + b"%b-" % os.urandom(4).hex().encode()
 """Starts the names of this process's staged files. A scan removes all other temporary files."""

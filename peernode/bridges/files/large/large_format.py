@@ -16,12 +16,12 @@ import os
 from collections.abc import Iterator
 from zlib import crc32
 
-from ...client import Client
-from ...client.blobs import REF_BYTES, split_value
-from ...limits import BRIDGED_BYTES_MAX
-from ..version_store import VersionStore
-from ..versions import ID_BYTES, ItemVersion, unpack_version
-from .path_versions import FILE, LINK, LargeContent, body_of, is_valid_body
+from ....client import Client
+from ....client.blobs import REF_BYTES, split_value
+from ....limits import BRIDGED_BYTES_MAX
+from ...version_store import VersionStore
+from ...versions import ID_BYTES, ItemVersion, unpack_version
+from ..path_versions import FILE, LINK, LargeContent, body_of, is_valid_body
 
 SMALLEST_CHUNK_BYTES, LARGEST_CHUNK_BYTES = 512 << 10, 960 << 10
 ANCHOR = b"\x9e\xb7"

@@ -14,14 +14,14 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import TypeVar
 
-from ...client import PeernodeError
-from ...client.blobs import Blobs
-from ...limits import BRIDGED_BYTES_MAX, SHORT_TRANSFER_BYTES_MAX
-from ..main_loop import Bridge
-from .directory_io import SyncedDirectory, UnsupportedPath, too_large_reason
-from .path_versions import LargeContent, StatSignature, is_large_file, parents_of, size_of
-from .staged_file import StagedFile
-from .state_db import StateDb
+from ....client import PeernodeError
+from ....client.blobs import Blobs
+from ....limits import BRIDGED_BYTES_MAX, SHORT_TRANSFER_BYTES_MAX
+from ...main_loop import Bridge
+from ..disk.directory_io import SyncedDirectory, UnsupportedPath, too_large_reason
+from ..disk.staged_file import StagedFile
+from ..path_versions import LargeContent, StatSignature, is_large_file, parents_of, size_of
+from ..state_db import StateDb
 from .transfers import (
     Arrival,
     DirectoryOpener,

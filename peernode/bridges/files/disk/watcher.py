@@ -16,9 +16,9 @@ from pathlib import Path
 
 from inotify_simple import INotify, flags
 
+from ..ignore.rules import TEMP_PREFIX, IgnoreRules
+from ..path_versions import StatSignature
 from .directory_io import MISSING_PATH_ERRNOS, signature_of
-from .ignore_rules import TEMP_PREFIX, IgnoreRules
-from .path_versions import StatSignature
 from .staged_file import STAGED_PREFIX
 
 ENTRY_EVENTS = flags.CREATE | flags.DELETE | flags.MOVED_FROM | flags.MOVED_TO

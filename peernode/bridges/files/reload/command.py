@@ -10,12 +10,12 @@ import os
 import subprocess
 import time
 
-from ..child_command import GRACE_S, ProcessTree
-from ..main_loop import Bridge
-from ..versions import ItemVersion
-from .ignore_rules import IGNORE_FILE
-from .reload_loops import ReloadLoopDetector
-from .state_db import StateDb
+from ...child_command import GRACE_S, ProcessTree
+from ...main_loop import Bridge
+from ...versions import ItemVersion
+from ..ignore.rules import IGNORE_FILE
+from ..state_db import StateDb
+from .loops import ReloadLoopDetector
 
 RELOAD_DEBOUNCE_S = 0.4
 RELOAD_DELAY_S_MAX = 10.0

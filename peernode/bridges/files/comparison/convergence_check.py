@@ -14,13 +14,13 @@ from contextlib import contextmanager, suppress
 from typing import Any
 from zlib import crc32
 
-from ...client import Client, PeernodeError
-from ...client.answers import Event
-from ...limits import REPORTED_NAMES_MAX
-from ..main_loop import Bridge, read_reports
-from ..replica_freshness import reaches_majority
-from .ignore_rules import IGNORE_FILE
-from .path_versions import display_path
+from ....client import Client, PeernodeError
+from ....client.answers import Event
+from ....limits import REPORTED_NAMES_MAX
+from ...main_loop import Bridge, read_reports
+from ...replica_freshness import reaches_majority
+from ..ignore.rules import IGNORE_FILE
+from ..path_versions import display_path
 
 OUT_OF_SYNC_FIELDS = ("pending", "scanning", "paused", "left_out_count", "problems")
 """The fields of a report that show that its directory may differ from the versions that its bridge has recorded."""

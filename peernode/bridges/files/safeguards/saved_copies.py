@@ -12,10 +12,10 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
 
-from .directory_io import OPEN_DIRECTORY_FLAGS, create_at, open_fd
-from .ignore_rules import TEMP_PREFIX
-from .path_versions import PathState, display_path
-from .staged_file import StagedFile
+from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, create_at, open_fd
+from ..disk.staged_file import StagedFile
+from ..ignore.rules import TEMP_PREFIX
+from ..path_versions import PathState, display_path
 
 
 class SavedFiles:

@@ -7,17 +7,11 @@ import stat
 from itertools import islice
 from pathlib import Path
 
-from .directory_io import SyncedDirectory, UnreadContent
-from .ignore_rules import IGNORE_FILE, IgnoreRules
-from .path_versions import (
-    ABSENT,
-    DIRECTORY,
-    StatSignature,
-    display_path,
-    parents_of,
-)
-from .state_db import StateDb
-from .watcher import walk
+from ..disk.directory_io import SyncedDirectory, UnreadContent
+from ..disk.watcher import walk
+from ..ignore.rules import IGNORE_FILE, IgnoreRules
+from ..path_versions import ABSENT, DIRECTORY, StatSignature, display_path, parents_of
+from ..state_db import StateDb
 
 
 def find_obstacle(synced: SyncedDirectory, state_db: StateDb, path: bytes, signature: StatSignature) -> str:

@@ -14,9 +14,9 @@ from typing import NamedTuple
 
 from pathspec import GitIgnoreSpec
 
-from ..main_loop import invalid_error
-from .ignore_patterns import IgnorePattern, parse
-from .path_versions import CONFLICT_SUFFIX
+from ...main_loop import invalid_error
+from ..path_versions import CONFLICT_SUFFIX
+from .patterns import IgnorePattern, parse
 
 IGNORE_FILE = b".peernodeignore"
 TEMP_PREFIX = b".peernode-aside-"

@@ -1,0 +1,1 @@
+"""Compares the copies of a directory, for `peernode files status` and `peernode files verify`."""

@@ -1,0 +1,1 @@
+"""Reads, writes and watches the synchronized directory. Start with directory_io.py."""

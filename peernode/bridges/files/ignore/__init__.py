@@ -1,0 +1,1 @@
+"""Decides which paths are not synchronized. rules.py applies the patterns that patterns.py parses."""
