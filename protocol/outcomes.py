@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import msgspec
 
-from .core.effects import Entry
+from .core.rows import Entry
 from .errors import Outcome
 from .identity.tickets import JoinGranted, Ticket
 from .keyspaces.definitions import KeyspaceDefinition

@@ -12,7 +12,7 @@ its cache in `Component.on_rollback`.
 
 from __future__ import annotations
 
-from .core.effects import Entry, MetaRow
+from .core.rows import Entry, MetaRow
 from .core.turn import Turn
 from .replica.pending_writes import PendingCommit
 from .replica.replica import DIGESTS_META_KEY, Replica

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from .antientropy.pull_session import ReplicationLag
 from .core.completeness import Completeness
-from .core.effects import Entry
+from .core.rows import Entry
 from .errors import RequestError
 from .keyspaces.definitions import (
     LWW,

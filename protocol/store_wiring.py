@@ -69,8 +69,8 @@ class StoreComponents(ABC):
     """The components that store, replicate, serve and garbage-collect one set of keys.
 
     Every member holds the *root store* (`Components` in wiring.py). Each replica of a shard is another store, with
-    its own writer id, version vector and GC horizon (sharding/replicas/components.py). `cluster` and `links` describe the
-    peers that hold the same store. The abstract methods carry the calls from a store up to its owner.
+    its own writer id, version vector and GC horizon (sharding/replicas/components.py). `cluster` and `links`
+    describe the peers that hold the same store. The abstract methods carry the calls from a store up to its owner.
     """
 
     def __init__(

@@ -48,10 +48,10 @@ from .lifecycle.users import AccessWriter
 from .links import bulk_dial
 from .links.verification import EnvelopeVerifier
 from .membership import forget_messages, record, ring_messages
-from .membership.access import cert_renewal, revocation
-from .membership.access.cert_renewal import CertificateRenewal
-from .membership.access.invitations import Invitations
-from .membership.access.revocation import REVOCATION_RECORD, Revocations
+from .membership.admission import cert_renewal, revocation
+from .membership.admission.cert_renewal import CertificateRenewal
+from .membership.admission.invitations import Invitations
+from .membership.admission.revocation import REVOCATION_RECORD, Revocations
 from .membership.cluster_view import ClusterView
 from .membership.membership import MEMBER_RECORD, Membership
 from .membership.node_ephemeral_keys import EphemeralOwners

@@ -17,7 +17,7 @@ from peernode import limits as runtime_limits
 from peernode.client.errors import EXIT_CODES
 from peernode.frontends.dispatch import METHODS
 from peernode.protocol import limits as protocol_limits
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.identity import certificates
 from peernode.protocol.identity.keys import Ed25519Keys, NodeKey

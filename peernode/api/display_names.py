@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from peernode.protocol.commit.request_handlers import format_txn_version
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import id_text
 from peernode.protocol.replica.entry import version_text
 from peernode.protocol.types import NodeId, node_text

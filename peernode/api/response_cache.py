@@ -12,7 +12,8 @@ from typing import Generic, TypeVar
 
 import msgspec
 
-from peernode.protocol.core.effects import DroppedRow, Entry, ReplicaRow, ShardRows, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import DroppedRow, Entry, ReplicaRow, ShardRows
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.limits import KEYSPACE_CHARS_MAX, KEYSPACES_MAX

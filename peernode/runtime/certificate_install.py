@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from peernode.protocol.identity.keys import Ed25519Keys
-from peernode.protocol.membership.access.cert_renewal import InstallCertificates
+from peernode.protocol.membership.admission.cert_renewal import InstallCertificates
 
 from ..log import Log
 from ..net.tls import TlsContexts

@@ -10,7 +10,7 @@ import trio
 from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestError
 from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.identity.tickets import JoinChallenge, JoinGranted, JoinRequest
-from peernode.protocol.membership.access.invitations import NOT_READY, RedeemTicket
+from peernode.protocol.membership.admission.invitations import NOT_READY, RedeemTicket
 from peernode.protocol.outcomes import TicketRedeemed
 from peernode.protocol.types import node_text
 

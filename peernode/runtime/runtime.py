@@ -48,7 +48,7 @@ from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Durable, Input, LinkDown, LinkUp, PersistFailed, Received, Tick
 from peernode.protocol.links.bulk_dial import DialBulk
-from peernode.protocol.membership.access.cert_renewal import CertificatesInstalled, InstallCertificates
+from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled, InstallCertificates
 from peernode.protocol.membership.detector.evidence import TcpAckState
 from peernode.protocol.node import Node
 from peernode.protocol.sharding.forwarding.inputs import ServeRequest

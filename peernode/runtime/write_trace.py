@@ -12,15 +12,8 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from peernode.protocol.core.effects import (
-    DroppedRow,
-    EntriesFetched,
-    Entry,
-    EntrySuperseded,
-    ShardRows,
-    Stage,
-    StoreRow,
-)
+from peernode.protocol.core.effects import EntriesFetched, EntrySuperseded, Stage
+from peernode.protocol.core.rows import DroppedRow, Entry, ShardRows, StoreRow
 from peernode.protocol.types import NodeId
 
 from ..limits import TRACE_BYTES_MAX

@@ -9,7 +9,8 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import assert_never
 
-from peernode.protocol.core.effects import (
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import (
     DroppedRow,
     Entry,
     HeadRow,
@@ -19,7 +20,6 @@ from peernode.protocol.core.effects import (
     ReplicaRow,
     RowBlock,
     ShardRows,
-    Stage,
     StoreRow,
 )
 from peernode.protocol.replica.store import Origin

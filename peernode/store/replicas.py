@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlite3
 
-from peernode.protocol.core.effects import PurgeReplica, ReplicaRow
+from peernode.protocol.core.rows import PurgeReplica, ReplicaRow
 from peernode.protocol.replica.store import CorruptRow
 
 from .schema import CHECKSUMMED_COLUMNS, has_valid_checksum, row_checksum

@@ -14,7 +14,7 @@ from typing import Any
 
 from msgspec.structs import astuple
 
-from peernode.protocol.core.effects import Entry, HeadRow, RowBlock
+from peernode.protocol.core.rows import Entry, HeadRow, RowBlock
 from peernode.protocol.replica.seq_ranges import encode_ranges
 from peernode.protocol.replica.store import Origin
 from peernode.protocol.types import NodeId

@@ -11,7 +11,7 @@ from __future__ import annotations
 from ..clock import HybridClock
 from ..config import Config
 from ..core.component import Component
-from ..core.effects import RecordRow
+from ..core.rows import RecordRow
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..limits import PEER_WATERMARKS_MAX

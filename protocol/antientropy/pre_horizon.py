@@ -22,7 +22,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE
 from ..recovery.write_gate import WriteGate

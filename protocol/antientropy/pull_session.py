@@ -9,7 +9,7 @@ from itertools import islice
 import msgspec
 
 from ..core.completeness import Completeness
-from ..core.effects import MetaRow
+from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
 from ..limits import CHECKPOINTS_ADVERTISED_MAX, SYNC_STAGED_MAX

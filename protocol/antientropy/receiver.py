@@ -27,7 +27,8 @@ from msgspec.structs import replace
 from ..config import Config
 from ..core.component import Component, InputHandler, MessageHandler, by_link
 from ..core.durability_queue import AwaitedCommit
-from ..core.effects import EntriesFetched, Entry, MetaRow, Synced
+from ..core.effects import EntriesFetched, Synced
+from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..limits import FIRST_SYNC_STAGED_MAX, ORIGINS_MAX, ORIGINS_SPARE

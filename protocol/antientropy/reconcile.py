@@ -31,7 +31,7 @@ import msgspec
 from ..clock import AHEAD_MAX_MS, timestamp_ms
 from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..limits import GC_ROWS_MAX, MANIFEST_CHUNK_MAX, SNAPSHOT_REPLACED_MAX, SYNC_SCANNED_MAX

@@ -28,7 +28,7 @@ from msgspec.structs import replace
 from ..config import Config
 from ..core.completeness import COMPLETENESS_SINCE, Completeness
 from ..core.component import Component, MessageHandler
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import CloseReason
 from ..limits import LOST_KEYS_MAX, MANIFEST_CHUNK_MAX, SYNC_ROWS_MAX

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..keyspaces.definitions import ID_BYTES, INTERNAL_KEYSPACES, SIBLINGS_KEYSPACE
 from ..kv.conflicts.siblings import ROW_PREFIX_BYTES, KeyVersions
 from ..types import FullKey

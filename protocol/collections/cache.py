@@ -16,7 +16,7 @@ from collections import OrderedDict, deque
 from itertools import count
 
 from ..core.component import Component
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..keyspaces.definitions import MEMBERS_KEYSPACE

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from ..clock import COUNTER_BITS, timestamp_ms
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..keyspaces.definitions import MEMBERS_KEYSPACE
 from .layout import (
     TIMESTAMP_BYTES,

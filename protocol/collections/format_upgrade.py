@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
-from ..core.effects import Entry, MetaRow
+from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, RequestError
 from ..keyspaces.definitions import MEMBERS_KEYSPACE, SYSTEM_KEYSPACE

@@ -28,7 +28,7 @@ from __future__ import annotations
 from contextlib import suppress
 from itertools import islice
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..keyspaces.definitions import INTERNAL_KEYSPACES, MEMBERS_KEYSPACE
 from ..replica.gc_horizon import is_before_horizon

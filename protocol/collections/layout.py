@@ -25,7 +25,7 @@ from struct import Struct
 
 import msgspec
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..types import FullKey
 
 COLLECTIONS_SINCE = 6

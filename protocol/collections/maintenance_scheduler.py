@@ -22,7 +22,7 @@ from ..antientropy.write_readiness import Readiness
 from ..clock import ClusterTime
 from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..keyspaces.definitions import INTERNAL_KEYSPACES, MEMBERS_KEYSPACE

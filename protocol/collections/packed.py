@@ -11,7 +11,7 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from ..clock import timestamp_ms
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..errors import DECODE_ERRORS
 from ..expiry_encoding import TIME_MS_MAX
 from .layout import TIMESTAMP_BYTES, CollectionKind, CollectionMember, order_of

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 from ..core.component import Component
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..expiry_encoding import TIME_MS_MAX

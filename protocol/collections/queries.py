@@ -12,7 +12,7 @@ from operator import attrgetter
 
 import msgspec
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..errors import RequestError
 from ..keyspaces.definitions import MEMBERS_KEYSPACE
 from ..limits import SCAN_BYTES_MAX, SCAN_ROWS_MAX

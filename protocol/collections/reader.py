@@ -26,7 +26,7 @@ from itertools import chain, islice
 import msgspec
 
 from ..clock import COUNTER_BITS
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..expiry_encoding import EARLIEST_HLC
 from ..keyspaces.definitions import MEMBERS_KEYSPACE
 from ..replica.replica import Replica

@@ -16,7 +16,7 @@ isolated node cannot expire, say, a login session whose TTL the other nodes have
 from __future__ import annotations
 
 from ..clock import ClusterTime
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..gc.expired_values import ExpiredValuePurger
 from ..keyspaces.definitions import MEMBERS_KEYSPACE

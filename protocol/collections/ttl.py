@@ -21,7 +21,7 @@ ranks at the time when the collection became empty.
 from __future__ import annotations
 
 from ..clock import HybridClock
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..keyspaces.definitions import MEMBERS_KEYSPACE
 from ..replica.replica import Replica

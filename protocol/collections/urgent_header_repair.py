@@ -12,7 +12,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 from ..antientropy.write_readiness import Readiness
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..expiry_encoding import EARLIEST_HLC
 from ..keyspaces.definitions import INTERNAL_KEYSPACES

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..expiry_encoding import EARLIEST_HLC

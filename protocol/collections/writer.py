@@ -27,7 +27,7 @@ from contextlib import suppress
 
 from ..clock import AHEAD_MAX_MS, COUNTER_BITS, HybridClock, timestamp_ms
 from ..core.component import Component, InputHandler
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..expiry_encoding import TIME_MS_MAX

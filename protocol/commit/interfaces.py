@@ -7,7 +7,7 @@ from heapq import heappop, heappush
 from math import floor, inf
 from typing import Protocol
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..types import FullKey, Instant, NodeId
 from ..wire.fields import Heads

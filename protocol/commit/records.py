@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 import msgspec
 
 from ..clock import HybridClock, timestamp_ms
-from ..core.effects import RecordRow
+from ..core.rows import RecordRow
 from ..core.turn import Turn
 from ..limits import (
     OUTCOME_TAKEOVER_S,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import islice
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..limits import TRANSFER_VALUES_BYTES_MAX, TRANSFER_VALUES_MAX
 from ..replica.entry import row_bytes
 from ..replica.messages import as_heads

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from ..errors import RequestError
 from ..types import CommitNumber, LinkId, NodeId, Payload
-from .effects import Entry
+from .rows import Entry
 from .turn import Turn
 
 if TYPE_CHECKING:

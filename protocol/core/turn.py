@@ -8,7 +8,8 @@ import msgspec
 
 from ..errors import CloseReason, Outcome
 from ..types import CommitNumber, Instant, LinkId, Payload
-from .effects import Disconnect, Effect, EmitLog, Halt, Reply, Restart, StoreRow, Synced
+from .effects import Disconnect, Effect, EmitLog, Halt, Reply, Restart, Synced
+from .rows import StoreRow
 
 
 class Outgoing(msgspec.Struct, frozen=True):

@@ -17,7 +17,7 @@ from ..antientropy.write_readiness import Readiness
 from ..config import Config
 from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SYSTEM_KEYSPACE, Keyspaces

@@ -15,7 +15,7 @@ import msgspec
 from ..clock import JUMP_HOLD_S, ClusterTime
 from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
-from ..core.effects import MetaRow
+from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..limits import VALUE_PURGE_BYTES_MAX, VALUE_PURGE_PER_S, VALUE_PURGE_ROWS_MAX

@@ -12,7 +12,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from ..clock import timestamp_ms
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
 from ..replica.replica import Replica

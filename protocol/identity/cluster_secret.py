@@ -2,7 +2,7 @@
 
 A secret holds an issuing key and its certificate chain, but never the cluster key. To the members it looks like an
 inviter that never connects, so the handshake needs no special case. Retiring a secret is the ordinary revocation of
-that inviter (see membership/access/revocation.py).
+that inviter (see membership/admission/revocation.py).
 """
 
 from __future__ import annotations

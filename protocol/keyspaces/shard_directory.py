@@ -1,8 +1,8 @@
 """The replicated rows that say which members should hold each shard, and which members do.
 
 They are ordinary last-write-wins entries in the root store's system keyspace. No assignment deletes data, because a
-replica is dropped only after a handoff (sharding/replicas/handoff.py). Placement therefore needs no consensus. Neither does the
-row with which an operator purges a keyspace, because it is never revoked.
+replica is dropped only after a handoff (sharding/replicas/handoff.py). Placement therefore needs no consensus.
+Neither does the row with which an operator purges a keyspace, because it is never revoked.
 """
 
 from __future__ import annotations

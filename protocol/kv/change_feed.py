@@ -11,7 +11,8 @@ from collections import OrderedDict, deque
 
 from ..collections.packed_view import PackedRenderer
 from ..core.component import Component
-from ..core.effects import Entry, NewChanges
+from ..core.effects import NewChanges
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..keyspaces.definitions import COUNTERS_KEYSPACE
 from ..limits import CHANGES_KEPT_BYTES_MAX

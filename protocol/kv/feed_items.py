@@ -7,7 +7,7 @@ from typing import Protocol
 
 import msgspec
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..replica.store import Origin
 from ..types import NodeId
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from itertools import islice
 
 from ..clock import timestamp_ms
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..expiry_encoding import ephemeral_expiry

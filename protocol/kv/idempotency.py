@@ -13,8 +13,8 @@ from itertools import count
 import msgspec
 
 from ..core.component import Component
-from ..core.effects import Entry, RecordRow
 from ..core.memory import StoreMemory
+from ..core.rows import Entry, RecordRow
 from ..core.turn import Turn
 from ..limits import REQUEST_ITEMS_KEPT_MAX, REQUESTS_KEPT_MS
 from ..types import FullKey

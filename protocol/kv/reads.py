@@ -23,7 +23,8 @@ from ..antientropy.write_readiness import Readiness
 from ..collections.layout import is_header
 from ..collections.packed_view import PackedRenderer
 from ..core.component import Component, InputHandler
-from ..core.effects import Entry, Reply
+from ..core.effects import Reply
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..expiry_encoding import COUNTER_REFRESHES_MIN, TIME_MS_MAX, ephemeral_expiry

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from ..collections.layout import PREFIX_BYTES, CollectionKind, is_ttl_command, owner_of, row_kind
 from ..collections.reader import CollectionReader
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 from ..types import FullKey
 from .conflicts.siblings import user_entry_of_version

@@ -23,7 +23,7 @@ from typing import Any, Literal
 import msgspec
 
 from ..collections.layout import is_header
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..keyspaces.definitions import MEMBERS_KEYSPACE
 from ..limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SCAN_ROWS_MAX
 from ..replica.digests import is_version_tombstone

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from itertools import starmap
 
 from ..collections.layout import HEADER_MAGIC
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..inputs import Delete, Put, PutMany

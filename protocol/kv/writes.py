@@ -21,7 +21,8 @@ import msgspec
 from ..antientropy.receiver import SyncReceiver
 from ..clock import ClusterTime
 from ..core.component import Component, InputHandler, MessageHandler
-from ..core.effects import Entry, Reply
+from ..core.effects import Reply
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..expiry_encoding import ephemeral_expiry

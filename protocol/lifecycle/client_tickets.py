@@ -13,13 +13,13 @@ from __future__ import annotations
 import msgspec
 
 from ..antientropy.write_readiness import Readiness
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import DECODE_ERRORS
 from ..identity.tickets import ClientTicketRow
 from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..keyspaces.epochs import EPOCH_KEY_PREFIX
-from ..membership.access.revocation import Revocations
+from ..membership.admission.revocation import Revocations
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import NodeId

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from ..core.component import Component, InputHandler
-from ..core.effects import RecordRow
+from ..core.rows import RecordRow
 from ..core.turn import Turn
 from ..inputs import Input, Start
 from ..limits import KNOWN_PEERS_MAX, SEEDS_MAX

@@ -16,7 +16,7 @@ from hashlib import sha256
 
 import msgspec
 
-from ..core.effects import Entry, RecordRow
+from ..core.rows import Entry, RecordRow
 from ..core.turn import Turn
 from ..errors import DECODE_ERRORS
 from ..identity.tickets import (
@@ -31,7 +31,7 @@ from ..identity.tickets import (
 from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..keyspaces.epochs import EPOCH_KEY_PREFIX
 from ..limits import TICKET_TTL_MS_MAX
-from ..membership.access.revocation import Revocations
+from ..membership.admission.revocation import Revocations
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import Keys, NodeId

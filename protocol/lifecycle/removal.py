@@ -3,7 +3,7 @@
 *Forgetting* drops a member that is already gone from the member list (see membership/forget_messages.py).
 
 *Revoking* starts with a member's name. This node builds a statement for it, and the signature of the cluster key
-turns the statement into a revocation (see membership/access/revocation.py). This module enforces revocations on
+turns the statement into a revocation (see membership/admission/revocation.py). This module enforces revocations on
 every node.
 
 A node that has a revocation keeps no link to the revoked member, nor to nodes that the revoked member admits
@@ -38,8 +38,8 @@ from ..keyspaces.definitions import Keyspaces
 from ..kv.keyspace_admin import ID_CHARS_MIN, find_members
 from ..limits import DEPARTED_KEPT_MS, DEPARTED_MAX, MEMBERS_MAX
 from ..links.peer import PeerLink
-from ..membership.access.invitations import Invitations
-from ..membership.access.revocation import Revocation, Revocations, RevocationStatement, Revoked
+from ..membership.admission.invitations import Invitations
+from ..membership.admission.revocation import Revocation, Revocations, RevocationStatement, Revoked
 from ..membership.forget_messages import Forgotten, ForgottenBefore
 from ..membership.membership import Membership
 from ..membership.table import GONE_STATES, Member, MemberState, voter_candidate

@@ -13,13 +13,13 @@ from hashlib import sha256
 from ..access.changes import TOO_MANY_ROWS
 from ..access.directory import User
 from ..access.rows import KEY_PREFIX, ROW_ID_BYTES, AccessRow, CredentialKind, RowAuthor, UserCredential
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..identity.tickets import JoinRequest, UserTicketRow
 from ..keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces
 from ..limits import ACCESS_ROWS_MAX
-from ..membership.access.revocation import Revocations
+from ..membership.admission.revocation import Revocations
 from ..replica.replica import Replica
 from ..types import NodeId
 from .users import AccessWriter

@@ -15,13 +15,14 @@ from ..access.rows import KEY_PREFIX, AccessRow, encode_row
 from ..antientropy.write_readiness import Readiness
 from ..clock import ClusterTime
 from ..core.component import Component, InputHandler
-from ..core.effects import Entry, Reply
+from ..core.effects import Reply
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..inputs import Input
 from ..keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces
 from ..limits import ACCESS_CHANGES_WAITING_MAX
-from ..membership.access.invitations import NOT_READY
+from ..membership.admission.invitations import NOT_READY
 from ..replica.replica import Replica
 from ..types import CommitNumber
 

@@ -19,14 +19,15 @@ import msgspec
 
 from ..config import Config
 from ..core.component import Component, InputHandler, MessageHandler, by_link, by_peer
-from ..core.effects import DialOutcome, MemberChanged, RecordRow, Send
+from ..core.effects import DialOutcome, MemberChanged, Send
+from ..core.rows import RecordRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..inputs import AddressChanged, DialFailed, Probed
 from ..keyspaces.definitions import VoterCandidate
 from ..types import Instant, Keys, LinkId, NodeId, Payload
 from ..wire.hello import EstablishedLink
-from .access.revocation import Revocations
+from .admission.revocation import Revocations
 from .detector.evidence import HeartbeatReport, Suspicion
 from .detector.mesh_quorum import MeshDetector
 from .detector.observer import Observer

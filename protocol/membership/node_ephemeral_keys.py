@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from ..core.component import Component
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..expiry_encoding import ephemeral_expiry, pack_run_and_silence, unpack_run_and_silence
 from ..limits import SILENCE_S_MAX

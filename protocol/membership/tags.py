@@ -12,7 +12,7 @@ from itertools import islice
 import msgspec
 
 from ..core.component import Component, InputHandler
-from ..core.effects import MetaRow
+from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..inputs import Input

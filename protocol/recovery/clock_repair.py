@@ -24,7 +24,7 @@ from ..clock import COUNTER_BITS, ClusterTime, HybridClock, timestamp_ms
 from ..collections.clock_repair import TimestampRewriter
 from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
-from ..core.effects import Entry, MetaRow
+from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..keyspaces.definitions import Keyspaces

@@ -20,7 +20,7 @@ from ..config import Config
 from ..core.completeness import Completeness
 from ..core.component import Component
 from ..core.durability_queue import AwaitedCommit
-from ..core.effects import MetaRow
+from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..keyspaces.definitions import Keyspaces

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..replica.messages import DurableAck
 from ..replica.replica import HLC_META_KEY, Replica

@@ -34,7 +34,8 @@ from ..clock import ClusterTime
 from ..config import Config
 from ..core.component import Component, MessageHandler, by_peer
 from ..core.durability_queue import AwaitedCommit
-from ..core.effects import MetaRow, Restart
+from ..core.effects import Restart
+from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..keyspaces.voter_identity import STORE_ID_BYTES

@@ -27,7 +27,7 @@ from zlib import crc32
 
 import msgspec
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..keepalive_hook import ProgressReporter
 from ..keyspaces.definitions import INTERNAL_KEYSPACES, MEMBERS_KEYSPACE
 from ..limits import (

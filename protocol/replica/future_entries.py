@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from ..clock import HybridClock
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..keyspaces.definitions import Keyspaces
 from ..types import Instant, node_text

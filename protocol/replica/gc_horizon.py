@@ -23,7 +23,7 @@ import msgspec
 
 from ..clock import timestamp_ms
 from ..collections.layout import is_converted, is_header
-from ..core.effects import Entry, RecordRow
+from ..core.rows import Entry, RecordRow
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..expiry_encoding import EARLIEST_HLC

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 
 import msgspec
 
-from ..core.effects import MetaRow
+from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..limits import LOST_KEYS_MAX

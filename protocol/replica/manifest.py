@@ -13,7 +13,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
 from itertools import accumulate, pairwise
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..errors import CloseReason, ProtocolViolation
 from ..limits import MANIFEST_CHUNK_MAX, MANIFEST_REPLACED_MAX, MANIFEST_SEQS_MAX
 from ..types import NodeId

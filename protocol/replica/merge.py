@@ -9,7 +9,8 @@ from typing import Protocol
 
 import msgspec
 
-from ..core.effects import Entry, EntrySuperseded
+from ..core.effects import EntrySuperseded
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..keepalive_hook import ProgressReporter
 from ..limits import LOOKUP_KEYS_MAX

@@ -11,7 +11,7 @@ from typing import Annotated
 import msgspec
 
 from ..core.completeness import Completeness
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..limits import BATCH_BYTES_MAX, LOST_KEYS_MAX, MANIFEST_CHUNK_MAX, ORIGINS_MAX, ROW_BUCKETS
 from ..types import NodeId, Payload
 from ..wire.fields import Counter, Head, Heads, Id32, Timestamp

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..types import FullKey
 
 

@@ -8,7 +8,7 @@ from collections import deque
 import msgspec
 
 from ..collections.layout import PREFIX_BYTES
-from ..core.effects import Entry, RowBlock
+from ..core.rows import Entry, RowBlock
 from ..core.turn import Turn
 from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
 from ..types import CommitNumber, FullKey

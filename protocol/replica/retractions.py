@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..limits import RETRACTIONS_MAX
 from ..types import NodeId
 from .store import Origin

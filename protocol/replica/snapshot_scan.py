@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from typing import ClassVar
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..limits import SNAPSHOT_REPLACED_MAX, SYNC_CHUNK_BYTES_MAX, SYNC_SAME_SEQ_BYTES_MAX, SYNC_SCANNED_MAX
 from ..types import FullKey
 from ..wire.fields import Head

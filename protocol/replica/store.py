@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Protocol
 
-from ..core.effects import Entry, ReplicaRow
+from ..core.rows import Entry, ReplicaRow
 from ..errors import RequestError
 from ..types import FullKey, NodeId
 from .seq_ranges import Coverage

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 import msgspec
 
 from ..clock import COUNTER_BITS, HybridClock
-from ..core.effects import Entry, MetaRow
+from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
 from ..limits import LINEAGES_REPORTED_MAX, ORIGINS_KNOWN_MAX, RESERVED_MS, RESERVED_SEQS

@@ -17,7 +17,7 @@ from itertools import islice
 from math import inf
 
 from ..clock import HybridClock
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from hashlib import blake2b
 
-from ..core.effects import Entry
+from ..core.rows import Entry
 from ..expiry_encoding import with_counter_flag
 from .store import Origin
 

@@ -22,7 +22,8 @@ from peernode.protocol.claims.overrides import AcknowledgeDamage
 from peernode.protocol.claims.publisher import DiskChecked
 from peernode.protocol.claims.survey import SurveyStores
 from peernode.protocol.collections.layout import CollectionKind
-from peernode.protocol.core.effects import DialOutcome, Effect, Entry, Reply
+from peernode.protocol.core.effects import DialOutcome, Effect, Reply
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.events.bus import Publish, PublishLocal, Unsubscribe
 from peernode.protocol.events.request_reply import PublishRequest, Respond
@@ -78,8 +79,8 @@ from peernode.protocol.lifecycle.known_peers import Join, SeedsResolved
 from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
 from peernode.protocol.lifecycle.users import ChangeAccess
 from peernode.protocol.links.bulk_dial import RequestBulkDial
-from peernode.protocol.membership.access.cert_renewal import CertificatesInstalled
-from peernode.protocol.membership.access.invitations import CreateTicket, RedeemTicket, RevokeTicket
+from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled
+from peernode.protocol.membership.admission.invitations import CreateTicket, RedeemTicket, RevokeTicket
 from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.membership.tags import ChangeTags
 from peernode.protocol.membership.voting_status import SetVotingStatus

@@ -20,8 +20,8 @@ from peernode.protocol.commit.messages import Steps
 from peernode.protocol.core.effects import Disconnect, Effect
 from peernode.protocol.events.bus import Publish
 from peernode.protocol.inputs import CreateKeyspace, Delete, Input, Put, QueryTxnStatus, QuorumRead, SetVoters
-from peernode.protocol.membership.access.cert_renewal import Certificates
-from peernode.protocol.membership.access.revocation import Revocation, Revoked
+from peernode.protocol.membership.admission.cert_renewal import Certificates
+from peernode.protocol.membership.admission.revocation import Revocation, Revoked
 from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.wire.fields import COUNTER_MAX
 from peernode.protocol.wire.hello import Confirm

@@ -19,7 +19,7 @@ from peernode.protocol.limits import (
     TTL_MS_MAX,
     VALUE_BYTES_MAX,
 )
-from peernode.protocol.membership.access.invitations import CreateTicket, RedeemTicket, RevokeTicket
+from peernode.protocol.membership.admission.invitations import CreateTicket, RedeemTicket, RevokeTicket
 from peernode.protocol.membership.record import Heartbeat
 from peernode.protocol.outcomes import BarrierPassed, Done, KeyAbsent, TicketCreated, TicketRedeemed, Written
 from peernode.protocol.replica.entry import WireEntry, version_text

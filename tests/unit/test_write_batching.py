@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from peernode.protocol.core.effects import MetaRow
+from peernode.protocol.core.rows import MetaRow
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.core.write_batching import WriteBatcher
 from peernode.protocol.types import CommitNumber, Instant

@@ -24,7 +24,7 @@ from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.known_peers import Join
 from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
 from peernode.protocol.limits import SEEDS_MAX
-from peernode.protocol.membership.access.revocation import DOMAIN
+from peernode.protocol.membership.admission.revocation import DOMAIN
 from peernode.protocol.outcomes import Done, MemberForgotten
 from peernode.protocol.sharding.placement.departure import HandOffShards
 from peernode.protocol.types import node_text

@@ -14,7 +14,7 @@ import msgspec
 
 from peernode.protocol.blobs.format import reference_in
 from peernode.protocol.claims.survey import Survey
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import SkipFirstSync
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE

@@ -7,7 +7,7 @@ from typing import Annotated, TypedDict
 import msgspec
 
 from peernode.protocol.clock import timestamp_ms
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import Resolve
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LWW, KeyspaceDefinition, define

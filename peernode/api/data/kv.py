@@ -15,7 +15,7 @@ from peernode.protocol.commit.reads.quorum_read import SNAPSHOT_TOO_LARGE
 from peernode.protocol.commit.request_handlers import format_txn_version
 from peernode.protocol.commit.request_types import ReadSnapshot, TxnCommitted, TxnConflicted
 from peernode.protocol.commit.request_types import VersionedValue as Copy
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import (
     ACKS_WAIT_MS,

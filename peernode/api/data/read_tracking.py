@@ -15,7 +15,8 @@ from typing import Any
 
 import msgspec
 
-from peernode.protocol.core.effects import Effect, Entry, NewChanges, Stage
+from peernode.protocol.core.effects import Effect, NewChanges, Stage
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import (
     COUNTERS_KEYSPACE,

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.collections.layout import PREFIX_BYTES, prefix_of, row_kind
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE
 from peernode.protocol.kv.counters.layout import counter_prefix, increment_key

@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import trio
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Input
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition

@@ -11,7 +11,8 @@ from typing import Protocol
 
 import trio
 
-from peernode.protocol.core.effects import Entry, NewChanges
+from peernode.protocol.core.effects import NewChanges
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.kv.change_feed import ChangeFeed

@@ -15,7 +15,7 @@ from peernode.protocol.access.rights import Level, Permission
 from peernode.protocol.blobs.format import REF_MAGIC, reference_in
 from peernode.protocol.collections.layout import HEADER_MAGIC, HEADERS, CollectionKind, header_kind
 from peernode.protocol.collections.packed import packed_kind
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import ExpireCollection, Increment, SetExpiry, WriteKeys, WriteMembers
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LWW

@@ -11,7 +11,7 @@ from collections import OrderedDict
 
 from peernode.protocol.collections.layout import CollectionKind, is_header
 from peernode.protocol.collections.packed import packed_kind
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.kv.user_key_mapping import MemberChange
 from peernode.protocol.types import FullKey
 

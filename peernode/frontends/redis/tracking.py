@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sized
 from dataclasses import dataclass, field
 from typing import Protocol, Self
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.limits import KEY_BYTES_MAX
 from peernode.protocol.prefix_index import PrefixIndex
 from peernode.protocol.types import FullKey

@@ -11,7 +11,7 @@ from typing import Any, cast
 import msgspec
 
 from peernode.protocol.access.rights import Level
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 

@@ -10,7 +10,8 @@ import trio
 from peernode.protocol.blobs.catalog import Blob
 from peernode.protocol.blobs.format import BLOB_BYTES_MAX, REF_MAGIC, BlobRef, Chunk
 from peernode.protocol.blobs.references import references_of, referrer_of
-from peernode.protocol.core.effects import DroppedRow, Entry, ShardRows, Stage, StoreRow
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import DroppedRow, Entry, ShardRows, StoreRow
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.limits import BLOB_RESUME_S
 from peernode.protocol.types import FullKey

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.collections.layout import GROUP_BYTES, POSITION_BYTES
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.expiry_encoding import COUNTER_REFRESHES_MIN, DELETED_MS, TIME_MS_MAX
 from peernode.protocol.keepalive_hook import ProgressReporter
 

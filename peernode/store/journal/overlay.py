@@ -11,7 +11,7 @@ import heapq
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.keepalive_hook import ITEMS_PER_REPORT, ProgressReporter
 from peernode.protocol.types import FullKey
 

@@ -22,7 +22,7 @@ from zlib import crc32
 import msgspec
 from msgspec.structs import astuple
 
-from peernode.protocol.core.effects import Entry, HeadRow, PurgeReplica, ReplicaRow
+from peernode.protocol.core.rows import Entry, HeadRow, PurgeReplica, ReplicaRow
 from peernode.protocol.types import NodeId
 
 from ..changes import Changes, StoreChanges

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from itertools import islice
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 
 from ...limits import ENTRY_OVERHEAD_BYTES
 from ..changes import KeyspaceChanges

@@ -18,10 +18,7 @@ from typing import Any
 
 import msgspec
 
-from peernode.protocol.core.effects import (
-    Entry,
-    ReplicaRow,
-)
+from peernode.protocol.core.rows import Entry, ReplicaRow
 from peernode.protocol.expiry_encoding import COUNTER_REFRESHES_MIN, TIME_MS_MAX
 from peernode.protocol.keepalive_hook import ProgressReporter
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE

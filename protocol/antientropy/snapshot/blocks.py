@@ -16,7 +16,7 @@ from typing import Annotated
 import msgspec
 
 from ...blobs.format import REF_MAGIC
-from ...core.effects import Entry, RowBlock
+from ...core.rows import Entry, RowBlock
 from ...errors import CloseReason, ProtocolViolation
 from ...keyspaces.definitions import INTERNAL_KEYSPACES
 from ...limits import ROW_BUCKETS

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from itertools import compress, islice, takewhile
 
-from ...core.effects import Entry, RowBlock
+from ...core.rows import Entry, RowBlock
 from ...core.turn import Turn
 from ...limits import SYNC_SCANNED_MAX
 from ...replica.digests import bucket_of

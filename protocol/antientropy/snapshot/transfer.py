@@ -18,7 +18,8 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from ...config import Config
-from ...core.effects import Effect, Entry
+from ...core.effects import Effect
+from ...core.rows import Entry
 from ...core.turn import Turn
 from ...errors import ProtocolViolation
 from ...inputs import Input

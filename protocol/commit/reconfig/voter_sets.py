@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 import msgspec
 
-from ...core.effects import RecordRow
+from ...core.rows import RecordRow
 from ...core.turn import Turn
 from ...keyspaces.definitions import Keyspaces, id_text
 from ...keyspaces.epochs import NextVoters

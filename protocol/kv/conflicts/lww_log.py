@@ -28,7 +28,7 @@ from ...antientropy.write_readiness import Readiness
 from ...collections.layout import is_header
 from ...collections.packed_view import PackedRenderer
 from ...core.component import Component, MessageHandler, by_peer
-from ...core.effects import Entry
+from ...core.rows import Entry
 from ...core.turn import Turn
 from ...errors import DECODE_ERRORS, RequestError
 from ...inputs import Resolve

@@ -15,7 +15,7 @@ from shlex import quote
 
 from ...clock import ClusterTime, timestamp_ms
 from ...core.component import Component, InputHandler
-from ...core.effects import Entry
+from ...core.rows import Entry
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import Delete, Put, PutMany, Resolve

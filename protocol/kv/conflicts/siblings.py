@@ -22,7 +22,7 @@ from typing import Annotated
 
 import msgspec
 
-from ...core.effects import Entry
+from ...core.rows import Entry
 from ...errors import DECODE_ERRORS, RequestError
 from ...expiry_encoding import is_versioned_expiry, versioned_expiry
 from ...keyspaces.definitions import FWW, MANUAL, SIBLINGS_KEYSPACE

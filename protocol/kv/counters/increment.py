@@ -19,7 +19,7 @@ import msgspec
 
 from ...clock import ClusterTime
 from ...core.component import Component, InputHandler
-from ...core.effects import Entry
+from ...core.rows import Entry
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import Increment

@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from ...core.effects import Entry
+from ...core.rows import Entry
 from ...expiry_encoding import (
     DELETED_MS,
     GENERATION_BITS,

@@ -17,7 +17,7 @@ from contextlib import suppress
 from ...antientropy.write_readiness import Readiness
 from ...clock import COUNTER_BITS, ClusterTime, timestamp_ms
 from ...core.component import Component
-from ...core.effects import Entry
+from ...core.rows import Entry
 from ...core.turn import Turn
 from ...expiry_encoding import EARLIEST_HLC, TIME_MS_MAX, counter_expiry
 from ...keyspaces.definitions import COUNTERS_KEYSPACE, Keyspaces

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
-from ...core.effects import Entry
+from ...core.rows import Entry
 from ...core.turn import Turn
 from ...keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition
 from ...keyspaces.shard_directory import (

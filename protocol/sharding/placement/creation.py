@@ -9,7 +9,8 @@ from typing import NamedTuple
 import msgspec
 
 from ...core.component import Component
-from ...core.effects import Entry, Reply
+from ...core.effects import Reply
+from ...core.rows import Entry
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import CreateKeyspace

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from ...core.completeness import Completeness
 from ...core.component import Component
-from ...core.effects import MetaRow
+from ...core.rows import MetaRow
 from ...core.turn import Turn
 from ...keyspaces.definitions import KeyspaceDefinition
 from ...keyspaces.placement import ShardId

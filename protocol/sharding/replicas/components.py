@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from ...core.component import Component
-from ...core.effects import MetaRow
+from ...core.rows import MetaRow
 from ...core.turn import Turn
 from ...keyspaces.definitions import KeyspaceDefinition
 from ...kv.write_validation import Write

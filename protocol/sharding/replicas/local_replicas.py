@@ -14,7 +14,8 @@ import msgspec
 
 from ...antientropy.snapshot.transfer import BlockFetched, FetchBlock
 from ...core.component import Component, InputHandler, MessageHandler
-from ...core.effects import Effect, EmitLog, NewChanges, Reply, ShardRows, StoreAltered
+from ...core.effects import Effect, EmitLog, NewChanges, Reply, StoreAltered
+from ...core.rows import ShardRows
 from ...core.turn import AfterCommit, Outgoing, Turn
 from ...errors import RequestError
 from ...inputs import Input, WaitForReplicas

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from ...antientropy.snapshot.transfer import BlockFetched
 from ...core.completeness import Completeness
 from ...core.component import Component, InputHandler, MessageHandler, components_overriding
-from ...core.effects import Entry, MetaRow, ReplicaRow
+from ...core.rows import Entry, MetaRow, ReplicaRow
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import Input, WaitForReplicas

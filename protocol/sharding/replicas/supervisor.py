@@ -14,7 +14,8 @@ import msgspec
 from ...core.completeness import Completeness
 from ...core.component import Component
 from ...core.durability_queue import AwaitedCommit
-from ...core.effects import Effect, MetaRow, PurgeReplica, RecordRow, ReplicaRow, ShardRows
+from ...core.effects import Effect
+from ...core.rows import MetaRow, PurgeReplica, RecordRow, ReplicaRow, ShardRows
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition

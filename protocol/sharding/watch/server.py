@@ -13,7 +13,7 @@ from functools import partial
 from itertools import count
 from typing import NamedTuple, Protocol
 
-from ...core.effects import Entry
+from ...core.rows import Entry
 from ...errors import Outcome, RequestError
 from ...inputs import Input, WaitForHeads
 from ...kv.feed_items import FeedReader

@@ -16,7 +16,7 @@ import pytest
 from peernode.protocol.identity.certificates import from_pem
 from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.identity.tickets import Ticket, id_of, parse
-from peernode.protocol.membership.access.cert_renewal import INVITERS_MAX
+from peernode.protocol.membership.admission.cert_renewal import INVITERS_MAX
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, daemons_in

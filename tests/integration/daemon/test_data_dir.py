@@ -12,7 +12,8 @@ from random import Random
 
 import pytest
 
-from peernode.protocol.core.effects import MetaRow, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import MetaRow
 from peernode.protocol.recovery.write_gate import RUN_META_KEY, next_identity
 from peernode.protocol.types import CommitNumber
 from peernode.runtime.data_dir import DataDir

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from peernode.protocol.core.effects import Entry, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.types import CommitNumber, NodeId
 from peernode.runtime import write_trace
 from peernode.runtime.write_trace import WriteTrace

@@ -8,7 +8,8 @@ from random import Random
 
 import pytest
 
-from peernode.protocol.core.effects import DroppedRow, Entry, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import DroppedRow, Entry
 from peernode.protocol.types import CommitNumber, NodeId
 from peernode.store.reads import bloom_filter
 from peernode.store.reads.bloom_filter import OVERLAP, STEP_KEYS, KeyFilter

@@ -14,7 +14,8 @@ from peernode.client import PeernodeError
 from peernode.client.calls import requests
 from peernode.client.calls.requests import RpcRequest
 from peernode.client.transport.channel import Channel
-from peernode.protocol.core.effects import MetaRow, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import MetaRow
 from peernode.protocol.types import CommitNumber
 from peernode.store.changes import Changes
 from peernode.store.committer import CommitOutcome, StoreFailed, ThreadCommitter

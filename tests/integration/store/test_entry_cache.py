@@ -5,7 +5,7 @@ from __future__ import annotations
 from random import Random
 
 from peernode.limits import ENTRY_OVERHEAD_BYTES
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.types import FullKey, NodeId
 from peernode.store.reads.cache import SEGMENTS, WRITTEN_DIVISOR, EntryCache
 

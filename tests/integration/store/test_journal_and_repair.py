@@ -9,7 +9,7 @@ import trio
 
 from peernode.daemon.store_repair import repair_store
 from peernode.limits import JOURNAL_AGE_MAX_S
-from peernode.protocol.core.effects import Entry, MetaRow
+from peernode.protocol.core.rows import Entry, MetaRow
 from peernode.protocol.replica.store import CorruptRow
 from peernode.runtime.data_dir import DataDir
 from peernode.runtime.integrity_checks import IntegrityChecker

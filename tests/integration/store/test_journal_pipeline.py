@@ -10,7 +10,8 @@ from threading import Event
 import pytest
 
 from peernode.limits import JOURNAL_AGE_MAX_S, JOURNAL_FILL_MAX, JOURNAL_RETRY_S, JOURNAL_ROW_BYTES
-from peernode.protocol.core.effects import Entry, PurgeReplica, ReplicaRow, ShardRows, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import Entry, PurgeReplica, ReplicaRow, ShardRows
 from peernode.store.committer import CommitDurable, JournalApplied, ThreadCommitter
 from peernode.store.journal import pipeline
 from peernode.store.journal.files import journal_paths

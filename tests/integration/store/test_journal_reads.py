@@ -12,16 +12,8 @@ import trio
 from peernode.daemon.store_thread import StoreThread
 from peernode.limits import JOURNAL_AGE_MAX_S
 from peernode.protocol.collections.layout import GROUP_BYTES
-from peernode.protocol.core.effects import (
-    DroppedRow,
-    Entry,
-    HeadRow,
-    MetaRow,
-    RecordRow,
-    ReplicaRow,
-    ShardRows,
-    Stage,
-)
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import DroppedRow, Entry, HeadRow, MetaRow, RecordRow, ReplicaRow, ShardRows
 from peernode.protocol.expiry_encoding import (
     COUNTER_REFRESHES_MIN,
     DELETED_MS,

@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from peernode.protocol.core.effects import (
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import (
     DroppedRow,
     Entry,
     HeadRow,
@@ -17,7 +18,6 @@ from peernode.protocol.core.effects import (
     RecordRow,
     ReplicaRow,
     ShardRows,
-    Stage,
 )
 from peernode.store.changes import Changes
 from peernode.store.journal.files import journal_paths

@@ -6,7 +6,8 @@ from contextlib import closing
 
 import pytest
 
-from peernode.protocol.core.effects import Entry, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.expiry_encoding import DELETED_MS, counter_expiry, with_counter_flag
 from peernode.protocol.kv.reads import read_page
 from peernode.protocol.limits import SCAN_EXPIRED_SAMPLE

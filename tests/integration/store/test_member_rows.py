@@ -20,7 +20,8 @@ from peernode.protocol.collections.layout import (
     ttl_key,
 )
 from peernode.protocol.collections.reader import POSITION_MAX
-from peernode.protocol.core.effects import Stage, StoreRow
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import StoreRow
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.replica.store import CorruptRow
 from peernode.protocol.types import CommitNumber

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from peernode.protocol.core.effects import Entry, HeadRow, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import Entry, HeadRow
 from peernode.protocol.replica.store import CorruptRow
 from peernode.protocol.types import CommitNumber, NodeId
 from peernode.store import schema

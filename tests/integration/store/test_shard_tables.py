@@ -16,7 +16,8 @@ import pytest
 
 from peernode.protocol.antientropy.pull_session import RESUME_META_KEY
 from peernode.protocol.collections.layout import GROUP_BYTES
-from peernode.protocol.core.effects import (
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import (
     DroppedRow,
     Entry,
     HeadRow,
@@ -25,7 +26,6 @@ from peernode.protocol.core.effects import (
     RecordRow,
     ReplicaRow,
     ShardRows,
-    Stage,
     StoreRow,
 )
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE

@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from peernode.limits import NEXT_CHUNK_WAIT_S, WAL_BYTES_MAX
-from peernode.protocol.core.effects import DroppedRow, Entry, MetaRow, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import DroppedRow, Entry, MetaRow
 from peernode.protocol.types import CommitNumber, NodeId
 from peernode.store.committer import CommitGroup
 from peernode.store.reader import StoreReader

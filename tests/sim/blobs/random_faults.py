@@ -14,7 +14,8 @@ from unittest.mock import patch
 
 import trio
 
-from peernode.protocol.core.effects import Entry, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import Entry
 from peernode.runtime.blobs.types import BlobError
 
 from ..daemon.simulation import Host, SimEnvironment, Simulation, simulate

@@ -10,7 +10,8 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any
 
-from peernode.protocol.core.effects import Disconnect, Effect, Entry, HeadRow, Reply, Send
+from peernode.protocol.core.effects import Disconnect, Effect, Reply, Send
+from peernode.protocol.core.rows import Entry, HeadRow
 from peernode.protocol.inputs import Input, LinkDown, LinkUp, Received, Start, Tick
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.recovery.write_gate import RunIdentity

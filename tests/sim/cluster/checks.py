@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import INTERNAL_KEYSPACES, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.replica.entry import DIGEST_MODULUS, hashes_of

@@ -14,7 +14,7 @@ from hashlib import blake2b
 from itertools import pairwise
 
 from peernode.protocol.collections.layout import position_of
-from peernode.protocol.core.effects import (
+from peernode.protocol.core.rows import (
     DroppedRow,
     Entry,
     HeadRow,

@@ -8,7 +8,7 @@ from typing import Any
 
 from peernode.protocol.antientropy.pull_session import PullSession
 from peernode.protocol.clock import COUNTER_BITS
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Delete, Increment, LinkDown, Put, Touch
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.replica.entry import to_rows

@@ -27,7 +27,6 @@ from peernode.protocol.core.effects import (
     DialOutcome,
     Disconnect,
     Effect,
-    Entry,
     Halt,
     MemberChanged,
     NewChanges,
@@ -38,6 +37,7 @@ from peernode.protocol.core.effects import (
     Shutdown,
     Stage,
 )
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import (
     DialFailed,
     Durable,

@@ -26,7 +26,7 @@ from peernode.protocol.collections.sweeper import CollectionSweeper
 from peernode.protocol.collections.ttl import TtlWriter
 from peernode.protocol.collections.urgent_header_repair import SupersededHeaders
 from peernode.protocol.collections.writer import CollectionWriter
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.expiry_encoding import EARLIEST_HLC
 from peernode.protocol.inputs import WriteMembers

@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Put
 from peernode.protocol.kv.conflicts import lww_log
 from peernode.protocol.node import Node

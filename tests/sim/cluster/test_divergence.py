@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 from msgspec.structs import replace
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.gc.digest_scrub import Scrubber
 from peernode.protocol.inputs import Delete, Put
 from peernode.protocol.types import FullKey

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Delete, Put
 
 from .hosts import Plan

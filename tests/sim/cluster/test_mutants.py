@@ -11,7 +11,8 @@ from typing import Any
 import pytest
 
 from peernode.protocol.antientropy.pull_session import PullSession
-from peernode.protocol.core.effects import Effect, Entry
+from peernode.protocol.core.effects import Effect
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete, Input, Put, WriteKeys

@@ -14,7 +14,7 @@ from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.clock import HybridClock
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.gc import orphan_entry_rewrite
 from peernode.protocol.gc.orphan_entry_rewrite import OrphanRewriter

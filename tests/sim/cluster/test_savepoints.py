@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Increment, Input, WaitUntilWritable, WriteKeys
 from peernode.protocol.node import Node
 from peernode.protocol.savepoint import Savepoint

@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import CreateKeyspace, Delete, Put, Resolve
 from peernode.protocol.keyspaces.definitions import FWW, MANUAL, SIBLINGS_KEYSPACE, KeyspaceDefinition
 from peernode.protocol.kv.conflicts.resolution import SiblingWrites

@@ -11,7 +11,7 @@ from msgspec import structs
 from peernode.protocol.antientropy import reconcile
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.antientropy.reconcile import Reconciler
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.gc.collector import TombstonePurger
 from peernode.protocol.kv import writes
 from peernode.protocol.kv.counters.layout import CounterShare

@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Delete, Put, Touch
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import Written

@@ -24,7 +24,7 @@ from dataclasses import replace
 from typing import Any
 
 from peernode.protocol.collections.layout import is_header, is_ttl_command, owner_of, prefix_of, written_of
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, INTERNAL_KEYSPACES, MEMBERS_KEYSPACE
 from peernode.protocol.kv.counters.layout import counter_of, generation_of

@@ -32,7 +32,7 @@ from peernode.protocol.commit.transaction import (
     keyed_ops,
     majority,
 )
-from peernode.protocol.core.effects import Entry, RecordRow, StoreRow
+from peernode.protocol.core.rows import Entry, RecordRow, StoreRow
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.keyspaces.epochs import decode as decode_next_voters

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from peernode.protocol.commit.messages import Prepare, Promise, Steps, Vote
 from peernode.protocol.commit.transaction import TxnId
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 
 from .peers import Peer
 from .targeted_crashes import CrashPoint

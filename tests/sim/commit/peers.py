@@ -13,7 +13,8 @@ from peernode.protocol.commit.reconfig.voter_sets import ACTIVE_VOTER_RECORD, Vo
 from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.commit.role_wiring import CommitProtocol
 from peernode.protocol.commit.transaction import TXN_RECORD
-from peernode.protocol.core.effects import Entry, RecordRow, Reply, StoreRow
+from peernode.protocol.core.effects import Reply
+from peernode.protocol.core.rows import Entry, RecordRow, StoreRow
 from peernode.protocol.core.turn import Outgoing, Turn
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.keyspaces.epochs import Epochs

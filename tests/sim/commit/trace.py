@@ -18,7 +18,7 @@ from peernode.protocol.commit.request_types import (
     VersionedValue,
 )
 from peernode.protocol.commit.transaction import Op, TxnHeader, TxnId, TxnRecord
-from peernode.protocol.core.effects import Entry, RecordRow, StoreRow
+from peernode.protocol.core.rows import Entry, RecordRow, StoreRow
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.keyspaces.epochs import parse_epoch_key

@@ -25,12 +25,12 @@ from peernode.daemon.serve import DaemonSetup, serve
 from peernode.log import Log
 from peernode.net.address import join_address
 from peernode.net.listener import open_listener
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.identity.cluster_secret import ClusterSecret
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.identity.tickets import Ticket, id_of
 from peernode.protocol.inputs import Input, Put
-from peernode.protocol.membership.access.invitations import CreateTicket
+from peernode.protocol.membership.admission.invitations import CreateTicket
 from peernode.protocol.outcomes import TicketCreated, Written
 from peernode.protocol.types import Instant, NodeId
 from peernode.runtime.data_dir import DataDir

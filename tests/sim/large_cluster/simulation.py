@@ -23,13 +23,13 @@ from peernode.protocol.core.effects import (
     Effect,
     Invalidated,
     MemberChanged,
-    RecordRow,
     Reply,
     Restart,
     Send,
     Shutdown,
     Stage,
 )
+from peernode.protocol.core.rows import RecordRow
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.inputs import (
     DialFailed,

@@ -12,7 +12,8 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from random import Random
 
-from peernode.protocol.core.effects import (
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import (
     Entry,
     HeadRow,
     MetaRow,
@@ -20,7 +21,6 @@ from peernode.protocol.core.effects import (
     RecordRow,
     ReplicaRow,
     ShardRows,
-    Stage,
     StoreRow,
 )
 from peernode.protocol.limits import VALUE_BYTES_MAX

@@ -9,7 +9,8 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from peernode.protocol.core.effects import DroppedRow, Effect, Entry, ReplicaRow, Send, ShardRows, Stage
+from peernode.protocol.core.effects import Effect, Send, Stage
+from peernode.protocol.core.rows import DroppedRow, Entry, ReplicaRow, ShardRows
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
 from peernode.protocol.replica.messages import Batch, Chunk

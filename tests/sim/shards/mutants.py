@@ -12,7 +12,7 @@ from pytest import MonkeyPatch
 from peernode.protocol import store_wiring
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.write_readiness import Readiness
-from peernode.protocol.core.effects import Entry, HeadRow
+from peernode.protocol.core.rows import Entry, HeadRow
 from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.replica.messages import Batch, ChunkRequest, Pull, as_truncated_heads, as_vector
 from peernode.protocol.replica.replica import Replica

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from random import Random
 
-from peernode.protocol.core.effects import ReplicaRow
+from peernode.protocol.core.rows import ReplicaRow
 from peernode.protocol.membership.tags import ChangeTags
 from peernode.protocol.replica.messages import Batch, Chunk, Pull
 from peernode.protocol.sharding.replicas.messages import Handoff, HandoffDone, ShardStatus

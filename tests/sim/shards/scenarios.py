@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from peernode.protocol.core.effects import MetaRow, ShardRows, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import MetaRow, ShardRows
 from peernode.protocol.replica.messages import Batch, Chunk, Pull
 from peernode.protocol.sharding.replicas.components import RETRACTIONS_META_KEY
 from peernode.protocol.sharding.replicas.messages import Handoff, HandoffDone, ReplicaState, ShardStatus

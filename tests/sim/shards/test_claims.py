@@ -2,7 +2,7 @@
 
 import pytest
 
-from peernode.protocol.core.effects import MetaRow
+from peernode.protocol.core.rows import MetaRow
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.replica.replica import HLC_META_KEY

@@ -2,7 +2,7 @@
 
 import pytest
 
-from peernode.protocol.core.effects import MetaRow, ReplicaRow
+from peernode.protocol.core.rows import MetaRow, ReplicaRow
 from peernode.protocol.inputs import DropKeyspace, WaitForReplicas
 from peernode.protocol.keyspaces.definitions import encode
 from peernode.protocol.limits import SHARD_PULLS_MAX

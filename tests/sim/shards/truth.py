@@ -7,7 +7,8 @@ from __future__ import annotations
 
 from collections import defaultdict
 
-from peernode.protocol.core.effects import Effect, Entry, ShardRows, Stage
+from peernode.protocol.core.effects import Effect, Stage
+from peernode.protocol.core.rows import Entry, ShardRows
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
 from peernode.protocol.types import FullKey
 

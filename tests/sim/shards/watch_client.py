@@ -11,7 +11,8 @@ from random import Random
 
 from msgspec.structs import replace
 
-from peernode.protocol.core.effects import Effect, Entry, Stage
+from peernode.protocol.core.effects import Effect, Stage
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Input
 from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
 from peernode.protocol.sharding.watch.polls import PollResult, WatchPoll

@@ -13,7 +13,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peernode.protocol.clock import COUNTER_BITS, JUMP_HOLD_S
-from peernode.protocol.core.effects import Disconnect, Entry, HeadRow, RecordRow
+from peernode.protocol.core.effects import Disconnect
+from peernode.protocol.core.rows import Entry, HeadRow, RecordRow
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.expiry_encoding import EARLIEST_HLC, counter_expiry, with_counter_flag
 from peernode.protocol.gc import collector

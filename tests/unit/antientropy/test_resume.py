@@ -11,7 +11,7 @@ from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.clock import ClusterTime, HybridClock
 from peernode.protocol.config import Config
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Outgoing, Turn
 from peernode.protocol.keyspaces.definitions import Keyspaces
 from peernode.protocol.recovery.first_sync import FirstSync

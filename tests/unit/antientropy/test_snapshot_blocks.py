@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.antientropy.snapshot.blocks import BlockBuilder, SnapshotBlock
 from peernode.protocol.blobs.format import REF_MAGIC
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import ProtocolViolation
 from peernode.protocol.limits import SYNC_ROWS_MAX
 from peernode.protocol.replica.store import CorruptRow

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from peernode.protocol.antientropy.pull_session import ReplicationLag
 from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS
-from peernode.protocol.core.effects import Disconnect, Effect, EmitLog, Entry, Synced
+from peernode.protocol.core.effects import Disconnect, Effect, EmitLog, Synced
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.inputs import Put, Tick
 from peernode.protocol.limits import ORIGINS_MAX, ORIGINS_SPARE

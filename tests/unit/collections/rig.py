@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from peernode.protocol.collections.layout import CollectionKind
-from peernode.protocol.core.effects import Entry, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import ExpireCollection, Input, WriteKeys, WriteMembers
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from peernode.protocol.collections import packed
 from peernode.protocol.collections.layout import CollectionKind, decode_member, row_kind
 from peernode.protocol.collections.reader import is_active
-from peernode.protocol.core.effects import Entry, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Input, Tick
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID, MEMBERS_KEYSPACE

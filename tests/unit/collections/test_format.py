@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.collections import packed
 from peernode.protocol.collections.layout import CollectionKind, owner_of
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import ProtocolViolation
 from peernode.protocol.inputs import Input
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID, MEMBERS_KEYSPACE

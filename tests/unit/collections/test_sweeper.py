@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.collections.layout import CollectionKind, is_header, written_of
-from peernode.protocol.core.effects import Entry, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import CreateKeyspace, DropKeyspace, Tick, WriteKeys, WriteMembers
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.limits import REPAIR_STEP_ROWS_MAX

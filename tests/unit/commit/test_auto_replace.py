@@ -8,7 +8,8 @@ from hypothesis import strategies as st
 
 from peernode.protocol.commit.messages import Prepare, Steps
 from peernode.protocol.commit.reconfig.auto_replace import desired_voters
-from peernode.protocol.core.effects import Effect, Entry
+from peernode.protocol.core.effects import Effect
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import (
     COORDINATED,
     LOCKS_KEYSPACE,

@@ -24,7 +24,7 @@ from peernode.protocol.commit.orphaned_promises import QUERY_BALLOT
 from peernode.protocol.commit.request_handlers import parse_txn_version
 from peernode.protocol.commit.request_types import InDoubt, KeyWrite, ReadTask, TxnCommitted, TxnTask
 from peernode.protocol.commit.transaction import Op, TxnHeader, TxnId
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.limits import OUTCOME_TAKEOVER_S, REQUESTS_KEPT_MS
 from peernode.protocol.types import NodeId, node_text

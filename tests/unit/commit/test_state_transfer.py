@@ -22,7 +22,8 @@ from peernode.protocol.commit.messages import (
 )
 from peernode.protocol.commit.orphaned_promises import QUERY_BALLOT
 from peernode.protocol.commit.transaction import Op, TxnHeader, TxnId
-from peernode.protocol.core.effects import Effect, Entry
+from peernode.protocol.core.effects import Effect
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import SetVoters
 from peernode.protocol.keyspaces.definitions import COORDINATED, SYSTEM_KEYSPACE, define

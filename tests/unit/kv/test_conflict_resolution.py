@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace, Delete, DropKeyspace, Put, PutMany, Resolve
 from peernode.protocol.keyspaces.definitions import (

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peernode.protocol.core.effects import Entry, RecordRow, Stage
+from peernode.protocol.core.effects import Stage
+from peernode.protocol.core.rows import Entry, RecordRow
 from peernode.protocol.inputs import Assign, Delete, Put, PutMany, Transact
 from peernode.protocol.kv.idempotency import REQUEST_RECORD, CachedWrite
 from peernode.protocol.limits import (

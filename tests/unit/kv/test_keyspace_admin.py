@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from peernode.protocol.commit.request_types import InDoubt
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace, DropKeyspace, Put, Start
 from peernode.protocol.keyspaces.definitions import (

@@ -7,7 +7,8 @@ from operator import attrgetter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peernode.protocol.core.effects import Entry, Reply
+from peernode.protocol.core.effects import Reply
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.expiry_encoding import ephemeral_expiry
 from peernode.protocol.inputs import ACKS_WAIT_MS, WaitForHeads

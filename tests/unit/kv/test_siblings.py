@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import FWW, MANUAL, SIBLINGS_KEYSPACE
 from peernode.protocol.kv.conflicts.siblings import (
     POLICY_TAGS,

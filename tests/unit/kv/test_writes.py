@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from peernode.protocol.core.effects import Effect, Entry, Reply, Send, Stage
+from peernode.protocol.core.effects import Effect, Reply, Send, Stage
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete, Put, PutMany
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, define, implicit_name_key

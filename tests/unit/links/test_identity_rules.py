@@ -11,7 +11,8 @@ from random import Random
 import pytest
 from msgspec.structs import replace
 
-from peernode.protocol.core.effects import Disconnect, Effect, Entry, Halt, MetaRow, Restart, Stage
+from peernode.protocol.core.effects import Disconnect, Effect, Halt, Restart, Stage
+from peernode.protocol.core.rows import Entry, MetaRow
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.inputs import Put
 from peernode.protocol.recovery.write_gate import RUN_META_KEY, STORE_ID_META_KEY, RunIdentity, next_identity

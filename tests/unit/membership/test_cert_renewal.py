@@ -9,13 +9,13 @@ from peernode.protocol.core.effects import Disconnect, Effect
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.identity.certificates import PathTooLong, issue
 from peernode.protocol.identity.keys import Ed25519Keys
-from peernode.protocol.membership.access.cert_renewal import (
+from peernode.protocol.membership.admission.cert_renewal import (
     INVITERS_MAX,
     Certificates,
     CertificatesInstalled,
     InstallCertificates,
 )
-from peernode.protocol.membership.access.revocation import (
+from peernode.protocol.membership.admission.revocation import (
     DOMAIN,
     Revocation,
     Revocations,

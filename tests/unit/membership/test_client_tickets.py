@@ -12,7 +12,7 @@ from peernode.protocol.config import PROTOCOL_MAX
 from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.tickets import CLIENT_TICKET_ERROR, ClientJoinRequest
 from peernode.protocol.lifecycle.users import ChangeAccess
-from peernode.protocol.membership.access.invitations import RedeemTicket
+from peernode.protocol.membership.admission.invitations import RedeemTicket
 from peernode.protocol.outcomes import TicketRedeemed
 
 from ..fixtures.messages import ALICE, key

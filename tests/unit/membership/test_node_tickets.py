@@ -19,7 +19,7 @@ from peernode.protocol.identity.tickets import (
     ticket_signature,
 )
 from peernode.protocol.lifecycle.node_tickets import SignedTerms
-from peernode.protocol.membership.access.invitations import NOT_READY, RedeemTicket
+from peernode.protocol.membership.admission.invitations import NOT_READY, RedeemTicket
 from peernode.protocol.outcomes import TicketCreated, TicketRedeemed
 from peernode.protocol.replica.messages import Batch, DurableAck
 

@@ -11,8 +11,8 @@ from peernode.protocol.inputs import Input, Start
 from peernode.protocol.invalidation import Invalidation
 from peernode.protocol.lifecycle.removal import PreparedRevocation, Revoke
 from peernode.protocol.limits import MEMBERS_MAX
-from peernode.protocol.membership.access.cert_renewal import Certificates
-from peernode.protocol.membership.access.revocation import Revocation, RevocationStatement, Revoked
+from peernode.protocol.membership.admission.cert_renewal import Certificates
+from peernode.protocol.membership.admission.revocation import Revocation, RevocationStatement, Revoked
 from peernode.protocol.replica.entry import WireEntry
 from peernode.protocol.replica.messages import Batch, Chunk, OriginRows, Pull
 from peernode.protocol.types import LinkId, NodeId, node_text

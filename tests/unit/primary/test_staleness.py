@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.primary.staleness import PENDING_READ_INDEXES_MAX, Staleness
 from peernode.protocol.types import FullKey, Instant, NodeId

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from peernode.protocol.antientropy.pull_session import RESUME_META_KEY
 from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS, timestamp_ms
-from peernode.protocol.core.effects import Effect, Entry, HeadRow, Stage
+from peernode.protocol.core.effects import Effect, Stage
+from peernode.protocol.core.rows import Entry, HeadRow
 from peernode.protocol.inputs import Delete, Increment, Put, Tick
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.membership.record import MemberRecord

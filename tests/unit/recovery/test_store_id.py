@@ -9,7 +9,8 @@ import pytest
 from msgspec.msgpack import encode
 
 from peernode.protocol.commit.transaction import TXN_RECORD, AcceptorState, TxnHeader, TxnId, TxnRecord
-from peernode.protocol.core.effects import Effect, MetaRow, RecordRow
+from peernode.protocol.core.effects import Effect
+from peernode.protocol.core.rows import MetaRow, RecordRow
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Put, Tick, Vouch
 from peernode.protocol.lifecycle.known_peers import Join

@@ -7,7 +7,8 @@ from random import Random
 
 import pytest
 
-from peernode.protocol.core.effects import Effect, Entry, Reply, Stage
+from peernode.protocol.core.effects import Effect, Reply, Stage
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete, Put, PutMany
 from peernode.protocol.limits import WRITES_WAITING_MAX

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS
 from peernode.protocol.collections.layout import HEADERS
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE
 from peernode.protocol.limits import DEFERRED_HASH_BYTES_MAX, LOOKUP_KEYS_MAX
 from peernode.protocol.replica.digests import ZERO_TOTALS

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.gc.digest_scrub import CLOCK_NOISE_MS
 from peernode.protocol.limits import DEFERRED_HASH_BYTES_MAX, SCRUB_BYTES_MAX
 from peernode.protocol.replica import digests

@@ -7,7 +7,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS
-from peernode.protocol.core.effects import Entry, HeadRow, MetaRow
+from peernode.protocol.core.rows import Entry, HeadRow, MetaRow
 from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestError
 from peernode.protocol.keyspaces.definitions import COORDINATED, define, encode
 from peernode.protocol.keyspaces.voter_identity import VoterId

@@ -6,7 +6,8 @@ from random import Random
 
 import pytest
 
-from peernode.protocol.core.effects import MetaRow, StoreAltered
+from peernode.protocol.core.effects import StoreAltered
+from peernode.protocol.core.rows import MetaRow
 from peernode.protocol.gc import digest_scrub
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.limits import KEYSPACES_MAX, ROW_BUCKETS, ROW_GROUPS, SCRUB_PAUSE_S

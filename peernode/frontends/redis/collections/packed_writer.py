@@ -18,7 +18,7 @@ import trio
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.collections.packed import MalformedValue, PackedField, decode, encode, packed_kind
 from peernode.protocol.collections.writer import corrupt_collection_error
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.protocol.types import NodeId
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from itertools import chain
 from random import Random
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 
 from ....limits import ENTRY_OVERHEAD_BYTES
 from ..collections.collection import CollectionView, prepare_copy

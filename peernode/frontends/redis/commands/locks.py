@@ -17,7 +17,7 @@ import msgspec
 
 from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.commit.request_types import VersionedValue
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 
 from ....api.data import lock

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import WriteKeys
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
 from peernode.protocol.kv.counters.layout import RESET_SUFFIX

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from random import Random
 from typing import TYPE_CHECKING
 
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Increment, SetExpiry, WriteKeys
 from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.node import Node

@@ -13,7 +13,7 @@ from random import Random
 from typing import TYPE_CHECKING
 
 from peernode.protocol.collections.layout import is_header
-from peernode.protocol.core.effects import Entry
+from peernode.protocol.core.rows import Entry
 from peernode.protocol.expiry_encoding import ephemeral_expiry
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, SYSTEM_KEYSPACE, define
 from peernode.protocol.kv.counters.layout import with_stored_sum

@@ -13,7 +13,7 @@ from typing import Protocol
 import msgspec
 
 from ...core.component import Component, InputHandler
-from ...core.effects import Entry, RecordRow
+from ...core.rows import Entry, RecordRow
 from ...core.turn import Turn
 from ...errors import Outcome, RequestError
 from ...identity.certificates import PathTooLong

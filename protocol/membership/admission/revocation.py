@@ -18,7 +18,7 @@ import msgspec
 
 from ...config import Config
 from ...core.component import Component
-from ...core.effects import RecordRow
+from ...core.rows import RecordRow
 from ...core.turn import Turn
 from ...errors import DECODE_ERRORS, CloseReason, ProtocolViolation, RequestError
 from ...limits import MEMBERS_MAX, NAME_CHARS_MAX, REVOCATION_BYTES_MAX
