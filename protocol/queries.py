@@ -73,10 +73,8 @@ class NodeQueries:
         """The number of links closed for each reason. Code outside the core adds the peers that it rejects."""
         self.users = components.keyspaces.users
         self.claims, self.stop_check = components.claims, components.stop_check
-        self.own_reports, self.survey_without_peers = (
-            components.surveyor.own_reports,
-            components.surveyor.without_peers,
-        )
+        self.own_reports = components.surveyor.own_reports
+        self.survey_without_peers = components.surveyor.without_peers
         self.direct_replica = components.router.direct_replica
         self.has_stalled = components.router.stalls.has_stalled
         self.shards = ShardQueries(
@@ -281,10 +279,8 @@ class NodeQueries:
 
         In a cluster that is too large for a full mesh, this node's neighbors stand for all members.
         """
-        entry, overlay = (
-            self.root_store.newest(SYSTEM_KEYSPACE, keyspace.key),
-            self._components.membership.dialer.overlay,
-        )
+        entry = self.root_store.newest(SYSTEM_KEYSPACE, keyspace.key)
+        overlay = self._components.membership.dialer.overlay
         peers = [
             it
             for it in self._components.membership.table.remaining()

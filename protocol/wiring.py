@@ -270,10 +270,8 @@ class Components(StoreComponents):
     @property
     def is_unready_voter(self) -> bool:
         """Whether this node is a voter that must abstain, because it has yet to confirm its store or to catch up."""
-        voter_sets, me = (
-            self.transactions.voter_sets,
-            VoterId(self.keys.node_id, self.membership.record.store_id),
-        )
+        voter_sets = self.transactions.voter_sets
+        me = VoterId(self.keys.node_id, self.membership.record.store_id)
         groups = ((it.id, voter_sets.epoch(it.id)) for it in self.keyspaces.all())
         return any(
             me in voter_sets.configured_voters(it) and not voter_sets.is_active_voter(it) for it in groups

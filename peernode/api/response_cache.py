@@ -101,7 +101,9 @@ class ResponseCache(Generic[A]):
 
     def _invalidate(self, stages: Iterable[Stage]) -> None:
         """Evict the cached responses of the keys that the given disk commits wrote or removed."""
-        for stage in stages if self._responses or self._keyspace_ids else ():
+        if not self._responses and not self._keyspace_ids:
+            return
+        for stage in stages:
             for row in stage.rows:
                 if isinstance(row, (Entry, DroppedRow)):
                     self._evict((row.keyspace, row.key))

@@ -144,10 +144,8 @@ class Bridge:
             if error.code == "no_daemon":  # resolved by the time a daemon could report it
                 self._error_streak = None
                 # The restarted daemon needs a new report.
-                self._heartbeat, self._reported_s = (
-                    ([], -math.inf),
-                    -math.inf,
-                )
+                self._heartbeat = ([], -math.inf)
+                self._reported_s = -math.inf
         except transient_errors as error:
             self._back_off(str(error).strip().partition("\n")[0] or type(error).__name__)
 

@@ -75,11 +75,12 @@ class StoredVersions(NamedTuple):
         superseded = {
             change for version in self.versions for change in version.past if change != version.change
         }
-        for version in self.versions if len(self.versions) > 1 else ():
-            if version.history.is_resent and any(
-                version.history.precedes(other.history) for other in self.versions
-            ):
-                superseded.add(version.change)
+        if len(self.versions) > 1:
+            for version in self.versions:
+                if version.history.is_resent and any(
+                    version.history.precedes(other.history) for other in self.versions
+                ):
+                    superseded.add(version.change)
         return [version for version in self.versions if version.change not in superseded]
 
     @property

@@ -122,18 +122,15 @@ class Context:
     def socket_path(self) -> Path:
         """Return the socket path of the daemon that the global options select. Raises NoDaemon."""
         socket = find_socket(self.socket, node=self.node, cluster=self.cluster, note=self.note)
-        for daemon in (
-            daemon_registry.reachable_daemons()
-            if self.socket is not None and (self.node or self.cluster)
-            else ()
-        ):
-            is_selected = self.node in (None, daemon.name) and self.cluster in (None, daemon.cluster)
-            if Path(daemon.socket).resolve() == socket.resolve() and not is_selected:
-                raise NoDaemon(
-                    f"{socket} is the socket of {daemon.name!r} in the cluster {daemon.cluster!r}, "
-                    "which does not match --node or --cluster",
-                    hint="select the node either with --socket, or with --node and --cluster",
-                )
+        if self.socket is not None and (self.node or self.cluster):
+            for daemon in daemon_registry.reachable_daemons():
+                is_selected = self.node in (None, daemon.name) and self.cluster in (None, daemon.cluster)
+                if Path(daemon.socket).resolve() == socket.resolve() and not is_selected:
+                    raise NoDaemon(
+                        f"{socket} is the socket of {daemon.name!r} in the cluster {daemon.cluster!r}, "
+                        "which does not match --node or --cluster",
+                        hint="select the node either with --socket, or with --node and --cluster",
+                    )
         return socket
 
     def stream(self, receive: Callable[[float | None], T | None]) -> Iterator[T]:

@@ -321,11 +321,11 @@ async def wait_for_first_sync(runtime: Runtime, seeds: tuple[str, ...]) -> None:
             return
         refusing = "; ".join(seed_refusals(runtime))
         if runtime.links:
-            why, hint = (
+            why = (
                 "connected to a member, but the first sync is not complete: "
-                "this node has not yet received all of the cluster's data",
-                "see: peernode sync status",
+                "this node has not yet received all of the cluster's data"
             )
+            hint = "see: peernode sync status"
         else:
             why = refusing or f"no member answers at {', '.join(seeds)}"
             hint = "start one of these members, or join through a running member: peernode join H:P"

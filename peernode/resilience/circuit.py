@@ -268,8 +268,9 @@ class CircuitBreaker:
 def walk_exceptions(error: BaseException) -> Iterator[BaseException]:
     """Yield `error` and, if it is an exception group, all exceptions nested in it."""
     yield error
-    for inner in error.exceptions if isinstance(error, BaseExceptionGroup) else ():
-        yield from walk_exceptions(inner)
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            yield from walk_exceptions(inner)
 
 
 def guard_coroutine(breaker: CircuitBreaker, function: Callable[..., Any]) -> Callable[..., Any]:

@@ -125,13 +125,10 @@ def _start_all(
                     moved.append(name)
                 node.address = address
                 progress(f"{name} is ready at {address} ({time.monotonic() - began_s:.1f} s)")
-        before, progress_counts = (
-            progress_counts,
-            {
-                name: _read_log(state.nodes[name], waiting[name]).count(SYNC_PROGRESS_EVENT)
-                for name in waiting
-            },
-        )
+        before = progress_counts
+        progress_counts = {
+            name: _read_log(state.nodes[name], waiting[name]).count(SYNC_PROGRESS_EVENT) for name in waiting
+        }
         if progress_counts != before:
             last_progress_s = time.monotonic()
         if time.monotonic() - last_progress_s > READY_TIMEOUT_S:

@@ -66,9 +66,10 @@ class PeerWatermarks(Component):
         self.end_turn(turn)
         caught_up = [node for node in self._sync.peer_heads if self._has_caught_up(node)]
         # Pin missing watermarks first, or a member that was partitioned at once would advance with the others.
-        for node in self._cluster.data_peers() if caught_up else ():
-            if node not in self._watermarks and len(self._watermarks) < PEER_WATERMARKS_MAX:
-                self._set_watermark(turn, node, self.synced_until(node))
+        if caught_up:
+            for node in self._cluster.data_peers():
+                if node not in self._watermarks and len(self._watermarks) < PEER_WATERMARKS_MAX:
+                    self._set_watermark(turn, node, self.synced_until(node))
         for node in caught_up:
             self._set_watermark(turn, node, self._sampled_hlc)
         if (heads := self._replica.versions.staged_heads()) != self._sampled_heads:

@@ -152,8 +152,9 @@ class SyncReceiver(Component):
         and after sequence numbers were used twice. If neither has happened, nothing is pulled.
         """
         self._refetched_peers.clear()
-        for link in self._links if self._refetch_above else ():
-            self._enqueue(turn, QueuedPull(link, is_refetch=True))
+        if self._refetch_above:
+            for link in self._links:
+                self._enqueue(turn, QueuedPull(link, is_refetch=True))
 
     def pull(self, turn: Turn, link: LinkId) -> None:
         """Queue a session with a peer, unless one is queued already."""

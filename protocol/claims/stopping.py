@@ -184,10 +184,8 @@ class StopCheck:
             for it in others
             if it.node in survey.voters and self._membership.store_id_of(it.node) == it.store
         ]
-        text, majority = (
-            f"the keyspace {definition.name} would have no majority of its voters",
-            len(voters) // 2 + 1,
-        )
+        text = f"the keyspace {definition.name} would have no majority of its voters"
+        majority = len(voters) // 2 + 1
         if len(able) >= majority:
             voting = [it.node for it in voters if it in able or it.node == self._map.me]
             if cut_off := self._needing_me(survey, voting, majority):

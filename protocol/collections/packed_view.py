@@ -129,7 +129,9 @@ class PackedRenderer(Component):
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         self._cache.clear()
-        for row in self._replica.displaced_entries if self._oversized else ():
+        if not self._oversized:
+            return
+        for row in self._replica.displaced_entries:
             if row.keyspace == MEMBERS_KEYSPACE and (evidence := self._oversized.get(row.key[:PREFIX_BYTES])):
                 evidence.size -= len(row.value or b"")
 

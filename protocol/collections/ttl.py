@@ -76,10 +76,8 @@ class TtlWriter:
         self._clock.try_observe(rank, turn.now)
         timestamp = self._clock.tick(turn.now)
         # The member's timestamp may be in the future, and retracted.
-        written, rank = (
-            min(written, timestamp - 1),
-            min(rank, timestamp - 1),
-        )
+        written = min(written, timestamp - 1)
+        rank = min(rank, timestamp - 1)
         value = encode_ttl(written, key, deadline_ms, timestamp) if deadline_ms else None
         row = Entry(
             MEMBERS_KEYSPACE,

@@ -53,9 +53,10 @@ class SupersededHeaders(MergeObserver):
         if not self._tombstones:
             return
         tombstones, self._tombstones = self._tombstones, []
-        for tombstone, header in tombstones if self._readiness.may_write_keys(turn) else ():
-            with suppress(*ROW_ERRORS):
-                self._repair(turn, tombstone, header)
+        if self._readiness.may_write_keys(turn):
+            for tombstone, header in tombstones:
+                with suppress(*ROW_ERRORS):
+                    self._repair(turn, tombstone, header)
 
     def _repair(self, turn: Turn, tombstone: Entry, header: Entry | None) -> None:
         full_key = tombstone.keyspace, tombstone.key

@@ -486,9 +486,10 @@ class Coordinator:
         ]
 
         def done(turn: Turn, result: QuorumResult | None) -> None:
-            for full_key, current in result.values.items() if result is not None else ():
-                if self._local_value(full_key).timestamp < current.timestamp:
-                    self._committed_store.record(turn, full_key, current.value, current.timestamp)
+            if result is not None:
+                for full_key, current in result.values.items():
+                    if self._local_value(full_key).timestamp < current.timestamp:
+                        self._committed_store.record(turn, full_key, current.value, current.timestamp)
             reply(turn, active.task.ref, TxnCommitted(header.txid, header.timestamp))
 
         self._finish_task(turn, active)

@@ -73,8 +73,9 @@ class StoreMemory(Component):
 
     def tick(self, turn: Turn) -> None:
         """Make the room in queues that have shrunk available to the other stores."""
-        for quota in self._quotas if self.node.store_count > 1 else ():
-            quota.report(quota.measure())
+        if self.node.store_count > 1:
+            for quota in self._quotas:
+                quota.report(quota.measure())
 
     def close(self) -> None:
         """Return everything that this store has taken from the node's limits."""

@@ -99,16 +99,15 @@ class ExpiredValuePurger(Component):
 
     def _purge_until(self, turn: Turn, until_ms: int) -> None:
         size = count = 0
-        is_due = until_ms >= self._next_expiry_ms
-        for entry in self._store.purgeable_values(self._replica.values_purged_ms, until_ms) if is_due else ():
-            if count == self._rows_max or size >= VALUE_PURGE_BYTES_MAX:
-                until_ms = entry.expires_ms - 1  # more values may expire in the same millisecond
-                break
-            # A staged write replaces the value anyway.
-            if not self._replica.is_staged((entry.keyspace, entry.key)):
-                turn.stage(msgspec.structs.replace(entry, value=None))
-                count, size = count + 1, size + row_bytes(entry)
-        if is_due:
+        if until_ms >= self._next_expiry_ms:
+            for entry in self._store.purgeable_values(self._replica.values_purged_ms, until_ms):
+                if count == self._rows_max or size >= VALUE_PURGE_BYTES_MAX:
+                    until_ms = entry.expires_ms - 1  # more values may expire in the same millisecond
+                    break
+                # A staged write replaces the value anyway.
+                if not self._replica.is_staged((entry.keyspace, entry.key)):
+                    turn.stage(msgspec.structs.replace(entry, value=None))
+                    count, size = count + 1, size + row_bytes(entry)
             self._next_expiry_ms = self._store.next_expiry(until_ms) or NEVER_MS
         self._replica.values_purged_ms = max(until_ms, self._replica.values_purged_ms)
         self._replica.values_purged_max_ms = max(until_ms, self._replica.values_purged_max_ms)

@@ -32,11 +32,9 @@ class OrphanRewriter:
 
     def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
         replica, rewritten = self._replica, 0
-        for origin in (
-            [it for it in replica.versions.origins_ahead if self._is_closed(it)]
-            if replica.horizons.gc_keyspaces
-            else ()
-        ):
+        if not replica.horizons.gc_keyspaces:
+            return True
+        for origin in [it for it in replica.versions.origins_ahead if self._is_closed(it)]:
             head = replica.versions.staged_head(origin)
             orphans = list(islice(self._store.by_origin(origin, head, corrupt=[]), rows_max - rewritten))
             if not orphans and not any(origin in pending.max_seqs for pending in replica.in_flight):

@@ -132,7 +132,9 @@ class VectorCompactor(Component):
         )
 
     def _close_outdated_links(self, turn: Turn) -> None:
-        for link in self._outdated_links if self._replica.versions.checkpoints.is_enabled else ():
+        if not self._replica.versions.checkpoints.is_enabled:
+            return
+        for link in self._outdated_links:
             text = (
                 f"more than {ORIGINS_MAX} nodes have written in this cluster: "
                 f"upgrade to protocol {CHECKPOINTS_SINCE}"

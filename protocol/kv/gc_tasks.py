@@ -39,9 +39,10 @@ class StrayCounterRowsTask:
 
     def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
         if self._after is None:
-            state, self._scanned_state = (
-                self._scanned_state,
-                (self._replica.digest_history.vector_digest, dict(self._replica.horizons.by_keyspace)),
+            state = self._scanned_state
+            self._scanned_state = (
+                self._replica.digest_history.vector_digest,
+                dict(self._replica.horizons.by_keyspace),
             )
             if state == self._scanned_state:
                 return True

@@ -271,7 +271,9 @@ class KeyReader(Component):
         get, staged = self._store.get, self._replica.staging
         is_staged = self._replica.is_staged if staged.by_full_key or staged.dropped else None
         with suppress(CorruptRow):
-            for key in () if self._replica.unsynced_error or self._replica.lost_keys.keys else keys:
+            if self._replica.unsynced_error or self._replica.lost_keys.keys:
+                return
+            for key in keys:
                 if not key or (is_staged and is_staged((keyspace, key))):
                     return
                 if (entry := get(keyspace, key)) is None:

@@ -310,12 +310,10 @@ class Watcher:
     def _read_feed(self, feed_index: int) -> WatchBatch:
         """Return the next batch from the change feed, starting at `feed_index`."""
         changes: list[tuple[ChangeKind, Entry]] = []
-        heads, swept_ms, live_runs, size = (
-            dict(self.cursor.heads),
-            self.cursor.swept_ms,
-            self.cursor.live_runs,
-            0,
-        )
+        heads = dict(self.cursor.heads)
+        swept_ms = self.cursor.swept_ms
+        live_runs = self.cursor.live_runs
+        size = 0
         while feed_index < self._feed.next_index and len(changes) < self.items_max and size < SCAN_BYTES_MAX:
             change = self._feed.at(feed_index)
             matching = [entry for entry in change.entries if self._matches(entry)]

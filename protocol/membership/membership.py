@@ -508,10 +508,11 @@ class Membership(Component):
 
         The peer's contact suggests that a network partition is healing, or that there is a path around it.
         """
-        for member in self.table.members.values() if prefixes else ():
-            is_suspected = member.suspicion is not None or member.state is MemberState.DEAD
-            if is_suspected and member.node[:PREFIX_BYTES] in prefixes:
-                self.dialer.ensure_link(member.node, now_s)
+        if prefixes:
+            for member in self.table.members.values():
+                is_suspected = member.suspicion is not None or member.state is MemberState.DEAD
+                if is_suspected and member.node[:PREFIX_BYTES] in prefixes:
+                    self.dialer.ensure_link(member.node, now_s)
 
     def _build_heartbeat(
         self, now: Instant, payload: HeartbeatPayload, reports: list[HeartbeatReport]

@@ -138,10 +138,8 @@ class Failover:
             self._unicast.send(turn, sender, PreVoteGranted(request.keyspace, request.fence))
 
     def on_pre_vote_granted(self, turn: Turn, sender: NodeId, grant: PreVoteGranted) -> None:
-        current, (fence, voters) = (
-            self._leases.get(grant.keyspace),
-            self._pre_votes.get(grant.keyspace, (0, set())),
-        )
+        current = self._leases.get(grant.keyspace)
+        (fence, voters) = self._pre_votes.get(grant.keyspace, (0, set()))
         if (
             current is not None
             and current.fence == fence == grant.fence

@@ -271,10 +271,8 @@ class WriteRouter:
         task, remaining_s = routed.task, routed.deadline_s - turn.now.mono_s
         assert task.request_id is not None
         timeout_ms = max(1, round(remaining_s * TIMEOUT_FRACTION * 1000))
-        checks, writes = (
-            [*map(ForwardedCheck.from_check, task.checks)],
-            [*map(ForwardedChange.from_change, task.changes)],
-        )
+        checks = [*map(ForwardedCheck.from_check, task.checks)]
+        writes = [*map(ForwardedChange.from_change, task.changes)]
         message = ForwardWrite(routed.write_id, timeout_ms, task.request_id, checks, writes)
         self._stop_draining(routed)
         self._unassign(routed)

@@ -61,7 +61,9 @@ class SeqReuseRepair:
 
         Writes are compared by timestamp, because an entry that was merely altered on disk keeps its timestamp.
         """
-        for entry in entries if origin == self._replica.origin else ():
+        if origin != self._replica.origin:
+            return False
+        for entry in entries:
             local = next(iter(self._store.by_origin(origin, entry.seq - 1, corrupt=[])), None)
             if local is not None and local.seq == entry.seq and local.hlc != entry.hlc:
                 return True

@@ -112,8 +112,9 @@ def _supersedes(replica: MergeTarget, turn: Turn, entry: Entry, other: Entry) ->
         is_other_retracted := replica.retractions.is_retracted(other)
     ) != replica.retractions.is_retracted(entry):
         return is_other_retracted
-    for counter, tombstone in ((entry, other), (other, entry)) if entry.refreshes or other.refreshes else ():
-        if replica.horizons.counter_supersedes(counter, tombstone, replica.digests.swept_ms):
-            replica.record_purged(turn, tombstone)
-            return counter is entry
+    if entry.refreshes or other.refreshes:
+        for counter, tombstone in ((entry, other), (other, entry)):
+            if replica.horizons.counter_supersedes(counter, tombstone, replica.digests.swept_ms):
+                replica.record_purged(turn, tombstone)
+                return counter is entry
     return outranks(entry, other)

@@ -83,11 +83,12 @@ class StagedEntries:
         """Return the newest staged entry of each key in `keyspace`, or in all keyspaces."""
         entries = [it for it in self.by_full_key.values() if keyspace in (None, it.keyspace)]
         for _, block in self.blocks:
-            for entry in block.entries() if keyspace in (None, block.keyspace) else ():
-                if (
-                    full_key := (entry.keyspace, entry.key)
-                ) not in self.by_full_key and full_key not in self.dropped:
-                    entries.append(entry)
+            if keyspace in (None, block.keyspace):
+                for entry in block.entries():
+                    if (
+                        full_key := (entry.keyspace, entry.key)
+                    ) not in self.by_full_key and full_key not in self.dropped:
+                        entries.append(entry)
         return entries
 
     def release_blocks(self, number: CommitNumber) -> None:

@@ -112,10 +112,8 @@ class WitnessReplica(Replica):
         if not self._may_write(turn) or self.is_backlogged:
             return
         if not self._cleanup_queue:
-            self._cleaned_for, self._cleanup_queue = (
-                self.origin,
-                deque((it, 0) for it in self.unadvertised_origins()),
-            )
+            self._cleaned_for = self.origin
+            self._cleanup_queue = deque((it, 0) for it in self.unadvertised_origins())
         budget = WITNESS_CLASSIFIED_MAX
         while self._cleanup_queue and budget > 0:
             origin, after_seq = self._cleanup_queue.popleft()

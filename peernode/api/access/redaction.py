@@ -75,7 +75,9 @@ def _health(login: Login, health: Health) -> Health:
 
 
 def _log(login: Login, page: LogPage) -> LogPage:
-    for line in () if _may_see_keys(login) else page["lines"]:
+    if _may_see_keys(login):
+        return page
+    for line in page["lines"]:
         line["fields"] = {
             name: HIDDEN if name in KEY_LOG_FIELDS else text for name, text in line["fields"].items()
         }

@@ -103,10 +103,8 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
     """Wait until reads through this node see all that the reachable members hold now, and report what they do not."""
 
     async def catch_up() -> None:
-        deadline_s, stored = (
-            trio.current_time() + params.timeout_ms / 1000,
-            api.runtime.write_trace.stored_count,
-        )
+        deadline_s = trio.current_time() + params.timeout_ms / 1000
+        stored = api.runtime.write_trace.stored_count
         survey: Survey = await result_of(partial(survey_stores, api))
         while (ahead := api.node.claims.members_ahead(survey)) and trio.current_time() < deadline_s:  # noqa: ASYNC110
             await trio.sleep(CLAIM_POLL_S)
@@ -178,10 +176,8 @@ async def wait_for_shard(
     if not isinstance(outcome, RequestError):
         token_heads += heads
         return
-    location, gap = (
-        api.node.shards.map.locate(shard, placement_of(definition)),
-        shards_text(definition.name, [shard[1]]),
-    )
+    location = api.node.shards.map.locate(shard, placement_of(definition))
+    gap = shards_text(definition.name, [shard[1]])
     if isinstance(replicas := dict(outcome.details).get("replicas"), list):
         names = short_list(replicas) or "none known"
         item: MissingData = {

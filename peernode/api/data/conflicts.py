@@ -188,9 +188,10 @@ def find_sibling(api: Api, keyspace: str, key: bytes, version: str) -> Entry | R
     entry = api.store.queries.get(keyspace, key, api.now())
     if isinstance(entry, RequestError):
         return entry
-    for sibling in entry.siblings if isinstance(entry, MergedEntry) else ():
-        if version_text(sibling) == version:
-            return sibling
+    if isinstance(entry, MergedEntry):
+        for sibling in entry.siblings:
+            if version_text(sibling) == version:
+                return sibling
     return RequestError(
         "not_found",
         f"this key has no sibling {version[:80]!r} among its conflicting versions",
@@ -214,10 +215,8 @@ def resolve(api: Api, params: KvResolve, respond: Responder[ResolveResponse]) ->
 
 def value_of_version(api: Api, params: KvResolve, version: str) -> bytes | None:
     """Return the value of one of a key's conflicting versions, or None if it has no such version."""
-    keyspace, current = (
-        api.store.queries.resolve(params.keyspace),
-        api.store.queries.get(params.keyspace, params.key, api.now()),
-    )
+    keyspace = api.store.queries.resolve(params.keyspace)
+    current = api.store.queries.get(params.keyspace, params.key, api.now())
     entries = (
         [*current.siblings]
         if isinstance(current, MergedEntry)

@@ -220,10 +220,8 @@ def put(
 
 def finish_put(api: Api, params: KvPut, respond: Responder[PutResponse], outcome: Outcome) -> None:
     if isinstance(outcome, Written):
-        version, is_conditional = (
-            version_text(outcome.entries[0]),
-            params.if_absent or params.if_version is not None,
-        )
+        version = version_text(outcome.entries[0])
+        is_conditional = params.if_absent or params.if_version is not None
         respond({"version": version, "decided": "local"} if is_conditional else {"version": version})
     else:
         with_read_repair(api, partial(finish_voted_put, api, params, respond))(outcome)

@@ -23,6 +23,7 @@ appears in a superseded keyspace.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from operator import itemgetter
 from typing import Annotated, NamedTuple, TypedDict
 
@@ -172,10 +173,8 @@ def renew(api: Api, params: LockRenew, respond: Responder[LockResponse], sink: N
 
     def extend(current: VersionedValue, lease: LockValue) -> None:
         extended = msgspec.structs.replace(lease, ttl_ms=params.ttl_ms, renewed=lease.renewed + 1)
-        on_committed, on_conflict = (
-            lambda: respond({"fence": lease.fence}),
-            lambda: renew(api, params, respond, sink),
-        )
+        on_committed = partial(respond, {"fence": lease.fence})
+        on_conflict = partial(renew, api, params, respond, sink)
         compare_and_swap(api, params.name, current, extended, on_committed, on_conflict, respond)
 
     with_held_lock(api, params.name, params.fence, extend, respond, sink.login)
@@ -185,10 +184,8 @@ def release(api: Api, params: LockRelease, respond: Responder[LockResponse], sin
     """Release a held lock, retrying if a concurrent renewal changes it first."""
 
     def clear_holder(current: VersionedValue, lease: LockValue) -> None:
-        on_committed, on_conflict = (
-            lambda: respond({"fence": lease.fence}),
-            lambda: release(api, params, respond, sink),
-        )
+        on_committed = partial(respond, {"fence": lease.fence})
+        on_conflict = partial(release, api, params, respond, sink)
         compare_and_swap(
             api, params.name, current, LockValue(lease.fence), on_committed, on_conflict, respond
         )

@@ -40,10 +40,8 @@ def describe_fault_tolerance(api: Api) -> list[str]:
 def describe_voter_set(api: Api, voters: tuple[VoterId, ...], keyspaces: list[str]) -> str:
     """Return a sentence that states how many more of `voters` may fail before `keyspaces` lose quorum."""
     available = [it.node for it in voters if can_vote(api, it)]
-    spare, names = (
-        len(available) - majority(len(voters)),
-        ", ".join(sorted(name_of(api, it) for it in available)),
-    )
+    spare = len(available) - majority(len(voters))
+    names = ", ".join(sorted(name_of(api, it) for it in available))
     more = len(keyspaces) - KEYSPACES_NAMED_MAX
     subject = ", ".join(keyspaces[:KEYSPACES_NAMED_MAX]) + (f" and {more} more" if more > 0 else "")
     if spare < 0:

@@ -51,15 +51,11 @@ def with_shards(name: str, unsharded: MethodFunction) -> MethodFunction | None:
 def check_options(definition: KeyspaceDefinition, params: Params) -> RequestError | None:
     """Return an error if a request has an option that sharded keyspaces do not support."""
     if isinstance(params, KvPut) and params.lives is not None:
-        problem, hint = (
-            "its keys cannot be ephemeral (--while-alive)",
-            "use a TTL, or a keyspace that is not sharded",
-        )
+        problem = "its keys cannot be ephemeral (--while-alive)"
+        hint = "use a TTL, or a keyspace that is not sharded"
     elif getattr(params, "level", "local") != "local":
-        problem, hint = (
-            "it has no voters, so its only read level is local",
-            "use a session token to read your writes",
-        )
+        problem = "it has no voters, so its only read level is local"
+        hint = "use a session token to read your writes"
     elif isinstance(params, KvGet) and params.max_lag_ms is not None:
         problem, hint = "its reads have no staleness bound", "use a session token to read your writes"
     elif isinstance(params, KvMput) and any(item.context is not None for item in params.items):

@@ -82,10 +82,8 @@ def mirror(
         if "inode" not in state_db.meta:
             root.mkdir(exist_ok=True)
             state_db.set_meta("is_new", True)
-        directory, saved = (
-            SyncedDirectory(root, bridge.name, file_bytes_max),
-            SavedFiles(state_path.with_suffix(".saved"), bridge.log),
-        )
+        directory = SyncedDirectory(root, bridge.name, file_bytes_max)
+        saved = SavedFiles(state_path.with_suffix(".saved"), bridge.log)
         with (
             closing(Reloader(command, state_db, bridge)) as reloader,
             closing(VolumeMonitor(directory, state_db)) as volumes,

@@ -293,10 +293,8 @@ class SqliteFile:
 
     def save_copy(self, read: PageReader, count: int) -> Path:
         """Write `count` pages from `read` to a new database, `FILE.lost-TIME`, and return its path."""
-        name, first_page = (
-            self._saved_copy_path(),
-            with_header(read(1), page_checksums.ROLLBACK_MODE, count, 1, 1),
-        )
+        name = self._saved_copy_path()
+        first_page = with_header(read(1), page_checksums.ROLLBACK_MODE, count, 1, 1)
         prepare = partial(copy_owner, self.status)
         create(name, self._temporary, self._copy_reader(first_page, read, count), count, prepare)
         return name
@@ -443,7 +441,9 @@ class SqliteFile:
         """Yield the number and the checksum of every page, and record the fingerprints."""
         self._fingerprints.clear()
         has_frames = bool(self._frames)
-        for numbers in chunk_ranges(count, size) if count else ():
+        if not count:
+            return
+        for numbers in chunk_ranges(count, size):
             if done := numbers.start - 1:
                 self.on_progress(Transfer("reading", done * size, (count - done) * size))
             is_in_wal = has_frames and any(it in self._frames for it in numbers)
@@ -483,10 +483,8 @@ class SqliteFile:
         value for different schemas, so each file increments its own cookie instead of copying the writer's.
         """
         assert self._wal is not None and self._connection is not None
-        counter, schema = (
-            header_word(self.first_page, CHANGE_COUNTER_OFFSET) + 1,
-            header_word(self.first_page, SCHEMA_COOKIE_OFFSET) + is_new_schema,
-        )
+        counter = header_word(self.first_page, CHANGE_COUNTER_OFFSET) + 1
+        schema = header_word(self.first_page, SCHEMA_COOKIE_OFFSET) + is_new_schema
         flags = page_checksums.READ_ONLY_MODE if is_read_only else page_checksums.WAL_MODE
         first_page = with_header(
             read(1) if 1 in checksums else self.first_page, flags, count, counter, schema

@@ -20,14 +20,12 @@ from .page_collections import PageMap
 
 MAGIC = b"SQLite format 3\0"
 WORD = struct.Struct(">I")
-(
-    FLAGS_OFFSET,
-    CHANGE_COUNTER_OFFSET,
-    PAGE_COUNT_OFFSET,
-    SCHEMA_COOKIE_OFFSET,
-    VALID_FOR_OFFSET,
-    SQLITE_VERSION_OFFSET,
-) = 18, 24, 28, 40, 92, 96
+FLAGS_OFFSET = 18
+CHANGE_COUNTER_OFFSET = 24
+PAGE_COUNT_OFFSET = 28
+SCHEMA_COOKIE_OFFSET = 40
+VALID_FOR_OFFSET = 92
+SQLITE_VERSION_OFFSET = 96
 """Offsets of the SQLite header fields (sqlite.org/fileformat2.html, 1.3) that each replica maintains separately."""
 ROLLBACK_MODE, WAL_MODE, READ_ONLY_MODE = b"\1\1", b"\2\2", b"\3\2"
 """Values of the header's write and read version bytes. SQLite refuses to write if the write version is above 2."""

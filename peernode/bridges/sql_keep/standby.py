@@ -175,11 +175,9 @@ class LocalCopy:
     def record_snapshots(self, *snapshots: FileSnapshot) -> None:
         """Record in the sidecar file which published snapshots the local file matches or is about to match."""
         if list(snapshots) != self._snapshots:
-            temporary, self._salt, self._frames = (
-                Path(f"{self._sidecar}.new"),
-                self.file.salt,
-                self.file.frames,
-            )
+            temporary = Path(f"{self._sidecar}.new")
+            self._salt = self.file.salt
+            self._frames = self.file.frames
             wal = {"salt": self._salt, "frames": self._frames}
             temporary.write_text(json.dumps({"of": self._owner, "moments": snapshots, **wal}))
             temporary.replace(self._sidecar)

@@ -161,10 +161,8 @@ class Cascades(ABC):
     def _change_children(self, foreign_key: ForeignKey, change: ParentChange) -> list[ParentChange]:
         backend, old = self._backend, referenced(foreign_key, change.old)
         action = foreign_key.on_delete if change.new is None else foreign_key.on_update
-        rows, further = (
-            f"{foreign_key.target} WHERE {foreign_key.condition}",
-            self._by_parent.get(foreign_key.child, ()),
-        )
+        rows = f"{foreign_key.target} WHERE {foreign_key.condition}"
+        further = self._by_parent.get(foreign_key.child, ())
         names = list(dict.fromkeys(name.lower() for it in further for name in it.parent_columns))
         matches = backend.run(
             f"SELECT {', '.join(names) or 1} FROM {rows} {'' if names else 'LIMIT 1'}", *old

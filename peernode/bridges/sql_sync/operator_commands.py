@@ -140,12 +140,13 @@ def statuses(backend: Backend, *, with_synced: bool) -> Iterator[dict[str, Any]]
         {**row_fields(store_key), "status": status, "why": reason}
         for store_key, (status, reason) in sorted(unsynced.items())
     )
-    for name in names if with_synced else ():
-        for store_keys in backend.recorded_keys(name):
-            synced = (
-                it for it in store_keys if it not in unsynced and backend.get_record(it).row is not None
-            )
-            yield from ({**row_fields(store_key), "status": "synced", "why": ""} for store_key in synced)
+    if with_synced:
+        for name in names:
+            for store_keys in backend.recorded_keys(name):
+                synced = (
+                    it for it in store_keys if it not in unsynced and backend.get_record(it).row is not None
+                )
+                yield from ({**row_fields(store_key), "status": "synced", "why": ""} for store_key in synced)
 
 
 def conflicts(backend: Backend) -> list[dict[str, Any]]:

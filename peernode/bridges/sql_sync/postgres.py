@@ -180,10 +180,8 @@ class PostgresBackend(Backend):
                 )
             if default and CONSTANT.fullmatch(default):
                 defaults[column.lower()] = self.run(f"SELECT {as_value(f'({default})', type_name)}")[0][0]
-        columns, types = (
-            {it[1].lower(): quoted(it[1]) for it in column_rows},
-            {it[1].lower(): it[2] for it in column_rows},
-        )
+        columns = {it[1].lower(): quoted(it[1]) for it in column_rows}
+        types = {it[1].lower(): it[2] for it in column_rows}
         self._table_oids[sql] = oid
         synced = [it for it in map(self._find, synced_names) if it] or [oid, *watched]
         self._cascades[sql] = PostgresCascades(self, oid, synced)
@@ -382,10 +380,8 @@ class PostgresBackend(Backend):
         return str(self.run(sql, name)[0][0])
 
     def _trigger_body(self, table: SyncedTable) -> str:
-        log, move = (
-            self._qualified("_pn_log"),
-            primary_key_changes.record_move_sql(self, table, self._qualified("_pn_moves")),
-        )
+        log = self._qualified("_pn_log")
+        move = primary_key_changes.record_move_sql(self, table, self._qualified("_pn_moves"))
         old, new, each = (self.log_sql(table, row, log=log) for row in ("old", "new", "it"))
         moved = " OR ".join(
             f"old.{table.columns[it]} IS DISTINCT FROM new.{table.columns[it]}" for it in table.key
@@ -443,10 +439,8 @@ class PostgresBackend(Backend):
 
         If a line with a lower number was committed meanwhile, all lines are kept, so that the row is read again.
         """
-        lines, row = (
-            "_pn_log WHERE tbl = ? AND key = ? AND n <= ?",
-            (pending.table, pending.key_text, pending.last_seq),
-        )
+        lines = "_pn_log WHERE tbl = ? AND key = ? AND n <= ?"
+        row = (pending.table, pending.key_text, pending.last_seq)
         self.run(
             f"DELETE FROM {lines} AND (SELECT count(*) FROM {lines}) <= ?", *row, *row, pending.line_count
         )

@@ -28,8 +28,9 @@ def expire_sent_lines(bridge: Bridge, backend: Backend, tables: Collection[Synce
         record = bridge.node.get(f"sent/{bridge_id}", keyspace=REPORTS_KEYSPACE)
         if record is not None and record.value.isdigit() and int(record.value) > sent_ms:
             sent_ms = int(record.value)
-            for table in tables if bridge_id == state.get("bridge") == bridge.id else ():
-                mark_as_earlier(backend, table, sent_ms)
+            if bridge_id == state.get("bridge") == bridge.id:
+                for table in tables:
+                    mark_as_earlier(backend, table, sent_ms)
             backend.run("UPDATE _pn_log SET at_ms = ? WHERE at_ms <= ?", UNKNOWN_MS, sent_ms)
     backend.set_state("bridge", bridge.id)
     backend.set_state("sent_ms", str(sent_ms))

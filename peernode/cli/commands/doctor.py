@@ -173,10 +173,8 @@ def port_findings(reports: MemberReports) -> Iterator[NodeFinding]:
             }
         ):
             continue
-        reason, port = (
-            f"{next(iter(failed.values()))} (tried by {', '.join(failed)})",
-            address.rpartition(":")[2],
-        )
+        reason = f"{next(iter(failed.values()))} (tried by {', '.join(failed)})"
+        port = address.rpartition(":")[2]
         if "" not in dial_errors.values() and (
             (own_report and not own_report["is_here"]) or has_stray_loopback(member, reports)
         ):

@@ -136,7 +136,9 @@ def forget(context: Context, name: str) -> None:
 
 
 def warn_of_only_copies(context: Context, removed: dict[str, Any], remedy: str) -> None:
-    for shards in () if context.output.is_json else removed.get("only_copies", ()):
+    if context.output.is_json:
+        return
+    for shards in removed.get("only_copies", ()):
         context.output.notice(
             f"warning: {removed['name']} has the only copy of {one_line(shards)}; {remedy}, "
             "or give the keys up with: peernode keyspace rebalance NAME --force"

@@ -117,8 +117,9 @@ def health(context: Context, seen: bool, of_all: bool) -> int:
     peernode health && echo fine
     """
     with context.connect() as node:
-        for problem in node.call("store.seen")["seen"] if seen else ():
-            context.output.notice(f"acknowledged: {one_line(problem)}")
+        if seen:
+            for problem in node.call("store.seen")["seen"]:
+                context.output.notice(f"acknowledged: {one_line(problem)}")
         if of_all:
             show_health(context.output, rows := collect_rows(node))
             return 0 if all(row["healthy"] for row in rows) else 8

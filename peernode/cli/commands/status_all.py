@@ -51,7 +51,9 @@ def problem_summary(row: Row) -> str:
 
 
 def show_health(output: Output, rows: list[Row]) -> None:
-    for row in () if show_json(output, rows) else rows:
+    if show_json(output, rows):
+        return
+    for row in rows:
         print(f"{one_line(row['name'])}: {'healthy' if row['healthy'] else 'degraded'}")
         for reason in row["reasons"]:
             print(f"  {one_line(str(reason))}")

@@ -75,8 +75,9 @@ def status(context: Context, of_keys: bool, prefix: str, keyspace: str | None) -
             is_confirmed=not report.get("reasons"),
         )
         output.table(("NAME", "STATE", "SYNC", "BEHIND", "AHEAD", "LAST SYNC"), rows)
-    for reason in () if output.is_json else report.get("reasons", ()):
-        print(f"not in sync: {one_line(reason)}")
+    if not output.is_json:
+        for reason in report.get("reasons", ()):
+            print(f"not in sync: {one_line(reason)}")
     if is_receiving and not output.is_json:
         print(f"this node is {receiving_text(report['bytes_done'], remaining)}")
 

@@ -230,10 +230,8 @@ def parse_scope(
     """Convert the options that name a scope to parameters of `user.grant`."""
     if prefix and not keyspace:
         raise click.UsageError("--prefix needs --keyspace, for example --keyspace default")
-    encoded, flags = (
-        argument_parsers.encoded,
-        {"all-keys": all_keyspaces, "status": status, "scripts": scripts},
-    )
+    encoded = argument_parsers.encoded
+    flags = {"all-keys": all_keyspaces, "status": status, "scripts": scripts}
     scopes: list[dict[str, Any]] = [
         *({"scope": "keys", "keyspace": argument_parsers.to_nfc(it)} for it in keyspace),
         *({"scope": "keys", "keyspace": "locks", "prefix": encoded(it)} for it in locks),

@@ -36,10 +36,8 @@ Labels = TypeVar("Labels", bound=tuple[str, ...])
 
 async def metrics(api: Api, request: HttpRequest) -> HttpResponse:
     """Return this node's metrics in the Prometheus text format or in OpenMetrics."""
-    status, health = (
-        await call_for(api, request, "node.status", {}),
-        await call_for(api, request, "node.health", {}),
-    )
+    status = await call_for(api, request, "node.status", {})
+    health = await call_for(api, request, "node.health", {})
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     groups = (

@@ -357,10 +357,8 @@ class RedisDatabase:
         commit.
         """
         self.prepare_write()
-        error, entry = (
-            self.queries.collections.check_write(write, self.context.time_ms),
-            self.queries.newest(self.id, write.key),
-        )
+        error = self.queries.collections.check_write(write, self.context.time_ms)
+        entry = self.queries.newest(self.id, write.key)
         if (
             entry is not None
             and entry.refreshes

@@ -221,10 +221,8 @@ class PubSubBroker:
 
     def _publish_now(self, topic: str, message: bytes) -> None:
         self._sent_bytes += EVENT_OVERHEAD_BYTES + len(message)
-        sent_bytes, requests_ack = (
-            self._sent_bytes,
-            self._sent_bytes - self._ack_requested_bytes >= CONFIRM_EVERY_BYTES,
-        )
+        sent_bytes = self._sent_bytes
+        requests_ack = self._sent_bytes - self._ack_requested_bytes >= CONFIRM_EVERY_BYTES
         if requests_ack:
             self._ack_requested_bytes = sent_bytes
 

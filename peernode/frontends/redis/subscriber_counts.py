@@ -157,11 +157,9 @@ class RemoteSubscribers:
         await trio.sleep_until(self._next_announce_s)
         self._is_scheduled, self._next_announce_s = False, trio.current_time() + ANNOUNCE_INTERVAL_S
         local_counts, is_snapshot = self._local_counts(), self._snapshot_due
-        changed, self._changed, self._snapshot_due = (
-            list(local_counts if is_snapshot else self._changed),
-            {},
-            False,
-        )
+        changed = list(local_counts if is_snapshot else self._changed)
+        self._changed = {}
+        self._snapshot_due = False
         with self._api.runtime.batch:
             for first in range(0, min(len(changed), ANNOUNCED_CHANNELS_MAX), CHANNELS_PER_EVENT_MAX) or [0]:
                 batch = changed[first : first + CHANNELS_PER_EVENT_MAX]

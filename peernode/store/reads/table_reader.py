@@ -94,11 +94,9 @@ class TableReader:
     def __init__(self, shared: SharedReadState, replica: int) -> None:
         self._shared, self._replica = shared, replica
         self._connection, self._cache, self._missing = shared.connection, shared.cache, shared.missing
-        self._tables, self._scope, self._offset = (
-            tables_of(replica),
-            scope_of(replica),
-            replica << KEYSPACE_BITS,
-        )
+        self._tables = tables_of(replica)
+        self._scope = scope_of(replica)
+        self._offset = replica << KEYSPACE_BITS
         self._filter = shared.filters[self._tables]
         self.overlay = shared.overlays[replica] = Overlay(shared.on_slow_scans, shared.progress)
         self._by_full_key = self._query(ENTRY_COLUMNS, "keyspace = ? AND key = ?")

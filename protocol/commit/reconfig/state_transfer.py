@@ -117,10 +117,8 @@ class StateTransferManager:
         for voter_group in pending_groups:
             transfer = self._transfers.get(voter_group)
             if transfer is None:
-                old, new = (
-                    self._voter_config.voters(previous_group(voter_group)),
-                    self._voter_config.voters(voter_group),
-                )
+                old = self._voter_config.voters(previous_group(voter_group))
+                new = self._voter_config.voters(voter_group)
                 transfer = self._transfers[voter_group] = StateTransfer(old, new, turn.now.mono_s)
             if self._is_complete(turn, voter_group, transfer):
                 del self._transfers[voter_group]

@@ -295,10 +295,8 @@ class ConflictLog(Component, MergeObserver):
                 return RequestError("conflict", text, "peernode kv conflicts lists the available versions")
             # Rewriting it would lose concurrent adds.
             collection = chosen[0] if isinstance(chosen[0], PackedCollectionEntry) else None
-            value, expires_ms = (
-                chosen[0].value,
-                expiry_of(chosen[0]) if chosen[0].is_counter else chosen[0].expires_ms,
-            )
+            value = chosen[0].value
+            expires_ms = expiry_of(chosen[0]) if chosen[0].is_counter else chosen[0].expires_ms
         for row, _ in rows:
             self._replica.put(turn, (CONFLICT_LOG_KEYSPACE, row.key), None, 0)
         return collection or self._counter_reset.put(turn, full_key, value, expires_ms)

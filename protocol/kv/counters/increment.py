@@ -102,7 +102,9 @@ class Counters(Component):
         return {Increment: self.increment}
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
-        for row in self._replica.committed_entries if self._partial_sums else ():
+        if not self._partial_sums:
+            return
+        for row in self._replica.committed_entries:
             partial_sum = (
                 self._partial_sums.get(row.key[:COUNTER_PREFIX_BYTES])
                 if row.keyspace == COUNTERS_KEYSPACE
@@ -209,10 +211,8 @@ class Counters(Component):
         staged row can be on disk before its commit is reported, so such rows are kept out of the cached sum and
         added exactly once. Raise `CorruptRow` if a row is corrupt.
         """
-        staged, partial_sum = (
-            self._replica.staging.rows_with_prefix(COUNTERS_KEYSPACE, prefix),
-            self._partial_sums.get(prefix),
-        )
+        staged = self._replica.staging.rows_with_prefix(COUNTERS_KEYSPACE, prefix)
+        partial_sum = self._partial_sums.get(prefix)
         if partial_sum is None or not partial_sum.volatile_keys.issuperset(staged):
             partial_sum = self._cache_partial_sum(counter, prefix, staged)
         volatile_rows = {

@@ -152,10 +152,8 @@ class CounterReset(Component, MergeObserver):
         rows = [] if is_live else self.rows(replaced)
         generation, expires_ms = generation_of(replaced), expiry_of(replaced)
         if self._has_expired(replaced, rows, time_ms):
-            generation, timestamp = (
-                self._end_generation(turn, replaced, rows),
-                max(timestamp, expires_ms << COUNTER_BITS),
-            )
+            generation = self._end_generation(turn, replaced, rows)
+            timestamp = max(timestamp, expires_ms << COUNTER_BITS)
         if not is_live and (expires_ms <= time_ms or not _has_increments(rows)):
             expires_ms = 0
         is_weak = timestamp != replaced.value_hlc or not replaced.is_strong_refresh
@@ -194,8 +192,9 @@ class CounterReset(Component, MergeObserver):
         rows = self.rows(tombstone, corrupt=[]) if tombstone.value is not None else []
         is_idle = all(timestamp_ms(row.hlc) <= cutoff_ms for row in rows)
         # An increment row sorts before its reset row.
-        for row in sorted(rows, key=lambda it: it.key) if is_idle else ():
-            self.delete_row(turn, row)
+        if is_idle:
+            for row in sorted(rows, key=lambda it: it.key):
+                self.delete_row(turn, row)
         return is_idle
 
     def delete_row(self, turn: Turn, row: Entry) -> None:
@@ -230,17 +229,17 @@ class CounterReset(Component, MergeObserver):
             self._pending_checks.setdefault(full_key, None)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
-        # The peer that serves the first sync has already checked these rows.
-        is_joining = self._replica.unsynced_error is not None
-        for row in () if is_joining else self._replica.committed_entries:
-            if (
-                row.keyspace == COUNTERS_KEYSPACE
-                and row.node != self._node_id
-                and (counter := counters.counter_of(row))
-            ):
-                entry = self._replica.newest((counter.keyspace, counter.key))
-                if entry is not None and _may_hide_increments(entry):
-                    self.schedule_check((counter.keyspace, counter.key))
+        # During the first sync, the peer that serves it has already checked these rows.
+        if self._replica.unsynced_error is None:
+            for row in self._replica.committed_entries:
+                if (
+                    row.keyspace == COUNTERS_KEYSPACE
+                    and row.node != self._node_id
+                    and (counter := counters.counter_of(row))
+                ):
+                    entry = self._replica.newest((counter.keyspace, counter.key))
+                    if entry is not None and _may_hide_increments(entry):
+                        self.schedule_check((counter.keyspace, counter.key))
         if self._pending_checks:
             self._check_keys(
                 turn, [full_key for full_key, since_s in self._pending_checks.items() if since_s is None]

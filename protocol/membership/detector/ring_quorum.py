@@ -222,10 +222,8 @@ class RingDetector(QuorumDetector):
         self._note_returns(now_s)
         self._queue_affected_neighbors()
         self._update_silence_trust(now_s)
-        to_evaluate, self._pending = (
-            self._pending | self._quorum_since_s.keys() | self._undecided_members(),
-            set(),
-        )
+        to_evaluate = self._pending | self._quorum_since_s.keys() | self._undecided_members()
+        self._pending = set()
         self.deadline_s = inf
         self._evaluate_after_s = now_s + max(self._config.report_delay_s, GAP_PER_MEMBER_S * len(to_evaluate))
         changes = []

@@ -235,11 +235,9 @@ class Dialer:
 
     def on_heartbeat(self, active: ActiveLink, heartbeat: Heartbeat, now_s: float) -> float | None:
         """Record a peer's heartbeat. Return the round-trip time in ms, or None if it echoes none of ours."""
-        active.timestamp_ms, active.heartbeat_received_s, active.lag_ms = (
-            heartbeat.timestamp_ms,
-            now_s,
-            heartbeat.lag_ms,
-        )
+        active.timestamp_ms = heartbeat.timestamp_ms
+        active.heartbeat_received_s = now_s
+        active.lag_ms = heartbeat.lag_ms
         echo = heartbeat.echoes_by_prefix.get(self._prefix)
         if echo is None:
             return None

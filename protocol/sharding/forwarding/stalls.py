@@ -27,10 +27,11 @@ class StallGuard:
         return now_s >= self._stalled_at_s
 
     def tick(self, turn: Turn) -> None:
-        for replica in self._local.replicas.values() if self.has_stalled(turn.now.mono_s) else ():
-            if replica.role.is_preferred:
-                others = {*self._map.servers(replica.shard), *replica.peers.connected} - {self._map.me}
-                replica.role.take_over(
-                    self._local.turn_of(turn, replica), sorted(others & self._map.reachable)
-                )
+        if self.has_stalled(turn.now.mono_s):
+            for replica in self._local.replicas.values():
+                if replica.role.is_preferred:
+                    others = {*self._map.servers(replica.shard), *replica.peers.connected} - {self._map.me}
+                    replica.role.take_over(
+                        self._local.turn_of(turn, replica), sorted(others & self._map.reachable)
+                    )
         self._stalled_at_s = turn.now.mono_s + PRIMARY_STALL_S

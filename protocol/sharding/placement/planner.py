@@ -100,10 +100,8 @@ class Planner(Component):
         if not (present and self._jobs.is_idle and self._root.readiness.is_caught_up(turn)):
             return
         if min(present) == self._map.me if has_majority else self._must_unassign_self(definition):
-            table, candidates = (
-                self._assignments.table(definition),
-                self._candidates(definition, turn.now.mono_s),
-            )
+            table = self._assignments.table(definition)
+            candidates = self._candidates(definition, turn.now.mono_s)
             if any(table) and (table, candidates) != self._last_plans.get(definition.id):
                 self._jobs.add(self._replan(definition, table, candidates))
 

@@ -84,10 +84,8 @@ class ShardSupervisor(Component):
     def tick(self, turn: Turn) -> None:
         if (now_s := turn.now.mono_s) < self.deadline_s:
             return
-        self._check_at_s, self._directory_version = (
-            now_s + self._config.shard_check_s,
-            self._map.directory.version,
-        )
+        self._check_at_s = now_s + self._config.shard_check_s
+        self._directory_version = self._map.directory.version
         self._map.refresh(now_s)
         is_map_new, self._map_version = self._map.version != self._map_version, self._map.version
         if is_map_new or self._local.has_changed:
@@ -180,7 +178,9 @@ class ShardSupervisor(Component):
         ):
             return
         for definition in self._placed.values():
-            for index in range(placement_of(definition).shards) if self._is_eligible(definition) else ():
+            if not self._is_eligible(definition):
+                continue
+            for index in range(placement_of(definition).shards):
                 shard = (definition.id, index)
                 if (
                     shard not in self._rows

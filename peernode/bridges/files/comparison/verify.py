@@ -46,11 +46,9 @@ def compare(
     node: Client, keyspace: str, directory: SyncedDirectory, bar: ProgressBar
 ) -> tuple[int, dict[bytes, str]]:
     """Compare a directory with a keyspace. Return the path count and a description of each difference."""
-    ignore_rules, store, unreadable = (
-        IgnoreRules(directory.root),
-        file_version_store(node, keyspace),
-        dict[bytes, str](),
-    )
+    ignore_rules = IgnoreRules(directory.root)
+    store = file_version_store(node, keyspace)
+    unreadable = dict[bytes, str]()
     local = {
         path for path, signature in walk(os.fsencode(directory.root), ignore_rules, unreadable) if signature
     }

@@ -248,10 +248,8 @@ class SyncedDirectory:
         directory = os.open(self.root, OPEN_DIRECTORY_FLAGS)
         try:
             for part in parts:
-                parent_fd, directory = (
-                    directory,
-                    os.open(part, OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=directory),
-                )
+                parent_fd = directory
+                directory = os.open(part, OPEN_DIRECTORY_FLAGS | os.O_NOFOLLOW, dir_fd=directory)
                 os.close(parent_fd)
             yield directory, name
         finally:

@@ -76,10 +76,8 @@ class StagedFile:
     def _reopen_read_only(self) -> None:
         """Give up write access, because a program that is open for writing cannot be executed (ETXTBSY)."""
         name, flags = (self._name, os.O_NOFOLLOW) if self._name else (f"{OPEN_FILES}/{self.fd}".encode(), 0)
-        writable, self.fd = (
-            self.fd,
-            os.open(name, os.O_RDONLY | os.O_NONBLOCK | flags, dir_fd=self._directory),
-        )
+        writable = self.fd
+        self.fd = os.open(name, os.O_RDONLY | os.O_NONBLOCK | flags, dir_fd=self._directory)
         try:
             if not os.path.sameopenfile(writable, self.fd):
                 raise OSError("another program has replaced the temporary file")

@@ -91,13 +91,14 @@ class FileWatcher:
     def collect(self) -> None:
         """Process the events that the kernel has queued so far."""
         with self._lock:
-            for event in self._inotify.read(timeout=0) if self._inotify else ():
-                prefix, name = self._directories.get(event.wd), os.fsencode(event.name)
-                may_reveal = ENTRY_EVENTS | (flags.ATTRIB if self.unreadable else 0)
-                if event.mask & RESCAN_EVENTS or (event.mask & flags.ISDIR and event.mask & may_reveal):
-                    self.needs_full_scan = True
-                elif prefix is not None and name and not name.startswith(TEMP_PREFIX):
-                    self.changed_paths.add(prefix + name)
+            if self._inotify:
+                for event in self._inotify.read(timeout=0):
+                    prefix, name = self._directories.get(event.wd), os.fsencode(event.name)
+                    may_reveal = ENTRY_EVENTS | (flags.ATTRIB if self.unreadable else 0)
+                    if event.mask & RESCAN_EVENTS or (event.mask & flags.ISDIR and event.mask & may_reveal):
+                        self.needs_full_scan = True
+                    elif prefix is not None and name and not name.startswith(TEMP_PREFIX):
+                        self.changed_paths.add(prefix + name)
 
     def _listen(self, inotify: INotify) -> None:
         readable = select.poll()

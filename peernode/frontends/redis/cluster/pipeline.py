@@ -125,8 +125,9 @@ class CommandRun:
                 f"ERR a command on several hash slots can have at most {SPLIT_KEYS_MAX} keys; split it"
             )
         parts = [[arguments[0], *arguments[at : at + step]] for at in range(1, len(arguments), step)]
-        for _, key, value in parts if command.name == "mset" else ():
-            self._session.database.check_storable(key, value)
+        if command.name == "mset":
+            for _, key, value in parts:
+                self._session.database.check_storable(key, value)
         return parts
 
     def _with_script_text(self, command: Command, arguments: list[bytes]) -> list[bytes]:

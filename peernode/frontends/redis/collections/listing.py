@@ -120,10 +120,8 @@ def scan_members(session: RedisSession, arguments: list[bytes], kind: Collection
     """
     if not arguments[2].removeprefix(b"-").isdigit():
         raise CommandError("ERR invalid cursor")
-    collection, cursor = (
-        CollectionView(session.database, arguments[1], kind),
-        try_parse_int(arguments[2]) or 0,
-    )
+    collection = CollectionView(session.database, arguments[1], kind)
+    cursor = try_parse_int(arguments[2]) or 0
     if not collection.exists:
         return array([bulk(b"0"), EMPTY_ARRAY])
     pattern, count, with_values = parse_scan_options(arguments[3:], kind)

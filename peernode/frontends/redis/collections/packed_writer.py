@@ -111,8 +111,9 @@ class PackedWriter:
 
         Called when a client of this node deletes or overwrites the keys.
         """
-        for key in keys if self._recent_writes else ():
-            self._recent_writes.pop((keyspace, key), None)
+        if self._recent_writes:
+            for key in keys:
+                self._recent_writes.pop((keyspace, key), None)
 
     def _read(self, database: RedisDatabase, key: bytes) -> Fields:
         current = database.find(key)

@@ -61,10 +61,8 @@ def combine_scores(
             case b"WITHSCORES", _:
                 with_scores = True
             case b"WEIGHTS", _ if len(options) >= count:
-                weights, options = (
-                    [parse_double(it, "ERR weight value is not a float") for it in options[:count]],
-                    options[count:],
-                )
+                weights = [parse_double(it, "ERR weight value is not a float") for it in options[:count]]
+                options = options[count:]
             case b"AGGREGATE", [aggregate_name, *options] if aggregate_name.upper() in AGGREGATES:
                 aggregate = AGGREGATES[aggregate_name.upper()]
             case b"LIMIT", [limit_text, *options]:
@@ -78,10 +76,8 @@ def combine_scores(
     for key, weight in zip(keys, weights, strict=True):
         for member in iter_with_budget(session, by_key[key].values()):
             if member.name in names:
-                weighted, accumulated = (
-                    nan_to_zero(float(member.value or 1) * weight),
-                    scores.get(member.name),
-                )
+                weighted = nan_to_zero(float(member.value or 1) * weight)
+                accumulated = scores.get(member.name)
                 scores[member.name] = (
                     weighted if accumulated is None else nan_to_zero(aggregate(accumulated, weighted))
                 )

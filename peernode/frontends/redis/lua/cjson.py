@@ -111,10 +111,8 @@ class Cjson:
         )
 
     def _encode_number(self, value: float) -> str:
-        (invalid,), (precision,) = (
-            self._settings["encode_invalid_numbers"],
-            self._settings["encode_number_precision"],
-        )
+        (invalid,) = self._settings["encode_invalid_numbers"]
+        (precision,) = self._settings["encode_number_precision"]
         if not isfinite(value) and not invalid:
             raise ValueError("Cannot serialise number: must not be NaN or Inf")
         return "null" if not isfinite(value) and invalid == b"null" else f"{value:.{precision}g}"

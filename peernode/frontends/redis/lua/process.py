@@ -152,10 +152,8 @@ class LuaProcess:
         return self._process.poll() is None and (sha in self.compiled or len(self.compiled) < COMPILED_MAX)
 
     def exchange(self, message: object) -> Any:
-        unsent, deadline_s = (
-            memoryview(msgspec.msgpack.encode(message)),
-            time.monotonic() + RESPONSE_TIMEOUT_S,
-        )
+        unsent = memoryview(msgspec.msgpack.encode(message))
+        deadline_s = time.monotonic() + RESPONSE_TIMEOUT_S
         while time.monotonic() < deadline_s:
             try:
                 while unsent:

@@ -1,1 +1,1 @@
-"""Unit tests of sharded keyspaces."""
+"""Unit tests of shard replicas."""
