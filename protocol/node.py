@@ -144,7 +144,7 @@ class Node:
     def hurry_scrubs(self) -> None:
         """Finish the running scrubs of all stores at full pace, because the database shows signs of damage."""
         self.components.replica.digests.hurry_scrub()
-        for shard in self.components.shard_replicas.replicas.values():
+        for shard in self.components.sharding.replicas.replicas.values():
             shard.components.replica.digests.hurry_scrub()
 
     def keepalive(self) -> Effect:

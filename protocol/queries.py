@@ -75,11 +75,10 @@ class NodeQueries:
         self.claims, self.stop_check = components.claims, components.stop_check
         self.own_reports = components.surveyor.own_reports
         self.survey_without_peers = components.surveyor.without_peers
-        self.direct_replica = components.router.direct_replica
-        self.has_stalled = components.router.stalls.has_stalled
-        self.shards = ShardQueries(
-            components.keyspaces, components.shard_map, components.shard_replicas, components.shard_supervisor
-        )
+        sharding = components.sharding
+        self.direct_replica = sharding.router.direct_replica
+        self.has_stalled = sharding.router.stalls.has_stalled
+        self.shards = ShardQueries(components.keyspaces, sharding.map, sharding.replicas, sharding.supervisor)
 
     def store_of(self, replica: ShardReplica) -> StoreQueries:
         """Return the queries for the store of a local shard replica."""
@@ -99,12 +98,12 @@ class NodeQueries:
     @property
     def shard_moves(self) -> MoveMonitor:
         """The unfinished moves of shard replicas to and from this node."""
-        return self._components.move_monitor
+        return self._components.sharding.move_monitor
 
     @property
     def is_handing_off(self) -> bool:
         """Whether this node is giving up its shard replicas in order to leave."""
-        return self._components.shard_supervisor.is_leaving
+        return self._components.sharding.supervisor.is_leaving
 
     @property
     def is_leaving(self) -> bool:

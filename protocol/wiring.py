@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import Counter
 from functools import partial
-from itertools import count
 from typing import TYPE_CHECKING
 
 from . import gossip as gossiping
@@ -65,22 +64,8 @@ from .recovery.clock_repair import RetractionCutoffs, stored_retractions
 from .recovery.write_gate import RunIdentity
 from .replica import messages as replication
 from .replica.store import Store, holds_keys
-from .sharding.forwarding import messages as forwarding_messages
-from .sharding.forwarding.router import RequestRouter
-from .sharding.placement.assignments import Assignments
-from .sharding.placement.creation import ShardedCreation
-from .sharding.placement.departure import Departure
-from .sharding.placement.initial_replicas import InitialReplicas
-from .sharding.placement.jobs import PlanJobs
-from .sharding.placement.move_monitor import MoveMonitor
-from .sharding.placement.planner import Planner
-from .sharding.replicas import messages as shard_messages
-from .sharding.replicas.local_replicas import LocalReplicas
-from .sharding.replicas.pull_scheduler import PullScheduler
-from .sharding.replicas.replica import ShardHost
-from .sharding.replicas.replica_links import ReplicaLinks
-from .sharding.replicas.shard_map import ShardMap
-from .sharding.replicas.supervisor import ShardSupervisor
+from .sharding import wiring as sharding_wiring
+from .sharding.wiring import Sharding
 from .store_wiring import StoreComponents, stored_hlc
 from .types import Instant, Keys
 from .wire import hello
@@ -104,9 +89,7 @@ def build_registry() -> MessageRegistry:
         bulk_dial,
     )
     return MessageRegistry(
-        route
-        for module in (*membership, *data, shard_messages, forwarding_messages, claim_messages)
-        for route in module.ROUTES
+        route for module in (*membership, *data, sharding_wiring, claim_messages) for route in module.ROUTES
     )
 
 
@@ -164,9 +147,8 @@ class Components(StoreComponents):
         self._build_administration()
         self._build_consensus()
         self._build_messaging()
+        self.sharding = Sharding(self, self.membership, self.keyspace_admin, rng)
         self._build_lifecycle()
-        self._build_shards()
-        self._build_placement()
         self._build_claims()
 
     def _build_administration(self) -> None:
@@ -219,7 +201,7 @@ class Components(StoreComponents):
             ),
             replication=self.key_writer,
         )
-        self.drain = Drain(replica, self.sync_receiver, self.membership)
+        self.drain = Drain(replica, self.sync_receiver, self.membership, self.sharding.router)
         self.known_peers = KnownPeers(store, replica, self.first_sync, self.membership)
         self.formation = ClusterFormation(
             self.config, self.membership, self.known_peers, self.first_sync, self.sync_receiver, self.links
@@ -237,34 +219,14 @@ class Components(StoreComponents):
             close_counts=self.close_counts,
         )
 
-    def _build_shards(self) -> None:
-        self.shard_map = ShardMap(self.membership, self.keyspaces, *self._me)
-        host = ShardHost(self, self.membership, self.shard_map, PullScheduler(), count(1), self._rng)
-        self.shard_replicas = LocalReplicas(host.pulls)
-        self.replica_links = ReplicaLinks(self.membership.dialer.overlay, self.shard_map, self.shard_replicas)
-        self.router = RequestRouter(self.membership, self.keyspaces, self.shard_map, self.shard_replicas)
-        self.drain.participants.append(self.router)
-        self.shard_supervisor = ShardSupervisor(host, self.shard_replicas)
-
-    def _build_placement(self) -> None:
-        assignments = Assignments(self, self.shard_map)
-        self.plan_jobs = PlanJobs(self)
-        self.sharded_creation = ShardedCreation(self, self.keyspace_admin, assignments, self.plan_jobs)
-        self.planner = Planner(
-            self, assignments, self.plan_jobs, self.shard_supervisor, self.sharded_creation
-        )
-        self.departure = Departure(self, assignments, self.shard_replicas, self.shard_supervisor)
-        self.move_monitor = MoveMonitor(self.keyspaces, self.shard_map, self.shard_replicas)
-        self.initial_replicas = InitialReplicas(self, assignments, self.shard_replicas)
-
     def _build_claims(self) -> None:
-        membership, shards = self.membership, (self.shard_map, self.shard_replicas)
-        self.overrides = Overrides(self, self.shard_replicas)
+        membership, shards = self.membership, (self.sharding.map, self.sharding.replicas)
+        self.overrides = Overrides(self, self.sharding.replicas)
         self.state_publisher = StatePublisher(self, membership)
         self.surveyor = Surveyor(
             self, membership, *shards, lambda: bool(self.disk.problem) or self.is_unready_voter
         )
-        self.claims = Claims(self, membership, self.formation, *shards, self.initial_replicas)
+        self.claims = Claims(self, membership, self.formation, *shards, self.sharding.initial_replicas)
         self.stop_check = StopCheck(self, membership, self.transactions.voter_sets, *shards)
 
     @property
@@ -299,7 +261,6 @@ class Components(StoreComponents):
             self.primaries,
             self.events,
         )
-        shards = (self.shard_replicas, self.shard_supervisor, self.replica_links)
         membership = (
             self.renewal,
             self.tags,
@@ -309,8 +270,7 @@ class Components(StoreComponents):
             self.formation,
             self.membership,
         )
-        placement = (self.planner, self.plan_jobs, self.sharded_creation, self.departure, self.move_monitor)
-        claims = (self.initial_replicas, self.overrides, self.state_publisher, self.surveyor)
+        claims = (self.overrides, self.state_publisher, self.surveyor)
         return (
             *state,
             *self._derived_state(),
@@ -319,9 +279,7 @@ class Components(StoreComponents):
             *messaging,
             *self._replication(),
             *requests,
-            self.router,  # ends its turn after the replicas, so that it sees their new roles
-            *shards,
-            *placement,
+            *self.sharding.in_order(),
             *claims,
             *membership,
         )
@@ -335,7 +293,7 @@ class Components(StoreComponents):
         self.transactions.write(turn, write, keyspace)
 
     def _create_sharded(self, turn: Turn, create: CreateKeyspace, definition: KeyspaceDefinition) -> None:
-        self.sharded_creation.create(turn, create, definition)
+        self.sharding.creation.create(turn, create, definition)
 
     def _route_to_primary(self, turn: Turn, task: TxnTask) -> None:
         self.primaries.write(turn, task)

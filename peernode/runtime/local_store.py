@@ -119,7 +119,7 @@ class LocalStore:
         if self._replica is None:
             return self._owner.open_turn()
         assert self._owner.is_batching
-        return self._core.components.shard_replicas.turn_of(self._owner.open_turn(), self._replica)
+        return self._core.components.sharding.replicas.turn_of(self._owner.open_turn(), self._replica)
 
 
 def _without_rejection(wait: WaitForReplicas) -> WaitForReplicas:

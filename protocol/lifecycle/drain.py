@@ -38,10 +38,12 @@ class DrainParticipant(Protocol):
 class Drain(Component):
     """Delays a graceful leave until linked peers have this node's writes, or until a timeout."""
 
-    def __init__(self, replica: Replica, sync: SyncReceiver, membership: Membership) -> None:
+    def __init__(
+        self, replica: Replica, sync: SyncReceiver, membership: Membership, participant: DrainParticipant
+    ) -> None:
         self._replica, self._sync, self._membership = replica, sync, membership
         self._written_at_start = (replica.origin, replica.versions.own_head)
-        self.participants: list[DrainParticipant] = []
+        self._participant = participant
         self._leave: Leave | None = None
         self._until_s = inf
 
@@ -60,15 +62,14 @@ class Drain(Component):
         if self._leave is None:
             self._leave = leave
             self._until_s = turn.now.mono_s + leave.drain_timeout_s
-            for participant in self.participants:
-                participant.begin_drain()
+            self._participant.begin_drain()
 
     def leave_if_drained(self, turn: Turn) -> None:
         """Announce a pending leave once all linked peers have this node's writes, or the drain has timed out."""
         if self._leave is None or self._membership.is_leaving:
             return
         written = self._replica.origin, self._replica.versions.own_head
-        is_busy = self._sync.links_lacking(*written) or not all(it.is_drained for it in self.participants)
+        is_busy = self._sync.links_lacking(*written) or not self._participant.is_drained
         if is_busy and turn.now.mono_s < self._until_s:
             return
         self._until_s = inf

@@ -9,7 +9,8 @@ def test_every_component_is_called_exactly_once():
     """A component that is built but not listed would silently miss its inputs and hooks."""
     components = Rig().node.components
     order = components.in_order()
-    assert {it for it in vars(components).values() if isinstance(it, Component)} <= set(order)
+    built = [*vars(components).values(), *vars(components.sharding).values()]
+    assert {it for it in built if isinstance(it, Component)} <= set(order)
     assert len(set(order)) == len(order)
 
 

@@ -71,7 +71,7 @@ class SnapshotDonor:
             if self._components.sync_sender.has_offered(peer, request.session):
                 return self._reader
         else:
-            replica = self._components.shard_replicas.replicas.get(request.shard)
+            replica = self._components.sharding.replicas.replicas.get(request.shard)
             if replica is not None and replica.components.sync_sender.has_offered(peer, request.session):
                 return self._reader.shard(replica.row.number)
         raise BulkError("the member does not offer this snapshot")

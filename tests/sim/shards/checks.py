@@ -100,7 +100,7 @@ class ShardChecks:
                 for row in effect.rows:
                     if isinstance(row, ReplicaRow) and row.is_dropped:
                         self._check_drop(machine, row)
-        local = machine.node.components.shard_replicas
+        local = machine.node.components.sharding.replicas
         for shard, replica in local.replicas.items():
             if replica not in self._serving and local.ready(shard):
                 self._serving.add(replica)

@@ -122,7 +122,7 @@ class Network:
         machine.disk.apply(rows)
         machine.node = Node(machine.config, machine.keys, machine.disk, rng, identity, now)
         if not self.has_planner:
-            machine.node.components.planner._check_at_s = inf
+            machine.node.components.sharding.planner._check_at_s = inf
         others = tuple(it.config.address for it in self.machines if it is not machine)
         self.handle(machine, Start(() if is_first else others[:1]))
 
