@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from .antientropy.completeness import CompletenessTracker, DiskCondition
 from .antientropy.divergence import DivergenceDetector
 from .antientropy.peer_watermarks import PeerWatermarks
+from .antientropy.pull_session import PullControl
 from .antientropy.push import EntryPusher
 from .antientropy.receiver import SyncReceiver
 from .antientropy.sender import SyncSender
@@ -28,7 +29,7 @@ from .collections.whole_key_writes import CollectionKeys
 from .collections.writer import CollectionWriter
 from .config import Config
 from .core.component import Component
-from .core.memory import NodeMemory, StoreMemory
+from .core.memory import NodeMemory
 from .core.turn import Turn
 from .gc.collector import GarbageCollector, GcTask, TombstonePurger
 from .gc.digest_scrub import Scrubber
@@ -54,6 +55,7 @@ from .recovery.clock_repair import ClockRepair, RetractionCutoffs
 from .recovery.first_sync import FirstSync
 from .recovery.seq_reuse import SeqReuseRepair
 from .recovery.write_gate import RunIdentity, WriteGate, fresh_lineage
+from .replica.messages import Batch
 from .replica.replica import HLC_META_KEY, Replica
 from .replica.store import Store
 from .replica.witness import WitnessReplica
@@ -86,6 +88,9 @@ class StoreComponents(ABC):
         ephemeral_owners: EphemeralOwners,
         memory: NodeMemory,
         disk: DiskCondition,
+        pulls: PullControl,
+        digest_history_max: int,
+        reports_skipped_rows: bool,
         rng: Random,
         now: Instant,
     ) -> None:
@@ -96,9 +101,9 @@ class StoreComponents(ABC):
         self._writer_id = make_writer_id(node, identity.run, now)
         self.links: dict[LinkId, PeerLink] = {}
         """The established links to the peers that hold this store."""
-        self._build_replica(memory)
+        self._build_replica(memory, digest_history_max)
         self._build_recovery()
-        self._build_anti_entropy()
+        self._build_anti_entropy(pulls, reports_skipped_rows=reports_skipped_rows)
         self._build_store_maintenance(now)
         self._build_counters()
         self._build_collections()
@@ -108,13 +113,21 @@ class StoreComponents(ABC):
             self.counter_reset, self.repair, self.conflict_log, self.superseded_headers
         )
 
-    def _build_replica(self, memory: NodeMemory) -> None:
+    def _build_replica(self, memory: NodeMemory, digest_history_max: int) -> None:
         store, origin = self.store, (self._me[0], self.identity.lineage)
         self.clock = HybridClock(self.time, stored_hlc(store))
         hides = self.ephemeral_owners.is_hidden
-        args = (origin, store, self.clock, self.keyspaces, self.config.tombstone_age_s, hides)
+        args = (
+            origin,
+            store,
+            self.clock,
+            self.keyspaces,
+            self.config.tombstone_age_s,
+            hides,
+            memory,
+            digest_history_max,
+        )
         self.replica = WitnessReplica(*args, self._may_write) if self.config.is_witness else Replica(*args)
-        self.replica.memory = StoreMemory(memory)
         self.scrubber = Scrubber(self.replica, store, self.time, self.config.tombstone_age_s)
 
     def _build_recovery(self) -> None:
@@ -142,9 +155,11 @@ class StoreComponents(ABC):
         )
         self.first_sync = FirstSync(config, replica, self.keyspaces, store, self.identity.copy_id)
 
-    def _build_anti_entropy(self) -> None:
+    def _build_anti_entropy(self, pulls: PullControl, *, reports_skipped_rows: bool) -> None:
         config, replica, store, cluster = self.config, self.replica, self.store, self.cluster
-        self.sync_receiver = sync = SyncReceiver(config, replica, store, self.write_gate, self.first_sync)
+        self.sync_receiver = sync = SyncReceiver(
+            config, replica, store, self.write_gate, self.first_sync, pulls
+        )
         self.readiness = Readiness(config, self._me, cluster, self.write_gate, self.first_sync, sync)
         self.peer_watermarks = PeerWatermarks(config, replica, store, self.clock, sync, cluster)
         sync.snapshots.scrub_step = self.scrubber.scrub_step
@@ -157,13 +172,14 @@ class StoreComponents(ABC):
             synced_until=self.peer_watermarks.synced_until,
             received_from_stale=lambda link: sync.received_from_stale.get(link, {}),
             is_for_witnesses=self.keyspaces.is_stored_on_witnesses,
+            reports_skipped_rows=reports_skipped_rows,
             supports_snapshots=lambda: not cluster.replicas_below(SNAPSHOTS_SINCE),
         )
         self.divergence = DivergenceDetector(config, replica, sync, cluster)
         self.completeness = CompletenessTracker(
             config, replica, store, self.first_sync, sync, self.divergence, cluster, self.links, self.disk
         )
-        self.broadcast = EntryPusher(config, replica, sync, self._needs_acks, cluster)
+        self.broadcast = EntryPusher(config, replica, sync, self._needs_acks, self._precedes_commit, cluster)
 
     def _build_store_maintenance(self, now: Instant) -> None:
         replica, cluster = self.replica, self.cluster
@@ -302,6 +318,9 @@ class StoreComponents(ABC):
 
     def _needs_acks(self) -> bool:
         return self.key_writer.needs_acks
+
+    def _precedes_commit(self, author: NodeId, batch: Batch) -> bool:
+        return False
 
     def _new_lineage(self) -> int:
         return fresh_lineage(self.identity.run, self._rng, self.replica.versions.lineage)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from . import gossip as gossiping
 from . import invalidation
 from .antientropy.completeness import DiskCondition
+from .antientropy.pull_session import PullControl
 from .blobs.rules import BlobRules
 from .claims import messages as claim_messages
 from .claims.overrides import Overrides
@@ -44,6 +45,7 @@ from .lifecycle.node_tickets import NodeTickets
 from .lifecycle.removal import MemberRemoval
 from .lifecycle.user_tickets import UserTickets
 from .lifecycle.users import AccessWriter
+from .limits import DIGEST_HISTORY_MAX
 from .links import bulk_dial
 from .links.verification import EnvelopeVerifier
 from .membership import forget_messages, record, ring_messages
@@ -67,7 +69,7 @@ from .replica.store import Store, holds_keys
 from .sharding import wiring as sharding_wiring
 from .sharding.wiring import Sharding
 from .store_wiring import StoreComponents, stored_hlc
-from .types import Instant, Keys
+from .types import Instant, Keys, NodeId
 from .wire import hello
 from .wire.fields import Head
 from .wire.registry import MessageRegistry
@@ -139,6 +141,9 @@ class Components(StoreComponents):
             ephemeral_owners=EphemeralOwners(me, self.membership.table, store.expired_entries, now),
             memory=NodeMemory(),
             disk=DiskCondition(),
+            pulls=PullControl(),
+            digest_history_max=DIGEST_HISTORY_MAX,
+            reports_skipped_rows=False,
             rng=rng,
             now=now,
         )
@@ -168,8 +173,9 @@ class Components(StoreComponents):
 
     def _build_consensus(self) -> None:
         shared = (self.config, self.identity, self.replica, self.keyspaces, self.write_gate, self.membership)
-        self.transactions = Transactions(*shared, self.clock, self.store, self._rng, self._route_to_primary)
-        self.broadcast.precedes_commit = self.transactions.precedes_commit
+        self.transactions = Transactions(
+            *shared, self.clock, self.store, self._rng, self._route_to_primary, self._lacks_blob
+        )
         self.primaries = Primaries(*shared, self.transactions)
         self.blobs = BlobRules(self, self.membership, self.transactions)
 
@@ -288,6 +294,12 @@ class Components(StoreComponents):
 
     def _needs_acks(self) -> bool:
         return self.access_writer.needs_acks or super()._needs_acks()
+
+    def _precedes_commit(self, author: NodeId, batch: replication.Batch) -> bool:
+        return self.transactions.precedes_commit(author, batch)
+
+    def _lacks_blob(self, keyspace: int, value: bytes | None) -> bool:
+        return self.blobs.lacks_blob_of(keyspace, value)
 
     def _coordinate(self, turn: Turn, write: Write, keyspace: KeyspaceDefinition) -> None:
         self.transactions.write(turn, write, keyspace)

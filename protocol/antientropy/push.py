@@ -36,6 +36,7 @@ class EntryPusher(Component):
         replica: Replica,
         sync: SyncReceiver,
         needs_ack: Callable[[], bool],
+        precedes_commit: Callable[[NodeId, Batch], bool],
         cluster: ClusterView,
     ) -> None:
         self._replica = replica
@@ -45,7 +46,7 @@ class EntryPusher(Component):
         """Returns whether a request is waiting for peers to acknowledge the entries that are sent now."""
         self._advanced_origins = Announcements(config.head_announce_s, HEARTBEAT_HEADS_MAX)
         """The origins whose head has advanced since it was last announced in a heartbeat."""
-        self.precedes_commit: Callable[[NodeId, Batch], bool] = lambda author, batch: False
+        self._precedes_commit = precedes_commit
         """Returns whether a batch may wait for the disk sync of a transaction that its author has already begun."""
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
@@ -76,7 +77,7 @@ class EntryPusher(Component):
                 CloseReason.MALFORMED, "a batch of replicated writes contains rows outside its sequence range"
             )
         author, lineage = envelope.author, batch.lineage
-        can_wait = not turn.is_urgent and self.precedes_commit(author, batch)
+        can_wait = not turn.is_urgent and self._precedes_commit(author, batch)
         if not self._replica.merge_batch(turn, author, batch):
             if link.peer == author:
                 self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])

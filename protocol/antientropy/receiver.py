@@ -72,7 +72,13 @@ class SyncReceiver(Component):
     """Schedules and runs pulls from peers, and tracks each peer's version vector."""
 
     def __init__(
-        self, config: Config, replica: Replica, store: Store, write_gate: WriteGate, first_sync: FirstSync
+        self,
+        config: Config,
+        replica: Replica,
+        store: Store,
+        write_gate: WriteGate,
+        first_sync: FirstSync,
+        pulls: PullControl,
     ) -> None:
         self._config, self._replica, self._store = config, replica, store
         self._write_gate, self._first_sync = write_gate, first_sync
@@ -102,7 +108,7 @@ class SyncReceiver(Component):
         The next session waits for it, or it would fetch those rows again.
         """
         self._retry_at_s = float("inf")
-        self.pulls = PullControl()
+        self.pulls = pulls
         self._refetched_peers: set[NodeId] = set()
         """The peers that have completed a re-fetch session since the last call of `refetch`."""
         self._resume = ResumePoint.load(self._store)

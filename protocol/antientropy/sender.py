@@ -91,6 +91,7 @@ class SyncSender(Component):
         synced_until: Callable[[NodeId], int] = lambda node: 0,
         received_from_stale: Callable[[LinkId], Vector] = lambda link: {},
         is_for_witnesses: Callable[[int], bool] = lambda keyspace: True,
+        reports_skipped_rows: bool = False,
         supports_snapshots: Callable[[], bool] = lambda: False,
     ) -> None:
         self._supports_snapshots = supports_snapshots
@@ -113,7 +114,7 @@ class SyncSender(Component):
 
         The version vector sent to a receiver that lacks the row stops there.
         """
-        self.reports_skipped_rows = False
+        self._reports_skipped_rows = reports_skipped_rows
         """Whether chunks say that corrupt rows are left out. Shard replicas need this to prove a full copy."""
         self.incomplete_links: set[LinkId] = set()
         """The links on which the latest finished session reported skipped rows."""
@@ -349,7 +350,7 @@ class SyncSender(Component):
         self._offers[link] = session.id
 
     def _skipped_rows(self, scan: SnapshotScan | BucketScan) -> SkippedRows:
-        if not self.reports_skipped_rows:
+        if not self._reports_skipped_rows:
             return SkippedRows.NONE
         if self._store.has_untraceable_rows():
             return SkippedRows.UNTRACEABLE

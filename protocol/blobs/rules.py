@@ -33,11 +33,13 @@ class BlobRules(Component):
         self._root, self._membership, self._transactions = root, membership, transactions
         self.heads, self.covers = transactions.committed_store.heads, transactions.committed_store.covers
         self.catalog = BlobCatalog()
-        if not root.config.is_witness:
-            transactions.commit.voter.blobs = self.catalog
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {NeedLinks: self._open_links}
+
+    def lacks_blob_of(self, keyspace: int, value: bytes | None) -> bool:
+        """Return whether a value names a blob that this node needs before it may vote. A witness needs none."""
+        return not self._root.config.is_witness and self.catalog.lacks_blob_of(keyspace, value)
 
     def unsupported(self, keyspace: int) -> RequestError | None:
         """Return why no blob can be written to a keyspace through this node, or None if one can."""

@@ -20,6 +20,10 @@ Their deadlines are rounded up to it so that many fire in one wake-up; most have
 """
 
 
+BlobCheck = Callable[[int, bytes | None], bool]
+"""Returns whether a value in a keyspace names a blob that this node must receive before it votes for the value."""
+
+
 class UnreadableEntry(Exception):
     """Raised when a key's stored entry is corrupt. Callers must not treat the key as absent."""
 

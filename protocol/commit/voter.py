@@ -25,7 +25,6 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from ..blobs.catalog import BlobCatalog
 from ..clock import AHEAD_MAX_MS, COUNTER_BITS, HybridClock, timestamp_ms
 from ..config import Config
 from ..core.turn import Turn
@@ -35,7 +34,7 @@ from ..limits import (
     TXN_RECORDS_MAX,
 )
 from ..types import FullKey, NodeId
-from .interfaces import CommittedStore, Timers, UnreadableEntry, VoterConfig
+from .interfaces import BlobCheck, CommittedStore, Timers, UnreadableEntry, VoterConfig
 from .locks import LockTable
 from .messages import (
     Abstain,
@@ -105,14 +104,14 @@ class LocalVoter:
         timers: Timers,
         recover: Callable[[Turn, TxnHeader], None],
         rank: Callable[[TxnHeader], int],
+        lacks_blob: BlobCheck,
     ) -> None:
         self._config, self._clock = config, clock
         self._committed_store, self._voter_config = committed_store, voter_config
         self._outbox, self._timers = outbox, timers
         self._recover, self._rank = recover, rank
         self.records = TxnRecords(clock, outbox, rank)
-        self.blobs: BlobCatalog | None = None
-        """The blobs of this node, or None on a witness, which votes without them."""
+        self._lacks_blob_of = lacks_blob
         self.locks = LockTable()
         self.last_prepared: TxnHeader | None = None
         """The latest transaction on which this voter has voted YES."""
@@ -202,8 +201,8 @@ class LocalVoter:
 
     def _lacks_blob(self, step: Prepare, index: int) -> bool:
         """Return whether a value names a blob that is incomplete here. A YES vote vouches for the whole value."""
-        keyspace, blobs = step.header.voter_groups[index][0], self.blobs
-        return blobs is not None and any(blobs.lacks_blob_of(keyspace, op.value) for op in step.ops[index])
+        keyspace = step.header.voter_groups[index][0]
+        return any(self._lacks_blob_of(keyspace, op.value) for op in step.ops[index])
 
     def _check_prepare(self, turn: Turn, step: Prepare, index: int) -> NoVote | None:
         header = step.header

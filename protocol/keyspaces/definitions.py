@@ -25,6 +25,7 @@ from unicodedata import normalize
 import msgspec
 
 from ..access.directory import UserDirectory
+from ..access.rows import is_access_key
 from ..errors import DECODE_ERRORS, RequestError
 from ..limits import KEYSPACE_CHARS_MAX, KEYSPACE_IDS_CACHED_MAX, KEYSPACES_MAX
 from .epochs import EPOCH_KEY_PREFIX, Epochs
@@ -197,6 +198,16 @@ class Keyspaces:
 
     def __len__(self) -> int:
         return len(self._by_id)
+
+    def apply_corrupt_entry(self, key: bytes) -> bool:
+        """Record that a row of the system keyspace is corrupt, and return whether the node can run without it.
+
+        It can run without a row that defines a user: logins are then suspended, but the node keeps its data.
+        """
+        if type(key) is not bytes or not is_access_key(key):  # damage can change a column's type
+            return False
+        self.users.apply_entry(key, None)
+        return True
 
     def apply_entry(self, key: bytes, value: bytes | None, timestamp: int = 0) -> None:
         """Update the index with the current value of a system keyspace key. None means a deleted key."""

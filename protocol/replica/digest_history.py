@@ -10,7 +10,7 @@ from __future__ import annotations
 from functools import lru_cache
 from hashlib import blake2b
 
-from ..limits import DIGEST_HISTORY_MAX, ORIGINS_MAX
+from ..limits import ORIGINS_MAX
 from .store import Origin
 
 VECTOR_DIGEST_BYTES = 4
@@ -24,9 +24,9 @@ class DigestHistory:
     cheap to update.
     """
 
-    def __init__(self, heads: dict[Origin, int], max_seqs: dict[Origin, int]) -> None:
+    def __init__(self, heads: dict[Origin, int], max_seqs: dict[Origin, int], length_max: int) -> None:
         self.vector_digest = 0
-        self.length_max = DIGEST_HISTORY_MAX
+        self._length_max = length_max
         self._uncovered_seqs: dict[Origin, int] = {}
         """For each origin, the highest sequence number stored beyond its head.
 
@@ -68,7 +68,7 @@ class DigestHistory:
         self._row_digests.pop(self.vector_digest, None)
         if self.is_exact:
             self._row_digests[self.vector_digest] = row_digest
-        if len(self._row_digests) > self.length_max:
+        if len(self._row_digests) > self._length_max:
             del self._row_digests[next(iter(self._row_digests))]
 
     def clear(self) -> None:

@@ -17,6 +17,7 @@ from itertools import islice
 from math import inf
 
 from ..clock import HybridClock
+from ..core.memory import NodeMemory
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
@@ -49,9 +50,11 @@ class WitnessReplica(Replica):
         keyspaces: Keyspaces,
         tombstone_age_s: float,
         hides: Callable[[Entry], bool],
+        memory: NodeMemory,
+        digest_history_max: int,
         may_write: Callable[[Turn], bool],
     ) -> None:
-        super().__init__(origin, store, clock, keyspaces, tombstone_age_s, hides)
+        super().__init__(origin, store, clock, keyspaces, tombstone_age_s, hides, memory, digest_history_max)
         self._may_write = may_write
         self._cleaned_for: Origin | None = None
         """This node's origin at the time when all stored entries were last queued for cleanup.

@@ -103,6 +103,8 @@ class ShardReplica:
             tombstones_kept=root.config.tombstones_kept // self.placement.shards,
             checkpoint_origins_min=min(root.config.checkpoint_origins_min, CHECKPOINT_ORIGINS_MIN),
         )
+        # Session ids are unique in this process, so a late chunk for a dropped replica does not fit its successor.
+        self._pulls = ScheduledPulls(host.pulls, self.shard, next(host.numbers) << SESSION_ID_BITS)
         self.components = components = ShardComponents(
             config=config,
             node=me,
@@ -114,18 +116,14 @@ class ShardReplica:
             ephemeral_owners=root.ephemeral_owners,
             memory=root.replica.memory.node,
             disk=root.disk,
+            pulls=self._pulls,
+            digest_history_max=SHARD_DIGEST_HISTORY_MAX,
+            reports_skipped_rows=True,
             rng=host.rng,
             now=now,
         )
-        components.replica.backlog = root.replica.backlog
-        components.replica.digest_history.length_max = SHARD_DIGEST_HISTORY_MAX
         components.add_retractions(components.stored_retractions())
-        components.sync_sender.reports_skipped_rows = True
         self._sync = components.sync_receiver
-        # Session ids are unique in this process, so a late chunk for a dropped replica does not fit its successor.
-        self._sync.pulls = self._pulls = ScheduledPulls(
-            host.pulls, self.shard, next(host.numbers) << SESSION_ID_BITS
-        )
         self.handoffs = Handoffs(self.peers, self._sync, host.numbers)
         self._ack_requests = AckRequests(self.peers, components.replica.versions)
         self.role = PrimaryRole(

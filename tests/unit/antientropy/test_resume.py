@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from peernode.protocol.antientropy.pull_session import PullControl
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.clock import ClusterTime, HybridClock
@@ -82,7 +83,9 @@ def new_receiver(config: Config, replica: Replica, disk: Disk) -> SyncReceiver:
     seq_repair = SeqReuseRepair(replica, disk)
     alone = SimpleNamespace(expected_count=lambda: 0, remaining_peers=set)
     write_gate = WriteGate(config, identity, replica, seq_repair, time, alone, Random(1), lambda *_: None)
-    return SyncReceiver(config, replica, disk, write_gate, FirstSync(config, replica, Keyspaces(), disk))
+    return SyncReceiver(
+        config, replica, disk, write_gate, FirstSync(config, replica, Keyspaces(), disk), PullControl()
+    )
 
 
 class Session:
