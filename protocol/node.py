@@ -12,7 +12,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from .config import Config
-from .core.component import Component, InputHandler, components_overriding, deadline_getters
+from .core.component import InputHandler
+from .core.component_set import ComponentSet
 from .core.durability_queue import DurabilityQueue
 from .core.effects import Effect, Halt, Reply
 from .core.turn import AfterCommit, Outgoing, Turn
@@ -28,9 +29,7 @@ from .inputs import (
     Start,
     Tick,
     WaitUntilDurable,
-    WaitUntilWritable,
 )
-from .kv.startup_queue import GATED_REQUESTS
 from .kv.write_validation import storage_full
 from .links.links import LinkManager
 from .links.signing import MessageSigner
@@ -55,8 +54,8 @@ class Node:
     ) -> None:
         self.components = components = Components(config, keys, store, rng, identity, now)
         self.queries = NodeQueries(components)
-        order = components.in_order()
-        self._links = LinkManager(components, order)
+        self._all = ComponentSet(components.in_order(), components.startup_queue.gate)
+        self._links = LinkManager(components, self._all)
         self._signer = MessageSigner(
             keys,
             components.registry,
@@ -67,12 +66,6 @@ class Node:
         )
         self._after_commit: DurabilityQueue[AfterCommit] = DurabilityQueue()
         self._batcher = WriteBatcher(config.batch_delay_s, config.long_batch_delay_s)
-        self._deadline_getters = deadline_getters(order)
-        self._tick_listeners = components_overriding(order, Component.tick)
-        self._durable_listeners = components_overriding(order, Component.on_durable)
-        self._failure_listeners = components_overriding(order, Component.on_commit_failed)
-        self._rollback_listeners = components_overriding(order, Component.on_rollback)
-        self._end_turn_listeners = components_overriding(reversed(order), Component.end_turn)
         self._handlers: dict[type, InputHandler] = {
             Start: self._start,
             Tick: self._tick,
@@ -83,17 +76,8 @@ class Node:
             PersistFailed: self._on_commit_failed,
             Barrier: lambda turn, barrier: turn.reply_after_commit(barrier.ref, BarrierPassed()),
             WaitUntilDurable: lambda turn, request: turn.reply_after_commit(request.ref, Done()),
-            WaitUntilWritable: components.startup_queue.when_writable(
-                lambda turn, wait: turn.emit(Reply(wait.ref, Done()))
-            ),
+            **self._all.input_handlers,
         }
-        for component in order:
-            for input_type, handler in component.input_handlers().items():
-                self._handlers[input_type] = (
-                    components.startup_queue.when_writable(handler)
-                    if input_type in GATED_REQUESTS
-                    else handler
-                )
 
     @property
     def origin(self) -> Origin:
@@ -103,11 +87,7 @@ class Node:
     @property
     def deadline_s(self) -> float:
         """The monotonic time by which `handle(Tick(), now)` must be called."""
-        earliest_s = self._batcher.deadline_s
-        for get_deadline_s in self._deadline_getters:
-            if (deadline_s := get_deadline_s()) < earliest_s:
-                earliest_s = deadline_s
-        return earliest_s
+        return self._all.deadline_s(self._batcher.deadline_s)
 
     def handle(self, input_: Input, now: Instant) -> list[Effect]:
         """Handle one input in a turn of its own, and return the effects, which must be performed in order."""
@@ -137,9 +117,7 @@ class Node:
 
     def roll_back(self, savepoint: Savepoint) -> None:
         """Undo the writes since a savepoint of the current turn. Their requests get no response."""
-        discarded = savepoint.roll_back()
-        for component in self._rollback_listeners:
-            component.on_rollback(savepoint.turn, discarded)
+        self._all.on_rollback(savepoint.turn, savepoint.roll_back())
 
     def hurry_scrubs(self) -> None:
         """Finish the running scrubs of all stores at full pace, because the database shows signs of damage."""
@@ -157,8 +135,7 @@ class Node:
     def finish(self, turn: Turn) -> list[Effect]:
         """End a turn, and return its effects. No other turn may run between `begin` and this call."""
         self._decide(turn)
-        for component in self._end_turn_listeners:
-            component.end_turn(turn)
+        self._all.end_turn(turn)
         return self._effects_of(turn)
 
     def _decide(self, turn: Turn) -> None:
@@ -203,21 +180,18 @@ class Node:
                 by_ms=str(self.components.time.jump_ms),
                 note="write timestamps follow cluster time, the median of the members' clocks",
             )
-        for component in self._tick_listeners:
-            component.tick(turn)
+        self._all.tick(turn)
 
     def _on_durable(self, turn: Turn, durable: Durable) -> None:
         self.components.commit_error = ""
-        for component in self._durable_listeners:
-            component.on_durable(turn, durable.commit_number)
+        self._all.on_durable(turn, durable.commit_number)
         turn.effects += self._after_commit.on_durable(durable.commit_number)
 
     def _on_commit_failed(self, turn: Turn, failure: PersistFailed) -> None:
         self.components.commit_error = failure.reason
         self._batcher.on_commit_failed()
         error = storage_full(failure.reason)
-        for component in self._failure_listeners:
-            component.on_commit_failed(turn, error)
+        self._all.on_commit_failed(turn, error)
         for effect in self._after_commit.on_commit_failed():
             if isinstance(effect, Reply):
                 is_barrier = isinstance(effect.outcome, BarrierPassed)

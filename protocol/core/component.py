@@ -1,14 +1,12 @@
 """The interface of a node's components: handlers for inputs and peer messages, and lifecycle hooks.
 
-A component overrides only the methods that it needs. node.py calls the hooks, in the order given by wiring.py.
+A component overrides only the methods that it needs. `ComponentSet` calls them, in the order of wiring.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from inspect import getattr_static
+from collections.abc import Callable, Mapping
 from math import inf
-from types import MethodType
 from typing import TYPE_CHECKING, Any
 
 from ..errors import RequestError
@@ -72,24 +70,6 @@ class Component:
 
     def end_turn(self, turn: Turn) -> None:
         """Stage the rows and send the messages that accumulated in this turn. No decisions follow this call."""
-
-
-def components_overriding(
-    components: Iterable[Component], hook: Callable[..., None]
-) -> tuple[Component, ...]:
-    """Return the components whose class overrides `hook`, a method of `Component`."""
-    return tuple(component for component in components if getattr(type(component), hook.__name__) is not hook)
-
-
-def deadline_getters(components: Iterable[Component]) -> tuple[Callable[[], float], ...]:
-    """Return the bound getter of `deadline_s` for each component that overrides it.
-
-    All deadlines are read after every turn, and these calls are faster than reading a property of many classes.
-    """
-    properties = [(component, getattr_static(component, "deadline_s")) for component in components]
-    return tuple(
-        MethodType(it.fget, component) for component, it in properties if it is not Component.deadline_s
-    )
 
 
 def by_link(handler: Callable[[Turn, LinkId, Any], None]) -> MessageHandler:

@@ -7,10 +7,12 @@ within milliseconds.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from ..core.component import Component, InputHandler
+from ..core.effects import Reply
 from ..core.memory import StoreMemory
 from ..core.turn import Turn
 from ..errors import RequestError
@@ -41,6 +43,7 @@ from ..inputs import (
 )
 from ..keyspaces.definitions import FWW, Keyspaces
 from ..limits import WRITES_WAITING_MAX
+from ..outcomes import Done
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
 from ..types import Instant
@@ -80,6 +83,7 @@ GATED_REQUESTS = frozenset(
         DropKeyspace,
         KeepKeyspace,
         OwnerDisconnected,
+        WaitUntilWritable,
     )
 )
 """The request types that are queued until the node is writable after its start."""
@@ -116,9 +120,12 @@ class StartupQueue(Component):
         """Whether a write that does not depend on the stored data would be handled without waiting."""
         return self._is_writable and not self._waiting
 
-    def when_writable(self, handler: InputHandler) -> InputHandler:
-        """Wrap an input handler so that its requests are queued until the node is writable."""
-        return partial(self._admit, handler)
+    def input_handlers(self) -> Mapping[type, InputHandler]:
+        return {WaitUntilWritable: lambda turn, wait: turn.emit(Reply(wait.ref, Done()))}
+
+    def gate(self, kind: type, handler: InputHandler) -> InputHandler:
+        """Return the handler of an input type, wrapped to queue its requests if it is one of `GATED_REQUESTS`."""
+        return partial(self._admit, handler) if kind in GATED_REQUESTS else handler
 
     def try_open(self, turn: Turn) -> bool:
         """Return whether the startup wait has ended, so that `bypass_for_turn` takes effect."""

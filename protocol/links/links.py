@@ -6,9 +6,8 @@ from an author that is allowed to send it. A protocol violation closes the peer'
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-
-from ..core.component import Component, MessageHandler, components_overriding
+from ..core.component import MessageHandler
+from ..core.component_set import ComponentSet
 from ..core.effects import Halt
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
@@ -25,21 +24,17 @@ from .peer import PeerLink
 class LinkManager:
     """Tracks the established links, and dispatches their messages to components by message type."""
 
-    def __init__(self, node: Components, components: Iterable[Component]) -> None:
+    def __init__(self, node: Components, dispatcher: ComponentSet) -> None:
         self._components, self._links = node, node.links
+        self._all = dispatcher
         self._handlers: dict[type[Payload], tuple[MessageHandler, ...]] = {
             MemberRecord: (self._on_record,),
             Heartbeat: (self._on_heartbeat,),
             UnknownGossip: (),
         }
         """The handlers of each message type, in the order in which they are called."""
-        for component in components:
-            for kind, handler in component.message_handlers().items():
-                self._handlers[kind] = (*self._handlers.get(kind, ()), handler)
-        self._link_up_listeners = components_overriding(components, Component.on_link_up)
-        self._link_down_listeners = components_overriding(components, Component.on_link_down)
-        self._peer_lost_listeners = components_overriding(components, Component.on_peer_lost)
-        self._heartbeat_listeners = components_overriding(components, Component.on_heartbeat)
+        for kind, handlers in dispatcher.message_handlers.items():
+            self._handlers[kind] = (*self._handlers.get(kind, ()), *handlers)
 
     def version_of(self, link: LinkId) -> int:
         """Return the protocol version negotiated for a link, or 0 if the link is closed."""
@@ -68,8 +63,7 @@ class LinkManager:
             return
         if self._components.membership.accept_link(turn, event.link, established, event.dialled):
             self._links[event.link] = link
-            for component in self._link_up_listeners:
-                component.on_link_up(turn, link)
+            self._all.on_link_up(turn, link)
 
     def _refuse_older_version(self, turn: Turn, event: LinkUp, reason: str) -> None:
         self._components.close_counts[CloseReason.UNSUPPORTED_VERSION] += 1
@@ -132,12 +126,10 @@ class LinkManager:
         """Remove a closed link, and notify the components of it and, if no link remains, of the lost peer."""
         removed = self._links.pop(link, None)
         if removed is not None:
-            for component in self._link_down_listeners:
-                component.on_link_down(turn, removed)
+            self._all.on_link_down(turn, removed)
         self._components.membership.remove_link(turn, link, reason, duplicate=duplicate)
         if removed is not None and self._components.membership.dialer.active_link(removed.peer) is None:
-            for component in self._peer_lost_listeners:
-                component.on_peer_lost(turn, removed.peer)
+            self._all.on_peer_lost(turn, removed.peer)
 
     def on_received(self, turn: Turn, event: Received) -> None:
         link = self._links.get(event.link)
@@ -191,5 +183,4 @@ class LinkManager:
         round_trip_ms = self._components.membership.receive_heartbeat(turn, link.id, link.peer, heartbeat)
         if round_trip_ms is not None:
             self._components.time.add_sample(link.peer, round_trip_ms, heartbeat.steady_ms, turn.now)
-        for component in self._heartbeat_listeners:
-            component.on_heartbeat(turn, link, heartbeat)
+        self._all.on_heartbeat(turn, link, heartbeat)

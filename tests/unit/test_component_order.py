@@ -1,6 +1,12 @@
 """The constraints on the order in which a node calls the hooks of its components."""
 
+import inspect
+import re
+
 from peernode.protocol.core.component import Component
+from peernode.protocol.links.links import LinkManager
+from peernode.protocol.node import Node
+from peernode.protocol.sharding.replicas.replica import ShardReplica
 
 from .fixtures.node import Rig
 
@@ -44,3 +50,11 @@ def test_each_component_follows_those_whose_results_it_reads():
         (it.broadcast, it.transactions, "committed values are sent before the outcome that unlocks them"),
     ):
         assert order.index(earlier) < order.index(later), reason
+
+
+def test_the_node_and_each_shard_replica_call_every_hook():
+    """A hook that only the node called would work on the root store, and be skipped silently on shards."""
+    hooks = {name for name in vars(Component) if not name.startswith("_")}
+    for owners in ((Node, LinkManager), (ShardReplica,)):
+        source = "".join(map(inspect.getsource, owners))
+        assert hooks <= set(re.findall(r"(?:self\._all|self\._running|dispatcher)\.(\w+)", source))

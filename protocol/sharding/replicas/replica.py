@@ -18,13 +18,12 @@ from msgspec.structs import replace
 
 from ...antientropy.snapshot.transfer import BlockFetched
 from ...core.completeness import Completeness
-from ...core.component import Component, InputHandler, MessageHandler, components_overriding
+from ...core.component_set import ComponentSet
 from ...core.rows import Entry, MetaRow, ReplicaRow
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import Input, WaitForReplicas
 from ...keyspaces.definitions import KeyspaceDefinition, Keyspaces
-from ...kv.startup_queue import GATED_REQUESTS
 from ...limits import SHARD_DIGEST_HISTORY_MAX
 from ...links.peer import PeerLink
 from ...membership.membership import Membership
@@ -141,24 +140,9 @@ class ShardReplica:
         """How long the current or next handoff attempt may take."""
         self._last_status: ShardStatus | None = None
         self._last_status_s = self._next_tick_s = -inf
-        self._index_hooks()
-
-    def _index_hooks(self) -> None:
-        components = self.components
-        self._order = order = components.in_order()
-        self._while_frozen = (components.key_writer, components.key_reader)
-        self._with_deadline = [it for it in order if type(it).deadline_s is not Component.deadline_s]
-        self._durable_listeners = components_overriding(order, Component.on_durable)
-        self._end_turn_listeners = components_overriding(reversed(order), Component.end_turn)
-        self._input_handlers: dict[type, InputHandler] = {}
-        self._message_handlers: dict[type[Payload], list[MessageHandler]] = {}
-        for component in order:
-            for kind, handler in component.input_handlers().items():
-                self._input_handlers[kind] = (
-                    components.startup_queue.when_writable(handler) if kind in GATED_REQUESTS else handler
-                )
-            for payload, message_handler in component.message_handlers().items():
-                self._message_handlers.setdefault(payload, []).append(message_handler)
+        gate = components.startup_queue.gate
+        self._all = ComponentSet(components.in_order(), gate)
+        self._while_frozen = ComponentSet((components.key_writer, components.key_reader), gate)
 
     # Life cycle
 
@@ -226,9 +210,7 @@ class ShardReplica:
     @property
     def has_waiting_clients(self) -> bool:
         """Whether a request still waits to start, for acknowledgements, or for the writes of a session token."""
-        return any(
-            component.deadline_s < inf for component in (*self._while_frozen, self.components.startup_queue)
-        )
+        return self._while_frozen.deadline_s(self.components.startup_queue.deadline_s) < inf
 
     def _set_state(self, turn: Turn, state: ReplicaState) -> None:
         self.state, self.state_since_s = state, turn.now.mono_s
@@ -241,20 +223,23 @@ class ShardReplica:
     # Inputs and hooks
 
     def handle_input(self, turn: Turn, request: Input) -> None:
-        self._input_handlers[type(request)](turn, request)
+        self._all.input_handlers[type(request)](turn, request)
         if type(request) is WaitForReplicas and self.components.key_writer.needs_acks:
             self._ack_requests.ask(turn)
         elif type(request) is BlockFetched:
             self._pulls.on_progress(turn.now.mono_s)
 
     @property
+    def _running(self) -> ComponentSet:
+        """The components whose timers run."""
+        return self._while_frozen if self.state is ReplicaState.DRAINING else self._all
+
+    @property
     def deadline_s(self) -> float:
-        timed = self._while_frozen if self.state is ReplicaState.DRAINING else self._with_deadline
-        return min(self._next_tick_s, self.role.deadline_s, *[it.deadline_s for it in timed])
+        return self._running.deadline_s(min(self._next_tick_s, self.role.deadline_s))
 
     def tick(self, turn: Turn) -> None:
-        for component in self._while_frozen if self.state is ReplicaState.DRAINING else self._order:
-            component.tick(turn)
+        self._running.tick(turn)
         if (now_s := turn.now.mono_s) >= self._next_tick_s:
             # Replicas tick at the same moments, so that their statuses share a message.
             self._next_tick_s = ((now_s + 0.001) // self._config.shard_tick_s + 1) * self._config.shard_tick_s
@@ -262,8 +247,7 @@ class ShardReplica:
             self._send_status_if_due(turn)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
-        for component in self._durable_listeners:
-            component.on_durable(turn, commit_number)
+        self._all.on_durable(turn, commit_number)
         # A replica that now stays idle must not keep this commit's values in memory.
         replica = self.components.replica
         replica.committed_entries, replica.displaced_entries, replica.to_announce = [], [], ([], {})
@@ -271,22 +255,19 @@ class ShardReplica:
             self._set_state(turn, ReplicaState.READY)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
-        for component in self._order:
-            component.on_commit_failed(turn, error)
+        self._all.on_commit_failed(turn, error)
         # Clock repair has just discarded the retractions of this node's earlier replicas of the shard.
         self.components.add_retractions(self.components.stored_retractions())
 
     def on_rollback(self, turn: Turn, discarded: list[Entry]) -> None:
-        for component in self._order:
-            component.on_rollback(turn, discarded)
+        self._all.on_rollback(turn, discarded)
 
     def end_turn(self, turn: Turn) -> None:
         """Seal the replica's turn, and advance its handoff and takeover."""
         self.components.superseded_headers.repair_pending(turn)
         if not turn.rows and (turn.has_early_reply or self.components.replica.commits.open is not None):
             self._store_first_run(turn)  # both wait for `on_durable`, which only a replica with rows receives
-        for component in self._end_turn_listeners:
-            component.end_turn(turn)
+        self._all.end_turn(turn)
         if not self._sync.is_busy:
             self._pulls.release()
         if self.state is ReplicaState.READY:
@@ -331,7 +312,7 @@ class ShardReplica:
                 self._pulls.on_progress(turn.now.mono_s)
             elif isinstance(message, DurableAck):
                 self._ack_requests.on_ack(link.peer, message)
-            for handler in self._message_handlers[type(message)]:
+            for handler in self._all.message_handlers[type(message)]:
                 handler(turn, peer.link, envelope, message)
 
     def disconnect(self, turn: Turn, node: NodeId) -> None:
@@ -340,9 +321,8 @@ class ShardReplica:
             return
         self.components.sync_sender.on_link_down(turn, peer.link)
         if self.components.links.pop(peer.link.id, None) is not None:
-            for component in self._order:
-                component.on_link_down(turn, peer.link)
-                component.on_peer_lost(turn, node)
+            self._all.on_link_down(turn, peer.link)
+            self._all.on_peer_lost(turn, node)
         self._sync.forget(node)
         self.handoffs.on_peer_lost(node)
         self.role.on_peer_lost(node)
@@ -362,8 +342,7 @@ class ShardReplica:
         peer.status = status
         if peer.is_complete and link.id not in components.links:
             components.links[link.id] = peer.link
-            for component in self._order:
-                component.on_link_up(turn, peer.link)
+            self._all.on_link_up(turn, peer.link)
         if peer.is_complete and self.state is not ReplicaState.DRAINING:
             self._on_heartbeat(turn, peer)
 
@@ -394,8 +373,7 @@ class ShardReplica:
             vector=status.vector,
             rows=status.rows,
         )
-        for component in self._order:
-            component.on_heartbeat(turn, peer.link, heartbeat)
+        self._all.on_heartbeat(turn, peer.link, heartbeat)
 
     def _send_status_if_due(self, turn: Turn) -> None:
         status = self._status(turn)
