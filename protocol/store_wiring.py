@@ -45,6 +45,7 @@ from .kv.counters.reset import CounterReset
 from .kv.ephemeral import EphemeralKeys
 from .kv.gc_tasks import DeadEphemeralKeysTask, StrayCounterRowsTask
 from .kv.idempotency import EvictedResultPurger
+from .kv.lww_writer import LwwWriter
 from .kv.reads import KeyReader
 from .kv.startup_queue import StartupQueue
 from .kv.write_validation import Write
@@ -218,10 +219,12 @@ class StoreComponents(ABC):
             self.write_gate, self.first_sync, keyspaces, self.vector_compactor, replica.memory
         )
         self.key_reader = KeyReader(replica, keyspaces, store, renderer, run, self.readiness)
+        self.lww_writer = LwwWriter(replica, self.counter_reset)
         self.conflict_log = ConflictLog(
             replica=replica,
             keyspaces=keyspaces,
             store=store,
+            lww_writer=self.lww_writer,
             counter_reset=self.counter_reset,
             renderer=renderer,
             readiness=self.readiness,
@@ -237,7 +240,7 @@ class StoreComponents(ABC):
             keyspaces=keyspaces,
             sync=self.sync_receiver,
             ephemeral_keys=self.ephemeral_keys,
-            counter_reset=self.counter_reset,
+            lww_writer=self.lww_writer,
             counters=self.counters,
             collections=CollectionKeys(self.collections, renderer, self.collection_writer, replica),
             time=self.time,

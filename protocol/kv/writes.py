@@ -43,9 +43,9 @@ from ..types import CommitNumber, FullKey, Payload
 from .conflicts.resolution import SiblingWrites
 from .counters.increment import Counters
 from .counters.layout import refresh_fields
-from .counters.reset import CounterReset
 from .ephemeral import EphemeralKeys
 from .idempotency import REQUEST_RECORD, IdempotencyCache
+from .lww_writer import LwwWriter
 from .write_validation import (
     DISK_BACKLOGGED,
     Write,
@@ -101,7 +101,7 @@ class KeyWriter(Component):
         keyspaces: Keyspaces,
         sync: SyncReceiver,
         ephemeral_keys: EphemeralKeys,
-        counter_reset: CounterReset,
+        lww_writer: LwwWriter,
         counters: Counters,
         collections: CollectionKeys,
         time: ClusterTime,
@@ -112,7 +112,7 @@ class KeyWriter(Component):
         cluster: ClusterView,
     ) -> None:
         self._keyspaces = keyspaces
-        self._counter_reset = counter_reset
+        self._lww_writer = lww_writer
         self._counters = counters
         self._collections = collections
         self._run = run
@@ -158,7 +158,7 @@ class KeyWriter(Component):
             turn.reply_after_commit(write.ref, error)
         else:
             record_keyspace_name(turn, self._replica, self._keyspaces, keyspace)
-            entries = self._counter_reset.put_many(
+            entries = self._lww_writer.put_many(
                 turn, keyspace.id, write.keys, write.values, write.expiries_ms
             )
             turn.reply_after_commit(write.ref, Written(tuple(entries)))
@@ -403,12 +403,12 @@ class KeyWriter(Component):
             if write.while_alive:
                 expires_ms = ephemeral_expiry(self._run, write.silence_s)
                 self._ephemeral_keys.bind(turn, (keyspace, write.key), write.owner)
-            return [self._counter_reset.put(turn, (keyspace, write.key), write.value, expires_ms)]
+            return [self._lww_writer.put(turn, (keyspace, write.key), write.value, expires_ms)]
         if isinstance(write, Delete):
-            return [self._counter_reset.put(turn, (keyspace, write.key), None, 0)]
+            return [self._lww_writer.put(turn, (keyspace, write.key), None, 0)]
         values = [value for _, value, _ in write.items]
         expiries_ms = [time_ms + ttl_ms if ttl_ms else 0 for _, _, ttl_ms in write.items]
-        return self._counter_reset.put_many(turn, keyspace, keys_of(write), values, expiries_ms)
+        return self._lww_writer.put_many(turn, keyspace, keys_of(write), values, expiries_ms)
 
     def _respond(self, turn: Turn, write: Write, outcome: Written) -> None:
         if isinstance(write, Put) and write.in_memory and write.acks == 0:

@@ -51,6 +51,7 @@ from ...types import FullKey, NodeId, Payload
 from ...wire.fields import COUNTER_MAX, Counter, Id32, KeyBytes, Timestamp, ValueBytes
 from ..counters.layout import expiry_of, with_sum
 from ..counters.reset import CounterReset
+from ..lww_writer import LwwWriter
 
 if TYPE_CHECKING:
     from ...links.peer import PeerLink
@@ -108,6 +109,7 @@ class ConflictLog(Component, MergeObserver):
         replica: Replica,
         keyspaces: Keyspaces,
         store: Store,
+        lww_writer: LwwWriter,
         counter_reset: CounterReset,
         renderer: PackedRenderer,
         readiness: Readiness,
@@ -115,6 +117,7 @@ class ConflictLog(Component, MergeObserver):
         cluster: ClusterView,
     ) -> None:
         self._keyspaces, self._counter_reset, self._renderer = keyspaces, counter_reset, renderer
+        self._lww_writer = lww_writer
         self._replica = replica
         self._store = store
         self._readiness = readiness
@@ -299,7 +302,7 @@ class ConflictLog(Component, MergeObserver):
             expires_ms = expiry_of(chosen[0]) if chosen[0].is_counter else chosen[0].expires_ms
         for row, _ in rows:
             self._replica.put(turn, (CONFLICT_LOG_KEYSPACE, row.key), None, 0)
-        return collection or self._counter_reset.put(turn, full_key, value, expires_ms)
+        return collection or self._lww_writer.put(turn, full_key, value, expires_ms)
 
     def list_conflicts(self, prefix: bytes, time_ms: int) -> dict[int, dict[bytes, list[Entry]]]:
         """Return the logged entries whose keys begin with `prefix`, by keyspace and key, oldest first."""

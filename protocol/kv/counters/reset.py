@@ -11,7 +11,6 @@ does so immediately, and other nodes only if the increments are still hidden aft
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
 
 from ...antientropy.write_readiness import Readiness
@@ -21,7 +20,7 @@ from ...core.rows import Entry
 from ...core.turn import Turn
 from ...expiry_encoding import EARLIEST_HLC, TIME_MS_MAX, counter_expiry
 from ...keyspaces.definitions import COUNTERS_KEYSPACE, Keyspaces
-from ...limits import COUNTER_CHECKS_MAX, LOOKUP_KEYS_MAX
+from ...limits import COUNTER_CHECKS_MAX
 from ...membership.cluster_view import ClusterView
 from ...replica.messages import COUNTER_RESETS_SINCE, REFRESH_SINCE
 from ...replica.observers import MergeObserver
@@ -54,7 +53,7 @@ CHECKS_PER_TURN_MAX = 200
 
 
 class CounterReset(Component, MergeObserver):
-    """Stages sets and deletes in `lww` keyspaces, and resets the counter if the key holds one.
+    """Creates and resets counters, and restores the increments that a concurrent write has hidden.
 
     - `writer_id` uniquely identifies this start of the node.
     """
@@ -82,36 +81,8 @@ class CounterReset(Component, MergeObserver):
             "counter checks", COUNTER_CHECKS_MAX, lambda: len(self._pending_checks)
         )
 
-    def put_many(
-        self,
-        turn: Turn,
-        keyspace: int,
-        keys: Sequence[bytes],
-        values: Sequence[bytes | None],
-        expiries_ms: Sequence[int],
-    ) -> list[Entry]:
-        """Stage several writes with the same result as a `put` for each, and return their entries."""
-        replica = self._replica
-        if len(keys) > LOOKUP_KEYS_MAX:
-            entries: list[Entry] = []
-            for start in range(0, len(keys), LOOKUP_KEYS_MAX):
-                part = slice(start, start + LOOKUP_KEYS_MAX)
-                replica.progress.report()
-                entries += self.put_many(turn, keyspace, keys[part], values[part], expiries_ms[part])
-            return entries
-        currents = [*replica.newest_many(keyspace, keys)]
-        for current in currents:
-            if current is not None and current.expires_ms and current.is_counter:
-                writes = zip(keys, values, expiries_ms, strict=True)
-                return [self.put(turn, (keyspace, key), value, expiry) for key, value, expiry in writes]
-        return replica.put_many(turn, keyspace, keys, values, expiries_ms, currents)
-
-    def put(self, turn: Turn, full_key: FullKey, value: bytes | None, expires_ms: int) -> Entry:
-        """Stage a write of a key, or a delete if `value` is None, and reset any counter under that key."""
-        replica = self._replica
-        current = replica.newest(full_key)
-        if current is None or not (current.expires_ms and current.is_counter):
-            return replica.put_over(turn, full_key, current, value, expires_ms)
+    def overwrite(self, turn: Turn, current: Entry, value: bytes | None, expires_ms: int) -> Entry:
+        """Reset the counter `current`, and stage a write of its key, or a delete if `value` is None."""
         time_ms, generation = self._time.time_ms(turn.now), generation_of(current)
         supports_resets = not self._cluster.replicas_below(COUNTER_RESETS_SINCE)
         rows = self.rows(current, corrupt=[]) if supports_resets or generation == FIRST_GENERATION else []
@@ -129,7 +100,7 @@ class CounterReset(Component, MergeObserver):
             and (base := _parse_canonical_integer(value)) is not None
         ):
             fields = counter_fields(base, generation, expires_ms, 0)
-        return replica.put(turn, full_key, *fields)
+        return self._replica.put(turn, (current.keyspace, current.key), *fields)
 
     def create(self, turn: Turn, full_key: FullKey, replaced: Entry | None, base: int) -> Entry:
         """Stage a new counter with the value `base` under a key that has no live counter.

@@ -31,7 +31,7 @@ from peernode.protocol.core.turn import Turn
 from peernode.protocol.expiry_encoding import EARLIEST_HLC
 from peernode.protocol.inputs import WriteMembers
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
-from peernode.protocol.kv.counters.reset import CounterReset
+from peernode.protocol.kv.lww_writer import LwwWriter
 from peernode.protocol.replica import gc_horizon
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.types import FullKey
@@ -84,13 +84,13 @@ def as_one_value(self: CollectionWriter, turn: Turn, full_key: FullKey, write: W
 
 
 def keeping_the_floor(
-    self: CounterReset, turn: Turn, full_key: FullKey, value: bytes | None, ends_ms: int
+    self: LwwWriter, turn: Turn, full_key: FullKey, value: bytes | None, ends_ms: int
 ) -> Entry:
     current = self._replica.newest(full_key)
     return self._replica.put(turn, full_key, value, ends_ms, current.value_hlc if current else EARLIEST_HLC)
 
 
-def one_by_one(self: CounterReset, turn: Turn, keyspace: int, *columns: list) -> list[Entry]:
+def one_by_one(self: LwwWriter, turn: Turn, keyspace: int, *columns: list) -> list[Entry]:
     return [self.put(turn, (keyspace, key), *rest) for key, *rest in zip(*columns, strict=True)]
 
 
@@ -202,7 +202,7 @@ MUTANTS: dict[str, tuple[Callable[[], None], str, list[Mutation]]] = {
     "delete_sets_no_floor": (
         collection_regressions.added_after_an_unseen_delete,
         "M1",
-        [(CounterReset, "put", keeping_the_floor), (CounterReset, "put_many", one_by_one)],
+        [(LwwWriter, "put", keeping_the_floor), (LwwWriter, "put_many", one_by_one)],
     ),
     "creation_sets_floor": (
         collection_regressions.created_twice,

@@ -55,12 +55,12 @@ class ReversesBatches(Node):
 
     def __init__(self, *args: Any) -> None:
         super().__init__(*args)
-        put_many = self.components.counter_reset.put_many
+        put_many = self.components.lww_writer.put_many
 
         def put_reversed(turn: Turn, keyspace: int, *columns: Any) -> list[Entry]:
             return put_many(turn, keyspace, *(column[::-1] for column in columns))[::-1]
 
-        self.components.counter_reset.put_many = put_reversed  # type: ignore[method-assign, assignment]
+        self.components.lww_writer.put_many = put_reversed  # type: ignore[method-assign, assignment]
 
 
 class AdvertisesStaged(Node):
