@@ -320,7 +320,7 @@ class Transact(Input, frozen=True):
 class QuorumRead(Input, frozen=True):
     """Read these (keyspace, key) pairs from a quorum of voters, as of a single point in time.
 
-    Answered by `Snapshot` or `RequestError`.
+    Answered by `ReadSnapshot` or `RequestError`.
     """
 
     ref: object

@@ -7,6 +7,7 @@ it.
 from __future__ import annotations
 
 import ast
+import builtins
 import re
 import subprocess
 from collections.abc import Callable, Iterator
@@ -172,6 +173,22 @@ def test_every_module_has_a_docstring() -> None:
     assert_none(
         violation(path, 1, "no docstring") for path in python_files() if not ast.get_docstring(tree_of(path))
     )
+
+
+def test_classes_named_in_docstrings_exist() -> None:
+    """A class that a docstring quotes, and the member after its dot, are names that the source defines or uses."""
+    paths = python_files("protocol", "peernode")
+    nodes = [node for path in paths for node in ast.walk(tree_of(path))]
+    known = {getattr(node, field, None) for node in nodes for field in ("name", "id", "attr")}
+    known |= {"", "MiB", *dir(builtins)}
+
+    def names_missing_class(node: ast.AST) -> bool:
+        if not (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
+            return False
+        quoted = re.findall(r"`([A-Z][a-z][A-Za-z]*)(?:\.(\w+))?`", str(node.value.value))
+        return not all(known.issuperset(names) for names in quoted)
+
+    assert_none(matching_nodes(names_missing_class, paths))
 
 
 def test_every_test_has_a_docstring() -> None:

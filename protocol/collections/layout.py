@@ -190,11 +190,6 @@ def is_converted(row: Entry) -> bool:
     return not is_ttl_command(row) if row_kind(row.key) is None else added_at(row) + 1 == written_of(row)
 
 
-def with_written(value: bytes, written: int) -> bytes:
-    """Return a row's value with its embedded write timestamp replaced by `written`."""
-    return written.to_bytes(TIMESTAMP_BYTES, "big") + value[TIMESTAMP_BYTES:]
-
-
 def position_of(row: Entry) -> bytes:
     """Return the bytes by which the store sorts a row: its write timestamp and insertion order."""
     return (row.value or b"")[:POSITION_BYTES]

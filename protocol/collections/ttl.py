@@ -31,7 +31,7 @@ from .layout import deadline_of, encode_ttl, is_header, ttl_key, written_of
 
 
 class TtlWriter:
-    """Stages the TTL rows of collections. The caller, `Writer`, validates commands and updates headers."""
+    """Stages the TTL rows of collections. `CollectionWriter` validates commands and updates headers."""
 
     def __init__(self, replica: Replica, clock: HybridClock, cache: CollectionCache) -> None:
         self._replica, self._clock, self._cache = replica, clock, cache

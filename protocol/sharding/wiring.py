@@ -10,7 +10,7 @@ from ..kv.keyspace_admin import KeyspaceAdmin
 from ..membership.membership import Membership
 from ..store_wiring import StoreComponents
 from .forwarding import messages as forwarding_messages
-from .forwarding.router import RequestRouter
+from .forwarding.router import ShardRequestRouter
 from .placement.assignments import Assignments
 from .placement.creation import ShardedCreation
 from .placement.departure import Departure
@@ -42,7 +42,7 @@ class Sharding:
         host = ShardHost(root, membership, self.map, PullScheduler(), count(1), rng)
         self.replicas = LocalReplicas(host.pulls)
         self.replica_links = ReplicaLinks(membership.dialer.overlay, self.map, self.replicas)
-        self.router = RequestRouter(membership, root.keyspaces, self.map, self.replicas)
+        self.router = ShardRequestRouter(membership, root.keyspaces, self.map, self.replicas)
         self.supervisor = ShardSupervisor(host, self.replicas)
 
         assignments = Assignments(root, self.map)

@@ -15,7 +15,7 @@ from ...limits import CLIENT_BYTES_MAX, CLIENTS_BYTES_MAX, INCREMENTAL_STAGED_BY
 from ...system.epoll import HANG_UP, READ, WRITE
 from ..poll_loop import PollLoop
 from ..tls_socket import TlsSocket
-from .cluster.router import ShardRouter, ShardServices
+from .cluster.router import ShardServices, SlotRouter
 from .context import GroupCommit
 from .database import to_command_error
 from .dispatch import CommandDispatcher
@@ -51,7 +51,7 @@ class RedisConnection:
         self._context = self.session.context
         self._buffers = self._context.buffers
         self._dispatcher = CommandDispatcher(
-            self.session, loop.is_iteration_over, ShardRouter(self.session, self, shards)
+            self.session, loop.is_iteration_over, SlotRouter(self.session, self, shards)
         )
         self.parser = RespParser(is_authenticated=self.session.is_authenticated)
         self._replies: list[bytes] = []

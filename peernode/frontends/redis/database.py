@@ -89,7 +89,7 @@ class PackedCollections(Protocol):
     def replace(
         self, database: RedisDatabase, key: bytes, kind: CollectionKind, members: list[MemberUpdate]
     ) -> None: ...
-    def remove_sessions(self, keyspace: int, keys: Iterable[bytes]) -> None: ...
+    def forget_writes(self, keyspace: int, keys: Iterable[bytes]) -> None: ...
 
 
 class RowWriteObserver(Protocol):
@@ -447,7 +447,7 @@ class RedisDatabase:
         self, keys: Sequence[bytes], values: Sequence[bytes | None], expiries_ms: Sequence[int]
     ) -> None:
         """Stage a batch of valid writes. Nothing else may have been written since the call of `prepare_write`."""
-        self.packed.remove_sessions(self._id, keys)
+        self.packed.forget_writes(self._id, keys)
         self.store.dispatch(WriteKeys(self.context.commit.on_outcome, self.name, keys, values, expiries_ms))
 
     def _write_failure(self, error: RequestError) -> CommandError | RequestStopped:

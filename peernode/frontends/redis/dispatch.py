@@ -35,8 +35,8 @@ HTTP_WORDS = (b"post", b"host:")
 NO_AUTH = "NOAUTH Authentication required."
 
 
-class RequestRouter(Protocol):
-    """Decides where a client's requests run if databases may be sharded. Implemented by `ShardRouter`."""
+class DatabaseRouter(Protocol):
+    """Decides where a client's requests run if databases may be sharded. Implemented by `SlotRouter`."""
 
     def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase | DeferredReply: ...
     def plain_values(self, keys: list[bytes]) -> Iterable[bytes | None]: ...
@@ -48,7 +48,7 @@ class CommandDispatcher:
     """Validates and executes the requests of one Redis client."""
 
     def __init__(
-        self, session: RedisSession, is_iteration_over: Callable[[], bool], router: RequestRouter
+        self, session: RedisSession, is_iteration_over: Callable[[], bool], router: DatabaseRouter
     ) -> None:
         self._session, self._commands, self._router = session, session.commands, router
         self._needs_routing = session.is_cluster or session.context.api.node.shards.definitions

@@ -53,7 +53,7 @@ The replay buffer from which other nodes catch up is larger than this limit.
 
 
 class Subscriber(Protocol):
-    """The interface that `PubSubBroker` requires of a client. Implemented by `Session`."""
+    """The interface that `PubSubBroker` requires of a client. Implemented by `RedisSession`."""
 
     connection: ClientConnection
     protocol: int

@@ -23,7 +23,7 @@ DATABASE_COUNT = 16
 
 
 class ServiceClient(Subscriber, TrackingClient, Protocol):
-    """A client of both pub/sub and client tracking. Implemented by `Session`."""
+    """A client of both pub/sub and client tracking. Implemented by `RedisSession`."""
 
 
 class FrontendState:

@@ -59,7 +59,7 @@ class TrackingMode:
 
 
 class TrackingClient(Protocol):
-    """The interface that `ClientTracking` requires of a client. Implemented by `Session`."""
+    """The interface that `ClientTracking` requires of a client. Implemented by `RedisSession`."""
 
     database: RedisDatabase
     protocol: int

@@ -91,7 +91,7 @@ class Lane:
         self.failed_s = self.served_s = self.heard_s = self.retry_at_s = -inf
 
 
-class RequestRouter(Component):
+class ShardRequestRouter(Component):
     """Routes the requests of this node's clients to shard replicas, and drives this node's `RequestServer`."""
 
     def __init__(

@@ -16,12 +16,12 @@ serve.Config = partial(serve.Config, shard_alone_s=0.2, **dict.fromkeys(deadline
 from peernode.protocol.sharding.placement import creation
 creation.READY_WAIT_S = 30.0
 
-from peernode.protocol.sharding.forwarding.router import RequestRouter
-def expire(self, turn, lane, wait_s, original=RequestRouter._expire):
+from peernode.protocol.sharding.forwarding.router import ShardRequestRouter
+def expire(self, turn, lane, wait_s, original=ShardRequestRouter._expire):
     holders = self._map.holders(lane.shard)
     is_outage = holders and self._map.reachable.isdisjoint(holders)
     original(self, turn, lane, 1.0 if is_outage else wait_s)
-RequestRouter._expire = expire
+ShardRequestRouter._expire = expire
 """
 """Code that imports the daemon, so patches of other limits must precede it.
 

@@ -14,11 +14,11 @@ from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.collections import cache, packed, reader
 from peernode.protocol.collections.gc_protection import FloorGuard
 from peernode.protocol.collections.layout import (
+    TIMESTAMP_BYTES,
     CollectionMember,
     deadline_of,
     is_header,
     is_ttl_command,
-    with_written,
 )
 from peernode.protocol.collections.majority_watermark import MajorityWatermark
 from peernode.protocol.collections.reader import CollectionBounds, CollectionReader
@@ -136,7 +136,7 @@ def up_to_the_deadline(
 
 def as_written_now(original: Callable, self: PreHorizonEntries, turn: Turn, entry: Entry, rank: int) -> None:
     if entry.keyspace == MEMBERS_KEYSPACE and entry.value is not None:
-        entry = replace(entry, value=with_written(entry.value, rank))
+        entry = replace(entry, value=rank.to_bytes(TIMESTAMP_BYTES, "big") + entry.value[TIMESTAMP_BYTES:])
     original(self, turn, entry, rank)
 
 

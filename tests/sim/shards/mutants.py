@@ -17,7 +17,7 @@ from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.replica.messages import Batch, ChunkRequest, Pull, as_truncated_heads, as_vector
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.sharding.forwarding import scan, tokens
-from peernode.protocol.sharding.forwarding.router import RequestRouter
+from peernode.protocol.sharding.forwarding.router import ShardRequestRouter
 from peernode.protocol.sharding.forwarding.watermarks import Watermarks
 from peernode.protocol.sharding.replicas import replica as replica_module
 from peernode.protocol.sharding.replicas.components import ShardComponents
@@ -405,7 +405,7 @@ def write_retried(patch):
     """A forwarded write that got no response is sent to the next replica, like a read."""
     wrap(
         patch,
-        RequestRouter,
+        ShardRequestRouter,
         "_route",
         lambda original, self, turn, request: original(self, turn, replace(request, is_write=False)),
     )
@@ -420,4 +420,4 @@ def hinted_handoff(patch):
             turn.stage(Entry(request.shard[0], b"hint", 1, self._map.me, 1, 1, request.body))
         original(self, turn, request, outcome)
 
-    wrap(patch, RequestRouter, "_finish", finish)
+    wrap(patch, ShardRequestRouter, "_finish", finish)

@@ -133,7 +133,7 @@ class BatchRunner:
                     self._replies[index] = error(str(to_command_error(commit.error)))
         self._respond((self._replies, self._written))
 
-    # RequestRouter
+    # DatabaseRouter
 
     def route(self, command: Command, arguments: list[bytes]) -> RedisDatabase:
         if not is_forwardable(command):

@@ -43,7 +43,7 @@ class ShardServices(NamedTuple):
     nursery: trio.Nursery
 
 
-class ShardRouter:
+class SlotRouter:
     """Routes the requests of one Redis client."""
 
     def __init__(

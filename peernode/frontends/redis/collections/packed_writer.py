@@ -106,7 +106,7 @@ class PackedWriter:
         fields = {name: PackedField(self._context.time_ms, value) for name, value, _ in members}
         database.put(key, encode_checked(fields, kind), min_protocol=SETS_SINCE)
 
-    def remove_sessions(self, keyspace: int, keys: Iterable[bytes]) -> None:
+    def forget_writes(self, keyspace: int, keys: Iterable[bytes]) -> None:
         """Forget the fields written to some keys, so that they are never restored.
 
         Called when a client of this node deletes or overwrites the keys.

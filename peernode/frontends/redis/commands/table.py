@@ -1,4 +1,4 @@
-"""The table of all Redis commands. Each command module defines a tuple `COMMANDS` and is listed in `FILES`."""
+"""The table of all Redis commands. Each command module defines a tuple `COMMANDS` and is listed in `MODULES`."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Encodes the reply types that are identical in RESP2 and RESP3. `Session` encodes those that differ."""
+"""Encodes the reply types that are identical in RESP2 and RESP3. `RedisSession` encodes those that differ."""
 
 from __future__ import annotations
 

@@ -13,7 +13,6 @@ from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces import shard_directory as rows
 from peernode.protocol.sharding.forwarding.inputs import RequestServed, RouteRequest
 from peernode.protocol.sharding.forwarding.messages import ForwardedRequest, ForwardedResponse
-from peernode.protocol.sharding.forwarding.router import RequestRouter
 from peernode.protocol.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.sharding.replicas.messages import ITEM_REGISTRY, ShardBulk, ShardControl, ShardStatus
 
@@ -72,7 +71,7 @@ class FuzzedCluster(PlacedCluster):
         rng, components = self.rng, self.bad.node.components
         shard = (self.definition.id, rng.choice((0, 1, 300)))
         self.handle(self.first, RouteRequest(None, shard, b"", rng.random() < 0.5))
-        (router,) = (it for it in vars(components).values() if isinstance(it, RequestRouter))
+        router = components.sharding.router
         request, response = (
             self.fuzzer.make(inspect.type_info(it)) for it in (ForwardedRequest, ForwardedResponse)
         )
