@@ -12,7 +12,6 @@ from .core.rows import Entry
 from .errors import RequestError
 from .keyspaces.definitions import (
     LWW,
-    PRIMARY,
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
 )
@@ -65,7 +64,7 @@ class StoreQueries:
             return None
         resolved = self._store.keyspaces.resolve_local(name)
         return (
-            resolved.id if isinstance(resolved, KeyspaceDefinition) and resolved.policy == PRIMARY else None
+            resolved.id if isinstance(resolved, KeyspaceDefinition) and resolved.rules.has_primary else None
         )
 
     def implicit_keyspaces(self, now: Instant) -> list[KeyspaceDefinition]:

@@ -27,6 +27,7 @@ import msgspec
 from ..access.directory import UserDirectory
 from ..access.rows import is_access_key
 from ..errors import DECODE_ERRORS, RequestError
+from ..expiry_encoding import versioned_expiry
 from ..limits import KEYSPACE_CHARS_MAX, KEYSPACE_IDS_CACHED_MAX, KEYSPACES_MAX
 from .epochs import EPOCH_KEY_PREFIX, Epochs
 from .placement import SHARDED, Placement, decode_placement
@@ -87,8 +88,18 @@ class Policy(msgspec.Struct, frozen=True):
 
     description: str
     has_voters: bool = False
+    has_primary: bool = False
+    sibling_tag: int | None = None
+    """If the policy keeps siblings, the special `expires_ms` value that tags the entries of its keyspaces."""
+    keeps_first: bool = False
+    """Whether the oldest sibling is the key's value, and a key that has a value cannot be written."""
     since: int = 1
     """The protocol version that introduced the policy. All members must support it before the policy can be used."""
+
+    @property
+    def shows_siblings(self) -> bool:
+        """Whether clients see concurrent values, and resolve them by writing with a causal context."""
+        return self.sibling_tag is not None and not self.keeps_first
 
 
 POLICIES: dict[str, Policy] = {
@@ -96,16 +107,27 @@ POLICIES: dict[str, Policy] = {
     COORDINATED: Policy(
         "a majority of the voters commits each write; multi-key writes are atomic", has_voters=True
     ),
-    FWW: Policy("every node always accepts writes; the first write wins until the key is deleted", since=4),
+    FWW: Policy(
+        "every node always accepts writes; the first write wins until the key is deleted",
+        sibling_tag=versioned_expiry(1),
+        keeps_first=True,
+        since=4,
+    ),
     MANUAL: Policy(
-        "every node always accepts writes; concurrent values stay until you resolve them", since=4
+        "every node always accepts writes; concurrent values stay until you resolve them",
+        sibling_tag=versioned_expiry(0),
+        since=4,
     ),
     PRIMARY: Policy(
         "one node orders the writes; all nodes serve reads and report their staleness",
         has_voters=True,
+        has_primary=True,
         since=4,
     ),
 }
+
+UNKNOWN_POLICY = Policy("a policy of a later version", has_voters=True)
+"""The rules of a keyspace that this node does not serve. It may have voters, so a witness keeps its entries."""
 
 
 class VoterCandidate(msgspec.Struct, frozen=True):
@@ -139,6 +161,11 @@ class KeyspaceDefinition(msgspec.Struct, frozen=True):
     """
     placement: Placement | None = None
     """How the keyspace is sharded, or None if every member stores all of it."""
+
+    @property
+    def rules(self) -> Policy:
+        """What the keyspace's policy allows."""
+        return POLICIES.get(self.policy, UNKNOWN_POLICY)
 
     @property
     def key(self) -> bytes:
@@ -455,7 +482,7 @@ class Keyspaces:
         """
         definition = self._by_id.get(keyspace)
         if definition is not None:
-            return definition.policy not in POLICIES or POLICIES[definition.policy].has_voters
+            return definition.rules.has_voters
         return not (
             keyspace
             in (COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE, CONFLICT_LOG_KEYSPACE, MEMBERS_KEYSPACE, DEFAULT_ID)
@@ -465,7 +492,7 @@ class Keyspaces:
     def has_primary(self, keyspace: int) -> bool:
         """Return whether a keyspace is locally known to have the single-writer `primary` policy."""
         definition = self._by_id.get(keyspace)
-        return definition is not None and definition.policy == PRIMARY
+        return definition is not None and definition.rules.has_primary
 
     def by_name(self, name: str) -> list[KeyspaceDefinition]:
         """Return all definitions called `name`. There can be several if nodes created it concurrently."""
@@ -549,7 +576,7 @@ def decode(key: bytes, value: bytes | None) -> KeyspaceDefinition | None:
     except DECODE_ERRORS:
         return None
     definition = define(name, policy, voters)
-    has_voters = POLICIES[policy].has_voters
+    has_voters = definition.rules.has_voters
     is_valid = definition.id == keyspace and check_voters(voters) is None if has_voters else not voters
     return definition if is_valid else None
 

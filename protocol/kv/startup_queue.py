@@ -41,7 +41,7 @@ from ..inputs import (
     WriteKeys,
     WriteMembers,
 )
-from ..keyspaces.definitions import FWW, Keyspaces
+from ..keyspaces.definitions import Keyspaces
 from ..limits import WRITES_WAITING_MAX
 from ..outcomes import Done
 from ..recovery.first_sync import FirstSync
@@ -178,7 +178,7 @@ class StartupQueue(Component):
         match request:
             case Put(if_version=None, if_absent=False) | PutMany(if_absent=False):
                 keyspace = self._keyspaces.resolve(request.keyspace)
-                return isinstance(keyspace, RequestError) or keyspace.policy == FWW
+                return isinstance(keyspace, RequestError) or keyspace.rules.keeps_first
             case WriteMembers() | ExpireCollection():
                 return True
             case _:

@@ -29,8 +29,6 @@ from ..expiry_encoding import ephemeral_expiry
 from ..inputs import Delete, Put, PutMany, SetExpiry, Touch, WaitForReplicas, WriteKeys
 from ..keyspaces.definitions import (
     LWW,
-    MANUAL,
-    POLICIES,
     KeyspaceDefinition,
     Keyspaces,
 )
@@ -171,11 +169,11 @@ class KeyWriter(Component):
             turn.reply_after_commit(write.ref, error)
         elif isinstance(keyspace, RequestError):
             turn.reply_after_commit(write.ref, keyspace)
-        elif keyspace.policy != MANUAL and contexts_of(write):
+        elif not keyspace.rules.shows_siblings and contexts_of(write):
             text = f"`context` is for manual keyspaces, but {write.keyspace!r} is {keyspace.policy}"
             hint = "leave out `context`; use if_version for a conditional write"
             turn.reply_after_commit(write.ref, RequestError("invalid", text, hint))
-        elif not POLICIES[keyspace.policy].has_voters:
+        elif not keyspace.rules.has_voters:
             self._write_locally(turn, write, keyspace)
         elif isinstance(write, Put) and write.while_alive:
             text = f"the keyspace {write.keyspace!r} is {keyspace.policy}: its keys cannot be ephemeral"

@@ -189,7 +189,7 @@ class Primaries(Component):
 
     def _resolve(self, name: str) -> KeyspaceDefinition | RequestError:
         definition = self._definitions.resolve(name)
-        if isinstance(definition, KeyspaceDefinition) and definition.policy != PRIMARY:
+        if isinstance(definition, KeyspaceDefinition) and not definition.rules.has_primary:
             return no_primary_policy_error(name, definition.policy)
         return definition
 
@@ -248,7 +248,7 @@ class Primaries(Component):
         The next poll comes sooner while a failover is in progress or writes are waiting for a primary.
         """
         self._definition_count = len(self._definitions)
-        self._keyspaces = [it.id for it in self._definitions.all() if it.policy == PRIMARY]
+        self._keyspaces = [it.id for it in self._definitions.all() if it.rules.has_primary]
         if self._keyspaces and self._write_gate.is_confirmed and self._write_gate.try_open(turn):
             for keyspace in self._keyspaces:
                 self.failover.poll(turn, keyspace)

@@ -23,7 +23,7 @@ from peernode.protocol.inputs import (
     SetVoters,
     Vouch,
 )
-from peernode.protocol.keyspaces.definitions import LWW, PRIMARY, SYSTEM_KEYSPACE, KeyspaceDefinition, id_text
+from peernode.protocol.keyspaces.definitions import LWW, SYSTEM_KEYSPACE, KeyspaceDefinition, id_text
 from peernode.protocol.keyspaces.epochs import NextVoters
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.voter_identity import VoterId
@@ -285,7 +285,7 @@ def primary(api: Api, params: KeyspacePrimary, respond: Responder[Primary]) -> N
 
 def show_primary(api: Api, name: str, respond: Responder[Primary]) -> None:
     resolved = api.store.queries.resolve(name)
-    if isinstance(resolved, RequestError) or resolved.policy != PRIMARY:
+    if isinstance(resolved, RequestError) or not resolved.rules.has_primary:
         respond(
             resolved if isinstance(resolved, RequestError) else no_primary_policy_error(name, resolved.policy)
         )
@@ -359,7 +359,7 @@ def keyspace_view(api: Api, definition: KeyspaceDefinition) -> Keyspace:
     is_defined = node.keyspace(definition.id) is not None
     is_in_conflict = node.is_in_conflict(definition.name)
     voters = node.voters(definition.id) or definition.voters  # a new definition may not be durable yet
-    current_primary = node.primary(definition.id) if definition.policy == PRIMARY else None
+    current_primary = node.primary(definition.id) if definition.rules.has_primary else None
     return {
         "name": definition.name,
         "id": id_text(definition.id),

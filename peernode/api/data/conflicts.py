@@ -13,7 +13,7 @@ from peernode.protocol.inputs import Resolve
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LWW, KeyspaceDefinition, define
 from peernode.protocol.kv.conflicts.lww_log import ResurrectedEntry
 from peernode.protocol.kv.conflicts.resolution import unresolved_error as must_decide
-from peernode.protocol.kv.conflicts.siblings import POLICY_TAGS, MergedEntry
+from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX
 from peernode.protocol.outcomes import Written
 from peernode.protocol.replica.entry import row_bytes, version_text
@@ -98,7 +98,7 @@ def sibling_conflicts(
     api: Api, keyspace: KeyspaceDefinition, prefix: bytes, after: bytes | None, limit: int
 ) -> tuple[list[Undecided], bytes | None]:
     """Return a page of a keyspace's keys that have siblings, and the key to resume after (or None)."""
-    if keyspace.policy not in POLICY_TAGS:
+    if keyspace.rules.sibling_tag is None:
         return [], None
     page = api.store.queries.scan_unresolved(keyspace, prefix, after, limit, api.now())
     entries = [entry for entry in page.items if isinstance(entry, MergedEntry)]

@@ -21,7 +21,6 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import (
     COUNTERS_KEYSPACE,
     MEMBERS_KEYSPACE,
-    PRIMARY,
     SIBLINGS_KEYSPACE,
     SYSTEM_KEYSPACE,
 )
@@ -72,7 +71,7 @@ class ReadTracker:
         self._staged_definitions = {
             full_key for full_key in self._staged_definitions if self._store.is_staged_at(full_key)
         }
-        if isinstance(resolved, RequestError) or resolved.policy == PRIMARY or self._staged_definitions:
+        if isinstance(resolved, RequestError) or resolved.rules.has_primary or self._staged_definitions:
             return False  # with a primary, each response reports its staleness, so it cannot be reused
         full_key = resolved.id, key
         if self._store.is_staged_at(full_key):

@@ -20,10 +20,7 @@ from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import Delete, Put, PutMany, Resolve
 from ...keyspaces.definitions import (
-    FWW,
     LWW,
-    MANUAL,
-    POLICIES,
     SIBLINGS_KEYSPACE,
     KeyspaceDefinition,
     Keyspaces,
@@ -47,7 +44,6 @@ from ..write_validation import (
 )
 from .lww_log import ConflictLog
 from .siblings import (
-    POLICY_TAGS,
     WRITER_ID_BYTES,
     CausalContext,
     KeyVersions,
@@ -138,7 +134,7 @@ class SiblingWrites(Component):
             if error is None and self._replica.is_backlogged:
                 error = DISK_BACKLOGGED
             return error or self._conflict_log.resolve(turn, full_key, resolve, self._time.time_ms(turn.now))
-        if keyspace.policy not in POLICY_TAGS:
+        if keyspace.rules.sibling_tag is None:
             text = f"the keyspace {resolve.keyspace!r} is {keyspace.policy}: it has no conflicts to resolve"
             return RequestError("invalid", text, "choose another keyspace with --keyspace")
         if (error := check_item(resolve.key, b"", None) or self._check_available(keyspace)) is not None:
@@ -164,7 +160,7 @@ class SiblingWrites(Component):
             if seen is None
             else [it for it in versions.live if it.counter <= seen.get(it.name, 0)]
         )
-        timestamp = replaced[0].timestamp if replaced and keyspace.policy == FWW else 0
+        timestamp = replaced[0].timestamp if replaced and keyspace.rules.keeps_first else 0
         return check_value_size(value) or self._write(
             turn, keyspace, resolve.key, value, versions, seen, timestamp
         )
@@ -190,7 +186,7 @@ class SiblingWrites(Component):
                 "`context` cannot be combined with another condition",
                 "leave out `context` or the other condition",
             )
-        if (policy == FWW or has_context) and len(set(keys_of(write))) < len(keys_of(write)):
+        if (keyspace.rules.keeps_first or has_context) and len(set(keys_of(write))) < len(keys_of(write)):
             reason = (
                 "a `context` applies to only one write"
                 if has_context
@@ -201,12 +197,12 @@ class SiblingWrites(Component):
         return self._check_available(keyspace) or next(filter(None, map(check_value_size, values)), None)
 
     def _check_available(self, keyspace: KeyspaceDefinition) -> RequestError | None:
-        if names := self._cluster.members_below(POLICIES[keyspace.policy].since):
+        if names := self._cluster.members_below(keyspace.rules.since):
             text = f"{', '.join(names)} cannot use the policy {keyspace.policy} (older peernode version)"
             return RequestError("unavailable", text, "upgrade all members first")
         # An fww key may have been written while this node was down. A second write would be accepted and then lose.
         unsynced_error = (
-            self._keyspaces.unsynced_error if keyspace.policy == FWW else self._replica.unsynced_error
+            self._keyspaces.unsynced_error if keyspace.rules.keeps_first else self._replica.unsynced_error
         )
         return DISK_BACKLOGGED if self._replica.is_backlogged else unsynced_error
 
@@ -226,12 +222,12 @@ class SiblingWrites(Component):
         if seen is not None:
             unseen = [it for it in live if it.counter > seen.get(it.name, 0)]
             return unresolved_error(write.keyspace, key, len(live)) if len(unseen) >= SIBLINGS_MAX else None
-        if keyspace.policy == MANUAL and len(versions.distinct) > 1:
+        if keyspace.rules.shows_siblings and len(versions.distinct) > 1:
             return unresolved_error(write.keyspace, key, len(versions.distinct))
         if not live:
             return check_conditions(None, *conditions_of(write), 0)
         first = live[0].entry
-        if keyspace.policy == FWW and not isinstance(write, Delete):
+        if keyspace.rules.keeps_first and not isinstance(write, Delete):
             return self._already_written_error(first, write.keyspace)
         return check_conditions(first, *conditions_of(write), 0)
 
@@ -296,7 +292,8 @@ class SiblingWrites(Component):
         If `seen` is None, it supersedes all local versions. `versions` are the key's versions, if the caller has
         read them. A nonzero `timestamp` overrides the new version's position among its siblings.
         """
-        full_key, policy_tag = (keyspace.id, key), POLICY_TAGS[keyspace.policy]
+        full_key, policy_tag = (keyspace.id, key), keyspace.rules.sibling_tag
+        assert policy_tag is not None
         versions = versions or self._read_versions(full_key)
         name, counter, covered = versions.next_write(
             self._writer_id, versions.context_of(versions.all) if seen is None else seen

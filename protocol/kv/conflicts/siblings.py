@@ -24,16 +24,16 @@ import msgspec
 
 from ...core.rows import Entry
 from ...errors import DECODE_ERRORS, RequestError
-from ...expiry_encoding import is_versioned_expiry, versioned_expiry
-from ...keyspaces.definitions import FWW, MANUAL, SIBLINGS_KEYSPACE
+from ...expiry_encoding import is_versioned_expiry
+from ...keyspaces.definitions import POLICIES, SIBLINGS_KEYSPACE
 from ...limits import CONTEXT_DELETED_ROWS_MAX, CONTEXT_ROWS_MAX, SIBLINGS_MAX
 from ...replica.entry import version_text
 from ...replica.store import CorruptRow, Store
 from ...types import FullKey
 from ...wire.fields import Counter, Timestamp
 
-POLICY_TAGS = {MANUAL: versioned_expiry(0), FWW: versioned_expiry(1)}
-"""For each policy that keeps siblings, the special `expires_ms` value that tags the entries of its keyspaces."""
+KEEPS_FIRST_TAGS = frozenset(it.sibling_tag for it in POLICIES.values() if it.keeps_first)
+"""The tags of entries whose oldest sibling wins. A reader may know an entry before its keyspace's definition."""
 
 ROW_PREFIX_BYTES = 24
 """The length of the prefix of a version row's key: the keyspace id and a hash of the user's key."""
@@ -152,7 +152,7 @@ class KeyVersions:
         distinct = self.distinct
         if not distinct:
             return None
-        is_resolved = len(distinct) == 1 or policy_tag == POLICY_TAGS[FWW]
+        is_resolved = len(distinct) == 1 or policy_tag in KEEPS_FIRST_TAGS
         entry = distinct[0].entry if is_resolved else distinct[-1].entry
         return MergedEntry(
             entry.keyspace,

@@ -12,11 +12,12 @@ from peernode.protocol.inputs import CreateKeyspace, Delete, DropKeyspace, Put, 
 from peernode.protocol.keyspaces.definitions import (
     FWW,
     MANUAL,
+    POLICIES,
     SIBLINGS_KEYSPACE,
     KeyspaceDefinition,
     id_text,
 )
-from peernode.protocol.kv.conflicts.siblings import POLICY_TAGS, KeyVersions, MergedEntry, encode
+from peernode.protocol.kv.conflicts.siblings import KeyVersions, MergedEntry, encode
 from peernode.protocol.limits import (
     BATCH_BYTES_MAX,
     CONTEXT_ROWS_MAX,
@@ -127,7 +128,7 @@ def test_sibling_count_is_bounded() -> None:
 def test_the_largest_version_fits_into_a_row() -> None:
     """The largest value fits into a row together with the longest key and the largest causal context."""
     seen = {number.to_bytes(11, "big"): 1 << 62 for number in range(CONTEXT_ROWS_MAX)}
-    row = encode(POLICY_TAGS[MANUAL], bytes(KEY_BYTES_MAX), bytes(LARGEST), 1 << 62, seen)
+    row = encode(POLICIES[MANUAL].sibling_tag, bytes(KEY_BYTES_MAX), bytes(LARGEST), 1 << 62, seen)
     assert len(row) <= VALUE_BYTES_MAX < BATCH_BYTES_MAX
 
 

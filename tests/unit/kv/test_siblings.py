@@ -8,9 +8,8 @@ from random import Random
 import pytest
 
 from peernode.protocol.core.rows import Entry
-from peernode.protocol.keyspaces.definitions import FWW, MANUAL, SIBLINGS_KEYSPACE
+from peernode.protocol.keyspaces.definitions import FWW, MANUAL, POLICIES, SIBLINGS_KEYSPACE
 from peernode.protocol.kv.conflicts.siblings import (
-    POLICY_TAGS,
     KeyVersions,
     MergedEntry,
     encode,
@@ -62,7 +61,7 @@ class History:
     """A random history of writers that sync occasionally. `unresolved` holds the writes never superseded."""
 
     def __init__(self, seed: int, policy: str) -> None:
-        rng, self.policy_tag = Random(seed), POLICY_TAGS[policy]
+        rng, self.policy_tag = Random(seed), POLICIES[policy].sibling_tag
         self.writers = [Writer(number) for number in range(1, 5)]
         self.states: list[Rows] = []
         written: set[bytes] = set()
@@ -112,10 +111,12 @@ def test_fww_returns_earliest_sibling_and_manual_returns_no_value() -> None:
     """Given two concurrent values, `fww` returns the earlier one, and `manual` returns only the sibling list."""
     both = [Writer(1), Writer(2)]
     for writer, value in zip(both, (b"later", b"sooner"), strict=True):
-        writer.write(Random(3 - writer.node[0]), value, POLICY_TAGS[FWW])
+        writer.write(Random(3 - writer.node[0]), value, POLICIES[FWW].sibling_tag)
     rows = merged(*(writer.rows for writer in both))
     live = [it.entry for it in KeyVersions(rows.values()).live]
-    first, unresolved = (KeyVersions(rows.values()).merged(POLICY_TAGS[policy]) for policy in (FWW, MANUAL))
+    first, unresolved = (
+        KeyVersions(rows.values()).merged(POLICIES[policy].sibling_tag) for policy in (FWW, MANUAL)
+    )
     assert first is not None
     assert unresolved is not None
     assert (first.value, first.version) == (live[0].value, min(it.version for it in live))
@@ -125,7 +126,7 @@ def test_fww_returns_earliest_sibling_and_manual_returns_no_value() -> None:
 def test_resolution_keeps_rank_of_first_write() -> None:
     """Under first-write-wins, a resolution wins against a delayed write that is newer than the first write."""
     names = [bytes([number]) * 10 + b"\0" for number in range(4)]
-    both, policy_tag = {names[0]: 1, names[1]: 1}, POLICY_TAGS[FWW]
+    both, policy_tag = {names[0]: 1, names[1]: 1}, POLICIES[FWW].sibling_tag
     bodies = [
         (10, encode(policy_tag, b"k", b"first", 1, {})),
         (12, encode(policy_tag, b"k", b"second", 1, {})),
@@ -146,13 +147,13 @@ def test_causal_context_stays_small() -> None:
     for number in range(1, 200):
         writer = Writer(number)
         writer.rows = rows
-        writer.write(Random(number), b"v", POLICY_TAGS[MANUAL])
+        writer.write(Random(number), b"v", POLICIES[MANUAL].sibling_tag)
         merge_context(seen, {writer._name + b"\0": 1})
         key = version_prefix(FULL_KEY) + writer._name + b"\0"
         row = rows[key]
         rows[key] = Entry(SIBLINGS_KEYSPACE, key, row.hlc, row.node, 1, row.seq + 1, None)
     last = Writer(200)
     last.rows = rows
-    last.write(Random(1), b"v", POLICY_TAGS[MANUAL])
+    last.write(Random(1), b"v", POLICIES[MANUAL].sibling_tag)
     (version,) = KeyVersions(rows.values()).all
     assert len(version.seen) <= SIBLINGS_MAX
