@@ -10,11 +10,8 @@ from .antientropy.pull_session import ReplicationLag
 from .core.completeness import Completeness
 from .core.rows import Entry
 from .errors import RequestError
-from .keyspaces.definitions import (
-    LWW,
-    SYSTEM_KEYSPACE,
-    KeyspaceDefinition,
-)
+from .keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition
+from .keyspaces.policies import LWW
 from .kv.change_feed import ChangeFeed
 from .kv.reads import ScanPage
 from .kv.watcher import WatchCursor, Watcher

@@ -32,7 +32,8 @@ from ..core.turn import Turn
 from ..errors import RequestError
 from ..expiry_encoding import TIME_MS_MAX
 from ..inputs import ExpireCollection, WriteMembers
-from ..keyspaces.definitions import LWW, MEMBERS_KEYSPACE, Keyspaces
+from ..keyspaces.definitions import MEMBERS_KEYSPACE, Keyspaces
+from ..keyspaces.policies import LWW
 from ..kv.counters.reset import CounterReset
 from ..kv.write_validation import DISK_BACKLOGGED, check_item, outdated_members_error, record_keyspace_name
 from ..limits import COMMAND_ROWS_MAX, VALUE_BYTES_MAX

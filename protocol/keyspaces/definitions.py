@@ -27,10 +27,10 @@ import msgspec
 from ..access.directory import UserDirectory
 from ..access.rows import is_access_key
 from ..errors import DECODE_ERRORS, RequestError
-from ..expiry_encoding import versioned_expiry
 from ..limits import KEYSPACE_CHARS_MAX, KEYSPACE_IDS_CACHED_MAX, KEYSPACES_MAX
 from .epochs import EPOCH_KEY_PREFIX, Epochs
 from .placement import SHARDED, Placement, decode_placement
+from .policies import COORDINATED, LWW, POLICIES, UNKNOWN_POLICY, Policy
 from .shard_directory import NAME_PREFIX, PLACEMENT_PREFIX, PURGED_PREFIX, ShardDirectory
 from .voter_identity import VoterId, check_voters
 
@@ -60,8 +60,6 @@ CONFLICT_IDS_SHOWN = 4
 More would not help, and any member can create more definitions.
 """
 
-LWW, COORDINATED, FWW, MANUAL, PRIMARY = "lww", "coordinated", "fww", "manual", "primary"
-
 COUNTERS_KEYSPACE = (1 << 63) - 1
 """The id of the internal keyspace for counter increments, kept per node and process start.
 
@@ -81,53 +79,6 @@ INTERNAL_KEYSPACES = frozenset(
     {SYSTEM_KEYSPACE, COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE, CONFLICT_LOG_KEYSPACE, MEMBERS_KEYSPACE}
 )
 """The ids of the keyspaces whose entries are internal rows rather than user keys."""
-
-
-class Policy(msgspec.Struct, frozen=True):
-    """The properties of a keyspace policy, which determines how concurrent writes are handled."""
-
-    description: str
-    has_voters: bool = False
-    has_primary: bool = False
-    sibling_tag: int | None = None
-    """If the policy keeps siblings, the special `expires_ms` value that tags the entries of its keyspaces."""
-    keeps_first: bool = False
-    """Whether the oldest sibling is the key's value, and a key that has a value cannot be written."""
-    since: int = 1
-    """The protocol version that introduced the policy. All members must support it before the policy can be used."""
-
-    @property
-    def shows_siblings(self) -> bool:
-        """Whether clients see concurrent values, and resolve them by writing with a causal context."""
-        return self.sibling_tag is not None and not self.keeps_first
-
-
-POLICIES: dict[str, Policy] = {
-    LWW: Policy("every node always accepts writes; the last write wins"),
-    COORDINATED: Policy(
-        "a majority of the voters commits each write; multi-key writes are atomic", has_voters=True
-    ),
-    FWW: Policy(
-        "every node always accepts writes; the first write wins until the key is deleted",
-        sibling_tag=versioned_expiry(1),
-        keeps_first=True,
-        since=4,
-    ),
-    MANUAL: Policy(
-        "every node always accepts writes; concurrent values stay until you resolve them",
-        sibling_tag=versioned_expiry(0),
-        since=4,
-    ),
-    PRIMARY: Policy(
-        "one node orders the writes; all nodes serve reads and report their staleness",
-        has_voters=True,
-        has_primary=True,
-        since=4,
-    ),
-}
-
-UNKNOWN_POLICY = Policy("a policy of a later version", has_voters=True)
-"""The rules of a keyspace that this node does not serve. It may have voters, so a witness keeps its entries."""
 
 
 class VoterCandidate(msgspec.Struct, frozen=True):

@@ -25,8 +25,6 @@ from ..errors import RequestError
 from ..inputs import CreateKeyspace, DropKeyspace, KeepKeyspace
 from ..keyspaces.definitions import (
     BUILTIN_NAMES,
-    LWW,
-    POLICIES,
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
     Keyspaces,
@@ -40,6 +38,7 @@ from ..keyspaces.definitions import (
 )
 from ..keyspaces.epochs import automatic_voters_key
 from ..keyspaces.placement import SHARDS_SINCE, Placement
+from ..keyspaces.policies import LWW, POLICIES
 from ..keyspaces.shard_directory import PURGED_PREFIX, directory_key
 from ..keyspaces.voter_identity import VoterId
 from ..keyspaces.voter_selection import pick_voters, validate_explicit_voters

@@ -33,11 +33,11 @@ from ..keyspaces.definitions import (
     DEFAULT_ID,
     DEFAULT_KEYSPACE,
     INTERNAL_KEYSPACES,
-    LWW,
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
     Keyspaces,
 )
+from ..keyspaces.policies import LWW
 from ..limits import (
     KEY_BYTES_MAX,
     KEYSPACES_MAX,

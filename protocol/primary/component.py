@@ -20,7 +20,8 @@ from ..core.component import Component, InputHandler, MessageHandler, by_peer
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..inputs import ReadFresh, SetPrimary
-from ..keyspaces.definitions import PRIMARY, KeyspaceDefinition, Keyspaces
+from ..keyspaces.definitions import KeyspaceDefinition, Keyspaces
+from ..keyspaces.policies import PRIMARY
 from ..keyspaces.primary_lease_record import PrimaryLease
 from ..kv.keyspace_admin import find_members
 from ..kv.write_validation import check_item

@@ -72,8 +72,9 @@ from peernode.protocol.inputs import (
     WriteMembers,
 )
 from peernode.protocol.invalidation import Invalidate
-from peernode.protocol.keyspaces.definitions import FWW, MANUAL, POLICIES, define
+from peernode.protocol.keyspaces.definitions import define
 from peernode.protocol.keyspaces.placement import Placement
+from peernode.protocol.keyspaces.policies import FWW, MANUAL, POLICIES
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.known_peers import Join, SeedsResolved
 from peernode.protocol.lifecycle.removal import ForgetMember, Revoke

@@ -23,9 +23,10 @@ from peernode.protocol.inputs import (
     SetVoters,
     Vouch,
 )
-from peernode.protocol.keyspaces.definitions import LWW, SYSTEM_KEYSPACE, KeyspaceDefinition, id_text
+from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition, id_text
 from peernode.protocol.keyspaces.epochs import NextVoters
 from peernode.protocol.keyspaces.placement import Placement
+from peernode.protocol.keyspaces.policies import LWW
 from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.kv.keyspace_admin import find_members
 from peernode.protocol.limits import SHARD_REPLICAS_MAX, SHARDS_MAX, VOTERS_MAX

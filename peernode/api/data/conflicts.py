@@ -10,7 +10,8 @@ from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import Resolve
-from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LWW, KeyspaceDefinition, define
+from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, KeyspaceDefinition, define
+from peernode.protocol.keyspaces.policies import LWW
 from peernode.protocol.kv.conflicts.lww_log import ResurrectedEntry
 from peernode.protocol.kv.conflicts.resolution import unresolved_error as must_decide
 from peernode.protocol.kv.conflicts.siblings import MergedEntry

@@ -35,7 +35,8 @@ from peernode.protocol.commit.request_handlers import format_txn_version
 from peernode.protocol.commit.request_types import ReadSnapshot, TxnCommitted, TxnConflicted, VersionedValue
 from peernode.protocol.errors import DECODE_ERRORS, Outcome, RequestError
 from peernode.protocol.inputs import Assign, Barrier, CreateKeyspace, Expect, QuorumRead, Transact
-from peernode.protocol.keyspaces.definitions import COORDINATED, LOCKS_KEYSPACE, KeyspaceDefinition
+from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition
+from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.keyspaces.voter_selection import AUTOMATIC_VOTER_COUNT
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.outcomes import KeyspaceCreated

@@ -18,7 +18,8 @@ from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import ExpireCollection, Increment, SetExpiry, WriteKeys, WriteMembers
-from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LWW
+from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
+from peernode.protocol.keyspaces.policies import LWW
 from peernode.protocol.kv.write_validation import DISK_BACKLOGGED
 from peernode.protocol.limits import KEY_BYTES_MAX, STAGED_BYTES_MAX, VALUE_BYTES_MAX
 from peernode.protocol.replica.messages import REFRESH_SINCE

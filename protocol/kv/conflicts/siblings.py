@@ -25,7 +25,8 @@ import msgspec
 from ...core.rows import Entry
 from ...errors import DECODE_ERRORS, RequestError
 from ...expiry_encoding import is_versioned_expiry
-from ...keyspaces.definitions import POLICIES, SIBLINGS_KEYSPACE
+from ...keyspaces.definitions import SIBLINGS_KEYSPACE
+from ...keyspaces.policies import POLICIES
 from ...limits import CONTEXT_DELETED_ROWS_MAX, CONTEXT_ROWS_MAX, SIBLINGS_MAX
 from ...replica.entry import version_text
 from ...replica.store import CorruptRow, Store

@@ -23,7 +23,8 @@ from ...core.rows import Entry
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import Increment
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, LWW, KeyspaceDefinition, Keyspaces
+from ...keyspaces.definitions import COUNTERS_KEYSPACE, KeyspaceDefinition, Keyspaces
+from ...keyspaces.policies import LWW
 from ...membership.cluster_view import ClusterView
 from ...outcomes import CountResult
 from ...replica.messages import REFRESH_SINCE, TOMBSTONES_SINCE

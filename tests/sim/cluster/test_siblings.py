@@ -20,7 +20,8 @@ import pytest
 
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import CreateKeyspace, Delete, Put, Resolve
-from peernode.protocol.keyspaces.definitions import FWW, MANUAL, SIBLINGS_KEYSPACE, KeyspaceDefinition
+from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE, KeyspaceDefinition
+from peernode.protocol.keyspaces.policies import FWW, MANUAL
 from peernode.protocol.kv.conflicts.resolution import SiblingWrites
 from peernode.protocol.kv.conflicts.siblings import (
     CausalContext,

@@ -11,7 +11,6 @@ from peernode.protocol.commit.reconfig.auto_replace import desired_voters
 from peernode.protocol.core.effects import Effect
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import (
-    COORDINATED,
     LOCKS_KEYSPACE,
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
@@ -20,6 +19,7 @@ from peernode.protocol.keyspaces.definitions import (
     encode,
 )
 from peernode.protocol.keyspaces.epochs import automatic_voters_key, decode
+from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.keyspaces.voter_identity import VoterId, check_voters
 from peernode.protocol.types import NodeId
 

@@ -26,9 +26,10 @@ from peernode.protocol.core.effects import Effect
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import SetVoters
-from peernode.protocol.keyspaces.definitions import COORDINATED, SYSTEM_KEYSPACE, define
+from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, define
 from peernode.protocol.keyspaces.definitions import encode as encode_definition
 from peernode.protocol.keyspaces.epochs import ForcedChange, NextVoters, encode, epoch_key
+from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.limits import OUTCOME_TAKEOVER_S
 from peernode.protocol.outcomes import VotersChanged

@@ -12,7 +12,6 @@ from hypothesis import strategies as st
 
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import (
-    COORDINATED,
     KeyspaceDefinition,
     Keyspaces,
     decode,
@@ -20,6 +19,7 @@ from peernode.protocol.keyspaces.definitions import (
     encode,
     implicit_name_key,
 )
+from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.limits import KEY_BYTES_MAX, KEYSPACE_CHARS_MAX, VOTERS_MAX
 from peernode.protocol.types import NodeId

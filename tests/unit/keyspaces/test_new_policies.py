@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from peernode.protocol.errors import RequestError
-from peernode.protocol.keyspaces.definitions import POLICIES
+from peernode.protocol.keyspaces.policies import POLICIES
 
 from ..kv.test_keyspace_admin import B, C, create, new_definition, rig_with
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace, Increment, Input, Put, WaitForHeads
-from peernode.protocol.keyspaces.definitions import FWW, LWW, MANUAL
+from peernode.protocol.keyspaces.policies import FWW, LWW, MANUAL
 from peernode.protocol.kv.conflicts.siblings import MergedEntry
 from peernode.protocol.outcomes import CountResult, Done
 from peernode.protocol.replica.messages import batches_of

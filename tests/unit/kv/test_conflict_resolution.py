@@ -9,14 +9,8 @@ import pytest
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace, Delete, DropKeyspace, Put, PutMany, Resolve
-from peernode.protocol.keyspaces.definitions import (
-    FWW,
-    MANUAL,
-    POLICIES,
-    SIBLINGS_KEYSPACE,
-    KeyspaceDefinition,
-    id_text,
-)
+from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE, KeyspaceDefinition, id_text
+from peernode.protocol.keyspaces.policies import FWW, MANUAL, POLICIES
 from peernode.protocol.kv.conflicts.siblings import KeyVersions, MergedEntry, encode
 from peernode.protocol.limits import (
     BATCH_BYTES_MAX,

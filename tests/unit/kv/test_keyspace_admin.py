@@ -8,14 +8,8 @@ from peernode.protocol.commit.request_types import InDoubt
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace, DropKeyspace, Put, Start
-from peernode.protocol.keyspaces.definitions import (
-    COORDINATED,
-    LWW,
-    SYSTEM_KEYSPACE,
-    KeyspaceDefinition,
-    define,
-    encode,
-)
+from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition, define, encode
+from peernode.protocol.keyspaces.policies import COORDINATED, LWW
 from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.kv.writes import REPLICATION_TIMEOUT_S
 from peernode.protocol.limits import KEYSPACES_MAX

@@ -8,7 +8,8 @@ from random import Random
 import pytest
 
 from peernode.protocol.core.rows import Entry
-from peernode.protocol.keyspaces.definitions import FWW, MANUAL, POLICIES, SIBLINGS_KEYSPACE
+from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
+from peernode.protocol.keyspaces.policies import FWW, MANUAL, POLICIES
 from peernode.protocol.kv.conflicts.siblings import (
     KeyVersions,
     MergedEntry,

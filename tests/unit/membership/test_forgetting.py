@@ -6,7 +6,8 @@ from peernode.protocol.commit.transaction import TxnId
 from peernode.protocol.core.effects import Dial, DialOutcome, Effect
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import DialFailed, Start, Tick
-from peernode.protocol.keyspaces.definitions import COORDINATED, define, encode
+from peernode.protocol.keyspaces.definitions import define, encode
+from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.lifecycle.removal import ForgetMember, PreparedRevocation
 from peernode.protocol.limits import DEPARTED_KEPT_MS, DEPARTED_MAX, FORGOTTEN_KEPT_MS

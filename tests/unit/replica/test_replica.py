@@ -9,7 +9,8 @@ from hypothesis import strategies as st
 from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS
 from peernode.protocol.core.rows import Entry, HeadRow, MetaRow
 from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestError
-from peernode.protocol.keyspaces.definitions import COORDINATED, define, encode
+from peernode.protocol.keyspaces.definitions import define, encode
+from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.kv.write_validation import check_conditions
 from peernode.protocol.limits import (

@@ -10,13 +10,8 @@ They raise a `Violation` in these cases:
 from __future__ import annotations
 
 from peernode.protocol.inputs import CreateKeyspace, Put
-from peernode.protocol.keyspaces.definitions import (
-    COORDINATED,
-    LOCKS_KEYSPACE,
-    KeyspaceDefinition,
-    Keyspaces,
-    define,
-)
+from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition, Keyspaces, define
+from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.outcomes import KeyspaceCreated
 
 from ..checks import require

@@ -16,7 +16,8 @@ from random import Random
 from peernode.protocol.commit.request_types import BoundedSnapshot, TxnCommitted
 from peernode.protocol.errors import Outcome
 from peernode.protocol.inputs import ACKS_WAIT_MS, CreateKeyspace, Put, ReadFresh, SetPrimary
-from peernode.protocol.keyspaces.definitions import PRIMARY, KeyspaceDefinition
+from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
+from peernode.protocol.keyspaces.policies import PRIMARY
 from peernode.protocol.outcomes import KeyspaceCreated
 
 from .. import faults
