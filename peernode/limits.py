@@ -6,9 +6,9 @@
 # Clients of the local socket
 
 CLIENTS_MAX = 1024
-"""Simultaneous clients of the local socket."""
+"""Simultaneous clients of the local socket. A further one gets `overloaded` and is disconnected."""
 MESSAGE_BYTES_MAX = 1 << 20
-"""The size of one client request."""
+"""The size of one client request. A larger one fails with `too_large`, and its connection is closed."""
 CLIENT_REQUESTS_MAX = 1024
 """Unanswered requests of one client. Beyond this, the daemon stops reading from that client."""
 CLIENT_BYTES_MAX = 8 << 20
@@ -17,9 +17,10 @@ CLIENTS_BYTES_MAX = 128 << 20
 """Unread responses and requests in flight of all clients together. Beyond this, the daemon reads only from clients
 that have none."""
 CLIENT_NOTIFICATION_BYTES_MAX = 1 << 20
-"""Unread bytes of one client beyond which its notifications are counted and dropped."""
+"""Unread bytes of one client beyond which its notifications are counted and dropped. The client then gets
+`lagged`."""
 CLIENT_SUBSCRIPTIONS_MAX = 256
-"""Simultaneous subscriptions of one client."""
+"""Simultaneous subscriptions of one client. A further one fails with `overloaded`."""
 EVENTS_AT_ONCE_MAX = 500
 """Events that are sent to one subscriber at a time, which takes about 2 ms. More follow when it has read them."""
 TRACKED_MAX = 100_000
@@ -59,7 +60,8 @@ PAUSE_THRESHOLD_S = 0.5
 """A daemon that has read no request for this long was paused. A client that disconnected in that time is assumed to
 have abandoned its requests."""
 RESERVED_FDS = 256
-"""File descriptors that clients cannot use, up to a quarter of the daemon's limit."""
+"""File descriptors that clients cannot use, up to a quarter of the daemon's limit. A client that would need one gets
+`overloaded`, and `health` names the client with the most connections."""
 ACCEPT_RETRY_S = 0.1
 """How long a listener waits after it has run out of file descriptors."""
 CLIENT_REFUSED_ALERT_S = 30.0
@@ -68,7 +70,8 @@ CLIENT_REFUSED_ALERT_S = 30.0
 # Redis clients
 
 REPLY_BYTES_MAX = 32 << 20
-"""The size of one reply to a Redis client. A reply is copied several times on its way to the socket."""
+"""The size of one reply to a Redis client. A reply is copied several times on its way to the socket. A command with a
+larger reply fails, and its transaction or script is rolled back."""
 REPLY_BYTES_ALWAYS = 320 * 1024
 """A reply up to this size, which fits any one value, is served however much other clients leave unread."""
 REQUEST_CPU_S = 0.5
@@ -77,7 +80,8 @@ REQUEST_CPU_S_PER_KEY = 0.00025
 """Additional CPU time for each distinct key and each written row, so that bulk work finishes while an endless loop
 gains nothing. Deleting a key from a script costs less than half of this."""
 REQUEST_CPU_S_MAX = 3.0
-"""The most CPU time that one Redis request can get. It is enough to delete 10,000 keys one by one."""
+"""The most CPU time that one Redis request can get. It is enough to delete 10,000 keys one by one. A script,
+transaction or command that needs more is stopped and rolled back."""
 REQUEST_SLOWDOWN_MAX = 10
 """On a slow machine, these three times are multiplied by its measured slowdown, up to this factor."""
 KEEPALIVE_INTERVAL_S = 0.2
@@ -204,7 +208,8 @@ again."""
 # The TTL cache
 
 TTL_CACHE_BYTES_MAX = 64 << 20
-"""The size of a node's TTL cache. It equals that of the cache of database entries."""
+"""The size of a node's TTL cache. It equals that of the cache of database entries. Expired entries are evicted first,
+and then the least recently used."""
 TTL_CACHE_ENTRIES_MAX = 100_000
 """Entries in the TTL cache. Its keys are kept sorted, which costs 10 us for each new key at this size, and grows in
 proportion to the size."""
@@ -220,7 +225,7 @@ TTL_CACHE_SWEEP_S = 1.0
 nothing."""
 TTL_CACHE_GLOB_KEYS_PER_S_MAX = 1_000_000
 """Keys per second that may be matched against invalidation globs. At 0.2 us each, a flood of globs takes a fifth of a
-core."""
+core. Beyond this, all keys with a glob's literal prefix are removed instead."""
 TTL_CACHE_GLOB_STEPS_PER_KEY = 500
 """Byte comparisons that count as one key toward that rate, so that long keys and long globs count for more."""
 
@@ -342,8 +347,9 @@ ERASE_RETRY_S = 1.0
 ERASE_READER_WAIT_MS = 20
 """How long one attempt to erase dropped replicas from the write-ahead log waits for readers to finish."""
 JOURNAL_SEGMENT_BYTES = 32 << 20
-"""The size at which a journal file is applied to the database: about 70,000 writes of 100 bytes. A larger
-transaction rewrites fewer pages for each row, but takes more memory and longer to replay."""
+"""The size at which a journal file is applied to the database: about 70,000 writes of 100 bytes. A larger transaction
+rewrites fewer pages for each row, but takes more memory and longer to replay. Commits slow down while both journal
+files are full."""
 JOURNAL_ROW_BYTES = 256
 """What each row counts towards `JOURNAL_SEGMENT_BYTES` in addition to its bytes in the file, for its memory."""
 JOURNAL_FILL_MAX = 1.5
@@ -379,11 +385,12 @@ CHECKPOINT_PAGES = 1024
 recovery, and a shorter one syncs the database more often."""
 WAL_BYTES_MAX = 16 << 20
 """The size to which the WAL file is truncated when it is reset. It grows further for a large journal file, and while
-another program holds a long read transaction, because writes do not wait for readers."""
+another program holds a long read transaction, because writes do not wait for readers. `health` reports such a
+reader."""
 WAL_BYTES_PINNED = 2 * WAL_BYTES_MAX
 """The size of the WAL at which `health` names the processes that are reading the database."""
 CACHE_BYTES_MAX = 64 << 20
-"""The in-memory cache of database entries."""
+"""The in-memory cache of database entries. The oldest entries are evicted."""
 ENTRY_OVERHEAD_BYTES = 340
 """The memory that a cached entry takes in addition to its key and value, as measured."""
 KEY_FILTER_BYTES_MIN = 2 << 20
@@ -393,7 +400,7 @@ KEY_FILTER_BYTES_MAX = 32 << 20
 """The largest size of the filter of absent keys. Beyond about 30 million keys, more and more lookups reach SQLite."""
 MISSING_MAX = 10_000
 """Absent keys that are remembered after a lookup. Applications that use a cache request the same missing keys
-repeatedly."""
+repeatedly. At the limit, all are discarded."""
 RESPONSE_CACHE_BYTES_MAX = 32 << 20
 """The cache of encoded responses to reads."""
 RESPONSE_OVERHEAD_BYTES = 400
@@ -427,7 +434,8 @@ messages."""
 RECEIVE_BYTES_MAX = 64 * 1024
 """One read from a link or a client."""
 UNAUTHENTICATED_MAX = 64
-"""Unauthenticated connections. A further one closes the oldest that has sent nothing."""
+"""Unauthenticated connections, up to a quarter of `RESERVED_FDS`. A further one closes the oldest that has sent
+nothing."""
 BACKLOG_MAX = 4096
 """Connections that wait to be accepted, unless `net.core.somaxconn` is lower.
 
@@ -436,7 +444,7 @@ A process that is paused until its backlog is full looks like a lost host: see n
 STALLED_DIALS_MAX = 64
 """Connections that are kept open to processes that do not respond. It equals the size of the largest mesh."""
 HANDSHAKE_S = 5.0
-"""The time from the first byte of a connection to an established link."""
+"""The time from the first byte of a connection to an established link. A slower handshake fails with `timeout`."""
 CONNECT_S = 3.0
 """The time for a joining node's TCP connect. On the networks that peernode is designed for, a slower connect will not
 succeed."""

@@ -152,7 +152,8 @@ This takes about 10 ms."""
 TOPIC_CHARS_MAX = 256
 """The length of a topic. Patterns are matched against every topic, so topics have to be short."""
 REPLAY_BUFFER_BYTES_MAX = 8 << 20
-"""The replay buffer: recent events, kept for slow subscribers, for replay, and for members that missed them."""
+"""The replay buffer: recent events, kept for slow subscribers, for replay, and for members that missed them. The
+oldest are dropped, and subscribers that missed them get `lagged`."""
 EVENT_OVERHEAD_BYTES = 250
 """The memory that an event takes in addition to its topic and data."""
 EVENTS_BYTES_MAX = 512 * 1024
@@ -166,7 +167,7 @@ REPLAY_RESPONSE_BYTES_MAX = 256 * 1024
 REPLAY_PEERS_MAX = 8
 """Members that are asked for a missing event, starting with its publisher, before the event is given up."""
 PUBLISHERS_WAITING_MAX = 10_000
-"""Events whose publishers wait for another member to acknowledge them."""
+"""Events whose publishers wait for another member to acknowledge them. A further one fails with `overloaded`."""
 REQUESTS_OUTGOING_MAX = 1000
 """Request events of one node that are still collecting replies."""
 REQUESTS_INCOMING_MAX = 10_000

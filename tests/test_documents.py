@@ -37,7 +37,6 @@ from .reference.pages import PAGES
 
 ROOT = Path(__file__).parents[1]
 SPECIFICATION = (ROOT / "protocol" / "README.md").read_text()
-MAP = (ROOT / "docs/internals/architecture.md").read_text()
 SOCKET = (ROOT / "docs/reference/rpc.md").read_text()
 
 RUN = 1_700_000_000_000
@@ -93,11 +92,10 @@ def test_every_close_reason_is_specified() -> None:
     assert names_under(SPECIFICATION, "## Close reasons") == [fault.value for fault in CloseReason]
 
 
-@pytest.mark.parametrize(("text", "heading"), [(SPECIFICATION, "## Limits"), (MAP, "## Back-pressure")])
-def test_documented_limits_match_the_code(text: str, heading: str) -> None:
-    """Each limit that a document quotes has the same value in the code."""
+def test_documented_limits_match_the_code() -> None:
+    """Each limit that the specification quotes has the same value in the code."""
     limits = vars(protocol_limits) | vars(runtime_limits)
-    for name, value, *_ in rows_under(text, heading):
+    for name, value, *_ in rows_under(SPECIFICATION, "## Limits"):
         assert value == str(limits[name.strip("`")]), name
 
 

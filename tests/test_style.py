@@ -431,8 +431,8 @@ def test_relative_links_resolve() -> None:
 
 
 def test_every_concept_has_its_command_and_file() -> None:
-    """Every command, option and file in the concept table of docs/internals/architecture.md exists."""
-    page = text_of(ROOT / "docs/internals/architecture.md")
+    """Every command, option and file in the concept table of docs/glossary.md exists."""
+    page = text_of(ROOT / "docs/glossary.md")
     rows = re.findall(r"^\| (.+?) \| `peernode (.+?)` \| \[(.+?)\]", page, re.MULTILINE)
     assert len(rows) > 10
 
@@ -444,6 +444,17 @@ def test_every_concept_has_its_command_and_file() -> None:
                 yield f"{concept}: no {missing} in: peernode {command}"
 
     assert_none(broken())
+
+
+def test_architecture_page_is_short_and_names_real_code() -> None:
+    """The page has at most 2,000 words, and each function that it says is in a file is defined there."""
+    path = ROOT / "docs/internals/architecture.md"
+    places = re.findall(r"`([\w.]+)`\s+in\s+\[[^]]+\]\(([^)]+\.py)\)", text_of(path))
+    assert len(text_of(path).split()) <= 2000
+    assert len(places) > 20
+    for name, file in places:
+        defined = {getattr(it, "name", None) for it in ast.walk(tree_of(path.parent / file))}
+        assert defined.issuperset(name.split(".")), f"{name} is not in {file}"
 
 
 def test_every_documented_command_exists() -> None:

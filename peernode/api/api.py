@@ -100,7 +100,7 @@ class Api:
 
 
 class FeatureState(Generic[T]):
-    """Declares state that belongs to one feature and exists once per daemon, similar to trio's `lowlevel.RunVar`.
+    """Declares state that belongs to one feature and exists once per daemon, similar to trio's RunVar.
 
     A feature defines this as a constant in its own module, so `Api` does not depend on the feature.
     """

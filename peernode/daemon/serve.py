@@ -1,4 +1,4 @@
-"""Starts and stops the trio tasks of a running daemon. docs/internals/architecture.md shows the task tree.
+"""Starts and stops the trio tasks of a running daemon. peernode/README.md shows the task tree.
 
 At shutdown the node leaves the cluster gracefully, closes its peer and client connections, and then commits the
 queued writes and closes the store.

@@ -16,7 +16,12 @@ from .markdown import escaped, page, table
 INTRODUCTION = """\
 These limits are constants in the source code, and cannot be configured. The [README](../../README.md#limits) lists
 those that most often decide whether peernode fits an application. Times for internal work are approximate. A *turn*
-is one step in which a node handles a batch of inputs; the [glossary](../glossary.md) defines the other terms."""
+is one step in which a node handles a batch of inputs; the [glossary](../glossary.md) defines the other terms.
+
+A slow peer or client delays only itself. The root store and all shard replicas of a node share their memory limits.
+The change feed, the collection caches and the stored request ids evict across stores. Queues, such as waiting reads,
+guarantee each store an equal share, so together they can reach twice their limit. In addition, an empty replica takes
+about 60 KB, and its digest buckets grow by about as much when it fills with keys."""
 
 BYTE_UNITS = ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 TIME_UNITS = ((86400, "d"), (3600, "h"), (60, "min"))
