@@ -2,80 +2,122 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 
 class MethodSpec(NamedTuple):
-    """The properties of an RPC method that determine its routing and authorization.
+    """The properties of an RPC method that clients, frontends and shard routing need to know.
 
-    - `is_read_only`: the method changes nothing, so it may be retried on another node.
-    - `token_param`: the parameter that takes a session token, if any (see `peernode/api/session_tokens.py`).
-    - `is_node_local`: the method concerns state that only the called node has.
-    - `is_shared`: users admitted by `run --socket-group` may call the method. This covers all use of the cluster,
-      but nothing that changes its membership or consensus settings, or stops this node.
-    - `function`: the handler's dotted path in `api/`, if it differs from the method's name.
-
-    The grants that a logged-in user needs for each method are in api/access/method_needs.py.
+    Two tables in api/access/ are separate, so that each can be audited alone: method_needs.py has the grants that a
+    user needs for each method, and redaction.py the parts of responses that a user may not see.
     """
 
     is_read_only: bool = False
+    """The method changes nothing, so it may be retried on another node."""
     token_param: str | None = None
+    """The parameter that takes a session token, if any: see api/session_tokens.py."""
     is_node_local: bool = False
+    """The method concerns state that only the called node has."""
     is_shared: bool = False
+    """Users admitted by `run --socket-group` may call the method.
+
+    This covers all use of the cluster, but nothing that changes its membership or consensus settings, or stops this
+    node.
+    """
     function: str = ""
+    """The dotted path of the handler in `api/`."""
+    is_anonymous: bool = False
+    """The method needs no login on a node with `--require-user`."""
+    is_test_only: bool = False
+    """The method exists only if fault injection is enabled: see runtime/fault_injection.py."""
+    needs_keys: bool = False
+    """The method needs a replica of the keys. A witness has no full replica, and rejects it."""
+    handles_chunk: bool = False
+    """The method handles a chunk in the background, whose size counts against the client's limit from the start."""
+    shares_turn: bool = False
+    """The calls of all HTTP connections that are ready together share one turn of the core."""
+    http_alternative: str = ""
+    """What an HTTP client can do instead, if the method's effect belongs to a socket connection."""
+    sharded: str = ""
+    """How a request for a sharded keyspace is routed: `AT_KEY`, or the dotted path of a function in `api/sharding/`.
 
-    def handled_by(self, function: str) -> MethodSpec:
-        return self._replace(function=function)
+    If this is empty, the method runs on the root store, which rejects the name of a sharded keyspace.
+    """
+    all_keyspaces: str = ""
+    """The function in `api/sharding/` that includes all sharded keyspaces when a request names no keyspace."""
+    on_replica: str = ""
+    """The function in `api/` that a shard replica runs for the method, if that is not the handler."""
 
+    def handled_by(self, function: str, **properties: Any) -> MethodSpec:
+        return self._replace(function=function, **properties)
+
+
+AT_KEY = "at_key"
+"""Routes a request to a replica of the shard that holds its `key`."""
+USE_SOCKET = "use the socket API"
 
 QUERY = MethodSpec(is_read_only=True, is_shared=True)
 ACTION = MethodSpec(is_shared=True)
-READ, WRITE = QUERY._replace(token_param="after"), ACTION._replace(token_param="after")
-PAGE = QUERY._replace(token_param="after_token")
+READ = QUERY._replace(token_param="after", needs_keys=True)
+WRITE = ACTION._replace(token_param="after", needs_keys=True)
+PAGE = READ._replace(token_param="after_token")
 """A paginated read. Its `after` parameter is a key, so the session token is passed in `after_token`."""
 NODE_LOCAL = ACTION._replace(is_node_local=True)
 NODE_QUERY = QUERY._replace(is_node_local=True)
+BLOB_ACTION = NODE_LOCAL._replace(needs_keys=True, http_alternative=USE_SOCKET)
+BLOB_QUERY = BLOB_ACTION._replace(is_read_only=True)
 ADMIN = MethodSpec()
 
 METHOD_TABLE = {
-    "api.info": QUERY.handled_by("admin.status.info"),
-    "auth.login": NODE_LOCAL.handled_by("access.auth.login"),
+    "api.info": QUERY.handled_by("admin.status.info", is_anonymous=True),
+    "auth.login": NODE_LOCAL.handled_by(
+        "access.auth.login",
+        is_anonymous=True,
+        http_alternative="send this header with every request: Authorization: Bearer PASSWORD",
+    ),
     "auth.whoami": QUERY.handled_by("access.auth.whoami"),
     "node.status": QUERY.handled_by("admin.status.status"),
     "node.health": QUERY.handled_by("admin.status.health"),
     "node.ok_to_stop": NODE_QUERY.handled_by("admin.claims.ok_to_stop"),
     "node.log": NODE_QUERY.handled_by("admin.log.log"),
-    "node.tags": MethodSpec(is_node_local=True).handled_by("admin.tags.tags"),
+    "node.tags": ADMIN.handled_by("admin.tags.tags", is_node_local=True),
     "members.list": QUERY.handled_by("admin.members.list_all"),
-    "members.subscribe": QUERY.handled_by("admin.members.subscribe"),
-    "kv.put": WRITE.handled_by("data.kv.put"),
-    "kv.get": READ.handled_by("data.read_tracking.get_for"),
-    "kv.delete": WRITE.handled_by("data.kv.delete"),
-    "kv.incr": WRITE.handled_by("data.incr_touch.incr"),
-    "kv.touch": WRITE.handled_by("data.incr_touch.touch"),
-    "kv.mput": WRITE.handled_by("data.kv.mput"),
-    "kv.mget": READ.handled_by("data.kv.mget"),
-    "kv.scan": PAGE.handled_by("data.scan.scan"),
-    "kv.members": PAGE.handled_by("data.collections.members"),
-    "kv.put_members": WRITE.handled_by("data.collections.put_members"),
-    "kv.conflicts": PAGE.handled_by("data.conflicts.conflicts"),
-    "kv.resolve": WRITE.handled_by("data.conflicts.resolve"),
-    "kv.token": READ.handled_by("data.kv.token"),
-    "kv.watch": READ.handled_by("data.watch.watch"),
-    "blob.check": NODE_QUERY.handled_by("blobs.methods.check"),
-    "blob.begin": NODE_LOCAL.handled_by("blobs.methods.begin"),
-    "blob.offer": NODE_LOCAL.handled_by("blobs.methods.offer"),
-    "blob.put": NODE_LOCAL.handled_by("blobs.methods.put"),
-    "blob.seal": NODE_LOCAL.handled_by("blobs.methods.seal"),
-    "blob.replicate": NODE_LOCAL.handled_by("blobs.methods.replicate"),
-    "blob.pin": NODE_LOCAL.handled_by("blobs.methods.pin"),
-    "blob.close": NODE_LOCAL.handled_by("blobs.methods.close"),
-    "blob.state": NODE_QUERY.handled_by("blobs.methods.state"),
-    "blob.list": NODE_QUERY.handled_by("blobs.methods.list_chunks"),
-    "blob.get": NODE_QUERY.handled_by("blobs.methods.get"),
-    "keyspace.create": MethodSpec(token_param="after").handled_by("admin.keyspace.create"),
-    "keyspace.list": READ.handled_by("admin.keyspace.list_all"),
-    "keyspace.show": READ.handled_by("admin.keyspace.show"),
+    "members.subscribe": QUERY.handled_by("admin.members.subscribe", http_alternative=USE_SOCKET),
+    "kv.put": WRITE.handled_by("data.kv.put", sharded=AT_KEY, shares_turn=True),
+    "kv.get": READ.handled_by("data.read_tracking.get_for", sharded=AT_KEY, on_replica="data.kv.get"),
+    "kv.delete": WRITE.handled_by("data.kv.delete", sharded=AT_KEY, shares_turn=True),
+    "kv.incr": WRITE.handled_by("data.incr_touch.incr", sharded=AT_KEY, shares_turn=True),
+    "kv.touch": WRITE.handled_by("data.incr_touch.touch", sharded=AT_KEY, shares_turn=True),
+    "kv.mput": WRITE.handled_by("data.kv.mput", sharded="multi_key.mput", shares_turn=True),
+    "kv.mget": READ.handled_by("data.kv.mget", sharded="multi_key.mget"),
+    "kv.scan": PAGE.handled_by("data.scan.scan", sharded="multi_key.scan"),
+    "kv.members": PAGE.handled_by("data.collections.members", sharded=AT_KEY),
+    "kv.put_members": WRITE.handled_by("data.collections.put_members", sharded=AT_KEY),
+    "kv.conflicts": PAGE.handled_by(
+        "data.conflicts.conflicts", sharded="multi_key.conflicts", all_keyspaces="multi_key.all_conflicts"
+    ),
+    "kv.resolve": WRITE.handled_by("data.conflicts.resolve", sharded=AT_KEY),
+    "kv.token": READ.handled_by("data.kv.token", all_keyspaces="methods.token"),
+    "kv.watch": READ.handled_by(
+        "data.watch.watch",
+        sharded="watch.watch",
+        on_replica="sharding.watch.serve_poll",
+        http_alternative="use GET /v1/watch",
+    ),
+    "blob.check": BLOB_QUERY.handled_by("blobs.methods.check"),
+    "blob.begin": BLOB_ACTION.handled_by("blobs.methods.begin"),
+    "blob.offer": BLOB_ACTION.handled_by("blobs.methods.offer", handles_chunk=True),
+    "blob.put": BLOB_ACTION.handled_by("blobs.methods.put", handles_chunk=True),
+    "blob.seal": BLOB_ACTION.handled_by("blobs.methods.seal"),
+    "blob.replicate": BLOB_ACTION.handled_by("blobs.methods.replicate"),
+    "blob.pin": BLOB_ACTION.handled_by("blobs.methods.pin"),
+    "blob.close": BLOB_ACTION.handled_by("blobs.methods.close"),
+    "blob.state": BLOB_QUERY.handled_by("blobs.methods.state"),
+    "blob.list": BLOB_QUERY.handled_by("blobs.methods.list_chunks", handles_chunk=True),
+    "blob.get": BLOB_QUERY.handled_by("blobs.methods.get", handles_chunk=True),
+    "keyspace.create": ADMIN.handled_by("admin.keyspace.create", token_param="after", needs_keys=True),
+    "keyspace.list": QUERY.handled_by("admin.keyspace.list_all", token_param="after"),
+    "keyspace.show": QUERY.handled_by("admin.keyspace.show", token_param="after"),
     "keyspace.voters": ADMIN.handled_by("admin.keyspace.voters"),
     "keyspace.primary": ADMIN.handled_by("admin.keyspace.primary"),
     "keyspace.locate": QUERY.handled_by("admin.placement.locate"),
@@ -86,28 +128,32 @@ METHOD_TABLE = {
     "txn.commit": WRITE.handled_by("data.txn.commit"),
     "txn.status": QUERY.handled_by("data.txn.status"),
     "txn.list": QUERY.handled_by("data.txn.list_doubtful"),
-    "lock.acquire": NODE_LOCAL.handled_by("data.lock.acquire"),
-    "lock.renew": NODE_LOCAL.handled_by("data.lock.renew"),
-    "lock.release": NODE_LOCAL.handled_by("data.lock.release"),
+    "lock.acquire": NODE_LOCAL.handled_by("data.lock.acquire", needs_keys=True),
+    "lock.renew": NODE_LOCAL.handled_by("data.lock.renew", needs_keys=True),
+    "lock.release": NODE_LOCAL.handled_by("data.lock.release", needs_keys=True),
     "sync.status": QUERY.handled_by("admin.replication_status.status"),
-    "sync.keys": QUERY.handled_by("admin.replication_status.keys"),
-    "sync.wait": NODE_QUERY.handled_by("admin.claims.wait"),
+    "sync.keys": QUERY.handled_by("admin.replication_status.keys", needs_keys=True),
+    "sync.wait": NODE_QUERY.handled_by("admin.claims.wait", needs_keys=True),
     "sync.skip": ADMIN.handled_by("admin.replication_status.skip"),
     "store.info": NODE_QUERY.handled_by("admin.status.store_info"),
-    "store.check": NODE_QUERY.handled_by("admin.store_check.check"),
-    "store.seen": MethodSpec(is_node_local=True).handled_by("admin.store_check.seen"),
+    "store.check": NODE_QUERY.handled_by(
+        "admin.store_check.check", on_replica="admin.store_check.check_replica"
+    ),
+    "store.seen": ADMIN.handled_by("admin.store_check.seen", is_node_local=True),
     "event.publish": ACTION.handled_by("data.event.publish"),
-    "event.subscribe": ACTION.handled_by("data.event.subscribe"),
+    "event.subscribe": ACTION.handled_by("data.event.subscribe", http_alternative="use GET /v1/events"),
     "event.request": ACTION.handled_by("data.event.request"),
-    "event.reply": ACTION.handled_by("data.event.reply"),
+    "event.reply": ACTION.handled_by("data.event.reply", http_alternative=USE_SOCKET),
     "cache.put": NODE_LOCAL.handled_by("data.ttl_cache_methods.put"),
     "cache.get": NODE_LOCAL.handled_by("data.ttl_cache_methods.get"),
     "cache.delete": NODE_LOCAL.handled_by("data.ttl_cache_methods.delete"),
     "cache.invalidate": NODE_LOCAL.handled_by("data.ttl_cache_methods.invalidate"),
     "cache.clear": NODE_LOCAL.handled_by("data.ttl_cache_methods.clear"),
     "cache.stats": NODE_LOCAL.handled_by("data.ttl_cache_methods.stats"),
-    "cache.subscribe": NODE_LOCAL.handled_by("data.ttl_cache_methods.subscribe"),
-    "bridge.heartbeat": NODE_LOCAL.handled_by("admin.bridge_heartbeat.heartbeat"),
+    "cache.subscribe": NODE_LOCAL.handled_by("data.ttl_cache_methods.subscribe", http_alternative=USE_SOCKET),
+    "bridge.heartbeat": NODE_LOCAL.handled_by(
+        "admin.bridge_heartbeat.heartbeat", http_alternative=USE_SOCKET
+    ),
     "ticket.create": ADMIN.handled_by("admin.ticket.create"),
     "ticket.list": ADMIN.handled_by("admin.ticket.list_all"),
     "ticket.revoke": ADMIN.handled_by("admin.ticket.revoke"),
@@ -124,17 +170,9 @@ METHOD_TABLE = {
     "cluster.leave": ADMIN.handled_by("admin.membership_changes.leave"),
     "cluster.forget": ADMIN.handled_by("admin.membership_changes.forget"),
     "cluster.revoke": ADMIN.handled_by("admin.membership_changes.revoke"),
-    "faults.reload": ADMIN.handled_by("admin.fault_injection.reload"),
+    "faults.reload": ADMIN.handled_by("admin.fault_injection.reload", is_test_only=True),
 }
-TEST_ONLY_METHODS = {"faults.reload"}
-"""The methods that exist only if fault injection is enabled: see runtime/fault_injection.py."""
-
-KEY_METHODS = frozenset(
-    name
-    for name in METHOD_TABLE
-    if name.startswith(("kv.", "blob.", "lock.", "txn.commit", "sync.keys", "sync.wait", "keyspace.create"))
-)
-"""The methods that need a replica of the keys. A witness has no full replica, and rejects them."""
+TEST_ONLY_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_test_only)
 
 REPORT_TOPIC = "peernode-report"
 """The event topic on which the daemons themselves reply with diagnostics: see api/diagnostics/report_responder.py."""

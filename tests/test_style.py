@@ -358,7 +358,11 @@ def test_no_module_is_dead() -> None:
     commands = {
         f"peernode.cli.commands.{module}" for module in MODULES.values()
     }  # loaded by name when they are called
-    methods = {f"peernode.api.{kind.function.rpartition('.')[0]}" for kind in METHOD_TABLE.values()}
+    methods = {
+        f"peernode.api.{function}".rpartition(".")[0]
+        for spec in METHOD_TABLE.values()
+        for function in (spec.function, f"sharding.{spec.sharded}")
+    }
     processes = ("peernode.__main__", "peernode.tunnel.in_process", "peernode.frontends.redis.lua.worker")
     waiting = ["peernode.client", *processes, *commands, *methods]
     reached: set[str] = set()

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypedDict, TypeVar
+from typing import Protocol, TypedDict, TypeVar
 
 import msgspec
 
@@ -25,6 +25,16 @@ class Params(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 class NoParams(Params, frozen=True):
     pass
+
+
+class KeyParams(Protocol):
+    """The parameters of any method that concerns one key."""
+
+    @property
+    def key(self) -> bytes: ...
+
+    @property
+    def keyspace(self) -> str: ...
 
 
 class EmptyResponse(TypedDict):

@@ -21,7 +21,7 @@ from ..api.rpc_types import Params, Responder
 from ..api.session_tokens import with_session
 from ..api.sharding.methods import with_shards
 from ..api.subscriptions import NotificationSink
-from ..method_table import KEY_METHODS, METHOD_TABLE, TEST_ONLY_METHODS
+from ..method_table import METHOD_TABLE, TEST_ONLY_METHODS
 from .params import parse_params
 
 
@@ -71,8 +71,7 @@ METHODS_WITH_FAULTS = {name: load_method(name) for name in METHOD_TABLE}
 """The handlers of a daemon with fault injection enabled: all RPC methods, including test-only ones."""
 METHODS = {name: method for name, method in METHODS_WITH_FAULTS.items() if name not in TEST_ONLY_METHODS}
 
-ANONYMOUS_METHODS = ("auth.login", "api.info")
-"""The methods that need no login on a node with `--require-user`."""
+ANONYMOUS_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_anonymous)
 
 WITNESS_ERROR = RequestError(
     "unavailable",
@@ -111,7 +110,7 @@ def call(
     if (login is not None or not is_owner) and (refusal := check_method(api, name, sink)) is not None:
         respond(refusal)
         return
-    if name in KEY_METHODS and api.node.config.is_witness:
+    if api.node.config.is_witness and METHOD_TABLE[name].needs_keys:
         respond(WITNESS_ERROR)
         return
     try:

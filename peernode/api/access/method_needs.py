@@ -19,12 +19,13 @@ from ..api import Api
 from ..blobs.methods import BlobCheck, BlobPin
 from ..data.conflicts import KvConflicts, KvResolve
 from ..data.event import EventRequest, EventSubscribe
-from ..data.kv import KvGet, KvPut, MputItem
+from ..data.kv import KvPut, MputItem
 from ..data.lock import LockAcquire, LockRelease
 from ..data.scan import KvScan
 from ..data.ttl_cache_methods import CacheInvalidate
 from ..data.txn import TxnCommit, WriteParams
 from ..diagnostics.report_responder import decode_request
+from ..rpc_types import KeyParams
 from .needs import ADMIN_STATUS, READ_ALL_KEYS, READ_STATUS, key_need
 
 Needs = Sequence[Permission] | None
@@ -47,7 +48,7 @@ def _always(*needs: Permission) -> NeedsRule:
     return lambda api, params: needs
 
 
-def _key(level: Level, api: Api, params: KvGet) -> Needs:
+def _key(level: Level, api: Api, params: KeyParams) -> Needs:
     return [key_need(api, level, params.keyspace, params.key)]
 
 

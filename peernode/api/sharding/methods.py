@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from importlib import import_module
 from typing import Any
 
 from peernode.protocol.errors import RequestError
@@ -14,38 +15,46 @@ from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.sharding.forwarding.tokens import join_heads
 from peernode.protocol.sharding.replicas.supervisor import placement_of
 
+from ...method_table import AT_KEY, METHOD_TABLE
 from ..api import Api
-from ..data.collections import KvMembers, KvPutMembers
-from ..data.conflicts import KvResolve
-from ..data.incr_touch import KvIncr, KvTouch
-from ..data.kv import KvDelete, KvGet, KvMput, KvPut, KvToken
-from ..rpc_types import Params, Responder
+from ..data.kv import KvGet, KvMput, KvPut, KvToken
+from ..rpc_types import KeyParams, Params, Responder
 from ..session_tokens import MethodFunction, SessionHeads, ShardOutcome, decode_session_token, encode_token
 from ..subscriptions import NotificationSink
-from . import multi_key, watch
 from .routing import ROUTER
 from .sessions import ShardedRequest
 
-KeyParams = KvGet | KvPut | KvDelete | KvIncr | KvTouch | KvMembers | KvPutMembers | KvResolve
-
 
 def with_shards(name: str, unsharded: MethodFunction) -> MethodFunction | None:
-    """Return the form of an RPC method for a cluster that has sharded keyspaces, or None if it needs none."""
-    if name not in SHARDED_METHODS and name not in CLUSTER_WIDE_METHODS:
-        return None
+    """Return the form of an RPC method for a cluster that has sharded keyspaces, or None if it needs none.
+
+    The function that `MethodSpec.sharded` names takes the keyspace's definition after the `Api`.
+    """
+    spec = METHOD_TABLE[name]
+    all_keyspaces = load_function(spec.all_keyspaces) if spec.all_keyspaces else None
+    if not spec.sharded:
+        return all_keyspaces
+    sharded = partial(run_at_key, name) if spec.sharded == AT_KEY else load_function(spec.sharded)
 
     def method(api: Api, params: Params, respond: Responder[Any], sink: NotificationSink) -> None:
         keyspace: str | None = getattr(params, "keyspace", None)
         if keyspace is None:
-            CLUSTER_WIDE_METHODS.get(name, unsharded)(api, params, respond, sink)
+            (all_keyspaces or unsharded)(api, params, respond, sink)
         elif (definition := api.node.shards.find(keyspace)) is None:
             unsharded(api, params, respond, sink)
         elif (error := check_options(definition, params)) is not None:
             respond(error)
         else:
-            SHARDED_METHODS[name](api, definition, params, respond, sink)
+            sharded(api, definition, params, respond, sink)
 
     return method
+
+
+def load_function(path: str) -> Callable[..., None]:
+    """Import a function by its dotted path in this package."""
+    module_name, _, function_name = path.rpartition(".")
+    function: Callable[..., None] = getattr(import_module(f".{module_name}", __package__), function_name)
+    return function
 
 
 def check_options(definition: KeyspaceDefinition, params: Params) -> RequestError | None:
@@ -74,6 +83,7 @@ def run_at_key(
     sink: NotificationSink,
 ) -> None:
     """Run a method that concerns one key on the shard of that key."""
+    assert isinstance(params, Params)
     shard = (definition.id, placement_of(definition).shard_of(params.key))
     ShardedRequest(api, method, params, respond, sink).run_on(shard, params)
 
@@ -84,24 +94,3 @@ def token(api: Api, params: KvToken, respond: Responder[Any], _: NotificationSin
     sent = session.shards if isinstance(session, SessionHeads) else []
     heads = join_heads(sent, ROUTER.get(api).seen_heads())
     respond(ShardOutcome({"token": encode_token(api, heads)}, heads))
-
-
-SHARDED_METHODS: dict[str, Callable[..., None]] = {
-    "kv.get": partial(run_at_key, "kv.get"),
-    "kv.put": partial(run_at_key, "kv.put"),
-    "kv.delete": partial(run_at_key, "kv.delete"),
-    "kv.incr": partial(run_at_key, "kv.incr"),
-    "kv.touch": partial(run_at_key, "kv.touch"),
-    "kv.members": partial(run_at_key, "kv.members"),
-    "kv.put_members": partial(run_at_key, "kv.put_members"),
-    "kv.resolve": partial(run_at_key, "kv.resolve"),
-    "kv.mget": multi_key.mget,
-    "kv.mput": multi_key.mput,
-    "kv.watch": watch.watch,
-    "kv.scan": multi_key.scan,
-    "kv.conflicts": multi_key.conflicts,
-}
-"""The sharded form of each method. It takes the keyspace's definition after the `Api`."""
-
-CLUSTER_WIDE_METHODS: dict[str, MethodFunction] = {"kv.token": token, "kv.conflicts": multi_key.all_conflicts}
-"""The methods that include all sharded keyspaces when a request names no keyspace."""

@@ -18,25 +18,16 @@ import msgspec
 from peernode.protocol.errors import DECODE_ERRORS, RequestError
 from peernode.protocol.sharding.forwarding.tokens import TokenHeads
 
+from ...method_table import METHOD_TABLE
 from ..access.forwarding import Caller
 
 SERVICE_TABLE = {
     "redis.run": "peernode.frontends.redis.server.serve_batch",
     "redis.wait": "peernode.frontends.redis.cluster.wait.count_acks",
-    "kv.get": "peernode.api.data.kv.get",
-    "kv.put": "peernode.api.data.kv.put",
-    "kv.delete": "peernode.api.data.kv.delete",
-    "kv.incr": "peernode.api.data.incr_touch.incr",
-    "kv.touch": "peernode.api.data.incr_touch.touch",
-    "kv.mget": "peernode.api.data.kv.mget",
-    "kv.mput": "peernode.api.data.kv.mput",
-    "kv.scan": "peernode.api.data.scan.scan",
-    "kv.watch": "peernode.api.sharding.watch.serve_poll",
-    "kv.members": "peernode.api.data.collections.members",
-    "kv.put_members": "peernode.api.data.collections.put_members",
-    "kv.conflicts": "peernode.api.data.conflicts.conflicts",
-    "kv.resolve": "peernode.api.data.conflicts.resolve",
-    "store.check": "peernode.api.admin.store_check.check_replica",
+} | {
+    name: f"peernode.api.{spec.on_replica or spec.function}"
+    for name, spec in METHOD_TABLE.items()
+    if spec.sharded or spec.on_replica
 }
 """The function of each service. It is imported on first use, so a member serves a frontend that it does not run."""
 

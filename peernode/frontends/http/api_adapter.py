@@ -15,12 +15,12 @@ from peernode.protocol.errors import RequestError
 from ...api.api import Api, FeatureState
 from ...api.data.put_buffer import PutBuffer
 from ...api.subscriptions import NotificationSink
+from ...method_table import METHOD_TABLE
 from ...text.duration import parse_ms
 from ..dispatch import METHODS, call
 from ..params import scalar_fields
 from .messages import HttpError, HttpRequest, invalid
 
-BATCHED_METHODS = frozenset(("kv.put", "kv.mput", "kv.delete", "kv.incr", "kv.touch"))
 BOOLEANS = {"": True, "1": True, "true": True, "yes": True, "0": False, "false": False, "no": False}
 INTEGER_PARAMS = ("acks", "fence")
 """The integer parameters that some methods declare as a literal or a union."""
@@ -68,7 +68,7 @@ async def call_method(api: Api, method: str, params: dict[str, Any], sink: Notif
 
     writes = PENDING_WRITES.get(api)
     start = partial(call, api, method, params, respond, sink, writes.puts, is_owner=False)
-    if method in BATCHED_METHODS:
+    if METHOD_TABLE[method].shares_turn:
         await writes.start_together(start)
     else:
         start()

@@ -186,7 +186,7 @@ ROUTES = (
 RPC_METHODS = tuple(
     name
     for name in METHODS
-    if (METHOD_TABLE[name].is_shared or name in METHOD_NEEDS) and name not in rpc_routes.CONNECTION_METHODS
+    if (METHOD_TABLE[name].is_shared or name in METHOD_NEEDS) and not METHOD_TABLE[name].http_alternative
 )
 """The methods that an HTTP client with sufficient rights can call."""
 

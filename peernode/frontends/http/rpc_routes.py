@@ -11,6 +11,7 @@ from peernode.protocol.errors import DECODE_ERRORS, RequestError
 from ...api.api import Api
 from ...api.data.txn import TxnCommit
 from ...limits import MESSAGE_BYTES_MAX
+from ...method_table import METHOD_TABLE
 from ...text.pasted_input import as_utf8
 from ..dispatch import METHODS
 from ..params import by_name, parse_params
@@ -19,18 +20,6 @@ from .json_forms import from_json_form
 from .kv_routes import whole_value
 from .messages import HttpError, HttpRequest, HttpResponse, encode_json, invalid
 
-USE_SOCKET = "use the socket API"
-CONNECTION_METHODS = dict.fromkeys(
-    (name for name in METHODS if name.endswith(".subscribe") or name.startswith("blob.")), USE_SOCKET
-) | {
-    "kv.watch": "use GET /v1/watch",
-    "event.subscribe": "use GET /v1/events",
-    "event.reply": USE_SOCKET,
-    "bridge.heartbeat": USE_SOCKET,
-    "auth.login": "send this header with every request: Authorization: Bearer PASSWORD",
-}
-"""The methods whose effect belongs to a socket connection, each with what an HTTP client can do instead."""
-
 
 async def rpc(api: Api, request: HttpRequest) -> HttpResponse:
     """Call a method of the socket API that is not a subscription. Its parameters and its result are JSON."""
@@ -38,15 +27,15 @@ async def rpc(api: Api, request: HttpRequest) -> HttpResponse:
     if method not in METHODS:
         hint = "/openapi.json lists the methods"
         raise HttpError(RequestError("unknown_method", f"there is no method {method[:100]!r}", hint))
-    if method in CONNECTION_METHODS:
-        raise invalid(f"{method} needs a connection that stays open", CONNECTION_METHODS[method])
+    if alternative := METHOD_TABLE[method].http_alternative:
+        raise invalid(f"{method} needs a connection that stays open", alternative)
     params = json_params(request, method)
     if params.get("while") == "connection":
         raise invalid(
             '"while": "connection" needs a connection that stays open', "use `ttl_ms`, and renew the key"
         )
     if params.get("track") is True:
-        raise invalid("`track` needs a connection that stays open", CONNECTION_METHODS["kv.watch"])
+        raise invalid("`track` needs a connection that stays open", METHOD_TABLE["kv.watch"].http_alternative)
     return HttpResponse(encode_json(await call_for(api, request, method, params)))
 
 

@@ -53,8 +53,7 @@ from .rpc import (
 
 LOCAL_ORIGIN = ClientOrigin("socket")
 _STRING_TYPES = (str, bytes)
-CHUNK_METHODS = frozenset(("blob.get", "blob.list", "blob.offer", "blob.put"))
-"""The methods that handle a chunk in the background. Its size counts against the client's limit from the start."""
+CHUNK_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.handles_chunk)
 UNCOUNTED_BYTES_MAX = 1024
 """A connection that buffers at most this many bytes is left out of the server-wide total.
 
