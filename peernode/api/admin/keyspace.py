@@ -43,7 +43,7 @@ from ..api import Api
 from ..data.txn import to_client_error
 from ..display_names import name_of
 from ..rpc_types import NoParams, Params, Responder, T
-from .placement_view import placement_view
+from ..sharding.placement_view import placement_view
 
 
 class KeyspaceCreate(Params, frozen=True):

@@ -28,10 +28,10 @@ from peernode.protocol.types import NodeId
 
 from ...responses import SyncPeer, SyncStatus
 from ..api import Api
-from ..diagnostics.local_shards import LagTotals
 from ..diagnostics.transfers import NamedBlob, TransferReport, own_transfers, survey_peers
 from ..display_names import version_of
 from ..rpc_types import EmptyResponse, NoParams, Params, Responder
+from ..sharding.local_shards import LagTotals
 from .claims import survey_stores
 
 HeldBlobs = dict[NodeId, set[NamedBlob]]

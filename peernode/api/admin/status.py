@@ -13,10 +13,10 @@ from ...system import python_build
 from ...version import VERSION
 from ..api import Api
 from ..diagnostics.health import unhealthy_reasons
-from ..diagnostics.local_shards import complete_replicas, key_count
 from ..diagnostics.witness_fault_tolerance import describe_fault_tolerance
 from ..display_names import name_of
 from ..rpc_types import NoParams, Responder
+from ..sharding.local_shards import complete_replicas, key_count
 
 
 def info(api: Api, _: NoParams, respond: Responder[Info]) -> None:

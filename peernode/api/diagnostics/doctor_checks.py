@@ -37,10 +37,10 @@ from ...runtime.data_dir import DataDirError
 from ..admin.keyspace import voter_view
 from ..api import Api
 from ..display_names import name_of
+from ..sharding.local_shards import LagTotals
+from ..sharding.placement_checks import check_placement
 from .advisories import advisory_findings
 from .health import full_disk_finding, health_findings, problem, slow_disk_finding, warning
-from .local_shards import LagTotals
-from .placement_checks import check_placement
 from .voter_availability import count_available_voters
 
 FSYNC_SAMPLES = 2

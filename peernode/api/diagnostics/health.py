@@ -26,12 +26,12 @@ from ...text.placement import state_text
 from ...text.progress import size_text
 from ..admin.bridge_heartbeat import bridge_problems
 from ..admin.members import live_names
-from ..admin.placement_view import placement_view
 from ..admin.store_check import store_problems
 from ..api import Api, escape_non_utf8
 from ..connection_limit import RAISE_FILE_LIMIT_HINT
 from ..display_names import name_of
-from .local_shards import divergent_peers
+from ..sharding.local_shards import divergent_peers
+from ..sharding.placement_view import placement_view
 from .lost_voters import find_voter_losses
 from .voter_availability import cannot_vote_reason
 

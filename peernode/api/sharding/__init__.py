@@ -1,1 +1,5 @@
-"""The RPC methods of sharded keyspaces, and the routing that runs them on a replica, here or on another member."""
+"""The RPC methods and diagnostics of sharded keyspaces.
+
+Start with `methods.py`, which selects the sharded form of a method, and `routing.py`, which runs it on a replica, here
+or on another member.
+"""

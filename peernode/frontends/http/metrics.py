@@ -19,11 +19,11 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.types import node_text
 
 from ...api.access.control import ACCESS
-from ...api.admin.placement_view import STATES
 from ...api.api import Api
-from ...api.diagnostics.local_shards import LagTotals, complete_replicas, key_count, local_replicas
 from ...api.diagnostics.metrics import BUCKET_BOUNDS_S, DurationHistogram
 from ...api.diagnostics.voter_availability import count_available_voters
+from ...api.sharding.local_shards import LagTotals, complete_replicas, key_count, local_replicas
+from ...api.sharding.placement_view import STATES
 from ...limits import METRICS_MEMBERS_MAX
 from ...responses import Status
 from .api_adapter import call_for

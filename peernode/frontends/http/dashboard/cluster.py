@@ -9,10 +9,10 @@ import msgspec
 from peernode.protocol.errors import DECODE_ERRORS
 
 from ....api.access.redaction import visible_finding, visible_reasons
-from ....api.admin.placement_view import placement_view
 from ....api.api import Api
 from ....api.diagnostics.advisories import advisory_findings
 from ....api.diagnostics.health import health_findings
+from ....api.sharding.placement_view import placement_view
 from ....method_table import REPORT_TOPIC
 from ....text.placement import state_text
 from ..api_adapter import call_for

@@ -17,11 +17,11 @@ from peernode.protocol.types import node_text
 from ...limits import SHARD_MOVE_STUCK_S
 from ...responses import NodeFinding, PlacementMember
 from ...text.placement import shards_text, short_list
-from ..admin.placement_view import member_views
 from ..api import Api
+from ..diagnostics.health import problem, warning
 from ..display_names import name_of
-from .health import problem, warning
 from .local_shards import complete_replicas
+from .placement_view import member_views
 
 
 def check_placement(api: Api) -> Iterator[NodeFinding]:

@@ -10,9 +10,9 @@ from peernode.protocol.sharding.placement.planner import Rebalance
 from peernode.protocol.sharding.replicas.supervisor import placement_of
 
 from ...responses import KeyLocation, Keyspace
+from ..admin.keyspace import keyspace_view
 from ..api import Api
 from ..rpc_types import Params, Responder
-from .keyspace import keyspace_view
 from .placement_view import shard_view
 
 
