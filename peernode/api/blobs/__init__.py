@@ -1,1 +1,1 @@
-"""The `blob.*` methods, and the check of writes whose values name blobs."""
+"""The `blob.*` methods, the check of writes whose values name blobs, and the health of blobs."""

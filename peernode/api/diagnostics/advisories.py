@@ -17,7 +17,8 @@ from ...responses import NodeFinding
 from ..api import Api, FeatureState
 from ..connection_limit import files_for_clients
 from ..display_names import name_of
-from .health import connection_limit_remedy, network_remedy, warning
+from .findings import warning
+from .health import connection_limit_remedy, network_remedy
 
 CLIENTS_WARNING_FRACTION = 0.75
 

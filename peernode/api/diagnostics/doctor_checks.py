@@ -40,7 +40,8 @@ from ..display_names import name_of
 from ..sharding.local_shards import LagTotals
 from ..sharding.placement_checks import check_placement
 from .advisories import advisory_findings
-from .health import full_disk_finding, health_findings, problem, slow_disk_finding, warning
+from .findings import problem, warning
+from .health import full_disk_finding, health_findings, slow_disk_finding
 from .voter_availability import count_available_voters
 
 FSYNC_SAMPLES = 2

@@ -8,9 +8,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterator
 from contextlib import suppress
-from shlex import quote
 
-from peernode.protocol.access.directory import DAMAGED_USERS
 from peernode.protocol.clock import SUSPECT_MS
 from peernode.protocol.kv.keyspace_admin import ID_CHARS_MIN
 from peernode.protocol.membership.table import MemberState
@@ -22,16 +20,17 @@ from ...responses import NodeFinding
 from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
 from ...runtime.outbound import OTHER_CLUSTER
 from ...store.wal import pinning_readers
-from ...text.placement import state_text
-from ...text.progress import size_text
+from ..access import health as access
 from ..admin.bridge_heartbeat import bridge_problems
 from ..admin.members import live_names
 from ..admin.store_check import store_problems
 from ..api import Api, escape_non_utf8
+from ..blobs import health as blobs
 from ..connection_limit import RAISE_FILE_LIMIT_HINT
 from ..display_names import name_of
+from ..sharding import health as sharding
 from ..sharding.local_shards import divergent_peers
-from ..sharding.placement_view import placement_view
+from .findings import problem
 from .lost_voters import find_voter_losses
 from .voter_availability import cannot_vote_reason
 
@@ -66,24 +65,10 @@ REMEDY_BY_STATE = {
         "peernode doctor"
     ),
 }
-BLOBS_REMEDY = (
-    "free disk space, or start a member that has the data, and the transfer resumes automatically; "
-    "if no copy is left, write the file again or delete it"
-)
 CLOCK_REMEDY = "enable time synchronization on the machine whose clock is wrong: timedatectl set-ntp true"
 SLOW_DISK_REMEDY = (
     "stop the node, move its data directory to a faster disk, and pass the new path with --data-dir"
 )
-
-
-def problem(check: str, about: str, text: str, remedy: str = "") -> NodeFinding:
-    """Build a finding for something that is broken. `check` is its category and `about` its subject."""
-    return {"check": check, "about": about, "text": text, "mend": remedy, "level": "problem"}
-
-
-def warning(check: str, about: str, text: str, remedy: str = "") -> NodeFinding:
-    """Build a warning-level finding, for a condition that is not yet harmful or may be intentional."""
-    return {**problem(check, about, text, remedy), "level": "warning"}
 
 
 def unhealthy_reasons(api: Api) -> list[str]:
@@ -96,43 +81,43 @@ def health_findings(api: Api) -> Iterator[NodeFinding]:
     A healthy node yields none: every keyspace accepts writes, no member is stalled, suspect or dead, every store is
     current, and no replicas have diverged.
     """
-    own_name = api.node.config.name
+    for check in CHECKS:
+        yield from check(api)
+
+
+def check_isolation(api: Api) -> Iterator[NodeFinding]:
     if api.node.is_isolated:
-        yield problem("members", f"{own_name} alone", ISOLATED)
-    yield from check_members(api)
-    yield from check_second_cluster(api)
+        yield problem("members", f"{api.node.config.name} alone", ISOLATED)
+
+
+def check_clock(api: Api) -> Iterator[NodeFinding]:
     if (skew := api.node.skew).is_suspect:
-        yield problem("clock", own_name, skew_text(api, skew), CLOCK_REMEDY)
-    yield from check_completeness(api)
+        yield problem("clock", api.node.config.name, skew_text(api, skew), CLOCK_REMEDY)
+
+
+def check_new_origins(api: Api) -> Iterator[NodeFinding]:
     if error := api.store.queries.new_origin_error:
-        yield problem("sync", own_name, f"{error.message}; {error.hint}")
-    if api.node.record.forming:
-        yield from check_foreign_seeds(api)
+        yield problem("sync", api.node.config.name, f"{error.message}; {error.hint}")
+
+
+def check_keyspaces(api: Api) -> Iterator[NodeFinding]:
     for error in api.node.keyspace_errors():
         yield problem("keyspaces", error.message, f"{error.message}; {error.hint}")
     for lost in find_voter_losses(api):
         yield problem("keyspaces", lost.keyspace, f"{lost.message}; {lost.hint}")
-    yield from check_voters(api)
-    yield from check_shards(api)
+
+
+def check_divergence(api: Api) -> Iterator[NodeFinding]:
     for node, is_repaired in divergent_peers(api).items():
         name = name_of(api, node)
-        yield problem(
-            "sync",
-            " and ".join(sorted((own_name, name))),
-            (REPAIRED if is_repaired else DIVERGED).format(name=name),
-        )
-    yield from check_blobs(api)
-    yield from check_disk(api)
+        text = (REPAIRED if is_repaired else DIVERGED).format(name=name)
+        yield problem("sync", " and ".join(sorted((api.node.config.name, name))), text)
+
+
+def check_connection_limit(api: Api) -> Iterator[NodeFinding]:
     if reason := api.shared.connection_limit.recent_rejection:
-        yield problem(
-            "clients",
-            own_name,
-            f"new client connections are being rejected: {reason}",
-            connection_limit_remedy(api),
-        )
-    yield from check_users(api)
-    yield from check_certificate(api)
-    yield from check_bridges(api)
+        text = f"new client connections are being rejected: {reason}"
+        yield problem("clients", api.node.config.name, text, connection_limit_remedy(api))
 
 
 def check_completeness(api: Api) -> Iterator[NodeFinding]:
@@ -160,28 +145,11 @@ def check_second_cluster(api: Api) -> Iterator[NodeFinding]:
 
 def check_foreign_seeds(api: Api) -> Iterator[NodeFinding]:
     """Report the seeds of a forming node that belong to another cluster, which usually means another secret."""
+    if not api.node.record.forming:
+        return
     refusals = api.runtime.dialer.refusing_seeds
     if seeds := ", ".join(sorted(it for it, why in refusals.items() if why.startswith(OTHER_CLUSTER))):
         yield problem("members", seeds, f"another cluster is listening at {seeds}; {SAME_SECRET_REMEDY}")
-
-
-def check_users(api: Api) -> Iterator[NodeFinding]:
-    """Report damaged access rows, and members that serve anonymous clients although others refuse them."""
-    node = api.node
-    if node.users.damaged:
-        remedy = (
-            "connect a member that holds the row, which repairs it automatically; "
-            "if there is none, restore a backup into a new cluster and add the users again"
-        )
-        yield problem("clients", f"{node.config.name} users", DAMAGED_USERS.message, remedy)
-    records = [node.record, *(it.record for it in node.members.values() if it.state is not MemberState.LEFT)]
-    if not any(it.requires_user for it in records):
-        return
-    for record in sorted((it for it in records if not it.requires_user), key=lambda it: it.name):
-        name = record.name
-        text = f"{name} lacks --require-user, which other members have: it serves clients that do not log in"
-        remedy = f"{'restart' if record.knows_users else 'upgrade and restart'} {name} with --require-user"
-        yield problem("clients", f"{name} anonymous", text, remedy)
 
 
 def check_certificate(api: Api) -> Iterator[NodeFinding]:
@@ -249,43 +217,6 @@ def check_voters(api: Api) -> Iterator[NodeFinding]:
             )
 
 
-def check_shards(api: Api) -> Iterator[NodeFinding]:
-    """Report the sharded keyspaces in which a shard has too few reachable replicas, or none."""
-    for definition in api.node.shards.definitions.values():
-        if all(location.state in ("ok", "moving") for location in api.node.claims.locations(definition.id)):
-            continue
-        placement = placement_view(api, definition)
-        assert placement is not None
-        remedy = "start the missing members or add eligible ones; "
-        if placement["state"] == "unavailable":
-            remedy += (
-                f"if all replicas are permanently lost, run: "
-                f"peernode keyspace rebalance {quote(definition.name)} --force"
-            )
-        elif all(len(it["ready"]) >= placement["replicas"] for it in placement["map"]):
-            remedy = "check the disks of these members and the network between them: peernode doctor"
-        else:
-            remedy += "to replace a lost member at once, run: peernode forget NAME"
-        yield problem(
-            "keyspaces", definition.name, f"the keyspace {definition.name} is {state_text(placement)}", remedy
-        )
-
-
-def check_blobs(api: Api) -> Iterator[NodeFinding]:
-    """Report blobs that this node lacks: as a warning while they arrive, and as a problem if fetching is stuck."""
-    progress, about = api.runtime.blobs.progress(), f"{api.node.config.name} blobs"
-    if not progress.blobs_incomplete:
-        return
-    lacking = f"{size_text(progress.bytes_remaining)} of blobs (the content of large files and databases)"
-    if progress.error:
-        text = f"this node cannot fetch {lacking}: {escape_non_utf8(progress.error)}"
-        yield problem("sync", about, text, BLOBS_REMEDY)
-    else:
-        yield warning(
-            "sync", about, f"this node is still fetching {lacking}", "wait, and see: peernode sync status"
-        )
-
-
 def check_disk(api: Api) -> Iterator[NodeFinding]:
     own_name = api.node.config.name
     if reason := api.runtime.disk_full_reason():
@@ -346,3 +277,25 @@ def skew_text(api: Api, skew: ClockSkew) -> str:
             "and no majority agrees on the time: compare the output of `date` on each machine"
         )
     return f"this machine's clock is off: the cluster's time differs by {skew.correction_ms / 1000:+.1f} s"
+
+
+CHECKS = (
+    check_isolation,
+    check_members,
+    check_second_cluster,
+    check_clock,
+    check_completeness,
+    check_new_origins,
+    check_foreign_seeds,
+    check_keyspaces,
+    check_voters,
+    sharding.check_health,
+    check_divergence,
+    blobs.check_health,
+    check_disk,
+    check_connection_limit,
+    access.check_health,
+    check_certificate,
+    check_bridges,
+)
+"""The checks of `health`, in the order in which their findings are shown."""

@@ -18,7 +18,7 @@ from ...limits import SHARD_MOVE_STUCK_S
 from ...responses import NodeFinding, PlacementMember
 from ...text.placement import shards_text, short_list
 from ..api import Api
-from ..diagnostics.health import problem, warning
+from ..diagnostics.findings import problem, warning
 from ..display_names import name_of
 from .local_shards import complete_replicas
 from .placement_view import member_views
