@@ -7,35 +7,28 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 import trio
 
 from peernode.protocol.claims.stopping import OwnReports
 from peernode.protocol.claims.survey import Survey, SurveyStores
-from peernode.protocol.claims.wording import shards_text, short_list
-from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
-from peernode.protocol.keyspaces.placement import ShardId
+from peernode.protocol.claims.wording import short_list
+from peernode.protocol.errors import Outcome
 from peernode.protocol.membership.table import GONE_STATES, MemberState
-from peernode.protocol.sharding.forwarding.tokens import ScopedHead
-from peernode.protocol.sharding.replicas.supervisor import placement_of
 from peernode.protocol.types import node_text
 
 from ...limits import CLAIM_POLL_S, STOP_CHECK_S, SYNC_WAIT_MS_MAX
 from ...responses import CaughtUp, MissingData, OkToStop
 from ...runtime.data_loss_log import ROLLED_BACK
 from ..api import Api
-from ..data.kv import KvMget
+from ..callbacks import result_of
 from ..display_names import name_of
 from ..rpc_types import NoParams, Params, Responder
 from ..session_tokens import encode_token
-from ..sharding.routing import ROUTER, shards_of, token_heads_of
-from ..sharding.services import ServiceCall
+from ..sharding.sync_wait import wait_for_shards
 from .members import live_names
-
-T = TypeVar("T")
 
 
 class SyncWait(Params, frozen=True):
@@ -52,20 +45,6 @@ def survey_stores(api: Api, on_survey: Callable[[Survey], None]) -> None:
         on_survey(outcome if isinstance(outcome, Survey) else api.node.survey_without_peers())
 
     api.dispatch(SurveyStores(on_outcome))
-
-
-async def result_of(start: Callable[[Callable[[T], None]], None]) -> T:
-    """Call a function that takes a callback, and return what it passes to the callback."""
-    results: list[T] = []
-    done = trio.Event()
-
-    def on_result(result: T) -> None:
-        results.append(result)
-        done.set()
-
-    start(on_result)
-    await done.wait()
-    return results[0]
 
 
 async def settled_survey(
@@ -118,11 +97,8 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
             missing.append(
                 {"state": "behind", "reason": f"this node has not received all writes of {names}{cause}"}
             )
-        heads: list[ScopedHead] = []
-        async with trio.open_nursery() as nursery:
-            for definition in sharded_keyspaces(api, params.keyspaces):
-                for shard in shards_of(definition):
-                    nursery.start_soon(wait_for_shard, api, definition, shard, survey, heads, missing)
+        heads, missing_shards = await wait_for_shards(api, params.keyspaces, survey)
+        missing += missing_shards
         respond(
             {
                 "token": encode_token(api, heads),
@@ -149,43 +125,3 @@ def unreachable_names(api: Api, survey: Survey) -> list[str]:
         elif member.state is MemberState.DEAD:
             names.append(f"{name} (the former member {node_text(member.node)[:8]})")
     return names
-
-
-def sharded_keyspaces(api: Api, names: tuple[str, ...] | None) -> list[KeyspaceDefinition]:
-    shards = api.node.shards
-    names = tuple(it.name for it in shards.definitions.values()) if names is None else names
-    return list(dict.fromkeys(filter(None, map(shards.find, names))))
-
-
-async def wait_for_shard(
-    api: Api,
-    definition: KeyspaceDefinition,
-    shard: ShardId,
-    survey: Survey,
-    token_heads: list[ScopedHead],
-    missing: list[MissingData],
-) -> None:
-    """Add a shard to `token_heads` once the replica that serves it has all reported writes, or else to `missing`."""
-    heads = token_heads_of(api, shard, api.node.claims.heads_to_read(survey, shard))
-    read_nothing = ServiceCall("kv.mget", KvMget([], definition.name), False, heads)
-    outcome: object = await result_of(
-        lambda on_result: ROUTER.get(api).call(
-            shard, read_nothing, lambda it, _: on_result(it), is_long_poll=True
-        )
-    )
-    if not isinstance(outcome, RequestError):
-        token_heads += heads
-        return
-    location = api.node.shards.map.locate(shard, placement_of(definition))
-    gap = shards_text(definition.name, [shard[1]])
-    if isinstance(replicas := dict(outcome.details).get("replicas"), list):
-        names = short_list(replicas) or "none known"
-        item: MissingData = {
-            "state": "unavailable",
-            "reason": f"{gap} has no reachable replica (replicas: {names})",
-        }
-    else:
-        names = short_list(sorted(name_of(api, it) for it in survey.of(shard)))
-        cause = "cannot reach each other" if location.disconnected else "have not exchanged all writes"
-        item = {"state": "behind", "reason": f"the replicas of {gap} {cause} ({names})"}
-    missing.append(item | {"keyspace": definition.name, "shard": shard[1]})

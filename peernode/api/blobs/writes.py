@@ -19,6 +19,7 @@ from peernode.protocol.inputs import ACKS_WAIT_MS, Barrier, Put, PutMany, Resolv
 from ...limits import BLOB_WAIT_MS_MAX
 from ...runtime.blobs.types import BlobError
 from ..api import Api
+from ..rpc_types import KeyParams
 from .keyspaces import keyspace_id
 
 Write = Put | PutMany | Resolve | Touch | Transact
@@ -37,6 +38,15 @@ def dispatch_write(api: Api, write: Write, values: Iterable[tuple[str, bytes | N
         write.ref(failure.error)
     else:
         BlobWrite(api, write, write.ref, sorted(blobs)).start()
+
+
+def value_naming_blob(api: Api, params: KeyParams) -> bytes | None:
+    """Return the key's value if it names a blob, which this node must hold in order to extend the key's life."""
+    keyspace = api.store.queries.resolve(params.keyspace)
+    newest = None if isinstance(keyspace, RequestError) else api.store.queries.newest(keyspace.id, params.key)
+    if newest is None or reference_in(newest.value) is None:
+        return None
+    return None if api.store.queries.get(params.keyspace, params.key, api.now()) is None else newest.value
 
 
 class BlobWrite:

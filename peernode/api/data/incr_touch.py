@@ -6,8 +6,7 @@ from typing import Annotated, TypedDict
 
 import msgspec
 
-from peernode.protocol.blobs.format import reference_in
-from peernode.protocol.errors import Outcome, RequestError
+from peernode.protocol.errors import Outcome
 from peernode.protocol.inputs import Increment, Touch
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.kv.counters.increment import COUNTER_VALUE_MAX
@@ -15,7 +14,7 @@ from peernode.protocol.outcomes import CountResult, KeyAbsent, Written
 from peernode.protocol.replica.entry import version_text
 
 from ..api import Api
-from ..blobs.writes import dispatch_write
+from ..blobs.writes import dispatch_write, value_naming_blob
 from ..rpc_types import Params, Responder
 from ..session_tokens import with_read_repair
 from .kv import PutResponse, not_found
@@ -51,15 +50,6 @@ def touch(api: Api, params: KvTouch, respond: Responder[PutResponse]) -> None:
 
     write = Touch(with_read_repair(api, on_outcome), params.keyspace, params.key, params.ttl_ms)
     dispatch_write(api, write, [(params.keyspace, value_naming_blob(api, params))])
-
-
-def value_naming_blob(api: Api, params: KvTouch) -> bytes | None:
-    """Return the key's value if it names a blob, which this node must hold in order to extend the key's life."""
-    keyspace = api.store.queries.resolve(params.keyspace)
-    newest = None if isinstance(keyspace, RequestError) else api.store.queries.newest(keyspace.id, params.key)
-    if newest is None or reference_in(newest.value) is None:
-        return None
-    return None if api.store.queries.get(params.keyspace, params.key, api.now()) is None else newest.value
 
 
 def incr(api: Api, params: KvIncr, respond: Responder[IncrResponse]) -> None:
