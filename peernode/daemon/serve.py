@@ -23,17 +23,10 @@ from peernode.protocol.recovery.first_sync import FIRST_SYNC_PENDING
 from peernode.protocol.replica.witness import WITNESS_SINCE
 from peernode.protocol.types import NodeId
 
-from ..api.access.replication import answer_confirmation_requests
-from ..api.access.user_views import log_changes
-from ..api.admin import members
 from ..api.api import Api, DaemonState
 from ..api.connection_limit import files_reserved
-from ..api.data import event, ttl_cache_methods, watch
-from ..api.diagnostics import advisories, report_responder, voter_availability
-from ..api.diagnostics.doctor_checks import ProbeRunner
 from ..api.diagnostics.metrics import NodeMetrics
 from ..api.diagnostics.transfers import answer_surveys
-from ..api.sharding.routing import ROUTER
 from ..frontends.http.config import HttpConfig as HttpSetup
 from ..frontends.redis.config import RedisConfig as RedisSetup
 from ..frontends.remote_clients import serve_remote_client
@@ -61,6 +54,7 @@ from .join_progress import show_join_progress
 from .node_factory import ReadOnlyRuntime, Startup, wait_for_disk_space
 from .sd_notify import keep_notified, notify
 from .secret_start import resolve_seeds
+from .services import READ_ONLY_SERVICES, SERVICES, Service
 from .store_repair import report_recovery
 from .store_thread import apply_journal, start_thread
 
@@ -130,7 +124,7 @@ async def serve(
             nursery=nursery,
         )
         if setup.local is not None:
-            api = open_api(read_only, setup)
+            api = open_api(read_only, setup, READ_ONLY_SERVICES)
             nursery.start_soon(serve_clients, setup.local, api, log, setup.socket_group)
             start_http(nursery, setup.http, api)
         return read_only
@@ -212,14 +206,7 @@ def start_tasks(
     nursery.start_soon(runtime.read_loop.serve)
     answer_surveys(runtime)
     if setup.local is not None:
-        api = open_api(runtime, setup)
-        examiner = ProbeRunner(api)
-        report_responder.register_listeners(api, examiner)
-        answer_confirmation_requests(api)
-        log_changes(api)
-        nursery.start_soon(examiner.run)
-        nursery.start_soon(ttl_cache_methods.sweep_periodically, api)
-        nursery.start_soon(voter_availability.publish_status, api)
+        api = open_api(runtime, setup, SERVICES)
         nursery.start_soon(serve_clients, setup.local, api, runtime.log, setup.socket_group, setup.restore)
         if setup.redis is not None:
             from ..frontends.redis.server import (
@@ -242,21 +229,17 @@ def start_tasks(
     nursery.start_soon(report_ready, runtime, others, on_ready)
 
 
-def open_api(runtime: Runtime, setup: DaemonSetup) -> Api:
+def open_api(runtime: Runtime, setup: DaemonSetup, services: tuple[Service, ...]) -> Api:
     shared = DaemonState(
         runtime, setup.local_path, str(setup.data_dir.path), setup.listener.getsockname()[:2]
     )
     api = shared.root_view()
-    ROUTER.get(api)  # other members may forward requests before any client connects
     shared.certificate = setup.certificate
     if setup.certificate is not None:
         runtime.nursery.start_soon(setup.certificate.reload_periodically)
     shared.metrics = None if setup.http is None else NodeMetrics(runtime)
-    ttl_cache_methods.register_listeners(api)
-    members.register_listeners(api)
-    advisories.register_listeners(api)
-    event.register_listeners(api)
-    watch.register_listeners(api)
+    for start in services:
+        start(api)
     return api
 
 

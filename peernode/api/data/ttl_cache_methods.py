@@ -232,6 +232,10 @@ def register_listeners(api: Api) -> None:
     api.runtime.subscribe(Invalidated, on_invalidated)
 
 
+def start_sweeping(api: Api) -> None:
+    api.runtime.nursery.start_soon(sweep_periodically, api)
+
+
 async def sweep_periodically(api: Api) -> None:
     """Periodically remove expired cache entries, until cancelled."""
     while True:

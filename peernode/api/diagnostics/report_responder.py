@@ -47,8 +47,10 @@ class ReportRequest(msgspec.Struct, frozen=True):
     with_links: bool = False
 
 
-def register_listeners(api: Api, probe_runner: ProbeRunner) -> None:
+def start(api: Api) -> None:
     """Subscribe to the report topic and start replying to requests for this node's diagnostics."""
+    probe_runner = ProbeRunner(api)
+    api.runtime.nursery.start_soon(probe_runner.run)
     own_id = node_text(api.node.node_id)
     reports: dict[str, Callable[[ReportRequest, Callable[[object], None]], None]] = {
         "figures": lambda _, send_report: send_report(metrics_report(api)),

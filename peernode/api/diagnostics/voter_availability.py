@@ -49,6 +49,10 @@ def cannot_vote_reason(api: Api, node: NodeId) -> str:
     return member.record.cannot_vote if member is not None and member.state is MemberState.ALIVE else ""
 
 
+def start(api: Api) -> None:
+    api.runtime.nursery.start_soon(publish_status, api)
+
+
 async def publish_status(api: Api) -> None:
     """Keep the condition of the disk and the ability to vote up to date in the member record, until cancelled."""
     ready_s = trio.current_time()

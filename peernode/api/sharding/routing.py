@@ -44,6 +44,11 @@ UNENCODABLE = RequestError(
 )
 
 
+def start(api: Api) -> None:
+    """Create the router now, because other members may forward requests before any client connects."""
+    ROUTER.get(api)
+
+
 def route(
     api: Api,
     shard: ShardId,

@@ -1,0 +1,35 @@
+"""The listeners and background tasks of the API that a daemon starts, in order.
+
+A service is a function that takes the `Api`. It registers listeners with the runtime, or starts tasks in its nursery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..api.access import startup as access
+from ..api.admin import members
+from ..api.api import Api
+from ..api.data import event, ttl_cache_methods, watch
+from ..api.diagnostics import advisories, report_responder, voter_availability
+from ..api.sharding import routing as sharding
+
+Service = Callable[[Api], None]
+
+READ_ONLY_SERVICES: tuple[Service, ...] = (
+    sharding.start,
+    ttl_cache_methods.register_listeners,
+    members.register_listeners,
+    advisories.register_listeners,
+    event.register_listeners,
+    watch.register_listeners,
+)
+"""The services that also run while the disk is too full to start, and the node serves only reads."""
+
+SERVICES: tuple[Service, ...] = (
+    *READ_ONLY_SERVICES,
+    report_responder.start,
+    access.start,
+    ttl_cache_methods.start_sweeping,
+    voter_availability.start,
+)
