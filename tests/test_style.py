@@ -363,7 +363,7 @@ def test_no_module_is_dead() -> None:
         for spec in METHOD_TABLE.values()
         for function in (spec.function, f"sharding.{spec.sharded}")
     }
-    processes = ("peernode.__main__", "peernode.tunnel.in_process", "peernode.frontends.redis.lua.worker")
+    processes = ("peernode.__main__", "peernode.frontends.redis.lua.worker")
     waiting = ["peernode.client", *processes, *commands, *methods]
     reached: set[str] = set()
     while waiting:

@@ -7,6 +7,7 @@ from pathlib import Path
 import anyio
 
 from ..client.calls.requests import TIMEOUT_S
+from ..client.connect import path_for
 from ..client.errors import PeernodeError
 from ..client.near_cache import NearCache
 from ..client.transport.discovery import find_socket
@@ -18,7 +19,6 @@ from ..client.transport.reconnect import (
     StartupWait,
     is_unsynced_error,
 )
-from ..client.transport.virtual_socket_paths import path_for
 from .client import AsyncClient
 from .connection import AsyncChannel, open_socket
 from .tasks import background_tasks

@@ -7,9 +7,9 @@
 Start reading at `blocking.py`. `calls/` defines the methods shared with the async client, and `transport/` does the
 I/O.
 
-The package depends only on the standard library and msgpack, so that the CLI, which is built on it, starts fast.
-Modules with public classes avoid `from __future__ import annotations`, so that `help()` shows types instead of
-strings.
+The package depends only on the standard library and msgpack, so that the CLI, which is built on it, starts fast. The
+exception is `tunnel/`, which is loaded only to reach a remote cluster. Modules with public classes avoid
+`from __future__ import annotations`, so that `help()` shows types instead of strings.
 """
 
 from .answers import Cached, Change, Event, Item, NearStats, Notice, Reply

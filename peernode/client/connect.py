@@ -19,7 +19,6 @@ from .transport.reconnect import (
     StartupWait,
     is_unsynced_error,
 )
-from .transport.virtual_socket_paths import path_for
 
 
 def connect_sync(
@@ -95,3 +94,13 @@ def connect_with_retry(
         except PeernodeError as failure:
             startup.on_failure(failure)
         time.sleep(RECONNECT_INTERVAL_S)
+
+
+def path_for(ticket: str, address: str | None = None, password: Password = None) -> Path:
+    """Return the virtual path of a tunnel to the cluster of `ticket`, or to its member at `address`.
+
+    Raises `PeernodeError`.
+    """
+    from .tunnel import in_process  # imported late, because it loads trio and the TLS dependencies
+
+    return in_process.path_for(ticket, address, password)

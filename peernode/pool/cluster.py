@@ -13,6 +13,7 @@ from ..async_client.connection import AsyncChannel, open_socket
 from ..async_client.tasks import background_tasks
 from ..client.blocking import Client
 from ..client.calls.requests import TIMEOUT_S, RpcRequest, T
+from ..client.connect import path_for
 from ..client.errors import Closed, NoDaemon
 from ..client.subscription import SubscriptionChannel
 from ..client.transport.channel import Channel
@@ -21,7 +22,6 @@ from ..client.transport.discovery import find_socket
 from ..client.transport.login import Password
 from ..client.transport.reconnect import DEFAULT_RECONNECT_POLICY
 from ..client.transport.resume_state import ResumeState
-from ..client.transport.virtual_socket_paths import path_for
 from ..system.daemon_registry import running
 from .health_monitor import NodeDiscovery, NodeMonitor
 from .route import Balance, NodeRouter, NodeState, RoutedCall

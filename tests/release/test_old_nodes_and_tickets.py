@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from peernode import NoDaemon, NotAllowed
-from peernode.tunnel.client_certificate import credential_for_sync
-from peernode.tunnel.connect import connect_member
+from peernode.client.tunnel.client_certificate import credential_for_sync
+from peernode.client.tunnel.connect import connect_member
 
 from ..e2e.access.test_client_tickets import through, whoami
 from ..e2e.access.users import add_user

@@ -37,8 +37,8 @@ def tunnel(context: Context, ticket: str, path: Path) -> None:
     """
     import trio
 
-    from ...tunnel.client_certificate import credential_for_sync
-    from ...tunnel.tunnel import serve_until_signal
+    from ...client.tunnel.client_certificate import credential_for_sync
+    from ...client.tunnel.tunnel import serve_until_signal
 
     context = with_timestamps(context)
 

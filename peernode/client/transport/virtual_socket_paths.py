@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from importlib import import_module
 from pathlib import Path
 from socket import socket
 from typing import Protocol
-
-from .login import Password
 
 
 class Tunnel(Protocol):
@@ -21,16 +18,6 @@ class Tunnel(Protocol):
 
 
 TUNNELS: dict[Path, Tunnel] = {}
-
-
-def path_for(ticket: str, address: str | None = None, password: Password = None) -> Path:
-    """Return the virtual path of a tunnel to the cluster of `ticket`, or to its member at `address`.
-
-    Raises `PeernodeError`.
-    """
-    # Imported lazily, because the tunnel loads the TLS dependencies.
-    path: Path = import_module("peernode.tunnel.in_process").path_for(ticket, address, password)
-    return path
 
 
 def socket_file_for(path: Path) -> Path:

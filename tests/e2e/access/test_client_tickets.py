@@ -14,9 +14,9 @@ from msgspec.structs import replace
 import peernode
 from peernode import NotAllowed, PeernodeError
 from peernode.client import Client
+from peernode.client.tunnel.client_certificate import credential_for_sync, read_ticket
 from peernode.method_table import METHOD_TABLE
 from peernode.protocol.identity.certificates import cluster_id_of, from_pem
-from peernode.tunnel.client_certificate import credential_for_sync, read_ticket
 
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemon, Daemons, daemons_in

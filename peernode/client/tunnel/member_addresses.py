@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import trio
 
-from ..client.answers import Member
-from ..client.calls import requests
-from ..client.errors import NotAllowed, PeernodeError
-from ..client.transport.login import Password
-from ..client.transport.rpc import RpcClientState
-from ..limits import MEMBERS_RETRY_S
-from ..net.address import STREAM_ERRORS
-from ..net.tcp_info import while_acknowledged
-from ..net.tls_stream import TlsStream
+from ...limits import MEMBERS_RETRY_S
+from ...net.address import STREAM_ERRORS
+from ...net.tcp_info import while_acknowledged
+from ...net.tls_stream import TlsStream
+from ..answers import Member
+from ..calls import requests
+from ..errors import NotAllowed, PeernodeError
+from ..transport.login import Password
+from ..transport.rpc import RpcClientState
 from .client_certificate import Credential
 from .connect import NoMemberReachable, connect_any_member
 from .login import log_in

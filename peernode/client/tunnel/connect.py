@@ -9,11 +9,11 @@ import trio
 
 from peernode.protocol.errors import ProtocolViolation
 
-from ..client.errors import NotAllowed, PeernodeError
-from ..limits import NEXT_MEMBER_S, REACH_S
-from ..net.address import STREAM_ERRORS, DialError, connect
-from ..net.tls import peer_of
-from ..net.tls_stream import TlsStream
+from ...limits import NEXT_MEMBER_S, REACH_S
+from ...net.address import STREAM_ERRORS, DialError, connect
+from ...net.tls import peer_of
+from ...net.tls_stream import TlsStream
+from ..errors import NotAllowed, PeernodeError
 from .client_certificate import Credential
 from .login import confirm_ticket_login
 

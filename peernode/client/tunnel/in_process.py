@@ -17,12 +17,12 @@ from pathlib import Path
 
 import trio
 
-from ..client.transport import fork_safety
-from ..client.transport.connection import CONNECT_RETRY_S
-from ..client.transport.fork_safety import BackgroundThread, PerProcess, ProcessId, this_process
-from ..client.transport.login import Password
-from ..client.transport.virtual_socket_paths import TUNNELS
-from ..frontends.socket.server import open_listener
+from ...frontends.socket.server import open_listener
+from ..transport import fork_safety
+from ..transport.connection import CONNECT_RETRY_S
+from ..transport.fork_safety import BackgroundThread, PerProcess, ProcessId, this_process
+from ..transport.login import Password
+from ..transport.virtual_socket_paths import TUNNELS
 from .client_certificate import Credential, credential_for_sync, read_ticket
 from .member_addresses import follow_members
 from .tunnel import forward_connection, serve

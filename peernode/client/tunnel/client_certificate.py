@@ -19,12 +19,12 @@ from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.identity.tickets import Ticket, parse
 from peernode.protocol.types import ClusterId
 
-from ..client.errors import NoDaemon, NotAllowed, PeernodeError
-from ..limits import NEXT_MEMBER_S, REACH_S, REMOTE_CLIENT_MEMBERS_MAX
-from ..net.address import join_address, split_address
-from ..net.join import IssuerNotReady, IssuerUnreachable, JoinResult, TicketRefused, join
-from ..net.tls import member_context
-from ..system import daemon_registry
+from ...limits import NEXT_MEMBER_S, REACH_S, REMOTE_CLIENT_MEMBERS_MAX
+from ...net.address import join_address, split_address
+from ...net.join import IssuerNotReady, IssuerUnreachable, JoinResult, TicketRefused, join
+from ...net.tls import member_context
+from ...system import daemon_registry
+from ..errors import NoDaemon, NotAllowed, PeernodeError
 
 CREDENTIALS_DIR = ".programs"
 """The subdirectory of the peernode home that holds client credentials.

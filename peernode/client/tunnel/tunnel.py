@@ -11,13 +11,13 @@ from pathlib import Path
 import msgpack
 import trio
 
-from ..client.errors import UNSENT, PeernodeError
-from ..client.transport.login import Password, login_params
-from ..frontends.socket.rpc import RESPONSE, UNKNOWN_REQUEST_ID
-from ..frontends.socket.server import open_listener
-from ..limits import ACCEPT_RETRY_S
-from ..net.lingering_close import lingering_close
-from ..net.tunnel_relay import relay
+from ...frontends.socket.rpc import RESPONSE, UNKNOWN_REQUEST_ID
+from ...frontends.socket.server import open_listener
+from ...limits import ACCEPT_RETRY_S
+from ...net.lingering_close import lingering_close
+from ...net.tunnel_relay import relay
+from ..errors import UNSENT, PeernodeError
+from ..transport.login import Password, login_params
 from .client_certificate import Credential
 from .connect import NoMemberReachable, close_on_fork, connect_any_member
 from .login import log_in

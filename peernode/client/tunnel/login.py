@@ -6,12 +6,12 @@ from contextlib import suppress
 
 import trio
 
-from ..client.calls.requests import TIMEOUT_S
-from ..client.errors import UNSENT, NoDaemon
-from ..client.transport.login import LOGIN_METHOD, Password, check_login, login_params
-from ..client.transport.rpc import RpcClientState
-from ..net.address import STREAM_ERRORS
-from ..net.tls_stream import TlsStream
+from ...net.address import STREAM_ERRORS
+from ...net.tls_stream import TlsStream
+from ..calls.requests import TIMEOUT_S
+from ..errors import UNSENT, NoDaemon
+from ..transport.login import LOGIN_METHOD, Password, check_login, login_params
+from ..transport.rpc import RpcClientState
 
 
 async def log_in(stream: TlsStream, password: Password) -> None:
