@@ -285,7 +285,7 @@ class StoreQueries:
 
     def has_acked(self, node: NodeId, entry: Entry) -> bool:
         """Return whether a member has reported holding this entry, or one that superseded it."""
-        return self._store.sync_receiver.peer_head(node, entry.origin) >= entry.seq
+        return self._store.sync_receiver.peer_heads.head(node, entry.origin) >= entry.seq
 
     def is_stable(self, entry: Entry) -> bool:
         """Return whether an entry is causally stable, so that no write concurrent with it can still arrive.
@@ -303,7 +303,7 @@ class StoreQueries:
     @property
     def synced_peer_count(self) -> int:
         """The number of peers that have reported holding all of this node's writes."""
-        return self._store.sync_receiver.count_holders(
+        return self._store.sync_receiver.peer_heads.count_holders(
             self._store.replica.origin,
             self._store.replica.versions.staged_head(self._store.replica.origin),
         )

@@ -185,7 +185,8 @@ class CompletenessTracker(Component):
     def _lacks(self, origin: Origin, head: int) -> bool:
         """Return whether this store lacks writes that a connected peer holds and is able to send."""
         return self._head_of(origin) < head and any(
-            link.peer not in self._sync.pulls.damaged and self._sync.peer_head(link.peer, origin) >= head
+            link.peer not in self._sync.pulls.damaged
+            and self._sync.peer_heads.head(link.peer, origin) >= head
             for link in self._links.values()
         )
 

@@ -95,7 +95,7 @@ class PeerWatermarks(Component):
     def _has_caught_up(self, node: NodeId) -> bool:
         is_later = self._sampled_hlc > self._watermarks.get(node, 0)
         return is_later and all(
-            self._sync.peer_head(node, origin) >= head for origin, head in self._sampled_heads.items()
+            self._sync.peer_heads.head(node, origin) >= head for origin, head in self._sampled_heads.items()
         )
 
     def _set_watermark(self, turn: Turn, node: NodeId, timestamp: int) -> None:

@@ -31,18 +31,18 @@ from ..core.effects import EntriesFetched, Synced
 from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
-from ..limits import FIRST_SYNC_STAGED_MAX, ORIGINS_MAX, ORIGINS_SPARE
+from ..limits import FIRST_SYNC_STAGED_MAX
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
 from ..replica.manifest import Manifest
 from ..replica.messages import PREFETCH_SINCE, Chunk, DurableAck, Pull, SkippedRows, as_heads, as_vector
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
-from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
 from ..wire.fields import Head
 from .chunk_timeouts import ChunkTimeouts
 from .missing_heads import MissingHeads
+from .peer_vectors import PeerVectors
 from .pre_horizon import PreHorizonEntries
 from .pull_session import (
     END_POSITION,
@@ -101,7 +101,8 @@ class SyncReceiver(Component):
         self._session: PullSession | None = None
         self._queue = PullQueue()
         self._timeouts = ChunkTimeouts(config.sync_idle_s)
-        self.missing_heads = MissingHeads(config, self._versions, self._links, self.peer_head)
+        self.peer_heads = PeerVectors(self._versions, self._links, self._is_witness)
+        self.missing_heads = MissingHeads(config, self._versions, self._links, self.peer_heads.head)
         self._awaited_commit = AwaitedCommit()
         """The commit with the final rows of the previous session.
 
@@ -112,11 +113,6 @@ class SyncReceiver(Component):
         self._refetched_peers: set[NodeId] = set()
         """The peers that have completed a re-fetch session since the last call of `refetch`."""
         self._resume = ResumePoint.load(self._store)
-        self.peer_heads: dict[NodeId, dict[Origin, int]] = {}
-        """The durable version vector that each peer has announced.
-
-        It may refer to vector checkpoints, so read it with `peer_head`.
-        """
         self.last_sync_ms: dict[NodeId, int] = {}
         self.compared: dict[NodeId, int] = {}
         """For each peer, the id of the latest finished session, unless a commit has failed since."""
@@ -257,32 +253,22 @@ class SyncReceiver(Component):
 
         Raises `ProtocolViolation` (QUOTA) if the peer announces too many origins.
         """
-        node = self._links.get(link)
-        if node is None:
-            return
-        peer_vector = self.peer_heads.setdefault(node, {})
-        for author, lineage, head in heads:
-            origin = (NodeId(author), lineage)
-            if origin == self._replica.origin and head > self._versions.own_head:
-                self._write_gate.on_rollback_detected(turn, node)
-            peer_vector[origin] = max(head, peer_vector.get(origin, 0))
-            if origin not in self._replica.future.deferred:
-                self.missing_heads.add(origin, head, turn.now.mono_s)
-        if any(lineage == CHECKPOINT_LINEAGE for _, lineage, _ in heads):
-            peer_vector = self.peer_heads[node] = self._versions.checkpoints.prune(peer_vector)
-        if len(peer_vector) > ORIGINS_MAX + ORIGINS_SPARE:
-            raise ProtocolViolation(
-                CloseReason.QUOTA,
-                f"the peer reports replication progress for more than {ORIGINS_MAX} writers, "
-                "which is the limit",
-            )
+        if link in self._links:
+            for author, lineage, head in heads:
+                self._note_head(turn, link, (NodeId(author), lineage), head)
+            self.peer_heads.record(self._links[link], heads)
 
     def on_head_relayed(self, turn: Turn, link: LinkId, origin: Origin, head: int) -> None:
         """Note a head that exists, but that the peer may not have reached: it also relays batches beyond a gap."""
+        self._note_head(turn, link, origin, head, relay_link=link)
+
+    def _note_head(
+        self, turn: Turn, link: LinkId, origin: Origin, head: int, relay_link: LinkId | None = None
+    ) -> None:
         if origin == self._replica.origin and head > self._versions.own_head and link in self._links:
             self._write_gate.on_rollback_detected(turn, self._links[link])
         if origin not in self._replica.future.deferred:
-            self.missing_heads.add(origin, head, turn.now.mono_s, link)
+            self.missing_heads.add(origin, head, turn.now.mono_s, relay_link)
 
     def forget(self, node: NodeId) -> None:
         """Discard the sync state of a node that is no longer a member."""
@@ -323,25 +309,6 @@ class SyncReceiver(Component):
     def replica_peer_count(self) -> int:
         """The number of connected peers that hold a full replica, which excludes witnesses."""
         return sum(not it.is_witness for it in self._established.values())
-
-    def peer_head(self, node: NodeId, origin: Origin) -> int:
-        """Return the sequence number up to which a peer has announced that it holds an origin's entries."""
-        return self._versions.checkpoints.head_in(self.peer_heads.get(node, {}), origin)
-
-    def count_holders(self, origin: Origin, head: int) -> int:
-        """Return how many peers have announced that they hold all entries of `origin` up to `head`."""
-        return sum(1 for node in self.peer_heads if self.peer_head(node, origin) >= head)
-
-    def links_lacking(self, origin: Origin, head: int) -> list[LinkId]:
-        """Return the links to peers that have not announced all entries of `origin` up to `head`.
-
-        Witnesses are excluded.
-        """
-        return [
-            link
-            for link, node in self._links.items()
-            if not self._is_witness(link) and self.peer_head(node, origin) < head
-        ]
 
     def lag(self, node: NodeId) -> ReplicationLag:
         """Return the replication lag between this node and a peer, in both directions."""

@@ -247,7 +247,7 @@ class KeyWriter(Component):
         waiting, self._waiting = self._waiting, []
         for waiter in waiting:
             last = waiter.last_entry
-            ack_count = self._sync.count_holders(last.origin, last.seq)
+            ack_count = self._sync.peer_heads.count_holders(last.origin, last.seq)
             outcome = CountResult(ack_count) if isinstance(waiter.outcome, CountResult) else waiter.outcome
             if ack_count >= waiter.acks and self._replica.is_durable(last):
                 turn.emit(Reply(waiter.ref, outcome))

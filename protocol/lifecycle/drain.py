@@ -69,11 +69,11 @@ class Drain(Component):
         if self._leave is None or self._membership.is_leaving:
             return
         written = self._replica.origin, self._replica.versions.own_head
-        is_busy = self._sync.links_lacking(*written) or not self._participant.is_drained
+        is_busy = self._sync.peer_heads.links_lacking(*written) or not self._participant.is_drained
         if is_busy and turn.now.mono_s < self._until_s:
             return
         self._until_s = inf
-        is_replicated = self._sync.count_holders(*written) > 0
+        is_replicated = self._sync.peer_heads.count_holders(*written) > 0
         if written != self._written_at_start and not is_replicated and self._membership.table.members:
             note = "no other member is known to have all of this node's writes: keep this data directory"
             turn.log("handover.incomplete", note=note)

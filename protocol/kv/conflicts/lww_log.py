@@ -194,7 +194,7 @@ class ConflictLog(Component, MergeObserver):
         Skip the entry if `node` has received it, because that node can then detect a conflict itself. If the entry
         may be in flight, defer the decision.
         """
-        if entry.seq <= self._sync.peer_head(node, entry.origin):
+        if entry.seq <= self._sync.peer_heads.head(node, entry.origin):
             return
         if entry.origin == self._replica.origin and entry.seq in self._pushed_seqs.get(node, ()):
             unconfirmed = self._unconfirmed.setdefault(node, deque(maxlen=UNCONFIRMED_MAX))

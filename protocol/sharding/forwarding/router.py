@@ -136,7 +136,8 @@ class ShardRequestRouter(Component):
         """Whether all forwarded writes are answered, and the connected replicas have this node's writes to shards."""
         stores = (replica.components for replica in self._local.replicas.values())
         return not self._server.running_writes and not any(
-            it.sync_receiver.links_lacking(it.replica.origin, it.replica.versions.own_head) for it in stores
+            it.sync_receiver.peer_heads.links_lacking(it.replica.origin, it.replica.versions.own_head)
+            for it in stores
         )
 
     def input_handlers(self) -> Mapping[type, InputHandler]:

@@ -48,4 +48,4 @@ def count_copies(replica: ShardReplica, position: WritePosition) -> int:
     """Return how many replicas are known to hold a write, not counting the first one."""
     (origin, seq), store = position, replica.components
     has_write = store.replica.versions.checkpoints.head_of(origin) >= seq
-    return max(0, store.sync_receiver.count_holders(origin, seq) + has_write - 1)
+    return max(0, store.sync_receiver.peer_heads.count_holders(origin, seq) + has_write - 1)

@@ -162,7 +162,7 @@ class Departure(Component):
             if self._map.me in successors or (is_intact and len(successors) >= replica.placement.replicas):
                 return False
             written = self._written.get(shard)
-            lagging = {*store.sync_receiver.links_lacking(*written)} if written else set()
+            lagging = {*store.sync_receiver.peer_heads.links_lacking(*written)} if written else set()
             if successors - {*servers} - short or lagging - store.sync_sender.incomplete_links:
                 return False
         return True

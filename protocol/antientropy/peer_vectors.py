@@ -1,0 +1,57 @@
+"""What the peers of a store have announced that they hold."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from ..errors import CloseReason, ProtocolViolation
+from ..limits import ORIGINS_MAX, ORIGINS_SPARE
+from ..replica.store import Origin
+from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE
+from ..replica.version_vector import VersionVector
+from ..types import LinkId, NodeId
+from ..wire.fields import Head
+
+
+class PeerVectors(dict[NodeId, dict[Origin, int]]):
+    """The durable version vector that each peer has announced.
+
+    A vector may refer to vector checkpoints, so read it with `head`. `links` are the store's present links.
+    """
+
+    def __init__(
+        self, versions: VersionVector, links: Mapping[LinkId, NodeId], is_witness: Callable[[LinkId], bool]
+    ) -> None:
+        super().__init__()
+        self._checkpoints, self._links, self._is_witness = versions.checkpoints, links, is_witness
+
+    def record(self, node: NodeId, heads: list[Head]) -> None:
+        """Advance a peer's vector. Raises `ProtocolViolation` (QUOTA) if it then has too many origins."""
+        vector = self.setdefault(node, {})
+        for author, lineage, head in heads:
+            origin = (NodeId(author), lineage)
+            vector[origin] = max(head, vector.get(origin, 0))
+        if any(lineage == CHECKPOINT_LINEAGE for _, lineage, _ in heads):
+            vector = self[node] = self._checkpoints.prune(vector)
+        if len(vector) > ORIGINS_MAX + ORIGINS_SPARE:
+            text = f"the peer reports replication progress for more than {ORIGINS_MAX} writers, which is the limit"
+            raise ProtocolViolation(CloseReason.QUOTA, text)
+
+    def head(self, node: NodeId, origin: Origin) -> int:
+        """Return the sequence number up to which a peer has announced that it holds an origin's entries."""
+        return self._checkpoints.head_in(self.get(node, {}), origin)
+
+    def count_holders(self, origin: Origin, head: int) -> int:
+        """Return how many peers have announced that they hold all entries of `origin` up to `head`."""
+        return sum(1 for node in self if self.head(node, origin) >= head)
+
+    def links_lacking(self, origin: Origin, head: int) -> list[LinkId]:
+        """Return the links to peers that have not announced all entries of `origin` up to `head`.
+
+        Witnesses are excluded.
+        """
+        return [
+            link
+            for link, node in self._links.items()
+            if not self._is_witness(link) and self.head(node, origin) < head
+        ]
