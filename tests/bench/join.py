@@ -13,6 +13,7 @@ from random import Random
 from statistics import median
 from typing import NamedTuple
 
+from tests.e2e.harness.patched_daemon import patched
 from tests.waiting import wait_until
 
 from .protocols import key_of, value_of
@@ -22,6 +23,11 @@ JOIN_S = 1800.0
 QUIET_S = 2.0
 QUIET_CPU_SHARE = 0.2
 """The donor has finished the work that follows the writes when it uses less than this share of a core."""
+NO_SNAPSHOTS = patched(
+    "from functools import partial\n"
+    "from peernode.daemon import serve\n"
+    "serve.Config = partial(serve.Config, snapshot_keys_min=0)"
+)
 
 
 class JoinCost(NamedTuple):
@@ -54,9 +60,12 @@ def main() -> None:
     parser.add_argument(
         "--sorted", action="store_true", help="write the keys in ascending order, not at random"
     )
+    parser.add_argument("--no-snapshots", action="store_true", help="join by an ordinary sync session")
     parser.add_argument("--against", type=Path, metavar="CHECKOUT", help="also measure this checkout")
     parser.add_argument("--dir", type=Path, help="where to put the data directories")
     options = parser.parse_args()
+    if options.no_snapshots and options.against:
+        parser.error("--no-snapshots applies only to this checkout")
     numbers = list(range(options.keys))
     if not options.sorted:
         Random(0).shuffle(numbers)
@@ -65,13 +74,21 @@ def main() -> None:
     for kind in kinds(options.against and options.against.resolve()):
         if isinstance(kind, Peernode):
             with tempfile.TemporaryDirectory(prefix="pn-", dir=options.dir) as home:
-                costs.append(measure(kind, Path(home), numbers, options.rounds))
+                costs.append(
+                    measure(
+                        kind,
+                        Path(home),
+                        numbers,
+                        options.rounds,
+                        NO_SNAPSHOTS if options.no_snapshots else (),
+                    )
+                )
             print(f"| {kind.name} | {' | '.join(f'{it:.1f}' for it in costs[-1])} |", flush=True)
     if options.against:
         print(f"\nRatio of the joiners' CPU times: {costs[0].joiner_cpu_s / costs[1].joiner_cpu_s:.2f}")
 
 
-def measure(kind: Peernode, home: Path, numbers: list[int], rounds: int) -> JoinCost:
+def measure(kind: Peernode, home: Path, numbers: list[int], rounds: int, prefix: tuple[str, ...]) -> JoinCost:
     """Write the keys with these numbers to one node, and return the median cost of joining it."""
     donor = Node(home, "donor")
     with ExitStack() as stack:
@@ -81,15 +98,15 @@ def measure(kind: Peernode, home: Path, numbers: list[int], rounds: int) -> Join
         with donor.connect() as client:
             client.put_many((key_of(it), value_of(it)) for it in numbers)
         wait_until(lambda: is_quiet(donor), JOIN_S, "the donor to become idle")
-        costs = [join(kind, donor, Node(home, f"joiner{it}"), idle_mib) for it in range(rounds)]
+        costs = [join(kind, donor, Node(home, f"joiner{it}"), idle_mib, prefix) for it in range(rounds)]
     return JoinCost(*map(median, zip(*costs, strict=True)))
 
 
-def join(kind: Peernode, donor: Node, joiner: Node, idle_mib: float) -> JoinCost:
+def join(kind: Peernode, donor: Node, joiner: Node, idle_mib: float, prefix: tuple[str, ...]) -> JoinCost:
     Path(f"/proc/{donor.pid}/clear_refs").write_text("5")  # resets the peak: see proc_pid_clear_refs(5)
     donor_s, donor_mib, began_s = cpu_s(donor.pid), resident_mib(donor.pid), time.monotonic()
     try:
-        joiner.launch("--seed", donor.address, prefix=kind.prefix)
+        joiner.launch("--seed", donor.address, prefix=prefix or kind.prefix)
         wait_until(lambda: has_synced(joiner), JOIN_S, "the first sync")
         times_s = time.monotonic() - began_s, cpu_s(joiner.pid), cpu_s(donor.pid) - donor_s
         with donor.connect() as there, joiner.connect() as here:
