@@ -1,4 +1,4 @@
-"""Replays the README and the CLI tests of each release against the current code.
+"""Replays the README and the CLI tests of the newest release, or with `--all-releases` of each, on the current code.
 
 They run in a checkout of the released commit in which only `bin` and `.venv` are current. A test therefore imports
 the released modules, regardless of later renames, but the processes that it starts run the current code.
@@ -14,26 +14,36 @@ from pathlib import Path
 import pytest
 
 from ..e2e.harness.old_releases import ROOT, NoHistory, extract_commit, skip
-from . import BEFORE_0_3, COMMITS, SCHEMA_3, SCHEMA_4
+from . import BEFORE_0_3, COMMITS, NEWEST, SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6
 from .differences import TESTS, WORDING
 
 pytestmark = pytest.mark.slow
 
-README_TESTS = {
-    it: "tests/e2e/test_readme.py" if it in BEFORE_0_3 else "tests/e2e/docs/test_readme.py" for it in COMMITS
+OLD_README_TESTS = "tests/e2e/test_readme.py"
+OLD_COMMAND_TESTS = ("tests/e2e/test_cli.py", "tests/e2e/test_cli_endings.py", "tests/e2e/test_cli_keys.py")
+PYTEST_ARGUMENTS = {
+    **dict.fromkeys((SCHEMA_3, SCHEMA_4), (OLD_README_TESTS, *OLD_COMMAND_TESTS)),
+    SCHEMA_5: (f"{OLD_README_TESTS}::test_quick_start",),  # its other tests quote messages that were reworded
+    SCHEMA_6: (
+        "--fresh-interpreters",  # the released fork server imports private modules of the current code
+        "tests/e2e/docs/test_readme.py",
+        "tests/e2e/cli/test_conventions.py",
+        "tests/e2e/cli/test_interruption.py",
+        "tests/e2e/cli/test_keys.py",
+    ),
 }
-COMMAND_TESTS = ("tests/e2e/test_cli.py", "tests/e2e/test_cli_endings.py", "tests/e2e/test_cli_keys.py")
-REPLAYED_FILES = ("README.md", "docs/*.md", *COMMAND_TESTS)
-FULLY_REPLAYED = (SCHEMA_3, SCHEMA_4)
-"""The releases whose README and CLI tests are all replayed.
-
-For later releases only the README's quick start is run, because their other tests duplicate the current ones.
-"""
+"""The tests that are replayed for each release. Tests that patch the daemon cannot be, as they use private names."""
+REWORDED_FILES = ("README.md", "docs/*.md", *OLD_COMMAND_TESTS)
 DEADLINE_S = 60.0
 """Guards against a hang. It replaces the 15 s of the released tests, which the demo can exceed on a busy machine."""
 
 
-@pytest.fixture(scope="module", params=COMMITS)
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    commits = COMMITS if metafunc.config.getoption("--all-releases") else [NEWEST]
+    metafunc.parametrize("released", commits, indirect=True, scope="module")
+
+
+@pytest.fixture(scope="module")
 def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
     """Return a checkout of a released commit, named after it, that uses the current `bin` and `.venv`."""
     directory = tmp_path_factory.mktemp(request.param, numbered=False)
@@ -45,8 +55,9 @@ def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRe
     for name in ("bin", ".venv"):
         (directory / name).symlink_to(ROOT / name)
     reword(directory)
-    tests = directory / README_TESTS[request.param]
-    tests.write_text(re.sub(r"(?m)^DEADLINE_S = .*", f"DEADLINE_S = {DEADLINE_S}", tests.read_text()))
+    if request.param in BEFORE_0_3:
+        tests = directory / OLD_README_TESTS
+        tests.write_text(re.sub(r"(?m)^DEADLINE_S = .*", f"DEADLINE_S = {DEADLINE_S}", tests.read_text()))
     return directory
 
 
@@ -54,7 +65,7 @@ def reword(directory: Path) -> None:
     """Replace the messages that a release's tests and pages quote with today's wording."""
     for change in WORDING:
         if directory.name in change.releases:
-            paths = [path for pattern in REPLAYED_FILES for path in directory.glob(pattern)]
+            paths = [path for pattern in REWORDED_FILES for path in directory.glob(pattern)]
             for old, new in change.replacements.items():
                 quoting = [path for path in paths if old in path.read_text()]
                 assert quoting, f"{directory.name} does not quote {old!r}"
@@ -65,14 +76,10 @@ def reword(directory: Path) -> None:
 @pytest.mark.timeout(900)
 def test_old_tests_pass_on_todays_code(released: Path) -> None:
     """A release's tests pass on the current code. List intended differences in differences.py, with a reason."""
-    if released.name in FULLY_REPLAYED:
-        tests = [README_TESTS[released.name], *COMMAND_TESTS]
-    else:
-        tests = [f"{README_TESTS[released.name]}::test_quick_start"]
     left_out = [f"--deselect={test}" for test in TESTS.get(released.name, ())]
     command = [sys.executable, "-P", "-m", "pytest", "-q", "-p", "no:cacheprovider"]
     done = subprocess.run(
-        [*command, *tests, *left_out],
+        [*command, *PYTEST_ARGUMENTS[released.name], *left_out],
         cwd=released,
         capture_output=True,
         text=True,
