@@ -15,6 +15,8 @@ from ..harness.daemons import Daemons
 from ..harness.patched_daemon import ONE_GIB, patched
 from ..http.http_client import HttpClient
 
+pytestmark = pytest.mark.fresh_interpreter
+
 LARGE = b"\x01" * 250_000
 """A large value in which each byte takes six bytes in JSON."""
 

@@ -11,6 +11,8 @@ from ...soak.memory_cap import run
 from ..harness.daemons import Daemons
 from ..harness.patched_daemon import ONE_GIB, patched
 
+pytestmark = pytest.mark.fresh_interpreter
+
 
 @pytest.mark.parametrize(
     "load", ["event_replies", "unfinished_requests", "idle_http_connections", "http_watches"]

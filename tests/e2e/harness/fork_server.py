@@ -75,8 +75,17 @@ def run_command(
     os.environ.clear()
     os.environ.update(env)
     resource.setrlimit(resource.RLIMIT_NOFILE, open_files)
-    sys.orig_argv, sys.argv = command, command[command.index("peernode") :]
-    runpy.run_module("peernode", run_name="__main__", alter_sys=True)
+    sys.orig_argv = command
+    _python, _safe_path, mode, program, *arguments = command
+    if mode == "-c":
+        # A patch may change a constant before other modules import it, so only the dependencies stay imported.
+        for name in [it for it in sys.modules if it.partition(".")[0] == "peernode"]:
+            del sys.modules[name]
+        sys.argv = [mode, *arguments]
+        exec(program, {"__name__": "__main__"})
+    else:
+        sys.argv = [program, *arguments]
+        runpy.run_module(program, run_name="__main__", alter_sys=True)
 
 
 if __name__ == "__main__":

@@ -31,6 +31,8 @@ SERVERS = 5
 """How many fork servers take turns. Each has its own hash seed, so the nodes of a cluster order sets differently."""
 PR_SET_CHILD_SUBREAPER = 36
 DAEMON_COMMAND = [sys.executable, "-P", "-m", "peernode", "run"]
+PATCH_COMMAND = [sys.executable, "-P", "-c"]
+"""The beginning of a prefix from `patched`. The patch follows it."""
 
 
 class ForkServers:
@@ -56,7 +58,9 @@ class ForkServers:
             self._is_enabled = False
 
     def can_fork(self, command: list[str], env: dict[str, str]) -> bool:
-        """Return whether `command` is a plain daemon, without a wrapper or a changed variable such as PYTHONPATH."""
+        """Return whether `command` is a plain or patched daemon, without a changed variable such as PYTHONPATH."""
+        if command[: len(PATCH_COMMAND)] == PATCH_COMMAND:
+            command = command[len(PATCH_COMMAND) + 1 :]
         return (
             self._is_enabled
             and command[: len(DAEMON_COMMAND)] == DAEMON_COMMAND

@@ -20,6 +20,8 @@ from .resp import RespClient, encode
 from .servers import free_port
 from .silence import RECORDS_SILENCE, assert_never_silent
 
+pytestmark = pytest.mark.fresh_interpreter
+
 LARGE = b"x" * 250_000
 REPEATS = 5000
 """A number of copies of `LARGE` that exceeds 1 GiB."""

@@ -146,6 +146,7 @@ def test_only_a_request_of_several_writes_is_too_large_for_the_write_queue(daemo
 
 @pytest.mark.parametrize("machine", ["", SLOW_MACHINE], ids=["this machine", "a slow machine"])
 @pytest.mark.timeout(2 * LONGEST_SCRIPT_S)
+@pytest.mark.fresh_interpreter  # a fork would spend some of the CPU budget on copying pages
 def test_a_script_deletes_10000_tagged_keys(daemons: Daemons, machine: str) -> None:
     """A script that deletes 10,000 keys one by one finishes, and the node keeps sending to its peer."""
     port, keys = free_port(), [f"page:{number}" for number in range(10_000)]
