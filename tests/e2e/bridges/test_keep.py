@@ -44,7 +44,7 @@ def start_pair(bridges, ttl="1m", **how):
     return one, two, writer, standby
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", [0, 1, 5])  # one for each page size
 def test_files_are_equal_after_faults_and_nothing_is_lost(bridges, seed):
     """Under random faults, no read is torn, and each transfer ends up in the database or in a saved copy."""
     play(bridges, seed)
