@@ -16,7 +16,7 @@ import time
 from collections.abc import Mapping
 from pathlib import Path
 
-from ..sim.commit.mutants import MUTANTS
+from ..sim.commit.mutants import BUGS
 from .mutants import DAEMON_MUTANTS, mutant_daemons
 from .plan import STEPS
 from .runs import Result, RunConfig, run_chaos
@@ -83,7 +83,7 @@ def read_options() -> argparse.Namespace:
     parser.add_argument(
         "--mutant",
         default="",
-        help=f"the bug to inject: {', '.join([*DAEMON_MUTANTS, *MUTANTS])}",
+        help=f"the bug to inject: {', '.join([*DAEMON_MUTANTS, *BUGS])}",
     )
     return parser.parse_args()
 

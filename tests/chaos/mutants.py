@@ -16,9 +16,9 @@ ROOT = Path(__file__).parents[2]
 COMMIT_MUTANT_CODE = """
 import sys
 sys.path.append({root!r})
-from tests.sim.commit.mutants import MUTANTS
-planted = MUTANTS[{name!r}].planted()
-planted.__enter__()
+from pytest import MonkeyPatch
+from tests.sim.commit.mutants import BUGS
+BUGS[{name!r}](MonkeyPatch())
 """
 """A code template that activates a commit protocol mutant from tests/sim/commit/mutants.py."""
 

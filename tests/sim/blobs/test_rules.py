@@ -3,7 +3,9 @@
 import shutil
 import sqlite3
 from contextlib import closing
-from unittest.mock import patch
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest import mock
 
 import pytest
 import trio
@@ -23,6 +25,7 @@ from peernode.runtime.blobs.uploads import NOT_HELD, NOT_REPLICATED
 
 from ...e2e.harness.journal import replay_journal
 from ..daemon.simulation import simulate
+from ..mutation import Scenario, caught_by, mutants_of, noop
 from .cluster import KEYSPACE, PIECES, BlobCluster, ref_of, short_delays, stalled_disk
 from .random_faults import run_seed
 
@@ -30,7 +33,7 @@ REF, OTHER = ref_of(PIECES), (b"one", b"four")
 
 
 def full_disk(host):
-    return patch.object(host.runtime.blobs.files, "available_bytes", lambda: 0)
+    return mock.patch.object(host.runtime.blobs.files, "available_bytes", lambda: 0)
 
 
 async def restart(host):
@@ -98,7 +101,7 @@ async def in_doubt(cluster):
     await cluster.until_held(b, c)
     for host in (b, c):
         cluster.network.cut_one_way(host.ip, a.ip)
-    with patch.object(LocalVoter, "_recover_if_in_doubt"):
+    with mock.patch.object(LocalVoter, "_recover_if_in_doubt"):
         with trio.move_on_after(0.1):
             await cluster.put(a, REF.packed)
         await a.kill()
@@ -184,7 +187,7 @@ async def upload_during_sweep(cluster):
         await sweep(*args)
         swept.set()
 
-    with patch.object(Collector, "_sweep", upload_first):
+    with mock.patch.object(Collector, "_sweep", upload_first):
         await cluster.delete(a)
         await swept.wait()
     await cluster.assert_kept(a)
@@ -297,10 +300,6 @@ async def departed_writer(cluster):
     await cluster.until(lambda: not cluster.holds(b), "the blob to be collected")
 
 
-async def claim_nothing(*_):
-    await trio.lowlevel.checkpoint()
-
-
 SCENARIOS = (
     relay,
     silent_source,
@@ -321,36 +320,78 @@ SCENARIOS = (
     handoff,
     departed_writer,
 )
-MUTANTS = {
-    "promise-in-memory": (promise, Promises, "load", lambda _: None),
-    "release-without-vector": (staged_write, ReplicaAdapter, "covers", lambda *_: True),
-    "ignore-staged": (staged_write, BlobRules, "staged_references", lambda *_: set()),
-    "ignore-prepared": (in_doubt, BlobRules, "prepared_references", lambda *_: set()),
-    "vote-without-blob": (vote, LocalVoter, "_lacks_blob", lambda *_: False),
-    "drop-replaced-version": (replaced_version, KeyspaceBlobs, "awaits_chunk_list", lambda *_: False),
-    "ignore-claims": (upload_during_sweep, ChunkDisk, "claim", claim_nothing),
-    "absence-is-delete": (lost_database, Collector, "begin_recovery", lambda _: None),
-}
 
 
-def run(scenario, directory):
-    with short_delays():
-        simulate(1, directory, lambda simulation: scenario(BlobCluster(simulation)))
+def simulated(scenario) -> Scenario:
+    def run():
+        with short_delays(), TemporaryDirectory() as directory:
+            simulate(1, Path(directory), lambda simulation: scenario(BlobCluster(simulation)))
+
+    return run
+
+
+@caught_by(simulated(promise), "a needed chunk")
+def restart_forgets_promises(patch):
+    """A promise to keep a blob is not loaded after a restart."""
+    patch.setattr(Promises, "load", noop)
+
+
+@caught_by(simulated(staged_write), "a needed chunk")
+def releases_promise_before_write_arrives(patch):
+    """A promise ends although the holder has not received the writer's entries."""
+    patch.setattr(ReplicaAdapter, "covers", lambda *_: True)
+
+
+@caught_by(simulated(staged_write), "a needed chunk")
+def ignores_staged_references(patch):
+    """A write that is not durable yet does not keep its blob."""
+    patch.setattr(BlobRules, "staged_references", lambda *_: set())
+
+
+@caught_by(simulated(in_doubt), "a needed chunk")
+def ignores_prepared_references(patch):
+    """A prepared transaction does not keep its blob."""
+    patch.setattr(BlobRules, "prepared_references", lambda *_: set())
+
+
+@caught_by(simulated(vote), "a needed chunk")
+def votes_without_blob(patch):
+    """A voter prepares a write whose blob it lacks."""
+    patch.setattr(LocalVoter, "_lacks_blob", lambda *_: False)
+
+
+@caught_by(simulated(replaced_version), "a needed chunk")
+def drops_replaced_version_at_once(patch):
+    """A replaced version's chunks are collected before its successor's chunk list is known."""
+    patch.setattr(KeyspaceBlobs, "awaits_chunk_list", lambda *_: False)
+
+
+@caught_by(simulated(upload_during_sweep), "a needed chunk")
+def sweep_ignores_uploads(patch):
+    """An upload does not protect its chunks from a running collection."""
+
+    async def claim(*_):
+        await trio.lowlevel.checkpoint()
+
+    patch.setattr(ChunkDisk, "claim", claim)
+
+
+@caught_by(simulated(lost_database), "a needed chunk")
+def collects_after_lost_database(patch):
+    """A node that has lost its database collects the chunks whose entries it lacks."""
+    patch.setattr(Collector, "begin_recovery", noop)
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS)
-def test_rule(scenario, tmp_path):
+def test_rule(scenario):
     """The daemons keep the rule in the scenario's docstring."""
-    run(scenario, tmp_path)
+    simulated(scenario)()
 
 
-@pytest.mark.parametrize("name", MUTANTS)
-def test_mutant_is_caught(name, tmp_path):
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
     """Without the rule, its scenario loses a chunk."""
-    scenario, *mutation = MUTANTS[name]
-    with patch.object(*mutation), pytest.raises(ExceptionGroup) as caught:
-        run(scenario, tmp_path)
-    assert caught.group_contains(AssertionError, match="a needed chunk")
+    mutant.assert_caught()
 
 
 def test_random_faults(tmp_path):

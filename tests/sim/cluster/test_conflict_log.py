@@ -3,23 +3,21 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from functools import partial
 from random import Random
-from typing import Any
 
 import pytest
 
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Put
 from peernode.protocol.kv.conflicts import lww_log
-from peernode.protocol.node import Node
 from peernode.protocol.outcomes import Written
 from peernode.protocol.replica.replica import Replica
 
+from ..mutation import Seeded, caught_by, mutants_of, noop
 from .checks import require
 from .hosts import Host, Plan
-from .mutation import assert_some_seed_violates
 from .simulation import Swarm
 
 INTERVAL_S = 0.3
@@ -83,7 +81,7 @@ class Writers:
             version = before
 
 
-def run_seed(new_node: Callable[..., Node], seed: int, *, cuts: bool = True) -> None:
+def run_seed(seed: int, *, cuts: bool = True) -> None:
     rare_s = 1e9
     plan = Plan(
         nodes=3,
@@ -97,7 +95,7 @@ def run_seed(new_node: Callable[..., Node], seed: int, *, cuts: bool = True) -> 
         link_loss_every_s=3 if cuts else rare_s,
         pause_every_s=6 if cuts else rare_s,
     )
-    swarm = Swarm(seed, plan, new_node)
+    swarm = Swarm(seed, plan)
     writers = Writers(swarm)
     swarm.run()
     for host in (host for host in swarm.hosts.values() if host.node is not None):
@@ -116,7 +114,7 @@ def test_every_losing_concurrent_write_is_logged(monkeypatch: pytest.MonkeyPatch
     """Every value that lost against a concurrent write is in the conflict log of every node."""
     monkeypatch.setattr(lww_log, "CONFLICT_LOG_PER_S", 1000)
     for seed in range(8):
-        run_seed(Node, seed)
+        run_seed(seed)
 
 
 def test_sequential_overwrites_are_not_logged(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -126,33 +124,23 @@ def test_sequential_overwrites_are_not_logged(monkeypatch: pytest.MonkeyPatch) -
     """
     monkeypatch.setattr(lww_log, "CONFLICT_LOG_PER_S", 1000)
     for seed in range(8):
-        run_seed(Node, seed, cuts=False)
+        run_seed(seed, cuts=False)
 
 
-class OmitsUnreplicatedLosers(Node):
-    """Mutant that does not log a locally written value that lost a conflict before any peer received it."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.conflict_log._queue_unless_delivered = lambda node, entry: None  # type: ignore[method-assign]
+@caught_by(Seeded(run_seed, range(20)), "L2")
+def omits_unreplicated_losers(patch):
+    """A locally written value that lost a conflict before any peer received it is not logged."""
+    patch.setattr(lww_log.ConflictLog, "_queue_unless_delivered", noop)
 
 
-class LogsEveryOverwrite(Node):
-    """Mutant that logs every remote overwrite of its own values as a conflict, without asking the writer."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.conflict_log._queue_unless_delivered = lambda node, entry: (
-            self.components.conflict_log._queue(entry)
-        )  # type: ignore[method-assign]
+@caught_by(Seeded(partial(run_seed, cuts=False), range(20)), "L3")
+def logs_every_overwrite(patch):
+    """A node logs every remote overwrite of its own values as a conflict, without asking the writer."""
+    patch.setattr(lww_log.ConflictLog, "_queue_unless_delivered", lambda self, _, entry: self._queue(entry))
 
 
-def test_mutants_are_caught(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant, monkeypatch):
     """The checks catch a mutant that logs too few conflicts, and one that logs too many."""
     monkeypatch.setattr(lww_log, "CONFLICT_LOG_PER_S", 1000)
-    assert_some_seed_violates(
-        "OmitsUnreplicatedLosers", "L2", range(20), partial(run_seed, OmitsUnreplicatedLosers)
-    )
-    assert_some_seed_violates(
-        "LogsEveryOverwrite", "L3", range(20), partial(run_seed, LogsEveryOverwrite, cuts=False)
-    )
+    mutant.assert_caught()

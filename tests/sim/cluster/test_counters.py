@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from random import Random
-from typing import Any
 
 import pytest
 
@@ -13,9 +12,9 @@ from peernode.protocol.kv.counters.layout import with_stored_sum
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import CountResult
 
+from ..mutation import Seeded, after_init, caught_by, mutants_of
 from .checks import require
 from .hosts import Host, Plan
-from .mutation import assert_some_seed_violates
 from .simulation import Swarm
 
 INTERVAL_S = 0.05
@@ -58,14 +57,6 @@ class CounterClients:
         self.acknowledged += isinstance(outcome, CountResult)
 
 
-class ContinuesItsRow(Node):
-    """Mutant that keeps using the same counter row after a restart, which is unsafe after a restore from backup."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.counters._writer_id = self.queries.node_id[:8]
-
-
 def plan(*, restores: bool) -> Plan:
     rare_s = 1e9
     return Plan(
@@ -78,9 +69,9 @@ def plan(*, restores: bool) -> Plan:
     )
 
 
-def seed_runner(new_node: Callable[..., Node], *, restores: bool) -> Callable[[int], None]:
+def seed_runner(*, restores: bool) -> Callable[[int], None]:
     def run(seed: int) -> None:
-        swarm = Swarm(seed, plan(restores=restores), new_node)
+        swarm = Swarm(seed, plan(restores=restores))
         counters = CounterClients(swarm)
         swarm.run()
         alive = [host for host in swarm.hosts.values() if host.node is not None]
@@ -99,9 +90,18 @@ def seed_runner(new_node: Callable[..., Node], *, restores: bool) -> Callable[[i
 def test_acknowledged_increments_are_not_lost(restores: bool) -> None:
     """Increments survive crashes, partitions and pauses. A restored disk loses only unreplicated increments."""
     for seed in range(6):
-        seed_runner(Node, restores=restores)(seed)
+        seed_runner(restores=restores)(seed)
 
 
-def test_reusing_counter_row_across_restarts_is_caught() -> None:
-    """A mutant that reuses its counter row is caught: after a restore, it publishes an old sum as the newest."""
-    assert_some_seed_violates("ContinuesItsRow", "K1", range(20), seed_runner(ContinuesItsRow, restores=True))
+@caught_by(Seeded(seed_runner(restores=True), range(20), [8]), "K1")
+def restart_reuses_counter_row(patch):
+    """A node keeps its counter row across restarts. After a restore, it publishes an old sum as the newest."""
+    after_init(
+        patch, Node, lambda node: setattr(node.components.counters, "_writer_id", node.queries.node_id[:8])
+    )
+
+
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """The checks catch a counter that decreases."""
+    mutant.assert_caught()

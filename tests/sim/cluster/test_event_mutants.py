@@ -2,22 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
-
 import pytest
 
-from peernode.protocol.core.turn import Turn
-from peernode.protocol.events.bus import Publish
-from peernode.protocol.events.reorder import EventStreamState
-from peernode.protocol.events.replay_buffer import BufferedEvent, StreamId
-from peernode.protocol.node import Node
+from peernode.protocol.events.bus import EventBus, Publish
+from peernode.protocol.events.reorder import ReorderBuffer
+from peernode.protocol.events.replay_buffer import BufferedEvent
 
-from .hosts import Plan, plan_of
-from .mutation import assert_caught
+from ..mutation import caught_by, mutants_of, noop, wrap
+from .hosts import Plan
+from .mutation import random_faults
 from .simulation import Swarm
-
-SEEDS = range(20)
 
 
 def busy_plan(_: int) -> Plan:
@@ -34,91 +28,63 @@ def busy_plan(_: int) -> Plan:
     )
 
 
-class DeliversOutOfOrder(Node):
-    """Mutant that delivers events as they arrive, without waiting for missing earlier ones."""
+@caught_by(random_faults(busy_plan), "E1")
+def delivers_out_of_order(patch):
+    """Events are delivered as they arrive, without waiting for missing earlier ones."""
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        buffer = self.components.events.reorder_buffer
+    def deliver(self, turn, stream, state):
+        for number, sent in state.out_of_order.items():
+            self._replay_buffer.add(BufferedEvent(*stream, number, sent))
+        state.out_of_order.clear()
 
-        def deliver(turn: Turn, stream: StreamId, state: EventStreamState) -> None:
-            for number, sent in state.out_of_order.items():
-                buffer._replay_buffer.add(BufferedEvent(*stream, number, sent))
-            state.out_of_order.clear()
-
-        buffer._deliver = deliver  # type: ignore[method-assign]
+    patch.setattr(ReorderBuffer, "_deliver", deliver)
 
 
-class SkipsGapsSilently(Node):
-    """Mutant that skips missing events immediately, and does not report the loss to subscribers."""
+@caught_by(random_faults(busy_plan), "E2")
+def skips_gaps_silently(patch):
+    """Missing events are skipped immediately, and the loss is not reported to subscribers."""
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        buffer = self.components.events.reorder_buffer
-        deliver = buffer._deliver
+    def deliver(original, self, turn, stream, state):
+        if state.out_of_order:
+            state.head = min(state.out_of_order) - 1
+        original(self, turn, stream, state)
 
-        def skip(turn: Turn, stream: StreamId, state: EventStreamState) -> None:
-            if state.out_of_order:
-                state.head = min(state.out_of_order) - 1
-            deliver(turn, stream, state)
-
-        buffer._deliver = skip  # type: ignore[method-assign]
+    wrap(patch, ReorderBuffer, "_deliver", deliver)
 
 
-class IgnoresPublisherRestarts(Node):
-    """Mutant that drops a restarted publisher's events as duplicates until their numbers exceed the old ones."""
+@caught_by(random_faults(), "E3")
+def ignores_publisher_restarts(patch):
+    """A restarted publisher's events are dropped as duplicates until their numbers exceed the old ones."""
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        buffer = self.components.events.reorder_buffer
-        came = buffer.receive
+    def receive(original, self, turn, stream, events, **options):
+        heads = [
+            head for (author, run), head in self.heads.items() if author == stream[0] and run < stream[1]
+        ]
+        original(self, turn, stream, [it for it in events if it[0] > max(heads, default=0)], **options)
 
-        def came_of_any_run(turn: Turn, stream: StreamId, events: Any, *, is_replay: bool = False) -> None:
-            heads = [
-                head
-                for (author, run), head in buffer.heads.items()
-                if author == stream[0] and run < stream[1]
-            ]
-            came(
-                turn,
-                stream,
-                [(n, sent) for n, sent in events if n > max(heads, default=0)],
-                is_replay=is_replay,
-            )
-
-        buffer.receive = came_of_any_run  # type: ignore[method-assign]
+    wrap(patch, ReorderBuffer, "receive", receive)
 
 
-class NeverRequestsReplay(Node):
-    """Mutant that never requests a replay, and so loses the events that gossip does not deliver."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.events.reorder_buffer.on_link_up = lambda *_: None  # type: ignore[method-assign]
+@caught_by(random_faults(busy_plan), "E5")
+def never_requests_replay(patch):
+    """The events that gossip does not deliver are never requested."""
+    patch.setattr(ReorderBuffer, "on_link_up", noop)
 
 
-class AcksBeforeReplication(Node):
-    """Mutant that acknowledges a publish before any other member has the event."""
+@caught_by(random_faults(), "E4")
+def acks_before_replication(patch):
+    """A publish is acknowledged before any other member has the event."""
 
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        publish = self.components.events.publish
-        self._handlers[Publish] = lambda turn, it: publish(turn, Publish(it.ref, it.topic, it.data, acks=0))
+    def publish(original, self, turn, event):
+        original(self, turn, Publish(event.ref, event.topic, event.data, acks=0))
 
-
-MUTANTS = [
-    (DeliversOutOfOrder, "E1", busy_plan),
-    (SkipsGapsSilently, "E2", busy_plan),
-    (IgnoresPublisherRestarts, "E3", plan_of),
-    (AcksBeforeReplication, "E4", plan_of),
-    (NeverRequestsReplay, "E5", busy_plan),
-]
+    wrap(patch, EventBus, "publish", publish)
 
 
-@pytest.mark.parametrize(("mutant", "check", "plan"), MUTANTS, ids=[kind.__name__ for kind, _, _ in MUTANTS])
-def test_mutant_is_caught(mutant: type[Node], check: str, plan: Callable[[int], Plan]) -> None:
-    """Each event bus mutant violates its expected invariant for at least one seed."""
-    assert_caught(mutant, check, plan, SEEDS)
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """Each event bus mutant violates its invariant."""
+    mutant.assert_caught()
 
 
 def test_real_node_loses_no_events_when_links_break() -> None:

@@ -1,278 +1,35 @@
-"""Mutation tests: deliberately broken nodes that show that each invariant check can fail.
-
-Each mutant changes one decision of a node. `MUTANTS` lists the invariant that it must violate.
-"""
+"""Mutants of replication, which show that each invariant of checks.py can fail."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
 
 import pytest
 
-from peernode.protocol.antientropy.pull_session import PullSession
-from peernode.protocol.core.effects import Effect
-from peernode.protocol.core.rows import Entry
+from peernode.protocol.antientropy.divergence import DivergenceDetector
+from peernode.protocol.antientropy.receiver import SyncReceiver
+from peernode.protocol.clock import ClusterTime
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import RequestError
-from peernode.protocol.inputs import Delete, Input, Put, WriteKeys
+from peernode.protocol.gc.expired_values import ExpiredValuePurger
+from peernode.protocol.inputs import Delete, Put, WriteKeys
+from peernode.protocol.kv.lww_writer import LwwWriter
 from peernode.protocol.membership.table import MemberState
+from peernode.protocol.membership.topology.dialer import Dialer
 from peernode.protocol.node import Node
-from peernode.protocol.replica.messages import Batch
-from peernode.protocol.replica.replica import DIGESTS_META_KEY, HLC_META_KEY
+from peernode.protocol.recovery.clock_repair import ClockRepair
+from peernode.protocol.recovery.write_gate import WriteGate
+from peernode.protocol.replica.digest_history import DigestHistory
+from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.seq_ranges import Coverage
-from peernode.protocol.types import NodeId
+from peernode.protocol.replica.version_vector import VersionVector
 
-from .checks import Violation, require
+from ..mutation import after_init, caught_by, mutants_of, noop, scripts_of, wrap
+from .checks import require
 from .hosts import Plan, plan_of, wrong_clock_plan
-from .mutation import assert_caught
+from .mutation import random_faults
 from .simulation import Swarm
 from .tombstone_runs import without_faults
-
-SEEDS = range(40)
-
-
-class RepliesBeforeDurable(Node):
-    """Mutant that acknowledges writes before they are durable."""
-
-    def _effects_of(self, turn: Turn) -> list[Effect]:
-        turn.effects += turn.after_commit
-        turn.after_commit = []
-        return super()._effects_of(turn)
-
-
-class RepliesMidBatch(Node):
-    """Mutant that acknowledges all but the last request of an input batch before they are durable."""
-
-    def handle_input(self, turn: Turn, input_: Input) -> None:
-        turn.effects += turn.after_commit
-        turn.after_commit = []
-        super().handle_input(turn, input_)
-
-
-class ReversesBatches(Node):
-    """Mutant that applies the writes of a batch in reverse order, so that the first write of a key wins."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        put_many = self.components.lww_writer.put_many
-
-        def put_reversed(turn: Turn, keyspace: int, *columns: Any) -> list[Entry]:
-            return put_many(turn, keyspace, *(column[::-1] for column in columns))[::-1]
-
-        self.components.lww_writer.put_many = put_reversed  # type: ignore[method-assign, assignment]
-
-
-class AdvertisesStaged(Node):
-    """Mutant whose version vector advances when rows are staged, instead of when they are durable."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        advance = self.components.replica.versions.cover
-
-        def cover(turn: Turn, origin: Any, first: int, last: int) -> None:
-            advance(turn, origin, first, last)
-            self.components.replica.versions.vector[origin] = self.components.replica.versions.staged_head(
-                origin
-            )
-
-        self.components.replica.versions.cover = cover  # type: ignore[method-assign]
-
-
-class CutsAtTheEnd(Node):
-    """Mutant that ends a sync by adopting the peer's current version vector, not that of the transferred snapshot."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        complete = self.components.sync_receiver._complete
-
-        def complete_later(turn: Turn, session: PullSession) -> None:
-            session.cut = session.cut | self.components.sync_receiver.peer_heads.get(session.node, {})
-            complete(turn, session)
-
-        self.components.sync_receiver._complete = complete_later  # type: ignore[method-assign]
-
-
-class JumpsGaps(Node):
-    """Mutant that advances its version vector to the end of a batch although earlier entries are missing."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        merge = self.components.replica.merge_batch
-
-        def merge_batch(turn: Turn, author: NodeId, batch: Batch) -> bool:
-            if not merge(turn, author, batch):
-                self.components.replica.versions.advance(turn, (author, batch.lineage), batch.last)
-            return True
-
-        self.components.replica.merge_batch = merge_batch  # type: ignore[method-assign]
-
-
-class ReusesSeqs(Node):
-    """Mutant that restarts its sequence numbers from 1 at each boot."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.replica.versions.next_seq = 1
-
-
-class ForgetsTheClock(Node):
-    """Mutant whose hybrid logical clock forgets all issued and observed timestamps at a restart."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        assert HLC_META_KEY
-        self.components.clock.last = 0
-
-
-class LastArrivalWins(Node):
-    """Mutant on which the entry that arrives last wins, whatever its version."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.replica.newest = lambda full_key: None  # type: ignore[method-assign]
-        self.components.replica.newest_many = lambda _, keys: [None] * len(keys)  # type: ignore[method-assign]
-
-
-class NeverRedialsDead(Node):
-    """Mutant that never redials a member that it has declared dead."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        dialer = self.components.membership.dialer
-        dialer.schedule_dead_redial = lambda node, *_: dialer.by_node.pop(node, None)  # type: ignore[method-assign]
-        dialer.ensure_link = lambda *_, **__: None  # type: ignore[method-assign]
-
-
-class NeverDials(Node):
-    """Mutant that never performs its scheduled dials."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.membership.dialer.dial_due = lambda *_: None  # type: ignore[method-assign]
-
-
-class LowersHeads(Node):
-    """Mutant that copies any received sequence number into its version vector, even a lower one."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-
-        def lower(turn: Turn, origin: Any, head: int) -> None:
-            self.components.replica.commits.of(turn).covered[
-                origin
-            ] = self.components.replica.versions.staged_coverage[origin] = Coverage(head)
-
-        self.components.replica.versions.advance = lower  # type: ignore[method-assign]
-
-
-class CountsTheExpired(Node):
-    """Mutant that keeps expired entries in its digest."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        assert DIGESTS_META_KEY
-        digests = self.components.replica.digests
-
-        def move_on(_: Any, time_ms: int) -> None:
-            digests.swept_ms = time_ms
-
-        digests.expire = move_on  # type: ignore[method-assign]
-
-
-class PurgesWithoutItsDigests(Node):
-    """Mutant that stores its digests with writes, but not with the purge of expired values."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        stage_digests = self.components.replica.stage_digests
-
-        def with_writes_only(turn: Turn, *, can_wait: bool = False) -> None:
-            if can_wait:
-                stage_digests(turn, can_wait=True)
-
-        self.components.replica.stage_digests = with_writes_only  # type: ignore[method-assign]
-
-
-class StoresStaleGroups(Node):
-    """Mutant whose commits store the group hashes that it has started with."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        subtotals = self.components.replica.digests._subtotals
-        hashes = subtotals.group_hashes()
-        subtotals.group_hashes = lambda: hashes  # type: ignore[method-assign]
-
-
-class PullsNothing(Node):
-    """Mutant that never starts a sync session."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.sync_receiver._start_next = lambda turn: None  # type: ignore[method-assign]
-
-
-class KeepsItsTimestamps(Node):
-    """Mutant that never retracts the entries that it wrote with a wrong clock."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.clock_repair.tick = lambda turn: None  # type: ignore[method-assign]
-
-
-class TrustsItsClock(Node):
-    """Mutant that takes timestamps from its own clock, without correcting it against its peers."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.time._update_correction = lambda: None  # type: ignore[method-assign]
-
-
-class ReusesReservedSeqs(Node):
-    """Mutant that reuses the sequence numbers of writes that were acknowledged from memory and lost in a crash."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.replica.versions.next_seq = self.components.replica.versions.own_head + 1
-
-
-class TrustsItsDirectory(Node):
-    """Mutant that continues its sequence numbers even if its data directory may have been rolled back."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.write_gate._start_new_lineage = lambda turn, why: None  # type: ignore[method-assign]
-
-
-class ComparesNothing(Node):
-    """Mutant that never compares digests, assuming that equal version vectors imply equal entries."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.divergence.on_heartbeat = lambda *_: None  # type: ignore[method-assign]
-
-
-class AlarmsAtOnce(Node):
-    """Mutant that mistakes entries that arrived out of order for a divergence between replicas."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.replica.digest_history.record_entry = lambda *_: None  # type: ignore[method-assign]
-        self.components.divergence._is_confirmed = lambda *_: True  # type: ignore[method-assign]
-
-
-class RefusesAll(Node):
-    """Mutant that rejects every write, which is safe but useless."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self._handlers |= dict.fromkeys((Put, Delete, WriteKeys), self._refuse)
-
-    def _refuse(self, turn: Turn, write: Put | Delete | WriteKeys) -> None:
-        turn.reply_after_commit(write.ref, RequestError("overloaded", "no"))
-
-
-Mutant = tuple[type[Node], str, Callable[[int], Plan]]
 
 
 def apart_plan(_: int) -> Plan:
@@ -324,61 +81,10 @@ def skewed_plan(_: int) -> Plan:
     return Plan(nodes=3, faults_s=10, quiet_s=15, skew_ms=5000, crash_every_s=1, writes_per_s=60)
 
 
-class ErasesByItsClock(Node):
-    """Mutant that purges a value as soon as it has expired by the local clock."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.value_purger.confirmed_ms = self.components.time.steady_ms  # type: ignore[method-assign]
-        self.components.time.time_ms = self.components.time.steady_ms  # type: ignore[method-assign]
-
-
-class ErasesNothing(Node):
-    """Mutant that never purges expired values."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.value_purger.confirmed_ms = lambda _: 0  # type: ignore[method-assign]
-
-
-MUTANTS: list[Mutant] = [
-    (RepliesBeforeDurable, "D1", plan_of),
-    (RepliesMidBatch, "D1", plan_of),
-    (ReversesBatches, "D3", plan_of),
-    (AdvertisesStaged, "S2", plan_of),
-    (CutsAtTheEnd, "S2", flaky_links_plan),
-    (JumpsGaps, "S2", plan_of),
-    (ReusesSeqs, "S1", plan_of),
-    (ForgetsTheClock, "H1", skewed_plan),
-    (LastArrivalWins, "S", plan_of),
-    (NeverDials, "L1", plan_of),
-    (LowersHeads, "D2", plan_of),
-    (CountsTheExpired, "T1", plan_of),
-    (PurgesWithoutItsDigests, "T1", plan_of),
-    (StoresStaleGroups, "T1", plan_of),
-    (PullsNothing, "S5", plan_of),
-    (ComparesNothing, "S5", corruption_plan),
-    (AlarmsAtOnce, "C1", plan_of),
-    (RefusesAll, "F1", plan_of),
-    (KeepsItsTimestamps, "S5", wrong_clock_plan),
-    (TrustsItsClock, "H2", wrong_clock_plan),
-    (ErasesByItsClock, "V1", wrong_clock_plan),
-    (ErasesNothing, "V2", plan_of),
-    (TrustsItsDirectory, "S1", restore_plan),
-    (ReusesReservedSeqs, "S1", restore_plan),
-]
-
-
-@pytest.mark.parametrize(("mutant", "check", "plan"), MUTANTS, ids=[kind.__name__ for kind, _, _ in MUTANTS])
-def test_mutant_is_caught(mutant: type[Node], check: str, plan: Callable[[int], Plan]) -> None:
-    """Each replication mutant violates its expected invariant for at least one seed."""
-    assert_caught(mutant, check, plan, SEEDS)
-
-
-def run_outage_of_the_dialed_node(node_class: type[Node]) -> None:
+def outage_of_the_dialed_node() -> None:
     """Keep n3 down until the faults end. It cannot dial n2, which does not have it as a seed either."""
     plan = without_faults(Plan(nodes=3, writes_per_s=2, outbound_only=("n2",)))
-    swarm = Swarm(0, plan, node_class)
+    swarm = Swarm(0, plan)
     swarm.at(plan.faults_s - 5, lambda: swarm.crash(swarm.hosts["n3"]))
     swarm.at(
         plan.faults_s - 0.1,
@@ -387,14 +93,245 @@ def run_outage_of_the_dialed_node(node_class: type[Node]) -> None:
     swarm.run()
 
 
-def test_never_redialing_a_dead_member_is_caught() -> None:
-    """A member that cannot dial is found again after its restart, except by `NeverRedialsDead`.
+def release_replies(turn: Turn) -> None:
+    turn.effects += turn.after_commit
+    turn.after_commit = []
 
-    Random faults rarely catch this mutant, because a returning member usually dials the others itself.
-    """
-    run_outage_of_the_dialed_node(Node)
-    with pytest.raises(Violation, match=r"^I9"):
-        run_outage_of_the_dialed_node(NeverRedialsDead)
+
+@caught_by(random_faults(), "D1")
+def replies_before_durable(patch):
+    """Writes are acknowledged before they are durable."""
+    wrap(
+        patch, Node, "_effects_of", lambda original, self, turn: release_replies(turn) or original(self, turn)
+    )
+
+
+@caught_by(random_faults(), "D1")
+def replies_mid_batch(patch):
+    """All but the last request of an input batch are acknowledged before they are durable."""
+
+    def handle_input(original, self, turn, input_):
+        release_replies(turn)
+        original(self, turn, input_)
+
+    wrap(patch, Node, "handle_input", handle_input)
+
+
+@caught_by(random_faults(), "D3")
+def reverses_batches(patch):
+    """The writes of a batch are applied in reverse order, so that the first write of a key wins."""
+
+    def put_many(original, self, turn, keyspace, *columns):
+        return original(self, turn, keyspace, *(column[::-1] for column in columns))[::-1]
+
+    wrap(patch, LwwWriter, "put_many", put_many)
+
+
+@caught_by(random_faults(), "S2")
+def advertises_staged_rows(patch):
+    """The version vector advances when rows are staged, instead of when they are durable."""
+
+    def cover(original, self, turn, origin, first, last):
+        original(self, turn, origin, first, last)
+        self.vector[origin] = self.staged_head(origin)
+
+    wrap(patch, VersionVector, "cover", cover)
+
+
+@caught_by(random_faults(flaky_links_plan, 5), "S2")
+def sync_adopts_current_vector(patch):
+    """A sync ends by adopting the peer's current version vector, not that of the transferred snapshot."""
+
+    def complete(original, self, turn, session):
+        session.cut = session.cut | self.peer_heads.get(session.node, {})
+        original(self, turn, session)
+
+    wrap(patch, SyncReceiver, "_complete", complete)
+
+
+@caught_by(random_faults(), "S2")
+def vector_jumps_gaps(patch):
+    """The version vector advances to the end of a batch although earlier entries are missing."""
+
+    def merge_batch(original, self, turn, author, batch):
+        if not original(self, turn, author, batch):
+            self.versions.advance(turn, (author, batch.lineage), batch.last)
+        return True
+
+    wrap(patch, Replica, "merge_batch", merge_batch)
+
+
+@caught_by(random_faults(), "S1")
+def restart_reuses_seqs(patch):
+    """Sequence numbers start from 1 at each boot."""
+    after_init(patch, Node, lambda node: setattr(node.components.replica.versions, "next_seq", 1))
+
+
+@caught_by(random_faults(skewed_plan, 4), "H1")
+def restart_forgets_clock(patch):
+    """The hybrid logical clock forgets all issued and observed timestamps at a restart."""
+    after_init(patch, Node, lambda node: setattr(node.components.clock, "last", 0))
+
+
+@caught_by(random_faults(plan_of, 14), r"S\d")
+def last_arrival_wins(patch):
+    """The entry that arrives last wins, whatever its version."""
+    patch.setattr(Replica, "newest", noop)
+    patch.setattr(Replica, "newest_many", lambda self, _, keys: [None] * len(keys))
+
+
+@caught_by(outage_of_the_dialed_node, "I9")
+def never_redials_dead_member(patch):
+    """A member that was declared dead is never dialed again."""
+    patch.setattr(Dialer, "schedule_dead_redial", lambda self, node, *_: self.by_node.pop(node, None))
+    patch.setattr(Dialer, "ensure_link", noop)
+
+
+@caught_by(random_faults(), "L1")
+def never_dials(patch):
+    """Scheduled dials are never performed."""
+    patch.setattr(Dialer, "dial_due", noop)
+
+
+@caught_by(random_faults(), "D2")
+def lowers_heads(patch):
+    """Any received sequence number is copied into the version vector, even a lower one."""
+
+    def lower_heads(node):
+        replica = node.components.replica
+
+        def advance(turn, origin, head):
+            replica.commits.of(turn).covered[origin] = replica.versions.staged_coverage[origin] = Coverage(
+                head
+            )
+
+        replica.versions.advance = advance
+
+    after_init(patch, Node, lower_heads)
+
+
+@caught_by(random_faults(), "T1")
+def digest_keeps_expired_entries(patch):
+    """Expired entries stay in the digest."""
+
+    def keep_expired(node):
+        digests = node.components.replica.digests
+        digests.expire = lambda _, time_ms: setattr(digests, "swept_ms", time_ms)
+
+    after_init(patch, Node, keep_expired)
+
+
+@caught_by(random_faults(), "T1")
+def purge_stores_no_digests(patch):
+    """Digests are stored with writes, but not with the purge of expired values."""
+
+    def stage_digests(original, self, turn, *, can_wait=False):
+        if can_wait:
+            original(self, turn, can_wait=True)
+
+    wrap(patch, Replica, "stage_digests", stage_digests)
+
+
+@caught_by(random_faults(), "T1")
+def stores_stale_group_hashes(patch):
+    """Commits store the group hashes that the node has started with."""
+
+    def freeze_hashes(node):
+        subtotals = node.components.replica.digests._subtotals
+        hashes = subtotals.group_hashes()
+        subtotals.group_hashes = lambda: hashes
+
+    after_init(patch, Node, freeze_hashes)
+
+
+@caught_by(random_faults(plan_of, 3), "S5")
+def never_pulls(patch):
+    """No sync session is ever started."""
+    patch.setattr(SyncReceiver, "_start_next", noop)
+
+
+@caught_by(random_faults(wrong_clock_plan), "S5")
+def never_retracts_timestamps(patch):
+    """A node never retracts the entries that it wrote with a wrong clock."""
+    patch.setattr(ClockRepair, "tick", noop)
+
+
+@caught_by(random_faults(wrong_clock_plan), "H2")
+def never_corrects_clock(patch):
+    """A node takes timestamps from its own clock, without correcting it against its peers."""
+    patch.setattr(ClusterTime, "_update_correction", noop)
+
+
+@caught_by(random_faults(restore_plan, 7), "S1")
+def reuses_reserved_seqs(patch):
+    """The sequence numbers of writes that were acknowledged from memory and lost in a crash are reused."""
+
+    def ignore_reservation(node):
+        versions = node.components.replica.versions
+        versions.next_seq = versions.own_head + 1
+
+    after_init(patch, Node, ignore_reservation)
+
+
+@caught_by(random_faults(restore_plan), "S1")
+def rollback_keeps_lineage(patch):
+    """A node continues its sequence numbers even if its data directory may have been rolled back."""
+    patch.setattr(WriteGate, "_start_new_lineage", noop)
+
+
+@caught_by(random_faults(corruption_plan), "S5")
+def never_compares_digests(patch):
+    """Equal version vectors are assumed to imply equal entries."""
+    patch.setattr(DivergenceDetector, "on_heartbeat", noop)
+
+
+@caught_by(random_faults(plan_of, 1), "C1")
+def reordering_counts_as_divergence(patch):
+    """Entries that arrived out of order are mistaken for a divergence between replicas."""
+    patch.setattr(DigestHistory, "record_entry", noop)
+    patch.setattr(DivergenceDetector, "_is_confirmed", lambda *_: True)
+
+
+@caught_by(random_faults(), "F1")
+def refuses_all_writes(patch):
+    """Every write is rejected, which is safe but useless."""
+
+    def handle_input(original, self, turn, input_):
+        if isinstance(input_, Put | Delete | WriteKeys):
+            turn.reply_after_commit(input_.ref, RequestError("overloaded", "no"))
+        else:
+            original(self, turn, input_)
+
+    wrap(patch, Node, "handle_input", handle_input)
+
+
+@caught_by(random_faults(wrong_clock_plan), "V1")
+def purges_by_local_clock(patch):
+    """A value is purged as soon as it has expired by the local clock."""
+
+    def use_local_clock(node):
+        components = node.components
+        components.value_purger.confirmed_ms = components.time.time_ms = components.time.steady_ms
+
+    after_init(patch, Node, use_local_clock)
+
+
+@caught_by(random_faults(), "V2")
+def never_purges_values(patch):
+    """Expired values are never purged."""
+    patch.setattr(ExpiredValuePurger, "confirmed_ms", lambda *_: 0)
+
+
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """Each replication mutant violates its invariant."""
+    mutant.assert_caught()
+
+
+@pytest.mark.parametrize("script", scripts_of(mutants_of(__name__)))
+def test_script_passes_without_mutants(script):
+    """All invariants hold on the unmodified code."""
+    script()
 
 
 @pytest.mark.parametrize("plan", [apart_plan, skewed_plan], ids=["apart", "skewed"])

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import pytest
 from msgspec.structs import replace
 
@@ -13,15 +11,16 @@ from peernode.protocol.core.turn import Turn
 from peernode.protocol.keyspaces.primary_lease_record import LEASE_KEY
 from peernode.protocol.primary.failover import CatchUp, Failover
 
+from ..mutation import caught_by, mutants_of
 from .hosts import Host
-from .mutation import Patch, assert_scenario_catches
+from .mutation import drill
 from .scenarios import primaries
-from .scenarios.membership import Scenario
 from .simulation import Swarm
 
 
-def a_fence_that_is_not_durable(patch: pytest.MonkeyPatch) -> None:
-    """Mutant: voters forget the primary's fencing token when they restart."""
+@caught_by(drill(primaries.old_primary_returns, 3, 1), "P3")
+def restart_forgets_fence(patch):
+    """Voters forget the primary's fencing token when they restart."""
     boot = Swarm.boot
 
     def forget_and_boot(swarm: Swarm, host: Host, *seeds: str) -> None:
@@ -36,8 +35,9 @@ def a_fence_that_is_not_durable(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Swarm, "boot", forget_and_boot)
 
 
-def a_voter_that_takes_a_lower_fence(patch: pytest.MonkeyPatch) -> None:
-    """Mutant: a voter ignores the fencing token, and accepts writes from any former primary."""
+@caught_by(drill(primaries.old_primary_returns, 3), "P1")
+def voter_ignores_fence(patch):
+    """A voter ignores the fencing token, and accepts writes from any former primary."""
     judge = LocalVoter._check_prepare
 
     def judge_the_rest(voter: LocalVoter, turn: Turn, step: Prepare, index: int) -> NoVote | None:
@@ -47,8 +47,9 @@ def a_voter_that_takes_a_lower_fence(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(LocalVoter, "_check_prepare", judge_the_rest)
 
 
-def a_primary_that_serves_at_once(patch: pytest.MonkeyPatch) -> None:
-    """Mutant: a new primary serves before it has caught up with a majority of the voters."""
+@caught_by(drill(primaries.lagging_node_takes_over, 3), "P3")
+def primary_serves_before_catch_up(patch):
+    """A new primary serves before it has caught up with a majority of the voters."""
 
     def serve(failover: Failover, turn: Turn, catch_up: CatchUp) -> bool:
         failover._catch_ups.pop(catch_up.voter_group[0], None)
@@ -58,19 +59,8 @@ def a_primary_that_serves_at_once(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Failover, "_try_serve", serve)
 
 
-MUTANTS: list[tuple[Callable[[pytest.MonkeyPatch], None], Scenario, int, str]] = [
-    (a_fence_that_is_not_durable, primaries.old_primary_returns, 3, "P3"),
-    (a_voter_that_takes_a_lower_fence, primaries.old_primary_returns, 3, "P1"),
-    (a_primary_that_serves_at_once, primaries.lagging_node_takes_over, 3, "P3"),
-]
-
-
 @pytest.mark.fast
-@pytest.mark.parametrize(
-    ("mutant", "drill", "nodes", "check"), MUTANTS, ids=[mutant.__name__ for mutant, *_ in MUTANTS]
-)
-def test_mutant_is_caught(
-    mutant: Patch, drill: Scenario, nodes: int, check: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each failover mutant violates its expected invariant for at least one seed."""
-    assert_scenario_catches(mutant, drill, nodes, check, monkeypatch)
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """Each failover mutant violates its invariant."""
+    mutant.assert_caught()

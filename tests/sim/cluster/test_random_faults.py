@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from peernode.protocol.replica.store import Origin
 from peernode.protocol.replica.vector_checkpoints import VectorCheckpoints
 
+from ..mutation import caught_by, during, mutants_of
 from .hosts import checkpoint_plan, wrong_clock_plan
-from .mutation import assert_some_seed_violates
+from .mutation import random_faults
 from .simulation import Swarm
 
 FAST_SEEDS = 3
@@ -82,19 +82,16 @@ def test_invariants_hold_with_vector_checkpoints(folding_seed: int) -> None:
     Swarm(folding_seed, checkpoint_plan(folding_seed)).run()
 
 
-def test_checkpoint_covered_too_early_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The checks catch a mutant that claims a vector checkpoint on receipt, without having the writes it lists."""
-    original = VectorCheckpoints._try_cover
+@caught_by(random_faults(checkpoint_plan, 18), "S6")
+def covers_checkpoint_on_receipt(patch):
+    """A node claims a vector checkpoint on receipt, without having the writes that it lists."""
+    during(patch, VectorCheckpoints, "_try_cover", VectorCheckpoints, "head_of", lambda *_: 1 << 62)
 
-    def cover(self: VectorCheckpoints, name: Origin) -> bool:
-        with monkeypatch.context() as patch:
-            patch.setattr(self, "head_of", lambda origin: 1 << 62)
-            return original(self, name)
 
-    monkeypatch.setattr(VectorCheckpoints, "_try_cover", cover)
-    assert_some_seed_violates(
-        "covered too early", "S6", range(20), lambda seed: Swarm(seed, checkpoint_plan(seed)).run()
-    )
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """The checks catch a version vector that covers too much of a checkpoint."""
+    mutant.assert_caught()
 
 
 def test_the_same_seed_gives_the_same_trace() -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from random import Random
@@ -15,9 +14,9 @@ from peernode.protocol.inputs import Increment, Input, WaitUntilWritable, WriteK
 from peernode.protocol.node import Node
 from peernode.protocol.savepoint import Savepoint
 
+from ..mutation import Seeded, caught_by, mutants_of, noop, wrap
 from .checks import require
 from .hosts import plan_of
-from .mutation import assert_some_seed_violates
 from .simulation import Swarm
 from .workloads.keys import random_write
 
@@ -102,27 +101,35 @@ def test_rolled_back_writes_leave_no_trace(seed: int) -> None:
     run_seed(seed)
 
 
-def incomplete_rollback(index: int) -> Callable[[Savepoint], list[Entry]]:
-    """Return a broken `Savepoint.roll_back` that keeps the turn's rows (`index` 0) or replies (`index` 2)."""
-    roll_back = Savepoint.roll_back
+def keep_in_turn(patch: pytest.MonkeyPatch, index: int) -> None:
+    """Make a rollback skip one of the turn's lists."""
 
-    def mutant(self: Savepoint) -> list[Entry]:
+    def roll_back(original, self):
         self._turn_lengths = tuple(1 << 30 if at == index else it for at, it in enumerate(self._turn_lengths))
-        return roll_back(self)
+        return original(self)
 
-    return mutant
-
-
-MUTANTS = {
-    "keeps_replies": ("roll_back", incomplete_rollback(2), "P1"),
-    "keeps_rows": ("roll_back", incomplete_rollback(0), "P2"),
-    "keeps_overlay_and_digests": ("_restore_entries", lambda *_: None, ("D1", "T1", "C1")),
-}
+    wrap(patch, Savepoint, "roll_back", roll_back)
 
 
-@pytest.mark.parametrize("name", MUTANTS)
-def test_an_incomplete_rollback_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+@caught_by(Seeded(run_seed, range(4)), "P1")
+def rollback_keeps_replies(patch):
+    """The responses to rolled-back writes are sent."""
+    keep_in_turn(patch, 2)
+
+
+@caught_by(Seeded(run_seed, range(4)), "P2")
+def rollback_keeps_rows(patch):
+    """The rows of rolled-back writes are stored."""
+    keep_in_turn(patch, 0)
+
+
+@caught_by(Seeded(run_seed, range(4)), "D1|T1|C1")
+def rollback_keeps_overlay_and_digests(patch):
+    """Rolled-back entries stay in memory, and in the digests."""
+    patch.setattr(Savepoint, "_restore_entries", noop)
+
+
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
     """The checks catch each mutant whose rollback fails to undo one kind of state."""
-    method, mutant, check = MUTANTS[name]
-    monkeypatch.setattr(Savepoint, method, mutant)
-    assert_some_seed_violates(name, check, range(4), run_seed)
+    mutant.assert_caught()

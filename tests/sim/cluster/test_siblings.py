@@ -34,9 +34,9 @@ from peernode.protocol.kv.reads import ScanPage
 from peernode.protocol.kv.watcher import WatchCursor, Watcher
 from peernode.protocol.outcomes import KeyspaceCreated, Written
 
+from ..mutation import Seeded, caught_by, mutants_of
 from .checks import require
 from .hosts import Host, Plan
-from .mutation import Patch, assert_some_seed_violates
 from .simulation import Swarm
 from .workloads.watchers import Watchers
 
@@ -285,13 +285,19 @@ def test_siblings_are_kept_until_resolved(policy: str, settings: Plan) -> None:
         seed_runner(policy, settings)(seed)
 
 
-def continues_its_row(patch: pytest.MonkeyPatch) -> None:
-    """Mutant: a node reuses its sibling rows after a restart, which is unsafe after a restore from backup."""
+def conflicting_writes(*first: int, restores: bool = False) -> Seeded:
+    return Seeded(seed_runner(MANUAL, plan(restores=restores)), range(20), first)
+
+
+@caught_by(conflicting_writes(8, restores=True), "B1")
+def restart_reuses_sibling_row(patch):
+    """A node reuses its sibling rows after a restart, which is unsafe after a restore from backup."""
     patch.setattr("peernode.protocol.store_wiring.make_writer_id", lambda node, run, began: node[:10])
 
 
-def ignores_context(patch: pytest.MonkeyPatch) -> None:
-    """Mutant: a write ignores the client's causal context, and replaces all siblings that the node has."""
+@caught_by(conflicting_writes(), "B1")
+def ignores_context(patch):
+    """A write ignores the client's causal context, and replaces all siblings that the node has."""
     write = SiblingWrites._write
 
     def write_all(self: SiblingWrites, *args: Any) -> Entry:
@@ -300,8 +306,9 @@ def ignores_context(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(SiblingWrites, "_write", write_all)
 
 
-def context_is_not_transitive(patch: pytest.MonkeyPatch) -> None:
-    """Mutant: a write that replaces a sibling does not also supersede the versions which that sibling replaced."""
+@caught_by(conflicting_writes(), "B3")
+def context_is_not_transitive(patch):
+    """A write that replaces a sibling does not also supersede the versions which that sibling replaced."""
     following = KeyVersions.next_write
 
     def next_row(self: KeyVersions, writer: bytes, seen: CausalContext) -> tuple[bytes, int, CausalContext]:
@@ -316,15 +323,7 @@ def context_is_not_transitive(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.fast
-@pytest.mark.parametrize(
-    ("mutant", "check", "restores"),
-    [
-        (continues_its_row, "B1", True),
-        (ignores_context, "B1", False),
-        (context_is_not_transitive, "B3", False),
-    ],
-)
-def test_mutant_is_caught(mutant: Patch, check: str, restores: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
     """The checks catch each mutant that loses a sibling or resurrects a replaced one."""
-    mutant(monkeypatch)
-    assert_some_seed_violates(mutant.__name__, check, range(20), seed_runner(MANUAL, plan(restores=restores)))
+    mutant.assert_caught()

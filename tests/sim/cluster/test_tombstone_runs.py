@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
 
 import pytest
 from msgspec import structs
 
-from peernode.protocol.antientropy import reconcile
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.antientropy.reconcile import Reconciler
-from peernode.protocol.core.rows import Entry
 from peernode.protocol.gc.collector import TombstonePurger
 from peernode.protocol.kv import writes
 from peernode.protocol.kv.counters.layout import CounterShare
@@ -23,12 +20,10 @@ from peernode.protocol.replica.digests import StoreDigests
 from peernode.protocol.replica.gc_horizon import is_before_horizon
 from peernode.protocol.replica.replica import Replica
 
-from .checks import Violation
+from ..mutation import Seeded, caught_by, mutants_of, noop, wrap
 from .hosts import Plan
-from .mutation import assert_some_seed_violates
-from .regressions.tombstones import PRESENT, old_version_arrives_during_manifest
+from .regressions import counter_mutants, write_order_mutants
 from .rejoin_runs import RejoinSwarm
-from .test_regressions import Mutation, all_have_left, noop, wrapped
 from .tombstone_runs import NEVER_S, GcSwarm, gc_plan
 
 
@@ -111,111 +106,164 @@ def test_counter_reset_cancels_only_observed_increments(seed: int) -> None:
     GcSwarm(seed, counter_plan(seed)).run()
 
 
-def last_reset_wins(
-    original: object, self: Replica, turn: object, full_key: tuple, value: object, *rest: int
-) -> Entry:
-    is_cover = full_key[1].endswith(b"c") and value is not None and len(full_key[1]) == 33
-    return original(self, turn, full_key, value, *(rest[:1] if is_cover else rest))
+def gc_runs(*first: int) -> Seeded:
+    return Seeded(lambda seed: GcSwarm(seed).run(), range(40), first)
 
 
-def deleting_rows(self: CounterReset, turn: object, shares: list[CounterShare]) -> None:
-    for share in shares:
-        self.delete_row(turn, share.row)
+def counter_runs(*first: int) -> Seeded:
+    return Seeded(lambda seed: GcSwarm(seed, counter_plan(seed)).run(), range(40), first)
 
 
-def treating_stored_entries_as_incoming(
-    original: Callable, self: PreHorizonEntries, turn: object, *rest: object
-) -> list[Entry]:
-    for entry in self._replica._store.entries.values():
-        if entry.value is not None and is_before_horizon(entry, self._replica.horizons.by_keyspace):
-            self._resolve_entry(turn, entry, 0)
-    return original(self, turn, *rest)
+def rejoin_runs(*first: int) -> Seeded:
+    return Seeded(lambda seed: RejoinSwarm(seed).play(), range(1, 40), first)
 
 
-def as_a_write(original: Callable, entry: Entry, ends_ms: int) -> tuple:
-    return original(entry, ends_ms) if entry.is_counter else (entry.value, ends_ms, 0)
+@caught_by(gc_runs(10), "C1")
+def manifest_removes_nothing(patch):
+    """The entries that a manifest omits stay."""
+    patch.setattr(Reconciler, "_remove_entry", noop)
 
 
-TOMBSTONE_MUTANTS: dict[str, tuple[str, Mutation]] = {
-    "nothing_struck": ("C1", (Reconciler, "_remove_entry", noop)),
-    "all_written_anew": ("E1", wrapped(PreHorizonEntries, "resolve", treating_stored_entries_as_incoming)),
-    "nothing_dropped": ("E3", (TombstonePurger, "_try_purge", noop)),
-    "rows_stay": ("E3", (StrayCounterRowsTask, "_is_stray", noop)),
-    "runs_stay": ("E3", (DeadEphemeralKeysTask, "step", lambda *_: True)),
-    "all_renewals_end": (
-        "E2",
-        (PreHorizonEntries, "_has_seen", lambda self, entry, parted: entry.refreshed_hlc > 0),
-    ),
-    "refresh_is_a_write": ("E6", wrapped(writes, "refresh_fields", as_a_write)),
-    "markers_compared": (
-        "C1",
-        wrapped(
-            StoreDigests,
-            "__init__",
-            lambda original, self, stored, _, progress: original(self, stored, (), progress),
-        ),
-    ),
-    "watchers_go_on": ("W1", (Watcher, "has_gap", False)),
-}
-COUNTER_MUTANTS: dict[str, tuple[str, Mutation]] = {
-    "no_cover": ("K5", (CounterReset, "_write_resets", noop)),
-    "last_cover": ("K", wrapped(Replica, "put", last_reset_wins)),
-    "absorbed": ("K5", (CounterReset, "_write_resets", deleting_rows)),
-    "covers_all": ("K4", (CounterShare, "has_increments", property(lambda it: it.reset is None))),
-    "hidden": ("K4", (CounterReset, "_restore_hidden", noop)),
-}
+@caught_by(gc_runs(), "E1")
+def resurrects_stored_entries(patch):
+    """Stored entries from before the GC horizon are judged like incoming ones."""
+
+    def treating_stored_entries_as_incoming(original, self, turn, *rest):
+        for entry in self._replica._store.entries.values():
+            if entry.value is not None and is_before_horizon(entry, self._replica.horizons.by_keyspace):
+                self._resolve_entry(turn, entry, 0)
+        return original(self, turn, *rest)
+
+    wrap(patch, PreHorizonEntries, "resolve", treating_stored_entries_as_incoming)
 
 
-@pytest.mark.parametrize("name", TOMBSTONE_MUTANTS | COUNTER_MUTANTS)
-def test_gc_or_counter_mutant_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each garbage collection or counter reset mutant violates its expected invariant for at least one seed."""
-    check, mutant = (TOMBSTONE_MUTANTS | COUNTER_MUTANTS)[name]
-    plan = gc_plan if name in TOMBSTONE_MUTANTS else counter_plan
-    monkeypatch.setattr(*mutant)
-    assert_some_seed_violates(name, check, range(40), lambda seed: GcSwarm(seed, plan(seed)).run())
+@caught_by(gc_runs(), "E3")
+def never_purges_tombstones(patch):
+    """Tombstones are kept forever."""
+    patch.setattr(TombstonePurger, "_try_purge", noop)
 
 
-def without_lifting(
-    original: Callable, self: PreHorizonEntries, turn: object, entry: Entry, parted: int
-) -> None:
-    if self._is_live(entry) and not self._has_seen(entry, parted):
-        self._replica.merge(turn, entry.origin, [entry])
-    else:
-        original(self, turn, entry, parted)
+@caught_by(gc_runs(3), "E3")
+def keeps_stray_counter_rows(patch):
+    """The rows of a counter that no longer exists are kept forever."""
+    patch.setattr(StrayCounterRowsTask, "_is_stray", noop)
 
 
-def without_its_expiry(
-    original: Callable, self: PreHorizonEntries, turn: object, entry: Entry, rank: int
-) -> None:
-    original(self, turn, structs.replace(entry, expires_ms=0) if not entry.is_counter else entry, rank)
+@caught_by(gc_runs(30), "E3")
+def keeps_keys_of_ended_runs(patch):
+    """The ephemeral keys of a finished process are kept forever."""
+    patch.setattr(DeadEphemeralKeysTask, "step", lambda *_: True)
 
 
-REJOIN_MUTANTS: dict[str, tuple[str, Mutation]] = {
-    "no_repair_of_order": ("E4", (PreHorizonEntries, "_may_lift", noop)),
-    "any_node_uncovers": ("E5", wrapped(CounterReset, "__init__", all_have_left)),
-    "lifting_persists": ("E7", wrapped(PreHorizonEntries, "_lift", without_its_expiry)),
-    "nothing_lifted": ("S5", wrapped(PreHorizonEntries, "_resolve_entry", without_lifting)),
-}
+@caught_by(gc_runs(10), "E2")
+def deletes_every_pre_horizon_refresh(patch):
+    """A TTL refresh from before the GC horizon is deleted even if this node never had its value."""
+    patch.setattr(PreHorizonEntries, "_has_seen", lambda self, entry, parted: entry.refreshed_hlc > 0)
 
 
-@pytest.mark.parametrize("name", REJOIN_MUTANTS)
-def test_write_order_mutant_is_caught(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each write order mutant violates its expected invariant in the simulation of rejoin_runs.py."""
-    check, mutant = REJOIN_MUTANTS[name]
-    monkeypatch.setattr(*mutant)
-    assert_some_seed_violates(name, check, range(1, 40), lambda seed: RejoinSwarm(seed).play())
+@caught_by(gc_runs(9), "E6")
+def refresh_is_a_write(patch):
+    """A TTL refresh ranks like a new write of the value."""
+
+    def as_a_write(original, entry, ends_ms):
+        return original(entry, ends_ms) if entry.is_counter else (entry.value, ends_ms, 0)
+
+    wrap(patch, writes, "refresh_fields", as_a_write)
 
 
-def test_treating_a_losing_version_as_deleted_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The checks catch a mutant that infers a delete from a version that lost on arrival.
-
-    The mutant expects the peer's manifest to list every version that arrived, even those that this node never
-    stored.
-    """
-    assert old_version_arrives_during_manifest() == PRESENT
-    covers_held = reconcile._covers_held_version
-    monkeypatch.setattr(
-        reconcile, "_covers_held_version", lambda vector, dots: covers_held(vector, dict.fromkeys(dots, True))
+@caught_by(gc_runs(9), "C1")
+def digests_include_tombstones(patch):
+    """Digests include the tombstones of keyspaces in which nodes purge them."""
+    wrap(
+        patch,
+        StoreDigests,
+        "__init__",
+        lambda original, self, stored, _, progress: original(self, stored, (), progress),
     )
-    with pytest.raises(Violation, match=r"^E2"):
-        old_version_arrives_during_manifest()
+
+
+@caught_by(gc_runs(), "W1")
+def watcher_ignores_purged_deletes(patch):
+    """A watcher that has missed a purged delete continues without a resync."""
+    patch.setattr(Watcher, "has_gap", False)
+
+
+@caught_by(counter_runs(), "K5")
+def set_cancels_no_increments(patch):
+    """A set or delete of a counter writes no reset rows."""
+    patch.setattr(CounterReset, "_write_resets", noop)
+
+
+@caught_by(counter_runs(2), r"K\d")
+def last_reset_wins(patch):
+    """Of two resets of a counter row, the later one wins, and not the one that has seen more."""
+
+    def put(original, self, turn, full_key, value, *rest):
+        is_cover = full_key[1].endswith(b"c") and value is not None and len(full_key[1]) == 33
+        return original(self, turn, full_key, value, *(rest[:1] if is_cover else rest))
+
+    wrap(patch, Replica, "put", put)
+
+
+@caught_by(counter_runs(), "K5")
+def reset_deletes_counter_rows(patch):
+    """A set or delete of a counter deletes the rows of other nodes."""
+
+    def deleting_rows(self, turn, shares):
+        for share in shares:
+            self.delete_row(turn, share.row)
+
+    patch.setattr(CounterReset, "_write_resets", deleting_rows)
+
+
+@caught_by(counter_runs(), "K4")
+def reset_cancels_later_increments(patch):
+    """A reset cancels all increments of a row, even those that it has not seen."""
+    patch.setattr(CounterShare, "has_increments", property(lambda it: it.reset is None))
+
+
+@caught_by(counter_runs(1), "K4")
+def delete_hides_unseen_increments(patch):
+    """A counter stays deleted although it has increments that the delete had not seen."""
+    patch.setattr(CounterReset, "_restore_hidden", noop)
+
+
+@caught_by(rejoin_runs(), "E4")
+def inverted_writes_stay_in_random_runs(patch):
+    """The random runs, too, catch a lifted write that keeps winning against later ones."""
+    write_order_mutants.inverted_writes_stay(patch)
+
+
+@caught_by(rejoin_runs(), "E5")
+def any_node_deletes_counter_rows_in_random_runs(patch):
+    """The random runs, too, catch a node that deletes other members' counter rows."""
+    counter_mutants.any_node_deletes_counter_rows(patch)
+
+
+@caught_by(rejoin_runs(19), "E7")
+def lifting_drops_ttl(patch):
+    """An entry loses its expiry when it is lifted above the GC horizon."""
+
+    def without_its_expiry(original, self, turn, entry, rank):
+        original(self, turn, structs.replace(entry, expires_ms=0) if not entry.is_counter else entry, rank)
+
+    wrap(patch, PreHorizonEntries, "_lift", without_its_expiry)
+
+
+@caught_by(rejoin_runs(30), "S5")
+def resurrects_without_lifting(patch):
+    """An unseen write from before the GC horizon is merged at its old rank."""
+
+    def without_lifting(original, self, turn, entry, parted):
+        if self._is_live(entry) and not self._has_seen(entry, parted):
+            self._replica.merge(turn, entry.origin, [entry])
+        else:
+            original(self, turn, entry, parted)
+
+    wrap(patch, PreHorizonEntries, "_resolve_entry", without_lifting)
+
+
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant of garbage collection, counter resets or write order violates its invariant."""
+    mutant.assert_caught()

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from random import Random
 
 import pytest
 
-from peernode.protocol.core.rows import Entry
 from peernode.protocol.inputs import Delete, Put, Touch
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import Written
 from peernode.protocol.replica import merge
 
+from ..mutation import Seeded, caught_by, mutants_of
 from .hosts import Plan
-from .mutation import assert_some_seed_violates
 from .simulation import Swarm
 
 INTERVAL_S = 0.02
@@ -63,9 +61,14 @@ def test_ttl_refresh_never_wins_against_a_later_write() -> None:
         run_seed(seed)
 
 
+@caught_by(Seeded(run_seed, range(20)), "S2")
+def orders_by_timestamp_alone(patch):
+    """Entries are ordered by timestamp alone, so that a TTL refresh can undo a delete."""
+    patch.setattr(merge, "outranks", lambda entry, other: entry.version > other.version)
+
+
 @pytest.mark.fast
-def test_ordering_by_timestamp_alone_is_caught(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The checks catch a mutant that orders entries by timestamp alone, so that a TTL refresh can undo a delete."""
-    by_timestamp: Callable[[Entry, Entry], bool] = lambda entry, other: entry.version > other.version  # noqa: E731
-    monkeypatch.setattr(merge, "outranks", by_timestamp)
-    assert_some_seed_violates("ByStamp", "S2", range(20), run_seed)
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """The checks catch a TTL refresh that wins against a later write."""
+    mutant.assert_caught()

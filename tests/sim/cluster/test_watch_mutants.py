@@ -2,90 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import replace
-from typing import Any
 
 import msgspec
 import pytest
 
-from peernode.protocol.kv.watcher import WatchBatch, Watcher
+from peernode.protocol.kv.change_feed import ChangeFeed
+from peernode.protocol.kv.watcher import Watcher
 from peernode.protocol.membership.table import GONE_STATES
 from peernode.protocol.node import Node
+from peernode.protocol.store_queries import StoreQueries
 
+from ..mutation import after_init, caught_by, mutants_of, wrap
 from .hosts import Plan, plan_of
-from .mutation import assert_caught
+from .mutation import random_faults
 from .simulation import Swarm
-
-SEEDS = range(30)
-
-
-class WatcherMutant(Node):
-    """Base class for mutant nodes whose watchers are instances of the class `kind`."""
-
-    kind: type[Watcher]
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.queries.root_store.watcher = lambda *args, **options: self.kind(
-            self.components.change_feed, *args, **options
-        )
-
-
-class IgnoresCursor(WatcherMutant):
-    """Mutant whose watchers resume at the node's next change, even with a cursor from another node or process."""
-
-    class kind(Watcher):
-        def __init__(self, *args: Any, **options: Any) -> None:
-            super().__init__(*args, **options)
-            self._feed_index = self._feed.next_index
-
-
-class SkipsExpiries(WatcherMutant):
-    """Mutant whose watchers catch up on missed writes, but not on missed expiries."""
-
-    class kind(Watcher):
-        def _read_expired(self, until_ms: int) -> tuple[int, list[Any]]:
-            return until_ms, []
-
-
-class SkipsChangesDuringCatchUp(WatcherMutant):
-    """Mutant whose watchers skip the changes that were stored while they were catching up."""
-
-    class kind(Watcher):
-        def advance(self, batch: WatchBatch) -> None:
-            if self._feed_index is None and batch.feed_index is not None:
-                batch = msgspec.structs.replace(batch, feed_index=self._feed.next_index)
-            super().advance(batch)
-
-
-class SkipsTheChangeThatWakesIt(WatcherMutant):
-    """Mutant whose idle watchers skip the change that wakes them."""
-
-    class kind(Watcher):
-        def wake(self, feed_index: int) -> None:
-            super().wake(feed_index + 1)
-
-
-class SeesNothingAcrossGaps(WatcherMutant):
-    """Mutant whose watchers catch up only to the version vector, and miss entries beyond a sequence gap."""
-
-    class kind(Watcher):
-        def _unread_ranges(self) -> Any:
-            return [
-                (it, known, self._replica.versions.vector.get(it, 0))
-                for it, known, _ in super()._unread_ranges()
-            ]
-
-
-class BelievesItsNumbers(WatcherMutant):
-    """Mutant that lets a watcher resume from a cursor that includes writes lost in a disk rollback."""
-
-    kind = Watcher
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.queries.root_store.can_resume = lambda place: True
 
 
 def restore_plan(_: int) -> Plan:
@@ -103,46 +34,80 @@ def restore_plan(_: int) -> Plan:
     )
 
 
-class OmitsEphemeralDeletes(Node):
-    """Mutant that does not notify watchers when ephemeral keys disappear with their node."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        self.components.change_feed.live_runs = dict  # type: ignore[method-assign]
-
-
-class ShowsUnknownRuns(Node):
-    """Mutant that shows ephemeral keys from any process of a node, even an earlier one, unless the node is down."""
-
-    def __init__(self, *args: Any) -> None:
-        super().__init__(*args)
-        members = self.components.membership.table.members
-        self.components.replica.is_owner_gone = lambda entry: (
-            entry.is_ephemeral and entry.node in members and members[entry.node].state in GONE_STATES
-        )
-
-
 def ephemeral_plan(seed: int) -> Plan:
     """Return a plan in which half of the puts write ephemeral keys, which exist only while their node runs."""
     return replace(plan_of(seed), tied=0.5)
 
 
-MUTANTS = [
-    (IgnoresCursor, "W1", plan_of),
-    (SkipsExpiries, "W1", plan_of),
-    (SkipsChangesDuringCatchUp, "W1", plan_of),
-    (SkipsTheChangeThatWakesIt, "W1", plan_of),
-    (SeesNothingAcrossGaps, "W1", plan_of),
-    (BelievesItsNumbers, "W1", restore_plan),
-    (OmitsEphemeralDeletes, "W1", ephemeral_plan),
-    (ShowsUnknownRuns, "W3", ephemeral_plan),
-]
+@caught_by(random_faults(), "W1")
+def ignores_cursor(patch):
+    """A watcher resumes at the node's next change, even with a cursor from another node or process."""
+    after_init(patch, Watcher, lambda self: setattr(self, "_feed_index", self._feed.next_index))
 
 
-@pytest.mark.parametrize(("mutant", "check", "plan"), MUTANTS, ids=[kind.__name__ for kind, _, _ in MUTANTS])
-def test_mutant_is_caught(mutant: type[Node], check: str, plan: Callable[[int], Plan]) -> None:
-    """Each watcher mutant violates its expected invariant for at least one seed."""
-    assert_caught(mutant, check, plan, SEEDS)
+@caught_by(random_faults(), "W1")
+def catch_up_skips_expiries(patch):
+    """A watcher catches up on missed writes, but not on missed expiries."""
+    patch.setattr(Watcher, "_read_expired", lambda self, until_ms: (until_ms, []))
+
+
+@caught_by(random_faults(), "W1")
+def skips_changes_during_catch_up(patch):
+    """A watcher skips the changes that were stored while it was catching up."""
+
+    def advance(original, self, batch):
+        if self._feed_index is None and batch.feed_index is not None:
+            batch = msgspec.structs.replace(batch, feed_index=self._feed.next_index)
+        original(self, batch)
+
+    wrap(patch, Watcher, "advance", advance)
+
+
+@caught_by(random_faults(), "W1")
+def skips_waking_change(patch):
+    """An idle watcher skips the change that wakes it."""
+    wrap(patch, Watcher, "wake", lambda original, self, feed_index: original(self, feed_index + 1))
+
+
+@caught_by(random_faults(plan_of, 6), "W1")
+def catch_up_stops_at_gap(patch):
+    """A watcher catches up only to the version vector, and misses entries beyond a sequence gap."""
+
+    def unread_ranges(original, self):
+        return [(it, known, self._replica.versions.vector.get(it, 0)) for it, known, _ in original(self)]
+
+    wrap(patch, Watcher, "_unread_ranges", unread_ranges)
+
+
+@caught_by(random_faults(restore_plan, 8), "W1")
+def resumes_after_rollback(patch):
+    """A watcher may resume from a cursor that includes writes lost in a disk rollback."""
+    patch.setattr(StoreQueries, "can_resume", lambda *_: True)
+
+
+@caught_by(random_faults(ephemeral_plan), "W1")
+def omits_ephemeral_deletes(patch):
+    """Watchers are not notified when ephemeral keys disappear with their node."""
+    after_init(patch, ChangeFeed, lambda self: setattr(self, "live_runs", dict))
+
+
+@caught_by(random_faults(ephemeral_plan, 3), "W3")
+def shows_keys_of_earlier_runs(patch):
+    """Ephemeral keys from any process of a node are visible, even an earlier one, unless the node is down."""
+
+    def ignore_runs(node):
+        members = node.components.membership.table.members
+        node.components.replica.is_owner_gone = lambda entry: (
+            entry.is_ephemeral and entry.node in members and members[entry.node].state in GONE_STATES
+        )
+
+    after_init(patch, Node, ignore_runs)
+
+
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """Each watcher mutant violates its invariant."""
+    mutant.assert_caught()
 
 
 def test_ephemeral_keys_disappear_with_their_node() -> None:

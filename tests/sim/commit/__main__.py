@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import argparse
 import sys
-from contextlib import nullcontext
 
-from .mutants import MUTANTS
+from ..mutation import planted
+from .mutants import BUGS
 from .runs import Totals, play, replay_command, run_many
 from .trace import TraceFilter
 
@@ -20,7 +20,7 @@ def main() -> int:
         return run_one(options)
     seeds = range(options.first_seed, options.first_seed + options.runs)
     totals = Totals()
-    for chunk_totals in run_many(seeds, options.jobs, CHUNK, options.mutant):
+    for chunk_totals in run_many(seeds, options.jobs, CHUNK, BUGS.get(options.mutant)):
         for seed, message in chunk_totals.violations:
             print(f"seed {seed}: {message}\n    {replay_command(seed, message, options.mutant)}", flush=True)
         before = totals.runs
@@ -41,7 +41,7 @@ def run_one(options: argparse.Namespace) -> int:
         if trace_filter is not None and trace_filter.matches(line):
             print(line)
 
-    with MUTANTS[options.mutant].planted() if options.mutant else nullcontext():
+    with planted(BUGS.get(options.mutant)):
         totals = play([options.seed], print_line if trace_filter is not None else None)
     print("\n".join(message for _, message in totals.violations) or "nothing is broken")
     return 1 if totals.violations else 0
@@ -61,7 +61,7 @@ def read_options() -> argparse.Namespace:
         help="print the trace (with --seed), or its lines about TXID",
     )
     parser.add_argument(
-        "--mutant", choices=sorted(MUTANTS), help="inject this bug, to see which check detects it"
+        "--mutant", choices=sorted(BUGS), help="inject this bug, to see which check detects it"
     )
     return parser.parse_args()
 

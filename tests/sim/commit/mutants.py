@@ -1,22 +1,19 @@
-"""Mutants: broken variants of the commit protocol, which prove that the model's checks can fail.
+"""Mutants of the commit protocol, which prove that the model's checks can fail.
 
-Each mutant changes one decision by temporarily replacing a function. test_mutants.py lists the seeds that catch it.
+A seed's run changes when the model or the protocol changes. Use `--mutant NAME` to find new seeds.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager
-from typing import Any
-from unittest.mock import patch
+from collections.abc import Iterator
 
 import msgspec
 
 from peernode.protocol.commit import coordinator, recovery, role_wiring
 from peernode.protocol.commit.coordinator import Coordinator
-from peernode.protocol.commit.coordinator_txn_state import Attempt, VoteCount
+from peernode.protocol.commit.coordinator_txn_state import VoteCount
 from peernode.protocol.commit.locks import LockTable
-from peernode.protocol.commit.messages import Accept, OutcomeAck, Promise, RequestPromise
+from peernode.protocol.commit.messages import Accept
 from peernode.protocol.commit.outbox import StepOutbox
 from peernode.protocol.commit.outcome_delivery import OutcomeDelivery
 from peernode.protocol.commit.reads import quorum_read
@@ -25,269 +22,241 @@ from peernode.protocol.commit.reconfig.state_transfer import StateTransferManage
 from peernode.protocol.commit.reconfig.voter_sets import VoterSets
 from peernode.protocol.commit.records import TxnRecords
 from peernode.protocol.commit.recovery import TxnRecoveries
-from peernode.protocol.commit.request_types import TxnTask
 from peernode.protocol.commit.role_wiring import CommitProtocol
-from peernode.protocol.commit.transaction import AcceptorState, Op, TxnHeader, TxnId
+from peernode.protocol.commit.transaction import TxnId
 from peernode.protocol.commit.voter import LocalVoter
 from peernode.protocol.core.effects import Reply
-from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import RequestError
-from peernode.protocol.types import FullKey, NodeId
+
+from ..mutation import Seeded, bugs_of, caught_by, noop, wrap
+from .runs import play
 
 
-class Patch(msgspec.Struct, frozen=True):
-    """A temporary replacement for the attribute `name` of `owner`."""
-
-    owner: object
-    name: str
-    replacement: Any
-
-
-class Mutant(msgspec.Struct, frozen=True):
-    """A deliberate bug, made of patches. `check` names the invariant that must catch it."""
-
-    description: str
-    check: str
-    patches: tuple[Patch, ...]
-
-    @contextmanager
-    def planted(self) -> Iterator[None]:
-        """Apply the patches, so that every node has the bug for the duration of the `with` block."""
-        with ExitStack() as stack:
-            for one in self.patches:
-                stack.enter_context(patch.object(one.owner, one.name, one.replacement))
-            yield
+def violations_of(seed: int) -> Iterator[str]:
+    totals = play([seed])
+    yield from (message for _, message in totals.violations)
+    if totals.progress_violation is not None:
+        yield totals.progress_violation
 
 
-# Coordinator mutants
+def random_faults(*first: int) -> Seeded:
+    return Seeded(violations_of, range(300), first)
 
 
-def abort_on_timeout(self: Coordinator, turn: Turn, attempt: Attempt) -> None:
-    """Mutant: on a timeout, the coordinator proposes "not prepared" although no voter voted NO."""
-    if attempt.header.txid in self._attempts:
-        for index, vote_count in enumerate(attempt.vote_counts):
-            if vote_count.proposed is None and vote_count.chosen is None:
-                vote_count.proposed = False
-                for node in vote_count.voters:
-                    self._outbox.send(node, Accept(attempt.header, index, 1, False))
+@caught_by(random_faults(30, 48), "C1")
+def aborts_on_timeout(patch):
+    """On a timeout, the coordinator proposes "not prepared" although no voter voted NO."""
+
+    def abort_on_timeout(self, turn, attempt):
+        if attempt.header.txid in self._attempts:
+            for index, vote_count in enumerate(attempt.vote_counts):
+                if vote_count.proposed is None and vote_count.chosen is None:
+                    vote_count.proposed = False
+                    for node in vote_count.voters:
+                        self._outbox.send(node, Accept(attempt.header, index, 1, False))
+
+    patch.setattr(Coordinator, "_recover_if_stuck", abort_on_timeout)
 
 
-def count_majority(self: VoteCount) -> None:
-    """Mutant: treat a majority of YES votes as chosen, skipping Paxos ballot 1."""
-    if len(self.yes) >= self.quorum_size:
-        self.chosen = True
-    elif len(self.no) >= self.quorum_size:
-        self.chosen = False
+@caught_by(random_faults(1, 2, 3), "C4")
+def majority_skips_ballot(patch):
+    """A majority of YES votes counts as chosen, without Paxos ballot 1."""
+
+    def count_majority(self):
+        if len(self.yes) >= self.quorum_size:
+            self.chosen = True
+        elif len(self.no) >= self.quorum_size:
+            self.chosen = False
+
+    patch.setattr(VoteCount, "try_decide", count_majority)
 
 
-def txid_without_run(node: bytes, run: int, counter: int) -> TxnId:
-    """Mutant: omit the run from transaction ids, so that a restarted node reuses its ids."""
-    return TxnId(node, 1, counter)
+@caught_by(random_faults(5, 6), "C5")
+def restart_reuses_txids(patch):
+    """Transaction ids omit the run, so that a restarted coordinator reuses them and their ballot 1."""
+    patch.setattr(coordinator, "TxnId", lambda node, run, counter: TxnId(node, 1, counter))
 
 
-def txid_without_node(node: bytes, run: int, counter: int) -> TxnId:
-    """Mutant: omit the node from transaction ids, so that different coordinators use the same ids."""
-    return TxnId(bytes([1]) * 32, 1, counter)
+@caught_by(random_faults(9, 15), "C5")
+def coordinators_share_txids(patch):
+    """Transaction ids omit the node, so that different coordinators use the same ids."""
+    patch.setattr(coordinator, "TxnId", lambda node, run, counter: TxnId(bytes([1]) * 32, 1, counter))
+    patch.setattr(role_wiring, "validate_step", noop)
 
 
-def chain_attempts(self: Coordinator, turn: Turn, attempt: Attempt) -> None:
-    """Mutant: on a timeout, the coordinator starts a new attempt while the previous one is undecided."""
-    if attempt.header.txid in self._attempts:
-        self._recover(turn, attempt.header)
-        for running in attempt.batch:
-            self._try_start(turn, running)
+@caught_by(random_faults(32, 37), "C7")
+def retries_undecided_attempt(patch):
+    """On a timeout, the coordinator starts a new attempt while the previous one is undecided."""
+
+    def chain_attempts(self, turn, attempt):
+        if attempt.header.txid in self._attempts:
+            self._recover(turn, attempt.header)
+            for running in attempt.batch:
+                self._try_start(turn, running)
+
+    patch.setattr(Coordinator, "_recover_if_stuck", chain_attempts)
 
 
-# Voter mutants
+@caught_by(random_faults(0, 1, 2), "C9")
+def refuses_all_transactions(patch):
+    """Every transaction is rejected, which is safe but makes no progress."""
+
+    def reject_all(self, turn, task):
+        turn.emit(Reply(task.ref, RequestError("overloaded", "no")))
+
+    patch.setattr(Coordinator, "begin", reject_all)
 
 
-_standing = LocalVoter._acceptor_state
+@caught_by(random_faults(34), "C1")
+def accepts_despite_promise(patch):
+    """A voter ignores its Paxos promise when it receives `Accept`."""
+
+    def accept_despite_promise(original, self, sender, step):
+        instance = original(self, sender, step)
+        if instance is not None and isinstance(step, Accept):
+            return msgspec.structs.replace(instance, promised=0)
+        return instance
+
+    wrap(patch, LocalVoter, "_acceptor_state", accept_despite_promise)
 
 
-def accept_despite_promise(
-    self: LocalVoter, sender: NodeId, step: Accept | RequestPromise
-) -> AcceptorState | None:
-    """Mutant: a voter ignores its Paxos promise when it receives `Accept`."""
-    instance = _standing(self, sender, step)
-    if instance is not None and isinstance(step, Accept):
-        return msgspec.structs.replace(instance, promised=0)
-    return instance
+@caught_by(random_faults(0, 1, 2), "C4")
+def votes_before_durable(patch):
+    """Votes and promises are sent before they are durable."""
+    patch.setattr(StepOutbox, "send_when_durable", StepOutbox.send)
 
 
-def lock_writes_only(self: LockTable, txid: TxnId, wanted: Iterable[tuple[FullKey, Op]]) -> None:
-    """Mutant: do not lock keys that a transaction only checks."""
-    for full_key, op in wanted:
-        if op.writes:
-            self._holders.setdefault(full_key, {})[txid] = True
+@caught_by(random_faults(1, 2), "C1")
+def recovery_always_aborts(patch):
+    """Recovery always proposes "not prepared"."""
+    patch.setattr(recovery, "choose_value", lambda promises: False)
 
 
-# Other mutants
+@caught_by(random_faults(16, 19, 34), "C1")
+def recovery_commits_on_one_yes(patch):
+    """Recovery proposes "prepared" on a single YES vote if no value was accepted."""
+
+    def prepared_if_any_yes(promises):
+        accepted = [promise.accepted for promise in promises if promise.accepted is not None]
+        return max(accepted)[1] if accepted else any(promise.vote for promise in promises)
+
+    patch.setattr(recovery, "choose_value", prepared_if_any_yes)
 
 
-def prepared_if_any_yes(promises: list[Promise]) -> bool:
-    """Mutant: recovery proposes "prepared" on a single YES vote if no value was accepted."""
-    accepted = [promise.accepted for promise in promises if promise.accepted is not None]
-    return max(accepted)[1] if accepted else any(promise.vote for promise in promises)
+@caught_by(random_faults(27, 124, 131), "C1")
+def recoveries_share_ballots(patch):
+    """Recovery chooses ballots as if no other node could recover the transaction."""
+    patch.setattr(TxnRecoveries, "_proposers", lambda self, _: [self._outbox.me])
 
 
-def forget_at_once(self: OutcomeDelivery, turn: Turn, sender: NodeId, step: OutcomeAck) -> None:
-    """Mutant: forget an outcome after the first voter acknowledges it, without waiting for the others."""
-    for txid in step.txids:
-        pending = self._pending.pop(txid, None)
-        if pending is not None:
-            for node in pending.recipients:
-                self._forgets_to_send.setdefault(node, []).append(txid)
-            self._schedule_flush(turn)
+@caught_by(random_faults(2, 3, 5), "C8")
+def never_recovers(patch):
+    """In-doubt transactions are never recovered."""
+    patch.setattr(TxnRecoveries, "begin", noop)
 
 
-def is_any_voter(self: VoterSets, voter_group: tuple[int, int]) -> bool:
-    """Mutant: a node keeps voting after its store was lost or rolled back."""
-    return self._me in self.voters(voter_group)
+@caught_by(random_faults(5, 8), "C5")
+def reads_through_locks(patch):
+    """A voter answers a read although an in-doubt transaction writes the key."""
+    patch.setattr(LocalVoter, "_writer_of", noop)
 
 
-def do_nothing(*_: object, **__: object) -> None:
-    """Do nothing. Mutants use this function to disable a step of the protocol."""
+@caught_by(random_faults(2, 7, 11), "C5")
+def reads_one_voter(patch):
+    """The response of one voter is enough for a quorum read."""
+    patch.setattr(quorum_read, "majority", lambda _: 1)
 
 
-def reject_all(self: Coordinator, turn: Turn, task: TxnTask) -> None:
-    """Mutant: reject every transaction, which is safe but makes no progress."""
-    turn.emit(Reply(task.ref, RequestError("overloaded", "no")))
+@caught_by(random_faults(102, 369, 654), "C5")
+def takes_no_shared_locks(patch):
+    """Keys that a transaction only checks are not locked."""
+
+    def lock_writes_only(self, txid, wanted):
+        for full_key, op in wanted:
+            if op.writes:
+                self._holders.setdefault(full_key, {})[txid] = True
+
+    patch.setattr(LockTable, "acquire", lock_writes_only)
 
 
-def propose_alone(self: TxnRecoveries, header: TxnHeader) -> list[NodeId]:
-    """Mutant: choose recovery ballots as if no other node could recover the transaction."""
-    return [self._outbox.me]
+@caught_by(random_faults(3, 13), "C7")
+def ignores_duplicate_requests(patch):
+    """A voter does not know which transaction a request id belongs to."""
+    patch.setattr(LocalVoter, "_find_duplicate", noop)
 
 
-def is_replaced(self: VoterSets, voter_group: tuple[int, int]) -> bool:
-    """Mutant: any node that knows of a later epoch responds as if it were an up-to-date voter of that epoch."""
-    return self.epoch(voter_group[0]) > voter_group[1]
+@caught_by(random_faults(273, 366, 371), "C1")
+def forgets_outcome_early(patch):
+    """An outcome is forgotten after the first voter acknowledges it."""
+
+    def forget_at_once(self, turn, sender, step):
+        for txid in step.txids:
+            pending = self._pending.pop(txid, None)
+            if pending is not None:
+                for node in pending.recipients:
+                    self._forgets_to_send.setdefault(node, []).append(txid)
+                self._schedule_flush(turn)
+
+    patch.setattr(OutcomeDelivery, "on_outcome_ack", forget_at_once)
 
 
-_commits_of = TxnRecords.commits_of
+@caught_by(random_faults(0, 1, 2), "C6")
+def never_forgets_outcomes(patch):
+    """Outcomes are kept forever."""
+    patch.setattr(TxnRecords, "forget", noop)
 
 
-def requested_commits_of(self: TxnRecords, keyspace: int) -> list[tuple[TxnHeader, bool]]:
-    """Mutant: transfer only commits with a request id, as if no node could still be in doubt about a commit."""
-    return [(header, True) for header, _ in _commits_of(self, keyspace) if header.request_id is not None]
+@caught_by(random_faults(405, 1026), "C5")
+def votes_after_epoch_ended(patch):
+    """A voter keeps voting although the voters of a later epoch have taken over."""
+    patch.setattr(LocalVoter, "_has_epoch_ended", noop)
 
 
-def always_true(*_: object) -> bool:
-    return True
+@caught_by(random_faults(135, 137), "C5")
+def votes_before_state_transfer(patch):
+    """A new voter votes before its state transfer is complete."""
+    patch.setattr(StateTransferManager, "_is_complete", lambda *_: True)
 
 
-def quorum_of_one(voters: int) -> int:
-    """Mutant: treat a single voter as a majority."""
-    return 1
+@caught_by(random_faults(110, 190, 533), "C2")
+def transfers_from_one_voter(patch):
+    """A state transfer relies on a single earlier voter."""
+    patch.setattr(state_transfer, "majority", lambda _: 1)
 
 
-MUTANTS = {
-    "aborts-without-evidence": Mutant(
-        "the coordinator proposes ABORT on mere silence",
-        "C1",
-        (Patch(Coordinator, "_recover_if_stuck", abort_on_timeout),),
-    ),
-    "fast-with-a-majority": Mutant(
-        "chosen by a bare majority of YES, without ballot 1",
-        "C4",
-        (Patch(VoteCount, "try_decide", count_majority),),
-    ),
-    "reuses-ids": Mutant(
-        "a restarted coordinator uses its ids, and their ballot 1, again",
-        "C5",
-        (Patch(coordinator, "TxnId", txid_without_run),),
-    ),
-    "shares-ids": Mutant(
-        "two coordinators use one id",
-        "C5",
-        (Patch(coordinator, "TxnId", txid_without_node), Patch(role_wiring, "validate_step", do_nothing)),
-    ),
-    "chains-attempts": Mutant(
-        "a new attempt begins before the earlier is known to be aborted",
-        "C7",
-        (Patch(Coordinator, "_recover_if_stuck", chain_attempts),),
-    ),
-    "refuses-all": Mutant("a coordinator does nothing", "C9", (Patch(Coordinator, "begin", reject_all),)),
-    "forgets-promises": Mutant(
-        "a promise binds to nothing", "C1", (Patch(LocalVoter, "_acceptor_state", accept_despite_promise),)
-    ),
-    "speaks-before-durable": Mutant(
-        "votes and promises leave before they are durable",
-        "C4",
-        (Patch(StepOutbox, "send_when_durable", StepOutbox.send),),
-    ),
-    "recovery-always-aborts": Mutant(
-        "recovery always proposes ABORT", "C1", (Patch(recovery, "choose_value", lambda promises: False),)
-    ),
-    "recovery-hopes": Mutant(
-        "recovery proposes COMMIT if any voter said YES",
-        "C1",
-        (Patch(recovery, "choose_value", prepared_if_any_yes),),
-    ),
-    "shares-ballots": Mutant(
-        "two who finish a transaction use the same ballots",
-        "C1",
-        (Patch(TxnRecoveries, "_proposers", propose_alone),),
-    ),
-    "never-recovers": Mutant(
-        "in-doubt transactions are never recovered", "C8", (Patch(TxnRecoveries, "begin", do_nothing),)
-    ),
-    "reads-through-locks": Mutant(
-        "a voter answers reads although a transaction in doubt writes there",
-        "C5",
-        (Patch(LocalVoter, "_writer_of", do_nothing),),
-    ),
-    "reads-one-voter": Mutant(
-        "one voter's answer is enough to read", "C5", (Patch(quorum_read, "majority", quorum_of_one),)
-    ),
-    "ignores-shared-locks": Mutant(
-        "keys that are only checked are not locked", "C5", (Patch(LockTable, "acquire", lock_writes_only),)
-    ),
-    "forgets-requests": Mutant(
-        "a voter does not know which transaction a request belongs to",
-        "C7",
-        (Patch(LocalVoter, "_find_duplicate", do_nothing),),
-    ),
-    "forgets-early": Mutant(
-        "FORGET before all know the outcome",
-        "C1",
-        (Patch(OutcomeDelivery, "on_outcome_ack", forget_at_once),),
-    ),
-    "never-forgets": Mutant("outcomes are kept for ever", "C6", (Patch(TxnRecords, "forget", do_nothing),)),
-    "votes-on": Mutant(
-        "a voter goes on although others have taken over",
-        "C5",
-        (Patch(LocalVoter, "_has_epoch_ended", do_nothing),),
-    ),
-    "takes-over-blindly": Mutant(
-        "a store votes before it knows what it has to know",
-        "C5",
-        (Patch(StateTransferManager, "_is_complete", always_true),),
-    ),
-    "takes-one-word": Mutant(
-        "a store believes a single voter before it", "C2", (Patch(state_transfer, "majority", quorum_of_one),)
-    ),
-    "answers-in-doubt": Mutant(
-        "a voter answers a survey while it is in doubt",
-        "C2",
-        (Patch(StateTransferManager, "_prepared_in_doubt", lambda self, voter_group: []),),
-    ),
-    "lapses-early": Mutant(
-        "a store that does not know what has committed says that something has not",
-        "C2",
-        (Patch(VoterSets, "is_active_in_later_epoch", is_replaced),),
-    ),
-    "drops-open-ends": Mutant(
-        "state transfer omits commits without a request id, although a node may be in doubt about them",
-        "C2",
-        (Patch(TxnRecords, "commits_of", requested_commits_of),),
-    ),
-    "drops-requests": Mutant(
-        "requests are not taken over", "C7", (Patch(TxnRecords, "import_commit", do_nothing),)
-    ),
-    "votes-from-a-backup": Mutant(
-        "a voter whose disk was lost or set back goes on voting",
-        "C2",
-        (Patch(VoterSets, "is_active_voter", is_any_voter), Patch(CommitProtocol, "reset_voter", do_nothing)),
-    ),
-}
+@caught_by(random_faults(7, 16, 26), "C2")
+def answers_survey_in_doubt(patch):
+    """A voter answers a survey while it has in-doubt transactions."""
+    patch.setattr(StateTransferManager, "_prepared_in_doubt", lambda self, voter_group: [])
+
+
+@caught_by(random_faults(7, 23, 27), "C2")
+def incomplete_voter_denies_commit(patch):
+    """Any node that knows of a later epoch responds as if it were an up-to-date voter of that epoch."""
+    patch.setattr(VoterSets, "is_active_in_later_epoch", lambda self, group: self.epoch(group[0]) > group[1])
+
+
+@caught_by(random_faults(1088, 2400, 3144), "C2")
+def transfer_omits_anonymous_commits(patch):
+    """A state transfer omits commits without a request id, although a node may be in doubt about them."""
+
+    def requested_commits_of(original, self, keyspace):
+        return [(header, True) for header, _ in original(self, keyspace) if header.request_id is not None]
+
+    wrap(patch, TxnRecords, "commits_of", requested_commits_of)
+
+
+@caught_by(random_faults(256, 425, 608), "C7")
+def transfer_omits_request_ids(patch):
+    """A state transfer does not import the commits of earlier requests."""
+    patch.setattr(TxnRecords, "import_commit", noop)
+
+
+@caught_by(random_faults(19, 37, 46), "C2")
+def votes_after_rollback(patch):
+    """A node keeps voting after its store was lost or rolled back."""
+    patch.setattr(VoterSets, "is_active_voter", lambda self, group: self._me in self.voters(group))
+    patch.setattr(CommitProtocol, "reset_voter", noop)
+
+
+BUGS = bugs_of(__name__)

@@ -5,11 +5,10 @@ from __future__ import annotations
 import multiprocessing
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import nullcontext
 
+from ..mutation import Patch, planted
 from .checks import Violation
 from .model import TraceSink, run
-from .mutants import MUTANTS
 
 SHARE_IN_FAULTS = 0.3
 SHARE_AFTER = 0.8
@@ -18,7 +17,7 @@ SHARE_AFTER = 0.8
 Without this check, a node that rejects every request would satisfy all invariants.
 """
 
-SeedChunk = tuple[Sequence[int], str | None]
+SeedChunk = tuple[Sequence[int], Patch | None]
 
 
 class Totals:
@@ -102,7 +101,7 @@ def play(seeds: Iterable[int], trace_sink: TraceSink | None = None) -> Totals:
     return totals
 
 
-def run_many(seeds: range, jobs: int, chunk: int, mutant: str | None) -> Iterator[Totals]:
+def run_many(seeds: range, jobs: int, chunk: int, mutant: Patch | None) -> Iterator[Totals]:
     """Run the seeds in `jobs` processes, and yield the totals of each chunk as it finishes."""
     chunks: list[SeedChunk] = [
         (seeds[start : start + chunk], mutant) for start in range(0, len(seeds), chunk)
@@ -113,7 +112,7 @@ def run_many(seeds: range, jobs: int, chunk: int, mutant: str | None) -> Iterato
 
 def _play_chunk(seed_chunk: SeedChunk) -> Totals:
     seeds, mutant = seed_chunk
-    with MUTANTS[mutant].planted() if mutant else nullcontext():
+    with planted(mutant):
         return play(seeds)
 
 

@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Callable
 from functools import partial
 
-from .mutants import MUTANTS
+from .mutants import BUGS
 from .runs import OPERATIONS, Result, play
 
 REPORT_EVERY = 20
@@ -55,7 +55,7 @@ def runner_for(options: argparse.Namespace) -> Callable[[int], Result]:
         "crowd": options.crowd,
         "witness": options.witness,
     }
-    return partial(play, **workload, operations=options.operations, mutant=options.mutant)
+    return partial(play, **workload, operations=options.operations, mutant=BUGS.get(options.mutant))
 
 
 def print_result(result: Result, *, with_history: bool) -> int:
@@ -98,7 +98,7 @@ def read_options() -> argparse.Namespace:
         "--history", action="store_true", help="print the clients' operations and results (with --seed)"
     )
     parser.add_argument(
-        "--mutant", choices=sorted(MUTANTS), help="inject this bug, to see which check detects it"
+        "--mutant", choices=sorted(BUGS), help="inject this bug, to see which check detects it"
     )
     return parser.parse_args()
 

@@ -2,53 +2,67 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.commit import coordinator
-from peernode.protocol.commit.coordinator_txn_state import ActiveTask
 from peernode.protocol.inputs import Durable
 from peernode.protocol.keyspaces.definitions import Keyspaces
 from peernode.protocol.replica.messages import as_heads
 from peernode.runtime.runtime import Runtime
-from peernode.store.committer import CommitOutcome, StoreFailed
+from peernode.store.committer import StoreFailed
 
-from ..commit.mutants import MUTANTS as CORE_MUTANTS
-from ..commit.mutants import Mutant, Patch
-
-on_outcome = Runtime.on_commit_outcome
-
-
-def ignore_failed_sync(self: Runtime, outcome: CommitOutcome) -> None:
-    """Mutant of `Runtime.on_commit_outcome`: treat a failed fsync as a success."""
-    if isinstance(outcome, StoreFailed):
-        self.dispatch(Durable(self.core._after_commit.staged))
-    else:
-        on_outcome(self, outcome)
+from ..commit import mutants as commit_mutants
+from ..mutation import Scenario, bugs_of, caught_by, wrap
+from .runs import SHORT_RUN, play
 
 
-def share_one_version(members: list[ActiveTask]) -> list[tuple[ActiveTask, int]]:
-    """Mutant: give the same version to all writes that are batched into one transaction."""
-    return [(member, 0) for member in members]
+def history(seed: int, **workload: int) -> Scenario:
+    def run() -> Iterator[str]:
+        if violation := play(seed, **workload).violation:
+            yield violation
+
+    return run
 
 
-MUTANTS = CORE_MUTANTS | {
-    "witness-tells-all-heads": Mutant(
-        "others cover what a witness has only covered",
-        "history",
-        (Patch(SyncSender, "_cut_of", lambda self, walk, limits: as_heads(walk.cut)),),
-    ),
-    "witness-keeps-everything": Mutant(
-        "a witness stores what no voters decide",
-        "history",
-        (Patch(Keyspaces, "is_stored_on_witnesses", lambda *_: True),),
-    ),
-    "shares-a-version": Mutant(
-        "writes that share a transaction have one version",
-        "history",
-        (Patch(coordinator, "timestamp_offsets", share_one_version),),
-    ),
-    "forgives-a-failed-sync": Mutant(
-        "a daemon goes on after its store has failed",
-        "history",
-        (Patch(Runtime, "on_commit_outcome", ignore_failed_sync),),
-    ),
-}
+WITH_WITNESS = history(4, witness=True, operations=SHORT_RUN)
+
+
+@caught_by(WITH_WITNESS, ".*covers an entry")
+def witness_advertises_dropped_entries(patch):
+    """A peer that syncs from a witness covers the entries that the witness has dropped."""
+    patch.setattr(SyncSender, "_cut_of", lambda self, walk, limits: as_heads(walk.cut))
+
+
+@caught_by(WITH_WITNESS, ".*holds keys")
+def witness_stores_everything(patch):
+    """A witness stores the keyspaces that have no voters."""
+    patch.setattr(Keyspaces, "is_stored_on_witnesses", lambda *_: True)
+
+
+@caught_by(history(0, crowd=True), ".*two writes of x have the version")
+def batched_writes_share_version(patch):
+    """All writes of one transaction have the same version, which lets `if_version` miss an overwrite."""
+    patch.setattr(coordinator, "timestamp_offsets", lambda members: [(it, 0) for it in members])
+
+
+@caught_by(history(0), ".*went on after its store had failed")
+def ignores_failed_sync(patch):
+    """A failed fsync counts as a success, although the state of the disk is unknown."""
+
+    def on_commit_outcome(original, self, outcome):
+        if isinstance(outcome, StoreFailed):
+            self.dispatch(Durable(self.core._after_commit.staged))
+        else:
+            original(self, outcome)
+
+    wrap(patch, Runtime, "on_commit_outcome", on_commit_outcome)
+
+
+@caught_by(history(5), r"\w+: \d+ operations can be put in an order")
+def reads_one_voter(patch):
+    """The response of one voter is enough for a quorum read."""
+    commit_mutants.reads_one_voter(patch)
+
+
+BUGS = bugs_of(commit_mutants.__name__, __name__)

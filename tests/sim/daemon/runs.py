@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import tempfile
 from collections import Counter
-from contextlib import nullcontext
 from pathlib import Path
 from random import Random
 
@@ -17,13 +16,15 @@ from peernode.protocol.outcomes import KeyspaceCreated
 from ...checkers.appends import check_appends
 from ...checkers.history import History, Recorder, print_history
 from ...checkers.registers import Linearizable, check_registers
+from ..mutation import Patch, planted
 from .clients import KEYSPACE, Client, HotKeyClient, ListAppendClient, PrimaryClient, RegisterClient, Workload
 from .faults import FaultInjector
-from .mutants import MUTANTS
 from .simulation import Host, Simulation, simulate
 
 CLIENTS = 8
 OPERATIONS = 500
+SHORT_RUN = 200
+"""The number of operations in a short run, enough to expose a mutant or to check determinism."""
 FAULTY_SHARE = 0.7
 """The fraction of all operations that start while faults are being injected."""
 ANOMALIES_SHOWN = 3
@@ -50,12 +51,12 @@ def play(
     crowd: bool = False,
     witness: bool = False,
     operations: int = OPERATIONS,
-    mutant: str | None = None,
+    mutant: Patch | None = None,
 ) -> Result:
     """Simulate one seed and check the history. An exception during the run also counts as a violation.
 
     `appends` runs list-append transactions, `led` uses a keyspace with a primary, and `crowd` makes all clients
-    write one key. `witness` makes one of three or four nodes a voter without a full replica. `mutant` names a bug
+    write one key. `witness` makes one of three or four nodes a voter without a full replica. `mutant` is a bug
     from mutants.py to apply.
     """
     result = Result(seed)
@@ -70,8 +71,7 @@ def play(
         result.history = print_history(history)
         result.violation = check_history(history, appends=appends)
 
-    planted = MUTANTS[mutant].planted() if mutant else nullcontext()
-    with tempfile.TemporaryDirectory() as directory, planted:
+    with tempfile.TemporaryDirectory() as directory, planted(mutant):
         try:
             result.trace = simulate(seed, Path(directory), scenario)
         except Exception as error:  # noqa: BLE001  it is told, with the seed that shows it again

@@ -1,6 +1,7 @@
 """Simulated daemons that start from a secret: a sample of seeds, directed scenarios, and a mutant for each rule."""
 
 import shutil
+from functools import cache
 
 import pytest
 import trio
@@ -10,6 +11,7 @@ from peernode.protocol.lifecycle.formation import ClusterFormation
 from peernode.protocol.lifecycle.known_peers import KnownPeers
 from peernode.protocol.queries import NodeQueries
 
+from ..mutation import Scenario, caught_by, mutants_of, noop, scripts_of, wrap
 from .formation import Deployment, violation
 
 
@@ -88,28 +90,54 @@ async def all_addresses_change(simulation):
     await deployment.wait_for_one_cluster()
 
 
-on_resolved = KnownPeers._on_resolved
+@cache
+def simulated(scenario) -> Scenario:
+    def run():
+        assert not (message := violation(0, scenario)), message
+
+    run.__name__ = scenario.__name__
+    return run
 
 
-def resolve_only_while_forming(self, turn, resolved):
-    if self._first_sync.is_forming:
-        on_resolved(self, turn, resolved)
+@caught_by(simulated(two_pairs), "failed: a cluster of only")
+def forms_with_any_peer(patch):
+    """A cluster forms as soon as two nodes have met."""
+    patch.setattr(ClusterFormation, "_is_complete", lambda self, _: self._alive_peers())
 
 
-MUTANTS = [
-    (two_pairs, ClusterFormation, "_is_complete", lambda self, _: self._alive_peers(), "a cluster of only"),
-    (first_lock_during_partition, NodeQueries, "is_known_to_every_majority", lambda *_: True, "two holders"),
-    (more_newcomers_than_expected, KnownPeers, "has_tried_all_seeds", True, "a second cluster"),
-    (more_newcomers_than_expected, SyncReceiver, "set_suspended", lambda *_, **__: None, "timed out"),
-    (
-        only_a_witness_keeps_its_volume,
-        ClusterFormation,
-        "_existing_members",
-        lambda _: [],
-        "a second cluster",
-    ),
-    (all_addresses_change, KnownPeers, "_on_resolved", resolve_only_while_forming, "one cluster"),
-]
+@caught_by(simulated(first_lock_during_partition), "failed: two holders")
+def uses_keyspace_known_to_minority(patch):
+    """A new keyspace is used before every majority knows its definition."""
+    patch.setattr(NodeQueries, "is_known_to_every_majority", lambda *_: True)
+
+
+@caught_by(simulated(more_newcomers_than_expected), "failed: a second cluster")
+def forms_before_trying_all_seeds(patch):
+    """Enough newcomers form a cluster without looking for an existing one."""
+    patch.setattr(KnownPeers, "has_tried_all_seeds", True)
+
+
+@caught_by(simulated(more_newcomers_than_expected), "failed: .*timed out")
+def pulls_from_forming_node(patch):
+    """A node pulls from a peer that is still forming, and cannot respond."""
+    patch.setattr(SyncReceiver, "set_suspended", noop)
+
+
+@caught_by(simulated(only_a_witness_keeps_its_volume), "failed: a second cluster")
+def forms_beside_existing_member(patch):
+    """A node forms a cluster although a peer already belongs to one."""
+    patch.setattr(ClusterFormation, "_existing_members", lambda _: [])
+
+
+@caught_by(simulated(all_addresses_change), "failed: .*one cluster")
+def resolves_seeds_only_while_forming(patch):
+    """A member ignores the new addresses of its seeds."""
+
+    def on_resolved(original, self, turn, resolved):
+        if self._first_sync.is_forming:
+            original(self, turn, resolved)
+
+    wrap(patch, KnownPeers, "_on_resolved", on_resolved)
 
 
 @pytest.mark.parametrize("seed", [0])
@@ -118,18 +146,16 @@ def test_starts_under_faults_give_one_cluster(seed):
     assert violation(seed) == ""
 
 
-@pytest.mark.parametrize("scenario", dict.fromkeys(it[0] for it in MUTANTS))
+@pytest.mark.parametrize("scenario", scripts_of(mutants_of(__name__)))
 def test_scenario(scenario):
     """Each directed scenario passes."""
-    assert violation(0, scenario) == ""
+    scenario()
 
 
-@pytest.mark.parametrize("mutant", MUTANTS, ids=[it[2] for it in MUTANTS])
-def test_mutant_is_caught(monkeypatch, mutant):
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
     """Each rule is necessary: its scenario fails without it."""
-    scenario, *patch, message = mutant
-    monkeypatch.setattr(*patch)
-    assert message in violation(0, scenario)
+    mutant.assert_caught()
 
 
 def test_slow_and_failing_name_lookups():

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from .runs import play
-
-SHORT_RUN = 200
-"""The number of operations in a short run, enough to expose a mutant or to check determinism."""
+from ..mutation import mutants_of
+from . import mutants
+from .runs import SHORT_RUN, play
 
 
 def test_registers_are_linearizable() -> None:
@@ -39,26 +38,12 @@ def test_two_machines_and_a_witness_are_linearizable(seed: int, led: bool) -> No
     assert result.done[False] >= 0.8 * result.tried[False]
 
 
-@pytest.mark.parametrize(
-    ("mutant", "words"),
-    [("witness-tells-all-heads", "covers an entry"), ("witness-keeps-everything", "holds keys")],
-)
-def test_witness_mutants_are_caught(mutant: str, words: str) -> None:
-    """The checks catch a witness that advertises entries it has dropped, and one that drops no entries."""
-    assert words in play(4, witness=True, operations=SHORT_RUN, mutant=mutant).violation
-
-
 def test_writes_that_share_a_transaction_are_linearizable() -> None:
     """The history is linearizable when all clients write one key through all nodes, with and without faults."""
     result = play(0, crowd=True)
     assert result.violation == "", (
         f"python -m tests.sim.daemon --crowd --seed 0 --history\n{result.violation}"
     )
-
-
-def test_duplicate_version_mutant_is_caught() -> None:
-    """The checks catch two writes with one version, which would let `if_version` miss an overwrite."""
-    assert "two writes of x have the version" in play(0, crowd=True, mutant="shares-a-version").violation
 
 
 def test_list_appends_are_serializable() -> None:
@@ -69,16 +54,15 @@ def test_list_appends_are_serializable() -> None:
     )
 
 
-@pytest.mark.parametrize(("mutant", "seed", "appends"), [("reads-one-voter", 5, False)])
-def test_consistency_mutant_is_caught(mutant: str, seed: int, appends: bool) -> None:
-    """The history has an anomaly with the mutant, and none with the same seed without it."""
-    assert play(seed, appends=appends, mutant=mutant).violation != ""
-    assert play(seed, appends=appends).violation == "", "and without it all is well"
+def test_the_seed_that_catches_stale_reads_passes() -> None:
+    """The history in which `reads_one_voter` causes an anomaly has none without the mutant."""
+    assert play(5).violation == ""
 
 
-def test_mutant_that_ignores_a_failed_sync_is_caught() -> None:
-    """A daemon must exit after a failed fsync, because the state of its disk is unknown."""
-    assert "went on after its store had failed" in play(0, mutant="forgives-a-failed-sync").violation
+@pytest.mark.parametrize("mutant", mutants_of(mutants.__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant fails the check that is meant to catch it."""
+    mutant.assert_caught()
 
 
 def test_the_same_seed_gives_the_same_history() -> None:

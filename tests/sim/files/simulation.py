@@ -11,7 +11,9 @@ determines. Then the faults stop, and three invariants are checked:
 import os
 from contextlib import ExitStack, closing, contextmanager
 from itertools import permutations
+from pathlib import Path
 from random import Random
+from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from unittest.mock import patch
 
@@ -188,3 +190,13 @@ def play(home, seed):
             failure.add_note(f"replay: python -m tests.sim.files --first {seed} --seeds 1")
             raise
         return files
+
+
+def in_new_home(schedule, *arguments):
+    """Return a scenario for a mutant, which calls `schedule` with a temporary directory and `arguments`."""
+
+    def run():
+        with TemporaryDirectory() as home:
+            schedule(Path(home), *arguments)
+
+    return run

@@ -6,7 +6,8 @@ from peernode.bridges.files import merge
 from peernode.bridges.files.path_versions import FILE, body_of, rank
 from peernode.bridges.versions import StoredVersions, nearest_ancestors
 
-from .simulation import NAME, play, simulation_in
+from ..mutation import caught_by, mutants_of
+from .simulation import NAME, in_new_home, play, simulation_in
 
 pytestmark = pytest.mark.fast
 
@@ -108,22 +109,29 @@ def test_a_cycle_that_released_bridges_made_converges(tmp_path, monkeypatch, scr
     assert set(outcome_of(tmp_path, script).values()) >= {"n2 at 1", "n3 at 2"}
 
 
-@CYCLES
-def test_the_termination_check_catches_bridges_that_resend_in_a_cycle(tmp_path, monkeypatch, script):
-    """The checks catch a bridge that resends its version whenever that lists all stored versions as ancestors."""
-    monkeypatch.setattr(merge, "resolve_siblings", decide_as_version_0_2)
-    monkeypatch.setattr(
+@caught_by(in_new_home(outcome_of, AN_EDIT_AND_ITS_DELETE_LIST_EACH_OTHER), "the bridges never stop writing")
+@caught_by(in_new_home(outcome_of, TWO_EDITS_LIST_EACH_OTHER), "the bridges never stop writing")
+def resends_in_a_cycle(patch):
+    """A bridge resends its version whenever that lists all stored versions as ancestors."""
+    patch.setattr(merge, "resolve_siblings", decide_as_version_0_2)
+    patch.setattr(
         StoredVersions, "has_lost", lambda stored, _, past: all(it.change in past for it in stored.versions)
     )
-    with pytest.raises(AssertionError, match="never stop writing"):
-        outcome_of(tmp_path, script)
 
 
-@pytest.mark.parametrize(
-    ("method", "message"), [("_conflict_copies", "edits were lost"), ("_write", "the directories differ")]
-)
-def test_the_other_checks_catch_bridges_that_skip_a_step(tmp_path, monkeypatch, method, message):
-    """The checks catch a bridge that makes no conflict copies, and one that writes no files."""
-    monkeypatch.setattr(merge.PathMerger, method, lambda *_: [])
-    with pytest.raises(AssertionError, match=message):
-        outcome_of(tmp_path, "n1:edit n2:edit")
+@caught_by(in_new_home(outcome_of, "n1:edit n2:edit"), "edits were lost")
+def makes_no_conflict_copies(patch):
+    """The loser of a conflict is discarded."""
+    patch.setattr(merge.PathMerger, "_conflict_copies", lambda *_: [])
+
+
+@caught_by(in_new_home(outcome_of, "n1:edit n2:edit"), "the directories differ")
+def writes_no_files(patch):
+    """Other machines' edits are not written to the directory."""
+    patch.setattr(merge.PathMerger, "_write", lambda *_: [])
+
+
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant fails the check that is meant to catch it."""
+    mutant.assert_caught()

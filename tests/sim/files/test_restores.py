@@ -9,7 +9,8 @@ from peernode.bridges.version_vector import EditHistory
 from peernode.bridges.versions import ItemVersion, StoredVersions
 from peernode.limits import ANCESTORS_KEPT, BRIDGE_AUTHORS_MAX
 
-from .simulation import NAME, simulation_in
+from ..mutation import caught_by, mutants_of
+from .simulation import NAME, in_new_home, simulation_in
 
 pytestmark = pytest.mark.fast
 
@@ -60,11 +61,16 @@ def test_edits_that_a_restore_lost_are_sent_again(tmp_path, shared, lost, concur
     assert contents == expected
 
 
-def test_the_check_catches_a_bridge_that_knows_only_the_nearest_ancestors(tmp_path, monkeypatch):
-    """The checks catch a bridge without version vectors, which loses edits after a restore."""
-    monkeypatch.setattr(EditHistory, "packed", lambda *_: ())
-    with pytest.raises(AssertionError, match="edits were lost"):
-        lose_edits(tmp_path, MANY, MANY, 0, 0)
+@caught_by(in_new_home(lose_edits, MANY, MANY, 0, 0), "edits were lost")
+def knows_only_nearest_ancestors(patch):
+    """A version has no version vector."""
+    patch.setattr(EditHistory, "packed", lambda *_: ())
+
+
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """The checks catch a bridge that loses edits after a restore."""
+    mutant.assert_caught()
 
 
 def test_a_resent_edit_does_not_conflict_with_its_distant_descendant(tmp_path):

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from ..mutation import planted
 from .cuts import scratch_directory, violation_text, violations
+from .mutants import BUGS
 from .recording import record
 from .stores import STORES
-from .workload import FAULTS, Case, FailedCall
+from .workload import FAULTS, MUTANT_VARIABLE, Case, FailedCall
 
 
 def main() -> int:
     options = read_options()
     numbers = range(options.cuts) if options.cut is None else [options.cut]
     seeds = range(options.seeds) if options.seed is None else [options.seed]
-    violation_count = sum(count_violations(case_of(seed, options), numbers, options.keep) for seed in seeds)
+    if options.mutant:
+        os.environ[MUTANT_VARIABLE] = options.mutant
+    with planted(BUGS.get(options.mutant)):
+        violation_count = sum(
+            count_violations(case_of(seed, options), numbers, options.keep) for seed in seeds
+        )
     print(f"{len(seeds)} recordings, {len(seeds) * len(numbers)} cuts, {violation_count} broken promises")
     return 1 if violation_count else 0
 
@@ -67,10 +75,10 @@ def read_options() -> argparse.Namespace:
         "--fail", nargs=3, metavar=("LIFE", "CALL", "N"), help="only this call fails, as in: 0 fdatasync 11"
     )
     parser.add_argument(
-        "--store",
-        choices=STORES,
-        default="StoreWriter",
-        help="use this faulty store, to see which guarantees fail",
+        "--store", choices=STORES, default="StoreWriter", help="use this variant of the store"
+    )
+    parser.add_argument(
+        "--mutant", choices=sorted(BUGS), help="inject this bug, to see which guarantees fail"
     )
     parser.add_argument(
         "--direct-share",

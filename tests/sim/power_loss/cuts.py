@@ -35,7 +35,7 @@ from .disk import SECTORS, Disk, LossModel
 from .plan import Contents, IndexesDiffer, read
 from .recording import Acknowledged, Recording
 from .stores import STORES
-from .workload import DATABASE, INDEX, STORE, Case
+from .workload import DATABASE, INDEX, MUTANT_VARIABLE, STORE, Case
 
 SURVIVAL_PROBABILITIES = (0.0, 0.02, 0.5, 0.5, 0.9, 0.98, 1.0)
 """Probabilities that unsynced data survives a power cut. The extremes find bugs that 50 % does not."""
@@ -171,6 +171,8 @@ def violation_text(case: Case, image: DiskImage, violation: Violation) -> str:
     """Return a description of a violation, with the command that reproduces it."""
     options = f"--seed {case.seed} --cut {image.cut.number} --commits {case.commits} --store {case.store}"
     options += f" --direct-share {case.direct_share}"
+    if MUTANT_VARIABLE in os.environ:
+        options += f" --mutant {os.environ[MUTANT_VARIABLE]}"
     faults = " ".join(("--faults", *case.faults)) if case.faults else "--faults"
     if (failed := case.failed_call) is not None:
         faults = f"--fail {failed.life} {failed.call} {failed.when}"

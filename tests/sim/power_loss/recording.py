@@ -41,7 +41,17 @@ from .disk import (
     Write,
 )
 from .plan import Plan
-from .workload import ACKNOWLEDGED, EXIT_STORE_FAILED, INDEX, SQLITE_SYNC, STORE, Case, FailedCall, Fault
+from .workload import (
+    ACKNOWLEDGED,
+    DATABASE,
+    EXIT_STORE_FAILED,
+    INDEX,
+    SQLITE_SYNC,
+    STORE,
+    Case,
+    FailedCall,
+    Fault,
+)
 
 ROOT = Path(__file__).parents[3]
 CALLS = (
@@ -274,3 +284,16 @@ def hexed(text: str) -> str:
 
 def unhexed(text: str) -> bytes:
     return bytes.fromhex(text.encode().translate(None, b"\\x").decode())  # five times as fast as str.replace
+
+
+def failed_syncs(case: Case, life: int, directory: Path) -> list[tuple[Case, str]]:
+    cases = cases_that_fail(case, life, directory / "recording")
+    return [(case, name) for case, name in cases if case.failed_call.call != "pwrite64"]
+
+
+def failed_checkpoints(case: Case, directory: Path) -> list[tuple[Case, str]]:
+    _creation, *checkpoints = (
+        it for it in failed_syncs(case, 0, directory) if it[1] == f"{STORE}/{DATABASE}"
+    )
+    assert checkpoints
+    return checkpoints

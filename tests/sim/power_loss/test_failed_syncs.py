@@ -12,14 +12,12 @@ import pytest
 from ...e2e.harness.system_calls import sqlite_sync_call
 from .cuts import scratch_directory, violation_text, violations
 from .disk import SyncDirectoryFailed, SyncFailed
-from .recording import Acknowledged, Recording, cases_that_fail, record
-from .workload import DATABASE, JOURNALS, STORE, WAL, Case
+from .recording import Acknowledged, Recording, cases_that_fail, failed_checkpoints, failed_syncs, record
+from .workload import DATABASE, DIRECT, JOURNALS, STORE, WAL, Case
 
 pytestmark = pytest.mark.skipif(shutil.which("strace") is None, reason="strace is not installed")
 
 JOURNALED = Case(44, 20, store="MovesOften")
-DIRECT = Case(44, 20, store="MovesOften", direct_share=1)
-"""Chosen so that in the first process a reader interrupts one checkpoint, and two complete ones follow."""
 CUTS = range(10)
 DIRECTORY, DATABASE_FILE = STORE, f"{STORE}/{DATABASE}"
 DATA_FILES = {DATABASE_FILE, WAL, *JOURNALS}
@@ -66,17 +64,6 @@ def test_nothing_is_lost_whichever_file_finds_the_disk_full(
         assert recording.calls[recording.case.failed_call] == file
         assert set(recording.exits) == {"done"} and Acknowledged(20) in recording.steps
         check_cuts(recording, scratch_dir)
-
-
-def failed_syncs(case: Case, life: int, directory: Path) -> list[tuple[Case, str]]:
-    cases = cases_that_fail(case, life, directory / "recording")
-    return [(case, name) for case, name in cases if case.failed_call.call != "pwrite64"]
-
-
-def failed_checkpoints(case: Case, directory: Path) -> list[tuple[Case, str]]:
-    _creation, *checkpoints = (it for it in failed_syncs(case, 0, directory) if it[1] == DATABASE_FILE)
-    assert checkpoints
-    return checkpoints
 
 
 def check_failed_syncs(cases: list[tuple[Case, str]], file: str, directory: Path) -> None:

@@ -35,6 +35,8 @@ from ..stepped_worker import SteppedWorker
 from .plan import COMMIT_META, Plan, ShardedPlan
 from .stores import STORES
 
+MUTANT_VARIABLE = "POWER_LOSS_MUTANT"
+"""The environment variable that names a mutant, which the recorded processes then apply to themselves."""
 STORE = "store"
 DATABASE = "store.sqlite"
 WAL = f"{STORE}/{DATABASE}-wal"
@@ -100,7 +102,7 @@ class Case(msgspec.Struct, frozen=True):
 
     @property
     def plan(self) -> Plan:
-        return (ShardedPlan if self.store.startswith("Sharded") else Plan)(self.seed, self.commits)
+        return (ShardedPlan if self.store == "Sharded" else Plan)(self.seed, self.commits)
 
     @property
     def process_runs(self) -> list[ProcessRun]:
@@ -123,6 +125,10 @@ class Case(msgspec.Struct, frozen=True):
         random = Random(f"{self.seed}/lives")
         names = random.sample(self.faults, len(self.faults))
         return [None, *(FAULTS[name](random) for name in names), None] if names else [None]
+
+
+DIRECT = Case(44, 20, store="MovesOften", direct_share=1)
+"""Chosen so that in the first process a reader interrupts one checkpoint, and two complete ones follow."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -233,4 +239,10 @@ def run_process(case: Case, number: int, directory: Path) -> int:
 
 
 if __name__ == "__main__":
+    if MUTANT_VARIABLE in os.environ:
+        from pytest import MonkeyPatch
+
+        from .mutants import BUGS
+
+        BUGS[os.environ[MUTANT_VARIABLE]](MonkeyPatch())
     sys.exit(run_process(msgspec.json.decode(sys.argv[1], type=Case), int(sys.argv[2]), Path(sys.argv[3])))

@@ -13,8 +13,8 @@ from peernode.protocol.sharding.placement.assignments import Assignments
 from peernode.protocol.sharding.placement.initial_replicas import InitialReplicas
 from peernode.protocol.sharding.replicas.shard_map import ShardMap
 
+from ..mutation import caught_by, wrap
 from . import claim_scenarios as scenarios
-from .mutants import caught_by, wrap
 
 # Absent keys, listings and readiness
 

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from math import inf
-from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 from pytest import MonkeyPatch
@@ -29,34 +27,11 @@ from peernode.protocol.sharding.replicas.replica import ACCEPTED_MESSAGES, Shard
 from peernode.protocol.sharding.replicas.supervisor import ShardSupervisor
 from peernode.protocol.sharding.replicas.takeover import PrimaryRole
 
-from ..cluster.mutation import Patch
+from ..mutation import caught_by, wrap
 from . import scenarios
 from .simulation import TIMING
 
 FILLING, READY, DRAINING = ReplicaState.FILLING, ReplicaState.READY, ReplicaState.DRAINING
-
-
-class Mutant(NamedTuple):
-    apply: Patch
-    scenario: Callable[[], None]
-    invariant: str
-
-
-MUTANTS: dict[str, Mutant] = {}
-
-
-def caught_by(scenario: Callable[[], None], invariant: str) -> Callable[[Patch], Patch]:
-    def register(apply: Patch) -> Patch:
-        MUTANTS[apply.__name__] = Mutant(apply, scenario, invariant)
-        return apply
-
-    return register
-
-
-def wrap(patch: MonkeyPatch, owner: object, name: str, wrapper: Callable[..., Any]) -> None:
-    """Replace a function with `wrapper`, which receives the original as its first argument."""
-    original = getattr(owner, name)
-    patch.setattr(owner, name, lambda *args, **kwargs: wrapper(original, *args, **kwargs))
 
 
 def accept(patch: MonkeyPatch, state: ReplicaState, *messages: type) -> None:
@@ -95,19 +70,19 @@ def inherit_vector(patch: MonkeyPatch) -> None:
 
 
 @caught_by(scenarios.lagging_successor, "handoff")
-def assignment_decides(patch):
+def drops_without_handoff(patch):
     """An unassigned replica is dropped as soon as its successors are ready."""
     patch.setattr(ShardSupervisor, "_may_drop", ShardSupervisor._has_successors)
 
 
 @caught_by(scenarios.lagging_successor, "handoff")
-def one_ack(patch):
+def drops_after_one_confirmation(patch):
     """One confirmation is enough."""
     patch.setattr(ShardSupervisor, "_may_drop", lambda _, replica: bool(replica.handoffs.confirmed))
 
 
 @caught_by(scenarios.mutual_handoff, "durability")
-def draining_acks(patch):
+def draining_confirms(patch):
     """A draining replica pulls, and confirms the handoff of another."""
 
     def end_turn(original, self, turn):
@@ -140,13 +115,13 @@ def draining_takes_batches(patch):
 
 
 @caught_by(scenarios.late_confirmation, "handoff")
-def old_ack(patch):
+def earlier_confirmation_counts(patch):
     """The confirmation of an earlier attempt counts."""
     patch.setattr(Handoffs, "on_done", lambda self, node, _: self.confirmed.add(node))
 
 
 @caught_by(scenarios.early_session, "handoff")
-def old_session(patch):
+def earlier_session_confirms(patch):
     """A session that was already running when the request arrived confirms it."""
 
     def on_handoff(original, self, turn, node, handoff):
@@ -157,13 +132,13 @@ def old_session(patch):
 
 
 @caught_by(scenarios.confirmation_of_lost_disk, "handoff")
-def dead_ack(patch):
+def confirmation_outlives_link(patch):
     """A confirmation outlives the link to its sender."""
     patch.setattr(Handoffs, "on_peer_lost", lambda *_: None)
 
 
 @caught_by(scenarios.handoff_behind_gap, "handoff")
-def ack_by_vector(patch):
+def confirms_by_vector(patch):
     """A replica that covers the sender's version vector confirms without a session."""
 
     def on_handoff(self, turn, node, handoff):
@@ -177,7 +152,7 @@ def ack_by_vector(patch):
 
 
 @caught_by(scenarios.rejected_manifest, "placement")
-def never_thaws(patch):
+def drains_forever(patch):
     """A draining replica waits for its confirmations forever."""
     patch.setitem(TIMING, "shard_handoff_s", inf)
 
@@ -186,7 +161,7 @@ def never_thaws(patch):
 
 
 @caught_by(scenarios.stalled_fills, "completeness")
-def filling_answers(patch):
+def filling_serves_clients(patch):
     """A filling replica serves clients."""
     serve_in_any_state(patch, FILLING, READY)
 
@@ -198,7 +173,7 @@ def filling_confirms(patch):
 
 
 @caught_by(scenarios.stalled_fills, "completeness")
-def filling_serves(patch):
+def filling_fills_others(patch):
     """A replica can be filled from one that is itself filling."""
     patch.setattr(ShardPeer, "is_complete", True)
     patch.setattr(SyncReceiver, "_counts_as_full_sync", lambda self, session: True)
@@ -206,7 +181,7 @@ def filling_serves(patch):
 
 
 @caught_by(scenarios.founder_loses_disk, "completeness")
-def founder_again(patch):
+def founder_ignores_store_id(patch):
     """A founder is recognized by its node id, whatever its store id is."""
 
     def found(original, self, turn, definition):
@@ -218,7 +193,7 @@ def founder_again(patch):
 
 
 @caught_by(scenarios.shard_returns, "completeness")
-def vector_stays(patch):
+def vector_outlives_replica(patch):
     """The version vector outlives a dropped replica."""
     inherit_vector(patch)
 
@@ -250,13 +225,13 @@ def absent_replica_is_silent(patch):
 
 
 @caught_by(scenarios.shard_returns, "uniqueness")
-def lineage_retaken(patch):
+def replicas_share_lineage(patch):
     """All replicas of one process write under the same lineage."""
     patch.setattr(replica_module, "fresh_lineage", lambda run, *_: run << replica_module.LINEAGE_RANDOM_BITS)
 
 
 @caught_by(scenarios.restored_backup, "uniqueness")
-def lineage_kept(patch):
+def restart_keeps_lineage(patch):
     """A replica keeps its lineage across a restart."""
     wrap(
         patch,
@@ -267,7 +242,7 @@ def lineage_kept(patch):
 
 
 @caught_by(scenarios.shard_returns, "counter")
-def counter_row_by_run(patch):
+def replicas_share_counter_row(patch):
     """All replicas of one process use the same counter row."""
     writers = {}
     wrap(
@@ -311,7 +286,7 @@ def fill_without_horizon(patch):
 
 
 @caught_by(scenarios.rejected_manifest, "deletion")
-def handoff_unreconciled(patch):
+def handoff_without_manifest(patch):
     """A draining replica sends rows, but no manifest."""
 
     def freeze(original, self, turn):
@@ -322,7 +297,7 @@ def handoff_unreconciled(patch):
 
 
 @caught_by(scenarios.rejected_manifest, "deletion")
-def ack_uncounted(patch):
+def rejected_manifest_confirms(patch):
     """A session whose manifest was rejected confirms a handoff."""
 
     def apply_manifest(original, self, turn, session, *args):
@@ -333,7 +308,7 @@ def ack_uncounted(patch):
 
 
 @caught_by(scenarios.lasting_gap, "convergence")
-def closed_as_in_root_store(patch):
+def former_replica_counts_as_writer(patch):
     """A writer counts as active while its node is a member, even without a replica."""
     patch.delattr(ShardPeers, "may_be_writing")
 
@@ -344,7 +319,7 @@ def closed_as_in_root_store(patch):
 @caught_by(scenarios.shards_move_in_turn, "completeness")
 def shared_vector(patch):
     """The shards of a node have one writer id, and the heads of one shard count for the next."""
-    lineage_retaken(patch)
+    replicas_share_lineage(patch)
     inherit_vector(patch)
 
 
@@ -381,7 +356,7 @@ def token_unscoped(patch):
 
 
 @caught_by(scenarios.session_across_shards, "scan")
-def scan_uncut(patch):
+def scan_passes_shortest_page(patch):
     """A merged page extends beyond the end of the shortest page of a shard."""
 
     def merge_pages(original, pages, *args):

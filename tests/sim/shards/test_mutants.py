@@ -2,23 +2,19 @@
 
 import pytest
 
-from ..cluster.checks import Violation
-from . import claim_mutants  # noqa: F401 - registers its mutants
-from .mutants import MUTANTS
+from ..mutation import mutants_of, scripts_of
+from . import claim_mutants, mutants
 
-SCENARIOS = {it.scenario.__name__: it.scenario for it in MUTANTS.values()}
+MUTANTS = mutants_of(mutants.__name__, claim_mutants.__name__)
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
-def test_the_product_passes_the_scenario(name):
+@pytest.mark.parametrize("scenario", scripts_of(MUTANTS))
+def test_the_product_passes_the_scenario(scenario):
     """All invariants hold without a mutant."""
-    SCENARIOS[name]()
+    scenario()
 
 
-@pytest.mark.parametrize("name", MUTANTS)
-def test_the_mutant_is_caught(name, monkeypatch):
+@pytest.mark.parametrize("mutant", MUTANTS, ids=str)
+def test_mutant_is_caught(mutant):
     """The wrong rule violates the invariant that the right one protects."""
-    mutant = MUTANTS[name]
-    mutant.apply(monkeypatch)
-    with pytest.raises(Violation, match=f"^{mutant.invariant}:"):
-        mutant.scenario()
+    mutant.assert_caught()

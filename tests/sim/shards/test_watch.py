@@ -13,7 +13,7 @@ from peernode.protocol.kv.watcher import Watcher
 from peernode.protocol.sharding.watch.server import WatchServer
 
 from ..cluster.checks import Violation
-from .mutants import wrap
+from ..mutation import caught_by, mutants_of, wrap
 from .runs import RandomRun
 from .scenarios import delete_and_purge, fill, founded, hand_off, put
 from .watch_client import WatchClient
@@ -66,37 +66,35 @@ def death_with_the_only_copy():
     client.check()
 
 
-def restart_at_the_present(patch):
+@caught_by(delete_during_move, "watch")
+def watch_reopens_at_the_present(patch):
+    """A watch that moves to another replica forgets its position."""
+
     def reopen(original, self, replica, poll, respond):
         original(self, replica, replace(poll, position=None), respond)
 
     wrap(patch, WatchServer, "_open", reopen)
 
 
-def ignore_the_horizon(patch):
+@caught_by(purge_during_move, "watch")
+def watch_ignores_horizon(patch):
+    """A watch that has missed a purged delete continues without a resync."""
     patch.setattr(Watcher, "has_gap", False)
 
 
-def resume_on_a_replica_that_is_behind(patch):
+@caught_by(death_with_the_only_copy, "watch")
+def watch_resumes_on_lagging_replica(patch):
+    """A watch resumes on a replica that lacks changes which the client has received."""
     patch.setattr(
         WatchServer, "_resume", lambda self, replica, poll, respond, _: self._open(replica, poll, respond)
     )
 
 
-@pytest.mark.parametrize(
-    ("scenario", "mutate"),
-    [
-        (delete_during_move, restart_at_the_present),
-        (purge_during_move, ignore_the_horizon),
-        (death_with_the_only_copy, resume_on_a_replica_that_is_behind),
-    ],
-)
-def test_only_the_mutant_misses_a_change(scenario, mutate, monkeypatch):
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_only_the_mutant_misses_a_change(mutant):
     """The product passes each scenario, and fails it without the safeguard that the scenario is about."""
-    scenario()
-    mutate(monkeypatch)
-    with pytest.raises(Violation, match=r"^watch:"):
-        scenario()
+    mutant.scenario()
+    mutant.assert_caught()
 
 
 @pytest.mark.parametrize("seed", range(4))

@@ -1,4 +1,4 @@
-"""Scripted schedules for counters whose tombstones are purged. Each returns the key's final values on the nodes."""
+"""Scripted schedules for counters whose tombstones are purged. Each checks the key's final values on the nodes."""
 
 from __future__ import annotations
 
@@ -6,10 +6,10 @@ from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE
 
 from ..scripted import KEY, KEYSPACE, ScriptedCluster
 from ..tombstone_runs import GC_AGE_S
-from .tombstones import VisibleValues
+from .tombstones import ABSENT, expect
 
 
-def recreated_after_purge() -> VisibleValues:
+def recreated_after_purge() -> None:
     """One node purges an expired counter's tombstone and increments the key. The other still has the tombstone."""
     cluster = ScriptedCluster(2)
     a, b = cluster.nodes
@@ -20,10 +20,10 @@ def recreated_after_purge() -> VisibleValues:
     assert a.disk.get(KEYSPACE, KEY) is None
     cluster.increment(a, 1)
     cluster.advance(1)
-    return cluster.visible_values()
+    expect(cluster.visible_values(), {b"1"})
 
 
-def recreated_during_partition() -> VisibleValues:
+def recreated_during_partition() -> None:
     """A counter is deleted, purged and created again, while an isolated node still has the old counter."""
     cluster = ScriptedCluster(2)
     a, c = cluster.nodes
@@ -35,10 +35,10 @@ def recreated_during_partition() -> VisibleValues:
     cluster.delete_and_purge(a, KEY)
     cluster.increment(a, 1)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), {b"1"})
 
 
-def incremented_in_expired_window() -> VisibleValues:
+def incremented_in_expired_window() -> None:
     """An isolated node increments a rate-limit counter, which then expires and is purged on the other node.
 
     That increment must not carry over into the counter of the next time window.
@@ -55,10 +55,10 @@ def incremented_in_expired_window() -> VisibleValues:
     cluster.heal()
     cluster.increment(a, 1)
     cluster.advance(1)
-    return cluster.visible_values()
+    expect(cluster.visible_values(), {b"1"})
 
 
-def created_with_and_without_ttl() -> VisibleValues:
+def created_with_and_without_ttl() -> None:
     """One side of a partition creates a counter with a TTL, the other later without. The merged counter expires."""
     cluster = ScriptedCluster(2)
     a, c = cluster.nodes
@@ -69,10 +69,10 @@ def created_with_and_without_ttl() -> VisibleValues:
     cluster.heal()
     assert cluster.visible_values() == {b"2"}
     cluster.advance(10)
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def incremented_after_unseen_delete() -> VisibleValues:
+def incremented_after_unseen_delete() -> None:
     """An isolated node increments a counter while another deletes it, purges the tombstone and starts it again."""
     cluster = ScriptedCluster(2)
     a, c = cluster.nodes
@@ -83,10 +83,10 @@ def incremented_after_unseen_delete() -> VisibleValues:
     cluster.increment(c, 1)
     cluster.increment(a, 2)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), {b"3"})
 
 
-def overtaken_by_a_deleted_value() -> VisibleValues:
+def overtaken_by_a_deleted_value() -> None:
     """A node with a new counter gets an old tombstone, and then a batch with the value that the tombstone deleted."""
     cluster = ScriptedCluster(2)
     a, c = cluster.nodes
@@ -102,10 +102,10 @@ def overtaken_by_a_deleted_value() -> VisibleValues:
     cluster.deliver_entry(c, a.disk.get(KEYSPACE, KEY))
     cluster.gossip(c, value)
     cluster.advance(0.1)
-    return {cluster.value(c)}
+    expect({cluster.value(c)}, {b"1"})
 
 
-def incremented_just_after_delete() -> VisibleValues:
+def incremented_just_after_delete() -> None:
     """A node that never had a key increments it just after its deletion.
 
     A third node gets the old tombstone first.
@@ -124,10 +124,10 @@ def incremented_just_after_delete() -> VisibleValues:
     cluster.link(a, b)
     cluster.advance(4 * GC_AGE_S)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), {b"1"})
 
 
-def adopted_after_its_delete() -> VisibleValues:
+def adopted_after_its_delete() -> None:
     """An isolated node rewrites a counter row stranded after a sequence gap. Its author has deleted and purged it."""
     cluster = ScriptedCluster(2)
     a, c = cluster.nodes
@@ -148,10 +148,10 @@ def adopted_after_its_delete() -> VisibleValues:
     cluster.until(lambda: c.disk.get(COUNTERS_KEYSPACE, row.key).source, 30, "no adoption")
     del c.node.components.membership.table.is_expected
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), {b"2"})
 
 
-def incremented_just_after_expiry() -> VisibleValues:
+def incremented_just_after_expiry() -> None:
     """A node that never had the key increments it just after it expired, and returns when the tombstone is old."""
     cluster = ScriptedCluster(2)
     a, c = cluster.nodes
@@ -163,4 +163,4 @@ def incremented_just_after_expiry() -> VisibleValues:
     cluster.increment(c, 1)
     cluster.delete_and_purge(c)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)

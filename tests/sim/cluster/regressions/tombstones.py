@@ -1,4 +1,4 @@
-"""Scripted schedules for tombstone garbage collection. Each returns the key's final values on the nodes.
+"""Scripted schedules for tombstone garbage collection. Each checks the key's final values on the nodes.
 
 The key models a login session: it is set, its TTL is refreshed, and it is deleted. A node that missed a purged
 tombstone is *behind the GC horizon*. Its next sync ends with a *manifest*, the list of all entries that the sender
@@ -16,8 +16,11 @@ from ..checks import require
 from ..scripted import CALM_S, KEY, KEYSPACE, ScriptedCluster, is_receiving_manifest, pull_session
 from ..tombstone_runs import GC_AGE_S, ignore
 
-VisibleValues = set[bytes | None]
 ABSENT, PRESENT = {None}, {b"v"}
+
+
+def expect(values: set[bytes | None], expected: set[bytes | None]) -> None:
+    require(values == expected, f"outcome: the nodes have {values} instead of {expected}")
 
 
 def cluster_with_key(nodes: int = 3) -> ScriptedCluster:
@@ -27,7 +30,7 @@ def cluster_with_key(nodes: int = 3) -> ScriptedCluster:
     return cluster
 
 
-def restored_from_before_delete() -> VisibleValues:
+def restored_from_before_delete() -> None:
     """A key is deleted and its tombstone purged. Then a node is restored from a backup that still has the key."""
     cluster = cluster_with_key()
     a, _, c = cluster.nodes
@@ -39,7 +42,7 @@ def restored_from_before_delete() -> VisibleValues:
     cluster.watchers.on_disk_rollback(c)
     cluster.boot(c)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
 def cluster_with_reused_seq() -> ScriptedCluster:
@@ -75,17 +78,17 @@ def cluster_with_reused_seq() -> ScriptedCluster:
     return cluster
 
 
-def write_with_reused_seq() -> VisibleValues:
+def write_with_reused_seq() -> None:
     """After a disk rollback, a new write reuses the sequence number of a purged delete. The write must survive."""
-    return cluster_with_reused_seq().visible_values(b"new")
+    expect(cluster_with_reused_seq().visible_values(b"new"), PRESENT)
 
 
-def delete_with_reused_seq() -> VisibleValues:
+def delete_with_reused_seq() -> None:
     """After a disk rollback, a write reuses the sequence number of a purged delete. The key must stay deleted."""
-    return cluster_with_reused_seq().visible_values()
+    expect(cluster_with_reused_seq().visible_values(), ABSENT)
 
 
-def refreshed_after_unseen_delete() -> VisibleValues:
+def refreshed_after_unseen_delete() -> None:
     """An isolated node refreshes the TTL of a key that the other nodes have deleted and purged."""
     cluster = cluster_with_key()
     a, _, c = cluster.nodes
@@ -94,10 +97,10 @@ def refreshed_after_unseen_delete() -> VisibleValues:
     cluster.delete_and_purge(a, KEY)
     cluster.touch(c)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def purged_during_interrupted_sync() -> VisibleValues:
+def purged_during_interrupted_sync() -> None:
     """A sync is interrupted after it delivers a key. The key is deleted and purged before the sync resumes."""
     cluster = ScriptedCluster(2)
     a, c = cluster.nodes
@@ -114,10 +117,10 @@ def purged_during_interrupted_sync() -> VisibleValues:
     require(heads.get(entry.origin, 0) < entry.seq, "the version vector covers the key")
     cluster.delete_and_purge(a, KEY)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def written_in_isolated_pair() -> VisibleValues:
+def written_in_isolated_pair() -> None:
     """Two nodes, isolated together, create and refresh a key while the other nodes purge unrelated tombstones."""
     cluster = cluster_with_key(4)
     a, _, c, d = cluster.nodes
@@ -127,10 +130,10 @@ def written_in_isolated_pair() -> VisibleValues:
         cluster.delete_and_purge(a)
         cluster.touch(d, b"new")
     cluster.heal()
-    return cluster.visible_values(b"new")
+    expect(cluster.visible_values(b"new"), PRESENT)
 
 
-def isolated_pair_without_watermarks() -> VisibleValues:
+def isolated_pair_without_watermarks() -> None:
     """Two nodes, isolated together, create and refresh a key while the others purge unrelated tombstones.
 
     The two have sync watermarks only for each other, as if the other nodes had never received any of their writes.
@@ -145,10 +148,10 @@ def isolated_pair_without_watermarks() -> VisibleValues:
         cluster.delete_and_purge(a)
         cluster.touch(d)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def refreshed_on_both_sides() -> VisibleValues:
+def refreshed_on_both_sides() -> None:
     """Both sides of a partition purge tombstones, and clients refresh TTLs constantly, even while it heals."""
     cluster = cluster_with_key(4)
     a, b, c, d = cluster.nodes
@@ -170,16 +173,19 @@ def refreshed_on_both_sides() -> VisibleValues:
     cluster.heal()
     cluster.advance(CALM_S)
     assert not any(host.node.components.replica.observers.compared for host in cluster.nodes), (
-        "a roll never counts"
+        "outcome: no manifest is ever accepted"
     )
-    return (
-        cluster.visible_values() | cluster.visible_values(b"left") | cluster.visible_values(b"right")
-        if cluster.visible_values(b"out") == ABSENT
-        else set()
+    expect(
+        (
+            cluster.visible_values() | cluster.visible_values(b"left") | cluster.visible_values(b"right")
+            if cluster.visible_values(b"out") == ABSENT
+            else set()
+        ),
+        PRESENT,
     )
 
 
-def overwritten_during_resurrection() -> VisibleValues:
+def overwritten_during_resurrection() -> None:
     """A node overwrites a key while the older value is in transit to a peer that will lift it above
     its GC horizon.
     """
@@ -197,10 +203,10 @@ def overwritten_during_resurrection() -> VisibleValues:
     cluster.advance(0.1)
     cluster.resume(a)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def manifest_arrives_before_pull() -> VisibleValues:
+def manifest_arrives_before_pull() -> None:
     """A node behind the GC horizon gets a peer's manifest before the peer pulls its refresh of a deleted key."""
     cluster = cluster_with_key(2)
     a, c = cluster.nodes
@@ -211,10 +217,10 @@ def manifest_arrives_before_pull() -> VisibleValues:
     cluster.hold_pulls(a, CALM_S)
     cluster.advance(CALM_S)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def refreshed_after_lost_row() -> VisibleValues:
+def refreshed_after_lost_row() -> None:
     """One node silently loses a key's row, and another refreshes the key's TTL. The key must survive."""
     cluster = cluster_with_key()
     a, _, c = cluster.nodes
@@ -223,7 +229,7 @@ def refreshed_after_lost_row() -> VisibleValues:
     c.disk.lose((KEYSPACE, KEY))
     cluster.touch(a)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
 def run_manifest_sync(
@@ -252,14 +258,14 @@ def refresh_on_receiver(cluster: ScriptedCluster) -> None:
     cluster.touch(c)
 
 
-def refreshed_during_manifest() -> VisibleValues:
+def refreshed_during_manifest() -> None:
     """A node refreshes the TTL of a key that was deleted elsewhere, while it receives a manifest without that key."""
     cluster = run_manifest_sync(lambda it: it.delete_and_purge(it.nodes[0], KEY), refresh_on_receiver)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def refreshed_on_sender_and_receiver() -> VisibleValues:
+def refreshed_on_sender_and_receiver() -> None:
     """A live key's TTL is refreshed on the sender before a manifest sync, and on the receiver during it."""
 
     def before(cluster: ScriptedCluster) -> None:
@@ -269,10 +275,10 @@ def refreshed_on_sender_and_receiver() -> VisibleValues:
 
     cluster = run_manifest_sync(before, refresh_on_receiver)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def refreshed_on_sender() -> VisibleValues:
+def refreshed_on_sender() -> None:
     """The sender of a manifest refreshes a key's TTL during the sync, and the gossip of that refresh is lost.
 
     The key must not disappear on the receiver, even briefly.
@@ -290,10 +296,10 @@ def refreshed_on_sender() -> VisibleValues:
 
     cluster = run_manifest_sync(lambda it: it.delete_and_purge(it.nodes[0]), refresh_while_paused)
     held = cluster.nodes[1].node.queries.root_store.newest(KEYSPACE, KEY)
-    return {held and held.value}
+    expect({held and held.value}, PRESENT)
 
 
-def refreshed_by_new_origin() -> VisibleValues:
+def refreshed_by_new_origin() -> None:
     """During a manifest sync, the receiver makes its first write ever, a TTL refresh.
 
     On the sender, that write replaces another refresh that the sync has not delivered yet.
@@ -306,10 +312,10 @@ def refreshed_by_new_origin() -> VisibleValues:
 
     cluster = run_manifest_sync(before, lambda it: it.touch(it.nodes[1]))
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def refresh_staged_on_sender() -> VisibleValues:
+def refresh_staged_on_sender() -> None:
     """A TTL refresh waits for the sender's slow disk from before a sync starts until the manifest is sent.
 
     The key must not disappear on the receiver, even briefly.
@@ -334,10 +340,10 @@ def refresh_staged_on_sender() -> VisibleValues:
     cluster.resume(c)
     cluster.step_until(lambda: not c.node.components.replica.observers.compared)
     held = c.node.queries.root_store.newest(KEYSPACE, KEY)
-    return {held and held.value}
+    expect({held and held.value}, PRESENT)
 
 
-def old_version_arrives_during_manifest() -> VisibleValues:
+def old_version_arrives_during_manifest() -> None:
     """The first version of a key reaches a node during a manifest, after two refreshes have replaced it.
 
     The manifest lists only the first refresh, which the receiver has replaced with its own before the sync.
@@ -367,10 +373,10 @@ def old_version_arrives_during_manifest() -> VisibleValues:
     cluster.deliver_entry(c, first)
     cluster.step_until(lambda: not c.node.components.replica.observers.compared)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def manifest_passed_on() -> VisibleValues:
+def manifest_passed_on() -> None:
     """A node learns of a purged delete from a manifest, and must pass it on after the original sender crashes."""
     cluster = cluster_with_key()
     a, c, d = cluster.nodes
@@ -382,10 +388,10 @@ def manifest_passed_on() -> VisibleValues:
     cluster.advance(1)
     cluster.crash(a)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def purge_due_during_sync() -> VisibleValues:
+def purge_due_during_sync() -> None:
     """A tombstone becomes eligible for purging during a sync that has yet to deliver it.
 
     The receiver is not behind the GC horizon, so it gets no manifest and depends on the tombstone.
@@ -407,10 +413,10 @@ def purge_due_during_sync() -> VisibleValues:
     cluster.advance(GC_AGE_S / 4)
     cluster.resume(c)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def manifest_interrupted() -> VisibleValues:
+def manifest_interrupted() -> None:
     """The sender of a manifest crashes partway through and never returns.
 
     The partial manifest must remove nothing.
@@ -424,10 +430,10 @@ def manifest_interrupted() -> VisibleValues:
     cluster.step_until(lambda: is_receiving_manifest(c) and pull_session(c).manifest.origins)
     cluster.crash(a)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def ephemeral_key_after_partition() -> VisibleValues:
+def ephemeral_key_after_partition() -> None:
     """A node is isolated for long enough to be declared dead. Its ephemeral key must be visible when it returns."""
     cluster = ScriptedCluster()
     a, _, c = cluster.nodes
@@ -437,10 +443,10 @@ def ephemeral_key_after_partition() -> VisibleValues:
     for _ in range(3):
         cluster.delete_and_purge(a)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def orphan_rewritten() -> VisibleValues:
+def orphan_rewritten() -> None:
     """A lost node's last write is stranded after a permanent sequence gap.
 
     A surviving node must rewrite that orphaned entry, so that the replicas can compare digests again.
@@ -451,14 +457,17 @@ def orphan_rewritten() -> VisibleValues:
     cluster.crash(c)
     cluster.deliver_after_gap(a, c)
     cluster.advance(5 * GC_AGE_S)
-    return (
-        cluster.visible_values()
-        if all(it.node.components.replica.digest_history.is_exact for it in (a, b))
-        else set()
+    expect(
+        (
+            cluster.visible_values()
+            if all(it.node.components.replica.digest_history.is_exact for it in (a, b))
+            else set()
+        ),
+        PRESENT,
     )
 
 
-def orphan_rewritten_by_one_holder() -> VisibleValues:
+def orphan_rewritten_by_one_holder() -> None:
     """Two nodes hold an entry that is stranded after a permanent sequence gap, and one of them rewrites it.
 
     The rewrite must replace the original on the other node, although the original's author would win a timestamp
@@ -472,10 +481,10 @@ def orphan_rewritten_by_one_holder() -> VisibleValues:
     for host in (a, b):
         cluster.deliver_after_gap(host, c)
     cluster.advance(5 * GC_AGE_S)
-    return cluster.visible_values() if b.disk.get(KEYSPACE, KEY).node == a.keys.node_id else set()
+    expect(cluster.visible_values() if b.disk.get(KEYSPACE, KEY).node == a.keys.node_id else set(), PRESENT)
 
 
-def orphan_sent_to_paused_node() -> VisibleValues:
+def orphan_sent_to_paused_node() -> None:
     """An entry stranded after a sequence gap is in transit to a paused node while the sender
     deletes and purges it.
     """
@@ -495,10 +504,10 @@ def orphan_sent_to_paused_node() -> VisibleValues:
     cluster.delete_and_purge(b, KEY)
     cluster.resume(a)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def written_with_slow_clock() -> VisibleValues:
+def written_with_slow_clock() -> None:
     """Two nodes restart with slow clocks. One receives a manifest, and then writes a deleted key.
 
     The write must win against the key's tombstone, which a third node still holds.
@@ -520,10 +529,10 @@ def written_with_slow_clock() -> VisibleValues:
     cluster.put(c)
     cluster.advance(CALM_S)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def stale_node_on_old_protocol() -> VisibleValues:
+def stale_node_on_old_protocol() -> None:
     """A node behind the GC horizon reconnects with a protocol version that lacks manifests, and is upgraded later."""
     cluster = cluster_with_key(2)
     a, c = cluster.nodes
@@ -535,4 +544,4 @@ def stale_node_on_old_protocol() -> VisibleValues:
     cluster.isolate(c)
     cluster.plan = replace(cluster.plan, protocol=5)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)

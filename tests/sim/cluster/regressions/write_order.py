@@ -18,7 +18,7 @@ from ..fakes import Disk
 from ..scripted import CALM_S, KEY, KEYSPACE, ScriptedCluster
 from ..stand_ins import overriding
 from ..tombstone_runs import GC_AGE_S, ignore
-from .tombstones import VisibleValues, cluster_with_key
+from .tombstones import ABSENT, PRESENT, cluster_with_key, expect
 
 
 def write_on_two_isolated_nodes(
@@ -41,7 +41,7 @@ def write_on_two_isolated_nodes(
     return cluster
 
 
-def earlier_write_returns_first() -> VisibleValues:
+def earlier_write_returns_first() -> None:
     """Two isolated nodes write a key.
 
     The earlier write arrives first, and is refreshed before the later one arrives.
@@ -51,27 +51,27 @@ def earlier_write_returns_first() -> VisibleValues:
     )
     cluster.touch(cluster.nodes[0])
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def logged_in_again() -> VisibleValues:
+def logged_in_again() -> None:
     """One isolated node refreshes a deleted key's TTL, and another later sets the key. The refresh arrives first."""
     cluster = write_on_two_isolated_nodes(lambda it: it.touch(it.nodes[1]), lambda it: it.put(it.nodes[2]))
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def deleted_later() -> VisibleValues:
+def deleted_later() -> None:
     """One isolated node writes a key, and another later deletes it and keeps the tombstone.
 
     The write arrives first.
     """
     cluster = write_on_two_isolated_nodes(lambda it: it.put(it.nodes[1]), lambda it: it.delete(it.nodes[2]))
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def seen_and_deleted() -> VisibleValues:
+def seen_and_deleted() -> None:
     """An isolated node reconnects with an early write. That must not resurrect a later, deleted and purged write."""
     cluster = cluster_with_key()
     a, c, d = cluster.nodes
@@ -85,10 +85,10 @@ def seen_and_deleted() -> VisibleValues:
     cluster.link(a, c)
     cluster.until(lambda: cluster.value(a), 30, "it is not back")
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def refreshed_by_a_joiner() -> VisibleValues:
+def refreshed_by_a_joiner() -> None:
     """A node joins through a node that itself joined during the partition, and refreshes a deleted key."""
     cluster = cluster_with_key(2)
     a, d = cluster.nodes
@@ -98,10 +98,10 @@ def refreshed_by_a_joiner() -> VisibleValues:
     cluster.touch(joiner)
     cluster.crash(a)  # otherwise `a`, which knows when it lost `d`, may deliver the refresh first
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def refreshed_with_an_emptied_store() -> VisibleValues:
+def refreshed_with_an_emptied_store() -> None:
     """A node loses its store during the partition, gets the key again, and refreshes it."""
     cluster = cluster_with_key()
     a, b, d = cluster.nodes
@@ -111,10 +111,10 @@ def refreshed_with_an_emptied_store() -> VisibleValues:
     cluster.touch(b)
     cluster.crash(a)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def restored_from_before_write() -> VisibleValues:
+def restored_from_before_write() -> None:
     """A node is rolled back to before a key was set, and purges other tombstones.
 
     The key, whose TTL is refreshed elsewhere, must survive.
@@ -133,10 +133,10 @@ def restored_from_before_write() -> VisibleValues:
     cluster.advance(CALM_S)
     cluster.delete_and_purge(d)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def lifted_by_node_that_missed_it() -> VisibleValues:
+def lifted_by_node_that_missed_it() -> None:
     """A node that missed a write rewrites it above its GC horizon. The node that deleted it must still reject it."""
     cluster = ScriptedCluster()
     a, c, d = cluster.nodes
@@ -150,10 +150,10 @@ def lifted_by_node_that_missed_it() -> VisibleValues:
     cluster.until(lambda: cluster.value(c), 30, "it is not lifted")
     cluster.advance(CALM_S)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def refreshed_behind_a_new_counter() -> VisibleValues:
+def refreshed_behind_a_new_counter() -> None:
     """A node purges a key's tombstone and starts a counter, which ranks below a stale refresh of the old value."""
     cluster = cluster_with_key(2)
     a, d = cluster.nodes
@@ -162,10 +162,10 @@ def refreshed_behind_a_new_counter() -> VisibleValues:
     cluster.delete_and_purge(d, KEY)
     cluster.increment(d, 1)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), {b"1"})
 
 
-def ended_and_lifted() -> VisibleValues:
+def ended_and_lifted() -> None:
     """One node turns the TTL refresh of a deleted value into a tombstone. The key must stay deleted.
 
     Meanwhile, a node with a later GC horizon rewrites another copy of the same value above that horizon.
@@ -187,7 +187,7 @@ def ended_and_lifted() -> VisibleValues:
     cluster.until(lambda: cluster.value(c) and not cluster.value(a), 30, "the pairs do not meet")
     cluster.advance(CALM_S)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
 def _adopted_by_the_first() -> ScriptedCluster:
@@ -204,7 +204,7 @@ def _adopted_by_the_first() -> ScriptedCluster:
     return cluster
 
 
-def deleted_before_its_adoption() -> VisibleValues:
+def deleted_before_its_adoption() -> None:
     """A node with all of a lost author's writes deletes a key, while a node with a sequence gap rewrites the key."""
     cluster = _adopted_by_the_first()
     _, b, author = cluster.nodes
@@ -213,10 +213,10 @@ def deleted_before_its_adoption() -> VisibleValues:
     cluster.delete_and_purge(b, KEY)
     cluster.advance(2 * GC_AGE_S)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def deleted_after_its_adoption() -> VisibleValues:
+def deleted_after_its_adoption() -> None:
     """A node that only had the rewrite of an orphaned entry deletes the key, while its peer refreshes the TTL."""
     cluster = _adopted_by_the_first()
     a, b, _ = cluster.nodes
@@ -226,10 +226,10 @@ def deleted_after_its_adoption() -> VisibleValues:
     cluster.delete_and_purge(b, KEY)
     cluster.touch(a)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), ABSENT)
 
 
-def lifted_and_adopted() -> VisibleValues:
+def lifted_and_adopted() -> None:
     """An entry lifted above the GC horizon is rewritten again as an orphan. It must still lose to a later write."""
     cluster = ScriptedCluster()
     a, b, author = cluster.nodes
@@ -244,10 +244,10 @@ def lifted_and_adopted() -> VisibleValues:
     )
     cluster.advance(3 * GC_AGE_S)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def lifted_entry_arrives_while_unwritable() -> VisibleValues:
+def lifted_entry_arrives_while_unwritable() -> None:
     """The node with a key's latest write receives an earlier write that was lifted above the GC horizon.
 
     The node cannot write for two seconds, so it has to postpone restoring the correct order.
@@ -263,10 +263,10 @@ def lifted_entry_arrives_while_unwritable() -> VisibleValues:
     for host in (a, c):
         cluster.hold_pulls(host, 2)
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), PRESENT)
 
 
-def reset_arrives_before_counter_row() -> VisibleValues:
+def reset_arrives_before_counter_row() -> None:
     """An interrupted sync delivers a counter's reset row without the increment row that it cancels."""
     cluster = ScriptedCluster(2)
     a, b = cluster.nodes
@@ -285,4 +285,4 @@ def reset_arrives_before_counter_row() -> VisibleValues:
         cluster.advance(0.1)
     cluster.keep_tombstones(b)  # so that a wrong delete of the reset row reaches the other node
     cluster.heal()
-    return cluster.visible_values()
+    expect(cluster.visible_values(), {b"5"})
