@@ -2,7 +2,7 @@
 
 Some are checked after every turn on the node that took it, some on all nodes every thousand steps, and the rest at
 the end of the quiet period that follows the faults. A failure message starts with the invariant's code, such as S1.
-For each check, test_mutants.py has a deliberately broken node (a mutant) that the check catches.
+For each check, test_mutants.py or regressions/ has a deliberate bug (a mutant) that the check catches.
 """
 
 from __future__ import annotations

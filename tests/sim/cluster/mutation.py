@@ -9,8 +9,8 @@ from .hosts import Plan, plan_of
 from .simulation import Swarm
 
 
-def random_faults(plan: Callable[[int], Plan] = plan_of, *first: int) -> Seeded:
-    return Seeded(lambda seed: Swarm(seed, plan(seed)).run(), range(40), first)
+def random_faults(plan: Callable[[int], Plan] = plan_of) -> Seeded:
+    return Seeded(lambda seed: Swarm(seed, plan(seed)).run(), range(40))
 
 
 def drill(scenario: Callable[[Swarm], None], nodes: int, *first: int) -> Seeded:

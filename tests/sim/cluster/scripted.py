@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
 from peernode.protocol.antientropy.pull_session import PullSession
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.core.rows import Entry
+from peernode.protocol.core.turn import Turn
 from peernode.protocol.inputs import Delete, Increment, LinkDown, Put, Touch
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.replica.entry import to_rows
@@ -17,6 +19,7 @@ from peernode.protocol.replica.messages import Batch
 from .checks import require
 from .fakes import Disk, FakeKeys
 from .hosts import Host
+from .key_history import Operation
 from .scenarios.membership import start_cluster
 from .tombstone_runs import GC_AGE_S, GcSwarm, gc_plan, ignore, without_faults
 from .workloads.sessions import value_on
@@ -52,11 +55,22 @@ class ScriptedCluster(GcSwarm):
     def increment(self, host: Host, by: int, ttl_ms: int | None = None) -> None:
         self.handle(host, Increment(ignore, DEFAULT_KEYSPACE, KEY, by, ttl_ms))
 
+    def record(self, host: Host, kind: str, value: bytes | None = None, ttl_ms: int = LONG_MS) -> None:
+        """Send a set, delete or touch of `KEY`, and add it to the history that `check_outcome` judges by."""
+        operation = Operation(kind, host.name, self.now, value, ttl_ms / 1000, seen=self.value(host))
+        self.handle(host, operation.request(self.sessions.history.begin(KEY, operation), KEY))
+
     def fill(self, host: Host, keys: int) -> None:
         """Write `keys` unrelated keys, so that a sync session needs several chunks."""
         for _ in range(keys):
             self._filler_keys += 1
             self.put(host, b"other/%d" % self._filler_keys)
+
+    def write_everywhere(self) -> None:
+        """Write once on each node. A node that is isolated before its first write would delay that write."""
+        for host in self.nodes:
+            self.fill(host, 1)
+        self.advance(1)
 
     def value(self, host: Host, key: bytes = KEY) -> bytes | None:
         return value_on(self, host, key)
@@ -64,6 +78,13 @@ class ScriptedCluster(GcSwarm):
     def visible_values(self, key: bytes = KEY) -> set[bytes | None]:
         """Return the set of values that the running nodes have for `key`. None stands for an absent key."""
         return {self.value(host, key) for host in self.nodes if host.node is not None}
+
+    def check_outcome(self) -> None:
+        """Make the checks that end a random run. All nodes must be running and connected."""
+        self.checks.at_quiet(self.instant, self._true_ms - self.plan.max_clock_error_ms)
+        self.watchers.at_quiet()
+        if KEY in self.sessions.history.by_key:
+            self.sessions.history.check(KEY, self.value(self.nodes[0]))
 
     # Tombstones
 
@@ -101,18 +122,22 @@ class ScriptedCluster(GcSwarm):
 
     def deliver_entry(self, host: Host, entry: Entry, *, covers: bool = False) -> None:
         """Deliver one entry, like an interrupted sync session. With `covers`, the session completes."""
-        turn = host.node.begin(self.instant(host))
-        host.node.components.replica.merge(turn, entry.origin, [entry])
-        if covers:
-            host.node.components.replica.versions.advance(turn, entry.origin, entry.seq)
-        for effect in host.node.finish(turn):
-            self._perform(host, effect)
+        with self.turn(host) as turn:
+            host.node.components.replica.merge(turn, entry.origin, [entry])
+            if covers:
+                host.node.components.replica.versions.advance(turn, entry.origin, entry.seq)
 
     def gossip(self, host: Host, entry: Entry) -> None:
         """Deliver a gossip batch with one entry, like a peer that retransmits an old message."""
-        turn = host.node.begin(self.instant(host))
         batch = Batch(entry.lineage, entry.seq, entry.seq, to_rows([entry]))
-        host.node.components.replica.merge_batch(turn, entry.node, batch)
+        with self.turn(host) as turn:
+            host.node.components.replica.merge_batch(turn, entry.node, batch)
+
+    @contextmanager
+    def turn(self, host: Host) -> Iterator[Turn]:
+        """Yield a turn in which to call the node's components directly, and perform its effects afterwards."""
+        turn = host.node.begin(self.instant(host))
+        yield turn
         for effect in host.node.finish(turn):
             self._perform(host, effect)
 
@@ -135,10 +160,18 @@ class ScriptedCluster(GcSwarm):
         self.advance(1)
         return host
 
-    def restore(self, host: Host, backup: Disk) -> None:
-        """Restart a node from an older or empty disk, which the node can recognize as a copy."""
+    def crash_after_commit(self, host: Host) -> None:
+        """Store all staged commits, and kill the node before it learns of that."""
+        while host.staged:
+            self.store(host, host.staged.popleft())
         self.crash(host)
-        host.disk, host.data_dir_id = backup.copy(), b"%d." % host.boot_count
+
+    def restore(self, host: Host, backup: Disk, *, is_noticed: bool = True) -> None:
+        """Restart a node from an older or empty disk. `is_noticed` lets the node recognize the disk as a copy."""
+        self.crash(host)
+        host.disk = backup.copy()
+        if is_noticed:
+            host.data_dir_id = b"%d." % host.boot_count
         self.checks.restored(host)
         self.watchers.on_disk_rollback(host)
         self.boot(host)

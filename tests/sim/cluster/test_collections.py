@@ -16,6 +16,7 @@ from peernode.protocol.collections.layout import (
     TIMESTAMP_BYTES,
     CollectionMember,
     deadline_of,
+    is_converted,
     is_header,
     is_ttl_command,
 )
@@ -32,41 +33,29 @@ from peernode.protocol.kv.lww_writer import LwwWriter
 from peernode.protocol.replica import gc_horizon
 from peernode.protocol.replica.replica import Replica
 
-from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
+from ..mutation import caught_by, during, mutants_of, noop, scripts_of, wrap
 from .collection_runs import CollectionSwarm
 from .regressions import collections as schedules
 from .workloads.watchers import Watchers
 
 
 @pytest.mark.parametrize(
-    "seed", [pytest.param(0, marks=pytest.mark.fast), 1, 2, 3, 84, 96, 115, 258, 364, 381, 418, 594, 729]
+    "seed", [pytest.param(0, marks=pytest.mark.fast), 1, 2, 3, 84, 96, 258, 364, 594, 729]
 )
 def test_collections_match_client_history(seed: int) -> None:
     """Under random commands and faults, collections match the clients' history.
 
-    collection_runs.py runs more seeds. These seeds found bugs:
-
-    - 115: removing the last member made an old string visible again
-    - 381: converting a packed collection to rows undid a purged delete
-    - 418: an add that had been lifted above the GC horizon was turned into a tombstone
-    - 364 and 594: digests differed until a header was repaired
-
-    The other seeds from 84 on reach legal states that the checks have to allow for.
+    collection_runs.py runs more seeds. In 364 and 594, digests differed until a header was repaired. The other seeds
+    from 84 on reached legal states that the checks have to allow for.
     """
     CollectionSwarm(seed, may_renew=False).run()
 
 
-@pytest.mark.parametrize("seed", [6, 89, 714, 964, 993])
+@pytest.mark.parametrize("seed", [0, 1, 714])
 def test_field_ttl_refreshes_match_client_history(seed: int) -> None:
     """Collections match the clients' history when the random commands include HEXPIRE and HPERSIST.
 
-    The seeds cover these cases:
-
-    - 6: a TTL row that arrived below the GC horizon was turned into a tombstone
-    - 89: a node that had only the packed value deleted a converted row that had been lifted above the horizon
-    - 714: a member is resurrected with its TTL after a purged delete, which the checks have to allow for
-    - 964: a watcher moved away from a node whose tombstone outranked a new header
-    - 993: a second conversion of a packed value undid a TTL refresh
+    In 714, a member was resurrected with its TTL after a purged delete, which the checks have to allow for.
     """
     CollectionSwarm(seed).run()
 
@@ -371,6 +360,46 @@ def pre_horizon_conversion_is_new(patch):
         )
 
     wrap(patch, PreHorizonEntries, "_resolve_entry", as_unseen)
+
+
+@caught_by(schedules.emptied_before_the_header_is_repaired, "M1")
+def replaced_string_keeps_its_entry(patch):
+    """A write does not first replace a string that later members have superseded."""
+    update_header = CollectionWriter.update_header
+
+    def update_unless_string(self, turn, full_key):
+        entry = self._replica.newest(full_key)
+        if entry is None or entry.value is None or is_header(entry):
+            update_header(self, turn, full_key)
+
+    during(patch, CollectionWriter, "_write", CollectionWriter, "update_header", update_unless_string)
+
+
+@caught_by(schedules.lifted_twice, "E2")
+def lifted_add_counts_as_refresh(patch):
+    """A row that another node has lifted is taken for the TTL refresh of a removed member."""
+
+    def has_seen(original, self, entry, synced_until):
+        return (entry.keyspace == MEMBERS_KEYSPACE and entry.is_lifted) or original(self, entry, synced_until)
+
+    wrap(patch, PreHorizonEntries, "_has_seen", has_seen)
+
+
+@caught_by(schedules.converted_and_lifted, "M8")
+def packed_value_counts_as_its_rows(patch):
+    """A node that has had a packed value, but not its rows, concludes that those rows were removed."""
+    patch.setattr(gc_horizon, "is_converted", noop)
+
+
+@caught_by(schedules.converted_after_a_renewal, "M9")
+def conversion_outranks_renewals(patch):
+    """Converted rows have the timestamp of the conversion, and so undo earlier changes of their deadlines."""
+
+    def rewrite(original, self, turn, entry):
+        is_row = entry.keyspace == MEMBERS_KEYSPACE and is_converted(entry)
+        original(self, turn, replace(entry, hlc=self._clock.tick(turn.now)) if is_row else entry)
+
+    wrap(patch, Replica, "rewrite", rewrite)
 
 
 @pytest.mark.parametrize("schedule", scripts_of(mutants_of(__name__)))

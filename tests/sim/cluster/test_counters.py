@@ -12,9 +12,10 @@ from peernode.protocol.kv.counters.layout import with_stored_sum
 from peernode.protocol.node import Node
 from peernode.protocol.outcomes import CountResult
 
-from ..mutation import Seeded, after_init, caught_by, mutants_of
+from ..mutation import after_init, caught_by, mutants_of
 from .checks import require
 from .hosts import Host, Plan
+from .scripted import ScriptedCluster
 from .simulation import Swarm
 
 INTERVAL_S = 0.05
@@ -93,7 +94,24 @@ def test_acknowledged_increments_are_not_lost(restores: bool) -> None:
         seed_runner(restores=restores)(seed)
 
 
-@caught_by(Seeded(seed_runner(restores=True), range(20), [8]), "K1")
+def incremented_after_a_restore() -> None:
+    """A node is restored from a backup that lacks its last increments, and counts on while it is isolated."""
+    cluster = ScriptedCluster(2)
+    CounterClients(cluster)
+    a, _ = cluster.nodes
+    cluster.increment(a, 1)
+    cluster.advance(1)
+    backup = a.disk.copy()
+    cluster.increment(a, 5)
+    cluster.advance(1)
+    cluster.isolate(a)
+    cluster.restore(a, backup)
+    cluster.increment(a, 1)
+    cluster.until(lambda: cluster.value(a) != b"1", 30, "the increment is not applied")
+    cluster.heal()
+
+
+@caught_by(incremented_after_a_restore, "K1")
 def restart_reuses_counter_row(patch):
     """A node keeps its counter row across restarts. After a restore, it publishes an old sum as the newest."""
     after_init(
@@ -103,5 +121,6 @@ def restart_reuses_counter_row(patch):
 
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
-    """The checks catch a counter that decreases."""
+    """The counter decreases only with the mutant."""
+    mutant.scenario()
     mutant.assert_caught()

@@ -114,16 +114,6 @@ def stall_blocks_quorum_forever(patch):
     )
 
 
-@caught_by(drill(membership.all_isolated, 4, 8), "V2")
-def suspicions_outlast_isolation(patch):
-    """Nodes keep the suspicions that they formed while isolated, and act on them when they reconnect."""
-
-    def check_isolation(self: Observer, turn: Any) -> None:
-        self.is_isolated = self._appears_isolated(turn.now.mono_s)
-
-    patch.setattr(Observer, "check_isolation", check_isolation)
-
-
 @caught_by(drill(membership.links_reset, 3), "V4")
 def no_reconnect_grace(patch):
     """A member is suspected as soon as its link closes."""

@@ -1,4 +1,4 @@
-"""Counters and collections under keys whose entry was lifted above the GC horizon (see pre_horizon.py)."""
+"""Collections under keys whose entry was lifted above the GC horizon (see pre_horizon.py)."""
 
 from __future__ import annotations
 
@@ -6,47 +6,13 @@ from collections.abc import Callable
 
 import pytest
 
-from peernode.protocol.replica import write_provenance
-
+from ..mutation import planted
 from .hosts import Host
 from .regressions.collections import CollectionScript
-from .scripted import CALM_S, KEY, KEYSPACE, ScriptedCluster
+from .regressions.write_order import lift_a_tombstone, next_seqs
+from .regressions.write_order_mutants import omits_sources
+from .scripted import CALM_S, KEY, KEYSPACE
 from .tombstone_runs import GC_AGE_S
-
-
-def lift_a_tombstone(cluster: ScriptedCluster) -> None:
-    """Leave all nodes with a tombstone for `KEY` that is lifted (rewritten above the GC horizon).
-
-    The tombstone arises when an isolated node's TTL refresh arrives after the key was deleted and purged.
-    """
-    a, _, c = cluster.nodes
-    cluster.put(a)
-    cluster.advance(1)
-    cluster.isolate(c)
-    cluster.touch(c)
-    cluster.delete_and_purge(a, KEY)
-    for host in cluster.nodes:
-        cluster.keep_tombstones(host)
-    cluster.heal()
-    assert all(host.disk.get(KEYSPACE, KEY).is_lifted for host in cluster.nodes)
-
-
-def next_seqs(hosts: list[Host]) -> list[int]:
-    return [host.node.components.replica.versions.next_seq for host in hosts]
-
-
-def test_a_counter_replaces_a_lifted_tombstone() -> None:
-    """A new counter replaces a tombstone that was rewritten above the GC horizon.
-
-    The counter has the tombstone's timestamp. Other nodes accept it, instead of rewriting the tombstone again.
-    """
-    cluster = ScriptedCluster()
-    lift_a_tombstone(cluster)
-    writer, *others = cluster.nodes
-    before = next_seqs(others)
-    cluster.increment(writer, 1)
-    cluster.advance(CALM_S)
-    assert (cluster.visible_values(), next_seqs(others)) == ({b"1"}, before)
 
 
 def test_a_collection_replaces_a_lifted_tombstone() -> None:
@@ -67,14 +33,11 @@ def test_a_collection_replaces_a_lifted_tombstone() -> None:
 
 def refresh_as_version_0_2(script: CollectionScript, host: Host) -> None:
     """Refresh the key's TTL as version 0.2 does, without a `source` that identifies the original write."""
-    turn, replica = host.node.begin(script.instant(host)), host.node.components.replica
-    assert host.node.components.write_gate.try_open(turn)
+    replica = host.node.components.replica
     entry = replica.newest((KEYSPACE, KEY))
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(write_provenance, "pack_source", lambda *_: b"")
+    with script.turn(host) as turn, planted(omits_sources):
+        assert host.node.components.write_gate.try_open(turn)
         replica.put(turn, (KEYSPACE, KEY), entry.value, entry.expires_ms, entry.value_hlc)
-    for effect in host.node.finish(turn):
-        script._perform(host, effect)
     script.advance(0.2)
 
 

@@ -7,7 +7,6 @@ from collections.abc import Callable
 import pytest
 
 from peernode.protocol.antientropy.divergence import DivergenceDetector
-from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.clock import ClusterTime
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import RequestError
@@ -19,14 +18,13 @@ from peernode.protocol.membership.topology.dialer import Dialer
 from peernode.protocol.node import Node
 from peernode.protocol.recovery.clock_repair import ClockRepair
 from peernode.protocol.recovery.write_gate import WriteGate
-from peernode.protocol.replica.digest_history import DigestHistory
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.seq_ranges import Coverage
 from peernode.protocol.replica.version_vector import VersionVector
 
 from ..mutation import after_init, caught_by, mutants_of, noop, scripts_of, wrap
 from .checks import require
-from .hosts import Plan, plan_of, wrong_clock_plan
+from .hosts import Plan, wrong_clock_plan
 from .mutation import random_faults
 from .simulation import Swarm
 from .tombstone_runs import without_faults
@@ -138,17 +136,6 @@ def advertises_staged_rows(patch):
     wrap(patch, VersionVector, "cover", cover)
 
 
-@caught_by(random_faults(flaky_links_plan, 5), "S2")
-def sync_adopts_current_vector(patch):
-    """A sync ends by adopting the peer's current version vector, not that of the transferred snapshot."""
-
-    def complete(original, self, turn, session):
-        session.cut = session.cut | self.peer_heads.get(session.node, {})
-        original(self, turn, session)
-
-    wrap(patch, SyncReceiver, "_complete", complete)
-
-
 @caught_by(random_faults(), "S2")
 def vector_jumps_gaps(patch):
     """The version vector advances to the end of a batch although earlier entries are missing."""
@@ -165,19 +152,6 @@ def vector_jumps_gaps(patch):
 def restart_reuses_seqs(patch):
     """Sequence numbers start from 1 at each boot."""
     after_init(patch, Node, lambda node: setattr(node.components.replica.versions, "next_seq", 1))
-
-
-@caught_by(random_faults(skewed_plan, 4), "H1")
-def restart_forgets_clock(patch):
-    """The hybrid logical clock forgets all issued and observed timestamps at a restart."""
-    after_init(patch, Node, lambda node: setattr(node.components.clock, "last", 0))
-
-
-@caught_by(random_faults(plan_of, 14), r"S\d")
-def last_arrival_wins(patch):
-    """The entry that arrives last wins, whatever its version."""
-    patch.setattr(Replica, "newest", noop)
-    patch.setattr(Replica, "newest_many", lambda self, _, keys: [None] * len(keys))
 
 
 @caught_by(outage_of_the_dialed_node, "I9")
@@ -244,12 +218,6 @@ def stores_stale_group_hashes(patch):
     after_init(patch, Node, freeze_hashes)
 
 
-@caught_by(random_faults(plan_of, 3), "S5")
-def never_pulls(patch):
-    """No sync session is ever started."""
-    patch.setattr(SyncReceiver, "_start_next", noop)
-
-
 @caught_by(random_faults(wrong_clock_plan), "S5")
 def never_retracts_timestamps(patch):
     """A node never retracts the entries that it wrote with a wrong clock."""
@@ -262,17 +230,6 @@ def never_corrects_clock(patch):
     patch.setattr(ClusterTime, "_update_correction", noop)
 
 
-@caught_by(random_faults(restore_plan, 7), "S1")
-def reuses_reserved_seqs(patch):
-    """The sequence numbers of writes that were acknowledged from memory and lost in a crash are reused."""
-
-    def ignore_reservation(node):
-        versions = node.components.replica.versions
-        versions.next_seq = versions.own_head + 1
-
-    after_init(patch, Node, ignore_reservation)
-
-
 @caught_by(random_faults(restore_plan), "S1")
 def rollback_keeps_lineage(patch):
     """A node continues its sequence numbers even if its data directory may have been rolled back."""
@@ -283,13 +240,6 @@ def rollback_keeps_lineage(patch):
 def never_compares_digests(patch):
     """Equal version vectors are assumed to imply equal entries."""
     patch.setattr(DivergenceDetector, "on_heartbeat", noop)
-
-
-@caught_by(random_faults(plan_of, 1), "C1")
-def reordering_counts_as_divergence(patch):
-    """Entries that arrived out of order are mistaken for a divergence between replicas."""
-    patch.setattr(DigestHistory, "record_entry", noop)
-    patch.setattr(DivergenceDetector, "_is_confirmed", lambda *_: True)
 
 
 @caught_by(random_faults(), "F1")
@@ -335,8 +285,8 @@ def test_script_passes_without_mutants(script):
 
 
 @pytest.mark.parametrize("plan", [apart_plan, skewed_plan], ids=["apart", "skewed"])
-def test_real_node_passes_the_mutant_plans(plan: Callable[[int], Plan]) -> None:
-    """The unmodified node passes the harsher plans, so a failure under them is caused by the mutant."""
+def test_real_node_passes_harsher_plans(plan: Callable[[int], Plan]) -> None:
+    """All invariants hold if two nodes never meet, and if skewed nodes crash often."""
     Swarm(0, plan(0)).run()
 
 

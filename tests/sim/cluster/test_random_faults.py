@@ -9,31 +9,19 @@ from pathlib import Path
 
 import pytest
 
-from peernode.protocol.replica.vector_checkpoints import VectorCheckpoints
-
-from ..mutation import caught_by, during, mutants_of
 from .hosts import checkpoint_plan, wrong_clock_plan
-from .mutation import random_faults
 from .simulation import Swarm
 
 FAST_SEEDS = 3
 """How many seeds the fast tier runs."""
 
-REGRESSIONS = (125, 216, 405, 2633)
+REGRESSIONS = (125, 405)
 """Seeds that found these bugs:
 
 - Entries staged under one lineage (writer id) were announced under the next.
-- A restored node reused a sequence number that a peer held beyond a gap.
 - A crash between joining and the first link left a member that knew no peers.
-- A node did not report its staged, not yet durable entries to a restored peer.
 
 The schedule of a seed changes with the simulator, so these seeds remain only as a sample.
-"""
-
-WRONG_CLOCK_REGRESSIONS = (1700, 1760)
-"""Seeds that found a bug with entries that a sync had deferred for their future timestamps.
-
-After an interruption, the sync resumed beyond those entries, and on completion marked them as received.
 """
 
 ROOT = Path(__file__).parents[3]
@@ -50,7 +38,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     chosen_seed, first, count = option("--swarm-seed"), option("--swarm-first"), option("--swarm-seeds")
     for fixture, regressions, share in (
         ("swarm_seed", REGRESSIONS, 1),
-        ("wrong_clock_seed", WRONG_CLOCK_REGRESSIONS, 4),
+        ("wrong_clock_seed", (), 4),
         ("folding_seed", (), 4),
     ):
         if fixture in metafunc.fixturenames:
@@ -80,18 +68,6 @@ def test_invariants_hold_with_vector_checkpoints(folding_seed: int) -> None:
     An origin moves into a vector checkpoint as soon as its node is dead or writes under a new lineage.
     """
     Swarm(folding_seed, checkpoint_plan(folding_seed)).run()
-
-
-@caught_by(random_faults(checkpoint_plan, 18), "S6")
-def covers_checkpoint_on_receipt(patch):
-    """A node claims a vector checkpoint on receipt, without having the writes that it lists."""
-    during(patch, VectorCheckpoints, "_try_cover", VectorCheckpoints, "head_of", lambda *_: 1 << 62)
-
-
-@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
-def test_mutant_is_caught(mutant):
-    """The checks catch a version vector that covers too much of a checkpoint."""
-    mutant.assert_caught()
 
 
 def test_the_same_seed_gives_the_same_trace() -> None:

@@ -1,11 +1,18 @@
-"""Regression tests of tombstone garbage collection: the schedules of regressions/, and their mutants."""
+"""Runs the schedules of regressions/, and their mutants. Those of collections are in test_collections.py."""
 
 import pytest
 
 from ..mutation import mutants_of, scripts_of
-from .regressions import counter_mutants, tombstone_mutants, write_order_mutants
+from .regressions import (
+    counter_mutants,
+    garbage_mutants,
+    replication_mutants,
+    tombstone_mutants,
+    write_order_mutants,
+)
 
-MUTANTS = mutants_of(tombstone_mutants.__name__, write_order_mutants.__name__, counter_mutants.__name__)
+MODULES = (replication_mutants, tombstone_mutants, garbage_mutants, write_order_mutants, counter_mutants)
+MUTANTS = mutants_of(*(it.__name__ for it in MODULES))
 
 
 @pytest.mark.parametrize("schedule", scripts_of(MUTANTS))

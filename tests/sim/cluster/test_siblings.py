@@ -37,7 +37,9 @@ from peernode.protocol.outcomes import KeyspaceCreated, Written
 from ..mutation import Seeded, caught_by, mutants_of
 from .checks import require
 from .hosts import Host, Plan
+from .scripted import CALM_S, ScriptedCluster
 from .simulation import Swarm
+from .tombstone_runs import ignore
 from .workloads.watchers import Watchers
 
 INTERVAL_S = 0.05
@@ -285,17 +287,43 @@ def test_siblings_are_kept_until_resolved(policy: str, settings: Plan) -> None:
         seed_runner(policy, settings)(seed)
 
 
-def conflicting_writes(*first: int, restores: bool = False) -> Seeded:
-    return Seeded(seed_runner(MANUAL, plan(restores=restores)), range(20), first)
+CONFLICTING_WRITES = Seeded(seed_runner(MANUAL, plan(restores=False)), range(20))
 
 
-@caught_by(conflicting_writes(8, restores=True), "B1")
+def written_after_a_restore() -> None:
+    """A node is restored from a backup that lacks its last write, and writes the key again while it is isolated."""
+    cluster = ScriptedCluster(2, tombstone_age_s=60)
+    writers = cluster.watchers = Writers(cluster, MANUAL)
+    a, _ = cluster.nodes
+
+    def write(value: Write, *seen: Write) -> None:
+        writers.covers[value] = frozenset(seen)
+        cluster.handle(a, Put(ignore, NAME, KEYS[0], value))
+        cluster.until(lambda: value in values_of(writers.siblings(a, KEYS[0])), 30, "the write is not stored")
+        cluster.advance(0.5)
+
+    cluster.advance(CALM_S)
+    write(b"first")
+    backup = a.disk.copy()
+    write(b"lost", b"first")
+    cluster.isolate(a)
+    cluster.restore(a, backup)
+    write(b"concurrent", b"first")
+    cluster.heal()
+
+
+def test_a_restored_node_keeps_the_sibling_that_it_lost() -> None:
+    """A write after a restore does not replace the write that only a peer still has."""
+    written_after_a_restore()
+
+
+@caught_by(written_after_a_restore, "B1")
 def restart_reuses_sibling_row(patch):
     """A node reuses its sibling rows after a restart, which is unsafe after a restore from backup."""
     patch.setattr("peernode.protocol.store_wiring.make_writer_id", lambda node, run, began: node[:10])
 
 
-@caught_by(conflicting_writes(), "B1")
+@caught_by(CONFLICTING_WRITES, "B1")
 def ignores_context(patch):
     """A write ignores the client's causal context, and replaces all siblings that the node has."""
     write = SiblingWrites._write
@@ -306,7 +334,7 @@ def ignores_context(patch):
     patch.setattr(SiblingWrites, "_write", write_all)
 
 
-@caught_by(conflicting_writes(), "B3")
+@caught_by(CONFLICTING_WRITES, "B3")
 def context_is_not_transitive(patch):
     """A write that replaces a sibling does not also supersede the versions which that sibling replaced."""
     following = KeyVersions.next_write

@@ -9,9 +9,6 @@ import pytest
 
 from peernode.protocol.kv.change_feed import ChangeFeed
 from peernode.protocol.kv.watcher import Watcher
-from peernode.protocol.membership.table import GONE_STATES
-from peernode.protocol.node import Node
-from peernode.protocol.store_queries import StoreQueries
 
 from ..mutation import after_init, caught_by, mutants_of, wrap
 from .hosts import Plan, plan_of
@@ -69,39 +66,10 @@ def skips_waking_change(patch):
     wrap(patch, Watcher, "wake", lambda original, self, feed_index: original(self, feed_index + 1))
 
 
-@caught_by(random_faults(plan_of, 6), "W1")
-def catch_up_stops_at_gap(patch):
-    """A watcher catches up only to the version vector, and misses entries beyond a sequence gap."""
-
-    def unread_ranges(original, self):
-        return [(it, known, self._replica.versions.vector.get(it, 0)) for it, known, _ in original(self)]
-
-    wrap(patch, Watcher, "_unread_ranges", unread_ranges)
-
-
-@caught_by(random_faults(restore_plan, 8), "W1")
-def resumes_after_rollback(patch):
-    """A watcher may resume from a cursor that includes writes lost in a disk rollback."""
-    patch.setattr(StoreQueries, "can_resume", lambda *_: True)
-
-
 @caught_by(random_faults(ephemeral_plan), "W1")
 def omits_ephemeral_deletes(patch):
     """Watchers are not notified when ephemeral keys disappear with their node."""
     after_init(patch, ChangeFeed, lambda self: setattr(self, "live_runs", dict))
-
-
-@caught_by(random_faults(ephemeral_plan, 3), "W3")
-def shows_keys_of_earlier_runs(patch):
-    """Ephemeral keys from any process of a node are visible, even an earlier one, unless the node is down."""
-
-    def ignore_runs(node):
-        members = node.components.membership.table.members
-        node.components.replica.is_owner_gone = lambda entry: (
-            entry.is_ephemeral and entry.node in members and members[entry.node].state in GONE_STATES
-        )
-
-    after_init(patch, Node, ignore_runs)
 
 
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)

@@ -11,8 +11,6 @@ from .simulation import NAME, in_new_home, play, simulation_in
 
 pytestmark = pytest.mark.fast
 
-REGRESSIONS = (229,)
-"""Seeds that found a bug: two bridges resent their versions without end."""
 
 THREE_EDITS_AND_A_DELETE = "n2:edit n3:edit n1:edit n1>n3 n3:run n3:run n1:delete"
 TWO_EDITS_LIST_EACH_OTHER = f"{THREE_EDITS_AND_A_DELETE} n2>n1 n3>n2 n2:run n2:run n3>n1 n1:run n1:run"
@@ -75,7 +73,7 @@ def test_a_copy_from_an_old_image_does_not_win_against_a_delete_that_arrives_lat
 
 
 @pytest.mark.parametrize(
-    "seed", [*REGRESSIONS, *range(10), *(pytest.param(it, marks=pytest.mark.slow) for it in range(10, 60))]
+    "seed", [*range(10), *(pytest.param(it, marks=pytest.mark.slow) for it in range(10, 60))]
 )
 def test_directories_converge_and_no_edit_is_lost(tmp_path, seed):
     """Directories converge without losing an edit under concurrent edits, deletes, crashes and reordering."""

@@ -11,7 +11,7 @@ import pytest
 
 from peernode.protocol.antientropy import reconcile
 from peernode.protocol.clock import COUNTER_BITS
-from peernode.protocol.collections.layout import COLLECTIONS_SINCE, CollectionKind
+from peernode.protocol.collections.layout import COLLECTIONS_SINCE, CollectionKind, is_converted
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 
@@ -477,3 +477,64 @@ def converted_after_a_purged_delete() -> None:
     script.clear(script.a, then_s=GC_AGE_S + 1.5)
     script.add(script.c, "z")
     script.end_with("z")
+
+
+def emptied_before_the_header_is_repaired() -> None:
+    """A node with a string receives a later member, and removes it before the key has a header."""
+    script = CollectionScript(tombstone_age_s=30)
+    a, b, c = script.nodes
+    script.write_everywhere()
+    script.isolate(c)
+    script.clear(a, string=b"text")
+    script.isolate(b)
+    script.add(c, "x")
+    for row in c.disk.scan(MEMBERS_KEYSPACE, b"", None):
+        script.deliver_entry(b, row)
+    script.remove(b, "x")
+    script.end_with("")
+
+
+def lifted_twice() -> None:
+    """An isolated node's add is lifted by one node, and then reaches another one with a later GC horizon."""
+    script = CollectionScript()
+    a, b, c = script.nodes
+    script.write_everywhere()
+    script.isolate(c)
+    script.add(c, "x")
+    script.raise_horizons(a)
+    script.isolate(b)
+    script.link(a, c)
+    script.until(lambda: script.clients.read(a, KEY).members, 30, "it is not lifted")
+    script.raise_horizons(b)
+    script.crash(c)
+    script.heal()
+    script.boot(c)
+    script.end_with("x")
+
+
+def converted_and_lifted() -> None:
+    """A converted row is lifted above the GC horizon, and reaches a node that has only had the packed value."""
+    script = CollectionScript()
+    a, b, c = script.nodes
+    script.pack(a, "x", then_s=1)
+    script.isolate(c)
+    script.add(c, "z")
+    script.raise_horizons(a)
+    row = next(filter(is_converted, c.disk.scan(MEMBERS_KEYSPACE, b"", None)))
+    with script.turn(a) as turn:
+        a.node.components.sync_receiver.pre_horizon._lift(turn, row, script.timestamp(0))
+    script.advance(DELAY_S)
+    held = b.disk.get(MEMBERS_KEYSPACE, row.key)
+    require(held is not None and held.value is not None, "M8: the member is removed")
+    script.end_with("xz")
+
+
+def converted_after_a_renewal() -> None:
+    """An isolated node converts a packed hash after another has converted it and given a field a deadline."""
+    script = CollectionScript(tombstone_age_s=30)
+    packed = Command(KEY, True, kind=CollectionKind.HASH, changes=_changes("x", b"1"), is_packed=True)
+    script.do(script.a, packed, then_s=1)
+    script.isolate(script.c)
+    script.renew_field(script.a, b"x", LONG_MS)
+    script.set_field(script.c, "z", b"1")
+    script.end_with("xz")

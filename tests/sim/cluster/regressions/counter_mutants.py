@@ -5,9 +5,11 @@ from __future__ import annotations
 from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE
+from peernode.protocol.kv.counters.layout import shares_in
 from peernode.protocol.kv.counters.reset import CounterReset
 from peernode.protocol.replica import gc_horizon
 from peernode.protocol.replica.gc_horizon import GcHorizons
+from peernode.protocol.replica.replica import Replica
 
 from ...mutation import caught_by, noop, wrap
 from ..stand_ins import overriding
@@ -87,3 +89,44 @@ def stale_counter_outranks_new_one(patch):
 def counter_rows_outlive_expiry(patch):
     """The increments of an expired counter carry over into the next counter of its key."""
     patch.setattr(CounterReset, "_delete_orphaned_rows", noop)
+
+
+@caught_by(counters.set_after_an_unseen_increment, "K4")
+def reset_is_a_write(patch):
+    """A reset row ranks by its own timestamp, and not by the version of the increment row that it cancels."""
+
+    def put(original, self, turn, full_key, value, *rest):
+        is_cover = full_key[1].endswith(b"c") and value is not None and len(full_key[1]) == 33
+        return original(self, turn, full_key, value, *(rest[:1] if is_cover else rest))
+
+    wrap(patch, Replica, "put", put)
+
+
+@caught_by(counters.deleted_after_an_unseen_increment, "K4")
+def delete_hides_unseen_increments(patch):
+    """A counter stays deleted although it has increments that the delete had not seen."""
+    patch.setattr(CounterReset, "_restore_hidden", noop)
+
+
+@caught_by(counters.restarted_behind_an_unseen_delete, "outcome")
+def stale_counter_is_never_pre_horizon(patch):
+    """An old counter that follows a delete is merged unchanged, and so loses where a later tombstone remains."""
+    patch.setattr(GcHorizons, "is_stale_counter", noop)
+
+
+@caught_by(counters.arrives_before_the_gc_flag, "outcome")
+def ignores_gc_keyspaces_of_peer(patch):
+    """A new counter replaces an old tombstone only once the entry that enables GC has arrived."""
+    wrap(patch, Reconciler, "expect_manifest", lambda original, self, _: original(self, ()))
+
+
+@caught_by(counters.set_while_a_delete_hides_an_increment, "K4")
+def set_cancels_hidden_increments(patch):
+    """A set cancels the increments that a delete was hiding from its client."""
+
+    def overwrite(original, self, turn, current, *rest):
+        if current.is_deleted_counter:
+            self._write_resets(turn, shares_in(self.rows(current)))
+        return original(self, turn, current, *rest)
+
+    wrap(patch, CounterReset, "overwrite", overwrite)

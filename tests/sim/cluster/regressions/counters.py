@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE
 
-from ..scripted import KEY, KEYSPACE, ScriptedCluster
+from ..checks import require
+from ..scripted import CALM_S, KEY, KEYSPACE, ScriptedCluster
 from ..tombstone_runs import GC_AGE_S
+from ..workloads.counters import CounterClients
 from .tombstones import ABSENT, expect
 
 
@@ -164,3 +166,100 @@ def incremented_just_after_expiry() -> None:
     cluster.delete_and_purge(c)
     cluster.heal()
     expect(cluster.visible_values(), ABSENT)
+
+
+def restarted_behind_an_unseen_delete() -> None:
+    """An isolated node counts on from its own delete. Of the nodes with a later delete, only one has purged it."""
+    cluster = ScriptedCluster()
+    a, b, c = cluster.nodes
+    cluster.put(c, value=b"40", ttl_ms=None)
+    cluster.delete(c)
+    cluster.advance(0.5)
+    cluster.isolate(c)
+    cluster.keep_tombstones(b)
+    cluster.put(a, value=b"40", ttl_ms=100)
+    cluster.advance(0.5)
+    cluster.increment(c, 1)
+    cluster.until(lambda: a.disk.get(KEYSPACE, KEY) is None, 20, "the tombstone is not purged")
+    cluster.link(a, c)
+    cluster.until(lambda: a.disk.get(KEYSPACE, KEY), 30, "the counter does not arrive")
+    cluster.advance(CALM_S)
+    expect(cluster.visible_values(), ABSENT)
+
+
+def arrives_before_the_gc_flag() -> None:
+    """A sync brings a new counter to a node with an old tombstone, and only then the entry that enables GC."""
+    cluster = ScriptedCluster(2)
+    a, c = cluster.nodes
+    cluster.write_everywhere()
+    cluster.isolate(c)
+    cluster.keep_tombstones(c)
+    cluster.lose_batches(c)
+    cluster.put(c, value=b"40", ttl_ms=None)
+    cluster.delete(c)
+    cluster.advance(GC_AGE_S)
+    cluster.increment(a, 1)
+    cluster.fill(a, 40)
+    cluster.delete_and_purge(a)
+    cluster.lose_batches(a)
+    cluster.hold_pulls(a, 2 * CALM_S)  # once `a` covers the tombstone, its manifest would remove it
+    cluster.hold_pulls(c, CALM_S)
+    cluster.link(a, c)
+    cluster.step_until(lambda: cluster.value(c, b"other/3"))
+    require(KEYSPACE not in c.node.components.replica.horizons.gc_keyspaces, "GC is enabled too early")
+    expect({cluster.value(c)}, {b"1"})
+    cluster.heal()
+    expect(cluster.visible_values(), {b"1"})
+
+
+HITS = b"hits/1"
+
+
+def _partitioned_with_a_counter() -> tuple[ScriptedCluster, CounterClients]:
+    cluster = ScriptedCluster(2, tombstone_age_s=30)
+    clients = CounterClients(cluster)
+    cluster.write_everywhere()
+    clients.increment(cluster.nodes[0], HITS)
+    cluster.advance(1)
+    cluster.isolate(cluster.nodes[1])
+    return cluster, clients
+
+
+def _heal_and_check(cluster: ScriptedCluster, clients: CounterClients) -> None:
+    cluster.heal()
+    clients.at_quiet(is_exact=True, keeps_disks=True)
+
+
+def set_after_an_unseen_increment() -> None:
+    """A node increments a counter again, and the other side of a partition then sets it."""
+    cluster, clients = _partitioned_with_a_counter()
+    a, c = cluster.nodes
+    clients.increment(a, HITS)
+    cluster.advance(0.5)
+    clients.reset(c, HITS, b"0")
+    _heal_and_check(cluster, clients)
+
+
+def _deleted_after_an_unseen_increment() -> tuple[ScriptedCluster, CounterClients]:
+    cluster, clients = _partitioned_with_a_counter()
+    a, c = cluster.nodes
+    clients.increment(c, HITS)
+    cluster.advance(0.5)
+    clients.reset(a, HITS, None)
+    cluster.advance(0.5)
+    return cluster, clients
+
+
+def deleted_after_an_unseen_increment() -> None:
+    """An isolated node increments a counter, which the other node then deletes."""
+    _heal_and_check(*_deleted_after_an_unseen_increment())
+
+
+def set_while_a_delete_hides_an_increment() -> None:
+    """A node receives an increment of a counter that it has deleted, and sets the key before it shows that."""
+    cluster, clients = _deleted_after_an_unseen_increment()
+    a, c = cluster.nodes
+    rows = c.disk.scan(COUNTERS_KEYSPACE, b"", None)
+    cluster.deliver_entry(a, next(it for it in rows if it.node == c.keys.node_id))
+    clients.reset(a, HITS, b"0")
+    _heal_and_check(cluster, clients)

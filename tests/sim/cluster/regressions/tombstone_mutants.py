@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 from msgspec.structs import replace
 
 from peernode.protocol.antientropy import reconcile
@@ -262,3 +264,21 @@ def losing_version_implies_delete(patch):
         "_covers_held_version",
         lambda original, vector, dots: original(vector, dict.fromkeys(dots, True)),
     )
+
+
+@caught_by(tombstones.written_in_isolated_pair, "E2")
+def deletes_every_pre_horizon_refresh(patch):
+    """A TTL refresh from before the GC horizon is deleted even if this node never had its value."""
+    patch.setattr(PreHorizonEntries, "_has_seen", lambda self, entry, parted: entry.refreshed_hlc > 0)
+
+
+@caught_by(tombstones.relisted_after_a_failed_commit, "E2")
+def deletes_listed_refresh(patch):
+    """Only the remembered versions of a refreshed key are looked up in the manifest, and not the stored one."""
+
+    def refreshes_of_deleted(original, self, state):
+        remembered = {dot for dots in self._refresh_dots.values() for dot in dots}
+        manifest = SimpleNamespace(lists=lambda *dot: dot in remembered and state.manifest.lists(*dot))
+        return original(self, replace(state, manifest=manifest))
+
+    wrap(patch, Reconciler, "_refreshes_of_deleted", refreshes_of_deleted)

@@ -36,11 +36,7 @@ def restored_from_before_delete() -> None:
     a, _, c = cluster.nodes
     backup = c.disk.copy()
     cluster.delete_and_purge(a, KEY)
-    cluster.crash(c)
-    c.disk = backup
-    cluster.checks.restored(c)
-    cluster.watchers.on_disk_rollback(c)
-    cluster.boot(c)
+    cluster.restore(c, backup, is_noticed=False)
     cluster.heal()
     expect(cluster.visible_values(), ABSENT)
 
@@ -545,3 +541,30 @@ def stale_node_on_old_protocol() -> None:
     cluster.plan = replace(cluster.plan, protocol=5)
     cluster.heal()
     expect(cluster.visible_values(), ABSENT)
+
+
+def relisted_after_a_failed_commit() -> None:
+    """During a manifest sync, a full disk loses a key and its refresh. The sender's own refresh arrives afterwards.
+
+    The manifest lists that refresh, but neither of the versions that the receiver remembers.
+    """
+    cluster = ScriptedCluster(2)
+    a, c = cluster.nodes
+    cluster.isolate(c)
+    cluster.put(a)
+    cluster.delete_and_purge(a)
+    first = a.disk.get(KEYSPACE, KEY)
+    cluster.fill(a, 100)
+    cluster.touch(a)
+    cluster.lose_batches(c)
+    cluster.hold_pulls(c, CALM_S)
+    cluster.link(a, c)
+    cluster.step_until(lambda: is_receiving_manifest(c))
+    c.full = True
+    cluster.deliver_entry(c, first)
+    cluster.touch(c)
+    cluster.step_until(lambda: c.node.components.replica.newest((KEYSPACE, KEY)) is None)
+    c.full = False
+    cluster.step_until(lambda: not c.node.components.replica.observers.compared)
+    cluster.heal()
+    expect(cluster.visible_values(), PRESENT)

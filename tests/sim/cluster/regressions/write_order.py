@@ -14,7 +14,9 @@ from peernode.protocol.inputs import WriteKeys
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
 from peernode.protocol.kv.counters.layout import RESET_SUFFIX
 
+from ..checks import require
 from ..fakes import Disk
+from ..hosts import Host
 from ..scripted import CALM_S, KEY, KEYSPACE, ScriptedCluster
 from ..stand_ins import overriding
 from ..tombstone_runs import GC_AGE_S, ignore
@@ -286,3 +288,116 @@ def reset_arrives_before_counter_row() -> None:
     cluster.keep_tombstones(b)  # so that a wrong delete of the reset row reaches the other node
     cluster.heal()
     expect(cluster.visible_values(), {b"5"})
+
+
+def lift_a_tombstone(cluster: ScriptedCluster) -> None:
+    """Leave all nodes with a tombstone for `KEY` that is lifted (rewritten above the GC horizon).
+
+    The tombstone arises when an isolated node's TTL refresh arrives after the key was deleted and purged.
+    """
+    a, _, c = cluster.nodes
+    cluster.put(a)
+    cluster.advance(1)
+    cluster.isolate(c)
+    cluster.touch(c)
+    cluster.delete_and_purge(a, KEY)
+    for host in cluster.nodes:
+        cluster.keep_tombstones(host)
+    cluster.heal()
+    assert all(host.disk.get(KEYSPACE, KEY).is_lifted for host in cluster.nodes)
+
+
+def next_seqs(hosts: list[Host]) -> list[int]:
+    return [host.node.components.replica.versions.next_seq for host in hosts]
+
+
+def counted_over_a_lifted_tombstone() -> None:
+    """A new counter takes the timestamp of a lifted tombstone. No other node may lift that tombstone again."""
+    cluster = ScriptedCluster()
+    lift_a_tombstone(cluster)
+    writer, *others = cluster.nodes
+    before = next_seqs(others)
+    cluster.increment(writer, 1)
+    cluster.advance(CALM_S)
+    require(next_seqs(others) == before, "outcome: a node rewrites the key")
+    expect(cluster.visible_values(), {b"1"})
+
+
+def lifted_over_an_earlier_write() -> None:
+    """A node has purged a value's tombstone, and resurrected an earlier write. Then the value arrives, lifted."""
+    cluster = ScriptedCluster(4)
+    a, b, c, d = cluster.nodes
+    cluster.write_everywhere()
+    cluster.isolate(b)
+    cluster.isolate(c)
+    cluster.put(b, value=b"older")
+    cluster.advance(0.5)
+    cluster.put(a)
+    cluster.advance(1)
+    cluster.isolate(d)
+    cluster.delete_and_purge(d, KEY)
+    cluster.delete_and_purge(c)
+    cluster.link(b, d)
+    cluster.link(a, c)
+    cluster.until(lambda: cluster.value(c) and cluster.value(d), 30, "they are not lifted")
+    cluster.advance(CALM_S)
+    cluster.crash(b)
+    cluster.heal()
+    expect(cluster.visible_values(), ABSENT)
+
+
+def lifted_copy_from_a_current_peer() -> None:
+    """A node that is not behind the GC horizon passes on the lifted copy of a deleted and purged value."""
+    cluster = cluster_with_key(2)
+    a, c = cluster.nodes
+    deleted = a.disk.get(KEYSPACE, KEY)
+    cluster.delete_and_purge(a, KEY)
+    with cluster.turn(c) as turn:
+        assert c.node.components.write_gate.try_open(turn)
+        c.node.components.sync_receiver.pre_horizon._lift(turn, deleted, cluster.timestamp(0))
+    cluster.advance(CALM_S)
+    expect(cluster.visible_values(), ABSENT)
+
+
+def refreshed_after_a_delete() -> None:
+    """An isolated node refreshes the TTL of a key after another has deleted it. The tombstone is not purged."""
+    cluster = ScriptedCluster(2, tombstone_age_s=30)
+    a, c = cluster.nodes
+    cluster.record(a, "set", b"v")
+    cluster.advance(1)
+    cluster.isolate(c)
+    cluster.record(a, "delete")
+    cluster.advance(0.5)
+    cluster.record(c, "touch")
+    cluster.heal()
+    cluster.check_outcome()
+
+
+def expires_after_it_is_lifted() -> None:
+    """An isolated node's write arrives below the GC horizon, and must still expire."""
+    cluster = ScriptedCluster(2)
+    a, c = cluster.nodes
+    cluster.write_everywhere()
+    cluster.isolate(c)
+    cluster.record(c, "set", b"v", ttl_ms=20_000)
+    cluster.advance(0.5)
+    cluster.delete_and_purge(a)
+    cluster.heal()
+    require(a.disk.get(KEYSPACE, KEY).is_lifted, "the write is not lifted")
+    cluster.advance(20)
+    cluster.check_outcome()
+
+
+def resurrected_beside_a_tombstone() -> None:
+    """An isolated node's write reaches a node that has purged a later delete, and then one that has kept it."""
+    cluster = cluster_with_key()
+    a, b, c = cluster.nodes
+    cluster.isolate(c)
+    cluster.put(c, value=b"unseen")
+    cluster.advance(0.5)
+    cluster.keep_tombstones(b)
+    cluster.delete_and_purge(a, KEY)
+    cluster.link(a, c)
+    cluster.until(lambda: cluster.value(a), 30, "it is not resurrected")
+    cluster.advance(1)
+    require(cluster.value(b) == cluster.value(a), "S5: the tombstone wins on the node that has kept it")

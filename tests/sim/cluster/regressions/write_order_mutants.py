@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from peernode.protocol.antientropy import pre_horizon
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.gc import orphan_entry_rewrite
+from peernode.protocol.kv import writes
 from peernode.protocol.kv.gc_tasks import StrayCounterRowsTask
 from peernode.protocol.replica import entry as entry_module
 from peernode.protocol.replica import write_provenance
@@ -55,6 +57,7 @@ def omits_sources(patch):
 
 
 @caught_by(despite(counter_admits_deleted_value, write_order.refreshed_behind_a_new_counter), "outcome")
+@caught_by(write_order.lifted_copy_from_a_current_peer, "outcome")
 def ignores_superseded_source(patch):
     """An entry is merged although its source shows that a purged tombstone has superseded it."""
     patch.setattr(GcHorizons, "was_superseded", noop)
@@ -120,3 +123,57 @@ def early_reset_row_is_stray(patch):
 def stale_refresh_deletes_new_counter(patch):
     """The tombstone that ends a stale TTL refresh replaces a counter that has since started from zero."""
     patch.setattr(PreHorizonEntries, "_restarted_counter", noop)
+
+
+@caught_by(write_order.refreshed_after_a_delete, "E6")
+def refresh_is_a_write(patch):
+    """A TTL refresh ranks like a new write of the value."""
+
+    def as_a_write(original, entry, ends_ms):
+        return original(entry, ends_ms) if entry.is_counter else (entry.value, ends_ms, 0)
+
+    wrap(patch, writes, "refresh_fields", as_a_write)
+
+
+@caught_by(write_order.expires_after_it_is_lifted, "E7")
+def lifting_drops_ttl(patch):
+    """An entry loses its expiry when it is lifted above the GC horizon."""
+
+    def without_its_expiry(original, self, turn, entry, rank):
+        original(self, turn, replace(entry, expires_ms=0) if not entry.is_counter else entry, rank)
+
+    wrap(patch, PreHorizonEntries, "_lift", without_its_expiry)
+
+
+@caught_by(write_order.resurrected_beside_a_tombstone, "S5")
+def resurrects_without_lifting(patch):
+    """An unseen write from before the GC horizon is merged at its old rank."""
+
+    def without_lifting(original, self, turn, entry, parted):
+        if self._is_live(entry) and not self._has_seen(entry, parted):
+            self._replica.merge(turn, entry.origin, [entry])
+        else:
+            original(self, turn, entry, parted)
+
+    wrap(patch, PreHorizonEntries, "_resolve_entry", without_lifting)
+
+
+@caught_by(write_order.counted_over_a_lifted_tombstone, "outcome")
+def counter_ties_with_lifted_tombstone(patch):
+    """A counter that has the timestamp of a lifted tombstone counts as the earlier write."""
+
+    def client_order(entry):
+        return entry.write_hlc, entry.value is None and not entry.expires_ms
+
+    for module in (entry_module, pre_horizon):
+        patch.setattr(module, "client_order", client_order)
+
+
+@caught_by(write_order.lifted_over_an_earlier_write, "outcome")
+def earlier_entry_admits_deleted_write(patch):
+    """A write counts as superseded only if its key has no local entry."""
+
+    def was_superseded(original, self, entry, look_up, coverage):
+        return look_up((entry.keyspace, entry.key)) is None and original(self, entry, look_up, coverage)
+
+    wrap(patch, GcHorizons, "was_superseded", was_superseded)

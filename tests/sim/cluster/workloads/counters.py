@@ -100,11 +100,11 @@ class CounterClients:
         if host.node is None or host.is_paused or not is_ready(host.node):
             return
         if key.startswith(b"hits") and self._random.random() < 0.3:
-            self._reset(host, key)
+            self.reset(host, key, self._random.choice((b"0", None)))
         elif self._histories[key].bits < BITS:
-            self._increment(host, key)
+            self.increment(host, key)
 
-    def _increment(self, host: Host, key: bytes) -> None:
+    def increment(self, host: Host, key: bytes) -> None:
         history = self._histories[key]
         bit, history.bits = 1 << history.bits, history.bits + 1
 
@@ -121,8 +121,8 @@ class CounterClients:
             expires_ms = self._swarm.wall_ms_of(host) + self._random.choice(WINDOWS_MS)
             self._swarm.handle(host, SetExpiry(on_ttl_set, KEYSPACE, key, expires_ms))
 
-    def _reset(self, host: Host, key: bytes) -> None:
-        history, entry, value = self._histories[key], self.read(host, key), self._random.choice((b"0", None))
+    def reset(self, host: Host, key: bytes, value: bytes | None) -> None:
+        history, entry = self._histories[key], self.read(host, key)
         seen = int(entry.value) if entry is not None else 0
         history.seen |= seen
 

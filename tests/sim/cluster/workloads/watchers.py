@@ -4,7 +4,7 @@
 - W2: in the end every watcher has read all changes
 - W3: an ephemeral key is visible exactly while the process that wrote it is running
 
-test_watch_mutants.py has the mutants that these checks must catch.
+test_watch_mutants.py and regressions/ have the mutants that these checks must catch.
 """
 
 from __future__ import annotations
