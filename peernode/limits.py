@@ -372,6 +372,18 @@ JOURNAL_SPACE_FACTOR = 64
 add several pages to the WAL."""
 JOURNAL_FREE_BYTES_MIN = 8 << 20
 """With less free disk space, commits bypass the journal."""
+RESERVE_BYTES = 16 << 20
+"""Disk space that is set aside for deletes and for handing off shards on a full disk, at most an eighth of the
+disk."""
+RESERVE_BELOW_BYTES = 1 << 30
+"""The free disk space below which the reserve is created."""
+PURGE_BYTES_MAX = 512 << 10
+"""Values of a dropped shard replica that one commit erases, not counting the last. They are overwritten through the
+WAL, which must fit into the reserve."""
+REPLICA_MARGIN_BYTES = 64 << 20
+"""Free disk space that a new shard replica must leave for other writes, at most an eighth of the disk."""
+ROOM_CHECK_BYTES = 64 << 10
+"""A commit with more values than this has the room for shard replicas checked at once."""
 JOURNAL_RETRY_S = 1.0
 """How long after a full disk has prevented it the journal is applied again, unless space is freed earlier."""
 JOURNAL_RETRY_FACTOR = 20

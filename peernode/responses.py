@@ -57,6 +57,8 @@ class Status(TypedDict):
     slow_python: bool
     """Whether the daemon's Python interpreter was built without optimizations."""
     state: Literal["alive", "isolated", "leaving"]
+    leave_waits_for: list[str]
+    """What the handoff of this node's shard replicas is waiting for, while it runs."""
     address: str
     members: dict[str, int]
     """The number of members in each state."""

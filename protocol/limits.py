@@ -498,6 +498,9 @@ TOKEN_HEADS_MAX = 64 * 1024
 """Writers that one session token names, over all shards."""
 SHARD_PULLS_MAX = 4
 """Shard replicas of one member that fetch entries from their peers at the same time."""
+SHARD_ROOM_RETRY_S = 3600.0
+"""How long a node refuses further replicas of a keyspace after one did not fit on its disk, unless it gets a quarter
+more room or restarts."""
 SHARD_PURGE_ROWS_MAX = 500
 """Entries of a dropped shard replica that one commit erases."""
 SHARD_RETRACTIONS_MAX = 64

@@ -66,7 +66,7 @@ class NodeQueries:
         self._components, self.config = components, components.config
         self.identity = components.identity
         """The node's current run (one start of the process) and its previous run."""
-        self.blobs = components.blobs
+        self.blobs, self.disk = components.blobs, components.disk
         self.registry = components.registry
         """The registry of peer message types, used to decode messages."""
         self.close_counts = components.close_counts
@@ -77,6 +77,7 @@ class NodeQueries:
         self.survey_without_peers = components.surveyor.without_peers
         sharding = components.sharding
         self.direct_replica = sharding.router.direct_replica
+        self.leave_waits_for = sharding.departure.waits_for
         self.has_stalled = sharding.router.stalls.has_stalled
         self.shards = ShardQueries(components.keyspaces, sharding.map, sharding.replicas, sharding.supervisor)
 

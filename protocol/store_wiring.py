@@ -5,7 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING
 
-from .antientropy.completeness import CompletenessTracker, DiskCondition
+from .antientropy.completeness import CompletenessTracker
 from .antientropy.divergence import DivergenceDetector
 from .antientropy.peer_watermarks import PeerWatermarks
 from .antientropy.pull_session import PullControl
@@ -29,6 +29,7 @@ from .collections.whole_key_writes import CollectionKeys
 from .collections.writer import CollectionWriter
 from .config import Config
 from .core.component import Component
+from .core.disk import DiskCondition
 from .core.memory import NodeMemory
 from .core.turn import Turn
 from .gc.collector import GarbageCollector, GcTask, TombstonePurger
@@ -159,7 +160,7 @@ class StoreComponents(ABC):
     def _build_anti_entropy(self, pulls: PullControl, *, reports_skipped_rows: bool) -> None:
         config, replica, store, cluster = self.config, self.replica, self.store, self.cluster
         self.sync_receiver = sync = SyncReceiver(
-            config, replica, store, self.write_gate, self.first_sync, pulls
+            config, replica, store, self.write_gate, self.first_sync, pulls, self.disk
         )
         self.readiness = Readiness(config, self._me, cluster, self.write_gate, self.first_sync, sync)
         self.peer_watermarks = PeerWatermarks(config, replica, store, self.clock, sync, cluster)
@@ -175,12 +176,15 @@ class StoreComponents(ABC):
             is_for_witnesses=self.keyspaces.is_stored_on_witnesses,
             reports_skipped_rows=reports_skipped_rows,
             supports_snapshots=lambda: not cluster.replicas_below(SNAPSHOTS_SINCE),
+            fits_full_disk=self.keyspaces.fits_full_disk,
         )
         self.divergence = DivergenceDetector(config, replica, sync, cluster)
         self.completeness = CompletenessTracker(
             config, replica, store, self.first_sync, sync, self.divergence, cluster, self.links, self.disk
         )
-        self.broadcast = EntryPusher(config, replica, sync, self._needs_acks, self._precedes_commit, cluster)
+        self.broadcast = EntryPusher(
+            config, replica, sync, self._needs_acks, self._precedes_commit, cluster, self.disk, self.keyspaces
+        )
 
     def _build_store_maintenance(self, now: Instant) -> None:
         replica, cluster = self.replica, self.cluster
@@ -216,7 +220,7 @@ class StoreComponents(ABC):
         replica, keyspaces, store, cluster = self.replica, self.keyspaces, self.store, self.cluster
         renderer, run = self.renderer, self.identity.run
         self.startup_queue = StartupQueue(
-            self.write_gate, self.first_sync, keyspaces, self.vector_compactor, replica.memory
+            self.write_gate, self.first_sync, keyspaces, self.vector_compactor, replica.memory, self.disk
         )
         self.key_reader = KeyReader(replica, keyspaces, store, renderer, run, self.readiness)
         self.lww_writer = LwwWriter(replica, self.counter_reset)
@@ -249,6 +253,7 @@ class StoreComponents(ABC):
             sibling_writes=self.sibling_writes,
             run=run,
             cluster=cluster,
+            disk=self.disk,
         )
         self.change_feed = ChangeFeed(replica, store, renderer, self.ephemeral_owners)
 

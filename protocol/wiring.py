@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING
 
 from . import gossip as gossiping
 from . import invalidation
-from .antientropy.completeness import DiskCondition
 from .antientropy.pull_session import PullControl
 from .blobs.rules import BlobRules
 from .claims import messages as claim_messages
@@ -23,6 +22,7 @@ from .commit.request_handlers import Transactions
 from .commit.request_types import TxnTask
 from .config import Config
 from .core.component import Component
+from .core.disk import DiskCondition
 from .core.memory import NodeMemory
 from .core.turn import Turn
 from .errors import CloseReason
@@ -32,7 +32,7 @@ from .events.request_reply import RequestTracker
 from .gossip import Gossip
 from .inputs import CreateKeyspace
 from .invalidation import Invalidations
-from .keyspaces.definitions import KeyspaceDefinition, Keyspaces
+from .keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition, Keyspaces
 from .keyspaces.voter_identity import VoterId
 from .kv.keyspace_admin import KeyspaceAdmin
 from .kv.write_validation import Write
@@ -174,7 +174,7 @@ class Components(StoreComponents):
     def _build_consensus(self) -> None:
         shared = (self.config, self.identity, self.replica, self.keyspaces, self.write_gate, self.membership)
         self.transactions = Transactions(
-            *shared, self.clock, self.store, self._rng, self._route_to_primary, self._lacks_blob
+            *shared, self.clock, self.store, self._rng, self._route_to_primary, self._cannot_store
         )
         self.primaries = Primaries(*shared, self.transactions)
         self.blobs = BlobRules(self, self.membership, self.transactions)
@@ -298,8 +298,9 @@ class Components(StoreComponents):
     def _precedes_commit(self, author: NodeId, batch: replication.Batch) -> bool:
         return self.transactions.precedes_commit(author, batch)
 
-    def _lacks_blob(self, keyspace: int, value: bytes | None) -> bool:
-        return self.blobs.lacks_blob_of(keyspace, value)
+    def _cannot_store(self, keyspace: int, value: bytes | None) -> bool:
+        lacks_space = self.disk.is_full and value is not None and keyspace != SYSTEM_KEYSPACE
+        return lacks_space or self.blobs.lacks_blob_of(keyspace, value)
 
     def _coordinate(self, turn: Turn, write: Write, keyspace: KeyspaceDefinition) -> None:
         self.transactions.write(turn, write, keyspace)

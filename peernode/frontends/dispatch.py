@@ -127,6 +127,8 @@ def call(
             with_private_request_id(login, checked),
             responder_for(login, name, checked, respond),
         )
+    if api.node.disk.is_full:
+        api.runtime.report_disk()  # space may have been freed since the last periodic check
     if type(checked) is KvPut and puts.add(checked, respond):
         return
     puts.submit()

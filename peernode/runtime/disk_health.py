@@ -12,12 +12,43 @@ from collections import deque
 from collections.abc import Callable
 from math import inf
 from pathlib import Path
+from typing import NamedTuple
 
-from ..limits import DISK_ALERT_S, DISK_FREE_BYTES_MIN, DISK_SLOW_S, DISK_STUCK_S
+from peernode.protocol.core.disk import DiskCondition
+
+from ..limits import (
+    DISK_ALERT_S,
+    DISK_FREE_BYTES_MIN,
+    DISK_SLOW_S,
+    DISK_STUCK_S,
+    REPLICA_MARGIN_BYTES,
+    RESERVE_BELOW_BYTES,
+)
 from ..log import Log
 
 SLOW_SYNCS_MIN = 3
 """The number of consecutive slow syncs at which the disk counts as slow. Any disk is slow occasionally."""
+
+
+class DiskSpace(NamedTuple):
+    """The size and the free space of a file system, in bytes."""
+
+    total: int
+    free: int
+
+    @property
+    def is_full(self) -> bool:
+        return self.free < min(DISK_FREE_BYTES_MIN, self.total // 8) or not self.total
+
+    @property
+    def needs_reserve(self) -> bool:
+        return self.free < RESERVE_BELOW_BYTES
+
+    def room_bytes(self, free_page_bytes: int) -> int:
+        """Return the space that new shard replicas may take, rounded down so that the result rarely changes."""
+        room = max(0, self.free + free_page_bytes - min(REPLICA_MARGIN_BYTES, self.total // 8))
+        ignored_bits = max(0, room.bit_length() - 5)
+        return 0 if self.is_full else room >> ignored_bits << ignored_bits
 
 
 class DiskHealth:
@@ -58,6 +89,12 @@ class DiskHealth:
             return "its disk is full"
         return "its disk does not respond" if self._now_s() > self._waiting_since_s + DISK_STUCK_S else ""
 
+    def condition(self, has_lost_commits: bool, sizes: tuple[int, int] | None) -> DiskCondition:
+        """Describe the disk to the core. `sizes` are the database's total and used bytes, if shards may need room."""
+        problem, space = self.unwritable_reason(), self.space()
+        room_bytes = space.room_bytes(sizes[0] - sizes[1]) if sizes else inf
+        return DiskCondition(problem, has_lost_commits, bool(self._full_reason) and space.is_full, room_bytes)
+
     def on_submitted(self, commit_number: int) -> None:
         """Record that the commits up to `commit_number` were submitted to the store."""
         self._last_submitted = commit_number
@@ -93,8 +130,11 @@ class DiskHealth:
         self._log.event("store.works")
 
     def _has_free_space(self) -> bool:
+        return not self.space().is_full
+
+    def space(self) -> DiskSpace:
         try:
             total, _, free = shutil.disk_usage(self._data_dir)
         except OSError:
-            return False
-        return free >= min(DISK_FREE_BYTES_MIN, total // 8)
+            return DiskSpace(0, 0)
+        return DiskSpace(total, free)

@@ -19,7 +19,6 @@ from typing import Any, TypeVar
 
 import trio
 
-from peernode.protocol.antientropy.completeness import DiskCondition
 from peernode.protocol.antientropy.snapshot.transfer import FetchBlock
 from peernode.protocol.claims.publisher import DiskChecked
 from peernode.protocol.core.effects import (
@@ -55,10 +54,10 @@ from peernode.protocol.sharding.forwarding.inputs import ServeRequest
 from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
 from peernode.protocol.sharding.replicas.replica import ShardReplica
 from peernode.protocol.sharding.replicas.supervisor import ShardRolesChanged
-from peernode.protocol.types import FullKey, Instant, LinkId, NodeId, node_text
+from peernode.protocol.types import FullKey, LinkId, NodeId, node_text
 from peernode.protocol.wire.hello import Hello, close_frame
 
-from ..limits import GROUP_ROWS_MAX
+from ..limits import GROUP_ROWS_MAX, ROOM_CHECK_BYTES
 from ..log import Log
 from ..net.handshake import HandshakeResult
 from ..net.lingering_close import lingering_close
@@ -84,6 +83,7 @@ from .data_loss_log import DataLossLog
 from .disk_health import DiskHealth
 from .fault_injection import FaultInjector
 from .foreign_cluster import ForeignDials
+from .input_batch import InputBatch
 from .integrity_checks import IntegrityChecker
 from .keepalives import Keepalives
 from .link_quality import LinkQuality
@@ -109,35 +109,6 @@ class Halted(Exception):
     def __init__(self, message: str, reason: CloseReason) -> None:
         super().__init__(message)
         self.reason = reason
-
-
-class InputBatch:
-    """A context manager that makes the core handle all inputs dispatched inside it as one turn.
-
-    Their effects are performed when the block exits.
-    """
-
-    def __init__(self, end_turn: Callable[[], None], read_clock: Callable[[], Instant]) -> None:
-        self._end_turn, self._read_clock = end_turn, read_clock
-        self._now: Instant | None = None
-        self.is_open = False
-
-    def now(self) -> Instant:
-        """Return the current time, which is frozen while the batch is open.
-
-        A frontend and the core therefore agree on whether a key has expired.
-        """
-        if not self.is_open:
-            return self._read_clock()
-        self._now = self._now or self._read_clock()
-        return self._now
-
-    def __enter__(self) -> None:
-        self.is_open = True
-
-    def __exit__(self, *_: object) -> None:
-        self.is_open, self._now = False, None
-        self._end_turn()
 
 
 class Runtime:
@@ -379,6 +350,8 @@ class Runtime:
                     if changes.row_count > GROUP_ROWS_MAX:
                         self.keepalives.send_if_late()
                     listener(stages)
+                if self.node.shards.placed and changes.size > ROOM_CHECK_BYTES:
+                    self.report_disk()
                 self.dispatch(Durable(stages[-1].commit_number))
             case CommitFailed(why, size):
                 self.disk.on_commit_failed(size, why)
@@ -394,8 +367,11 @@ class Runtime:
 
     def report_disk(self) -> None:
         """Tell the core if the condition of the disk has changed, because it limits what the stores may claim."""
-        condition = DiskCondition(self.disk.unwritable_reason(), bool(self.losses.incidents))
-        if condition != self.core.components.disk:
+        sizes = self.store_bytes() if self.node.shards.placed else None
+        condition = self.disk.condition(bool(self.losses.incidents), sizes)
+        if self.disk.space().needs_reserve and self.committer is not None:
+            self.committer.check_space()
+        if condition != self.node.disk:
             self.dispatch(DiskChecked(condition))
 
     def disk_full_reason(self) -> str:

@@ -22,6 +22,7 @@ from peernode.protocol.core.rows import (
     ShardRows,
     StoreRow,
 )
+from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.replica.store import Origin
 
 from .tables import ROOT
@@ -58,7 +59,7 @@ class StoreChanges:
 class Changes:
     """The changes to all stores of a node. `blocks` are inserted first, and `purges` are performed last."""
 
-    __slots__ = ("blocks", "deleted_count", "purges", "row_count", "size", "stores")
+    __slots__ = ("blocks", "deleted_count", "only_removes", "purges", "row_count", "size", "stores")
 
     def __init__(self, stages: Iterable[Stage] = ()) -> None:
         self.stores: defaultdict[int, StoreChanges] = defaultdict(StoreChanges)
@@ -71,8 +72,22 @@ class Changes:
         """The total length of the values of these rows, in bytes."""
         self.deleted_count = 0
         """The number of tombstones and dropped entries among these rows."""
+        self.only_removes = False
+        """Whether the commit was made for requests that only remove data. `CommitGroup` sets it."""
         for stage in stages:
             self.add(stage.rows)
+
+    def adds_user_data(self) -> bool:
+        """Return whether a value is written outside the system keyspace, other than to record a removal."""
+        if self.blocks or self.only_removes:
+            return bool(self.blocks)
+        return any(
+            entry is not None and entry.value is not None
+            for store in self.stores.values()
+            for keyspace, entries in store.entries.items()
+            if keyspace != SYSTEM_KEYSPACE
+            for entry in entries.values()
+        )
 
     def add(self, rows: tuple[StoreRow, ...], replica: int = ROOT) -> None:
         """Add staged rows of the store with the number `replica`."""

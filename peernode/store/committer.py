@@ -87,6 +87,7 @@ class Committer(Protocol):
     def submit(self, stage: Stage) -> None: ...
     def acknowledge_failure(self) -> None: ...
     def hurry_journal(self) -> None: ...
+    def check_space(self) -> None: ...
     def close(self) -> None: ...
 
 
@@ -113,6 +114,7 @@ class CommitGroup:
 
     def commit(self, pipeline: CommitPipeline) -> CommitDurable | CommitFailed:
         """Store the group. A full disk returns `CommitFailed`, and other errors are raised."""
+        self._changes.only_removes = all(stage.only_removes for stage in self.stages)
         try:
             return CommitDurable(tuple(self.stages), self._changes, *pipeline.commit(self._changes))
         except StorageFull as full:
@@ -124,6 +126,7 @@ class Signal(Enum):
 
     JOB_FINISHED = auto()
     HURRY = auto()
+    CHECK_SPACE = auto()
     CLOSE = auto()
 
 
@@ -181,6 +184,10 @@ class ThreadCommitter:
         """Have the journal applied to the database as soon as possible."""
         self._queue.put(Signal.HURRY)
 
+    def check_space(self) -> None:
+        """Have the reserve created or refilled, even if nothing is committed."""
+        self._queue.put(Signal.CHECK_SPACE)
+
     def close(self) -> None:
         """Write the queued commits, apply the journal, and stop. Re-raises the store's fatal error, if it had one."""
         self._queue.put(Signal.CLOSE)
@@ -231,5 +238,7 @@ class ThreadCommitter:
             return item[1] if item[0] == self._failures else None
         if item is Signal.HURRY:
             self._pipeline.hurry()
+        elif item is Signal.CHECK_SPACE:
+            self._pipeline.check_space()
         self._is_closed = item is Signal.CLOSE
         return None

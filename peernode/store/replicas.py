@@ -7,6 +7,7 @@ import sqlite3
 from peernode.protocol.core.rows import PurgeReplica, ReplicaRow
 from peernode.protocol.replica.store import CorruptRow
 
+from ..limits import PURGE_BYTES_MAX
 from .schema import CHECKSUMMED_COLUMNS, has_valid_checksum, row_checksum
 
 REPLICA_COLUMNS = "checksum, number, keyspace, shard, dropped"
@@ -39,10 +40,16 @@ def write_replica(connection: sqlite3.Connection, row: ReplicaRow) -> None:
 
 def purge_replica(connection: sqlite3.Connection, purge: PurgeReplica) -> bool:
     """Delete a replica's first entries, and all its other rows once none remain. Return whether it is gone."""
-    first_entries = "SELECT rowid FROM shard_entry WHERE replica = ? ORDER BY keyspace, key LIMIT ?"
-    connection.execute(
-        f"DELETE FROM shard_entry WHERE rowid IN ({first_entries})", (purge.replica, purge.rows_max)
+    first_entries = (
+        "SELECT rowid, ifnull(length(value), 0) FROM shard_entry WHERE replica = ? "
+        "ORDER BY keyspace, key LIMIT ?"
     )
+    rowids, size = [], 0
+    for rowid, length in connection.execute(first_entries, (purge.replica, purge.rows_max)).fetchall():
+        if size < PURGE_BYTES_MAX:
+            rowids.append(rowid)
+            size += length
+    connection.execute(f"DELETE FROM shard_entry WHERE rowid IN ({', '.join(map(str, rowids))})")
     if connection.execute(first_entries, (purge.replica, 1)).fetchall():
         return False
     for table in CHECKSUMMED_COLUMNS:

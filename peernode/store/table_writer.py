@@ -64,19 +64,24 @@ class ChangeWriter:
         self._connection = connection
         self._root, self._shards = TableWriter(connection, ROOT_TABLES), TableWriter(connection, SHARD_TABLES)
 
-    def write(self, changes: Changes) -> bool:
-        """Write all changes, and return whether they complete the purge of a shard replica."""
+    def write(self, changes: Changes, *, is_short_of_space: bool = False) -> bool:
+        """Write all changes, and return whether they complete the purge of a shard replica.
+
+        With `is_short_of_space`, a delete frees the page of its value at once, which takes more time.
+        """
         root = changes.stores[ROOT]
         for row in root.replicas.values():
             write_replica(self._connection, row)
-        self._shards.write({replica: it for replica, it in changes.stores.items() if replica != ROOT})
+        self._shards.write(
+            {replica: it for replica, it in changes.stores.items() if replica != ROOT}, is_short_of_space
+        )
         purged = [it.replica for it in changes.purges if purge_replica(self._connection, it)]
         for replica in purged:
             self._shards.origin_ids.pop(replica, None)
             root.metadata[UNERASED_META_KEY] = b""
         for block in changes.blocks:  # these come first, because any other change to their keys is newer
             self._root.insert_block(block)
-        self._root.write({ROOT: root})
+        self._root.write({ROOT: root}, is_short_of_space)
         return bool(purged)
 
 
@@ -107,9 +112,9 @@ class TableWriter:
                 ids = self.origin_ids[replica]
                 ids[NodeId(node), lineage], ids.last_id = origin_id, max(origin_id, ids.last_id)
 
-    def write(self, stores: dict[int, StoreChanges]) -> None:
+    def write(self, stores: dict[int, StoreChanges], moves_tombstones: bool) -> None:
         """Write the changes of `stores`, which are keyed by replica number."""
-        self._write_entries(stores)
+        self._write_entries(stores, moves_tombstones)
         heads: list[Row] = []
         metadata: list[Row] = []
         records: list[Row] = []
@@ -134,9 +139,9 @@ class TableWriter:
             self._delete("record", "kind = ? AND key = ?", deleted_records)
             self._insert(REPLACE_RECORD, records)
 
-    def _write_entries(self, stores: dict[int, StoreChanges]) -> None:
+    def _write_entries(self, stores: dict[int, StoreChanges], moves_tombstones: bool) -> None:
         dropped: list[Row] = []
-        expired: list[Row] = []
+        moved: list[Row] = []
         upserted: list[Row] = []
         for replica, keyspace, keys, entries in _sorted_slices(stores):
             if len(keys) == BLOCK_ROWS[0] and self._try_upsert_plain(replica, keyspace, entries):
@@ -146,15 +151,17 @@ class TableWriter:
                 if entry is None:
                     dropped.append((*scope, keyspace, key))
                 else:
-                    rows = expired if entry.value is None and entry.expires_ms else upserted
+                    rows = (
+                        moved if entry.value is None and (entry.expires_ms or moves_tombstones) else upserted
+                    )
                     rows.append(scope + self._columns(replica, entry))
             if len(upserted) >= BLOCK_ROWS[0]:
                 self._insert(UPSERT_ENTRY, upserted)
                 upserted.clear()
         self._insert(UPSERT_ENTRY, upserted)
         self._delete("entry", "keyspace = ? AND key = ?", dropped)
-        # Tombstones of expired values get new, adjacent rows, which frees whole pages instead of half of each.
-        self._insert(REPLACE_ENTRY, expired)
+        # These tombstones get new, adjacent rows, which frees whole pages instead of half of each.
+        self._insert(REPLACE_ENTRY, moved)
 
     def _columns(self, replica: int, entry: Entry) -> Columns:
         keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews, source = astuple(entry)

@@ -1,14 +1,16 @@
 """Owns the writable files of the store: opens and recovers them, appends to the journal, and writes to SQLite.
 
 If the disk is full, or the file system refuses a write for another reason, a transaction is retried once after a
-checkpoint to free space. If it fails again, it is rolled back entirely. A failed fsync is different: the state on
-disk is unknown, and a retry may falsely succeed ("fsyncgate"). Any other error therefore stops the daemon, which
-restarts from the last successful sync. The same rule applies to checkpoints: see wal.py.
+checkpoint to free space, and then with the reserve if it may use that (reserve.py). If it still fails, it is rolled
+back entirely. A failed fsync is different: the state on disk is unknown, and a retry may falsely succeed
+("fsyncgate"). Any other error therefore stops the daemon, which restarts from the last successful sync. The same rule
+applies to checkpoints: see wal.py.
 """
 
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 import time
 from collections.abc import Iterable
@@ -18,15 +20,16 @@ from pathlib import Path
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.recovery.write_gate import RUN_META_KEY
 
-from ..limits import CHECK_AT_START_BYTES_MAX
+from ..limits import CHECK_AT_START_BYTES_MAX, DISK_FREE_BYTES_MIN, JOURNAL_FREE_BYTES_MIN
 from .changes import Changes
 from .check import check
 from .eraser import Eraser
 from .journal.files import JournalFile, journal_paths
 from .journal.records import ID_BYTES, encode_record
 from .journal.recovery import COMMITS_META_KEY, JOURNAL_ID_META_KEY, Recovery
+from .reserve import REMOVAL_SHARE, Reserve
 from .rollback_detection import CommitCounter
-from .schema import ReportProgress, open_writer, sync_directory
+from .schema import ReportProgress, open_writer, sizes, sync_directory
 from .table_writer import ChangeWriter
 from .tables import ROOT
 from .vacuum import vacuum_if_needed
@@ -47,6 +50,7 @@ class StoreWriter:
         self.path = path
         self._connection = open_writer(path, report)
         self.wal = Wal(self._connection, path)
+        self._reserve = Reserve(path.parent)
         self.journal_files: list[JournalFile] = []
         self._journal_id = os.urandom(ID_BYTES)
         self.can_append = False
@@ -139,19 +143,21 @@ class StoreWriter:
             if self.recovery.changes.stores:
                 self._replay()
             changes.stores[ROOT].metadata[JOURNAL_ID_META_KEY] = self._journal_id
-        sync_s = self.write(changes, self.last_commit + 1)
+        sync_s = self.write(changes, self.last_commit + 1, _reserve_share(changes))
         self._count_commit()
         self.can_append = True
         return sync_s
 
-    def write(self, changes: Changes, last_commit: int) -> float:
-        """Advance the database to `last_commit` in one durable transaction. Returns and raises like `commit`."""
+    def write(self, changes: Changes, last_commit: int, reserve_share: float = REMOVAL_SHARE) -> float:
+        """Advance the database to `last_commit` in one durable transaction. Returns and raises like `commit`.
+
+        By default it may use the reserve, because applying the journal frees the journal's space.
+        """
         changes.stores[ROOT].metadata[COMMITS_META_KEY] = last_commit.to_bytes(8, "big")
         try:
             sync_s = self._transact(changes)
         except StorageFull:
-            self.wal.truncate()
-            sync_s = self._transact(changes)
+            sync_s = self._retry(changes, reserve_share)
         try:
             self._check_database_files()
         except StoreFilesReplaced:
@@ -159,6 +165,25 @@ class StoreWriter:
                 self.wal.truncate()  # if only the WAL was deleted, this saves its content
             raise
         return sync_s
+
+    def free_bytes(self) -> int:
+        """Return the free space of the file system."""
+        try:
+            return shutil.disk_usage(self.path.parent).free
+        except OSError:
+            return 0  # the next commit reports what is wrong with the directory
+
+    def keep_reserve(self) -> None:
+        """On a disk with little space, refill the reserve, and keep the WAL from taking the remaining space."""
+        if not self._reserve.is_needed(free_bytes := self.free_bytes()):
+            return
+        if (
+            free_bytes < 2 * DISK_FREE_BYTES_MIN + (wal_bytes := inode_and_size(self._files[1])[1])
+            and wal_bytes
+        ):
+            self.wal.try_truncate()
+        total, used = sizes(self._connection)
+        self._reserve.refill(total - used)
 
     def close(self) -> None:
         """Close all files, without applying the journal or checkpointing the WAL."""
@@ -182,12 +207,28 @@ class StoreWriter:
             raise StoreFilesReplaced(f"{database} was truncated or overwritten while it was in use")
         self._size = size
 
+    def _retry(self, changes: Changes, reserve_share: float) -> float:
+        """Repeat a transaction for which the disk had no space, with more and more of the reserve."""
+        while True:
+            self.wal.truncate()
+            try:
+                sync_s = self._transact(changes)
+            except StorageFull:
+                if not self._reserve.release(reserve_share):
+                    self.keep_reserve()
+                    raise
+            else:
+                self.keep_reserve()
+                return sync_s
+
     def _transact(self, changes: Changes) -> float:
         try:
             self._connection.execute("BEGIN IMMEDIATE")
             if changes.purges or changes.stores.keys() != {ROOT}:
                 self.eraser.enable_secure_delete()
-            has_purged = self._tables.write(changes)
+            has_purged = self._tables.write(
+                changes, is_short_of_space=self.free_bytes() < JOURNAL_FREE_BYTES_MIN
+            )
             started_s = time.monotonic()
             self._connection.execute("COMMIT")
         except sqlite3.OperationalError as error:
@@ -200,6 +241,13 @@ class StoreWriter:
         if has_purged:
             self.eraser.on_purged()
         return time.monotonic() - started_s
+
+
+def _reserve_share(changes: Changes) -> float:
+    """Return the part of the reserve that a commit may use."""
+    if changes.adds_user_data():
+        return 0.0
+    return REMOVAL_SHARE if changes.deleted_count or changes.only_removes else 1.0
 
 
 def inode_and_size(path: str) -> tuple[int, int]:

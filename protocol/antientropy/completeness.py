@@ -14,11 +14,10 @@ from collections.abc import Mapping
 from math import inf
 from typing import TYPE_CHECKING
 
-import msgspec
-
 from ..config import Config
 from ..core.completeness import Completeness
 from ..core.component import Component
+from ..core.disk import DiskCondition
 from ..core.effects import Synced
 from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
@@ -33,15 +32,6 @@ if TYPE_CHECKING:
     from ..links.peer import PeerLink
 
 LOST_KEYS_CHECK_S = 1.0
-
-
-class DiskCondition(msgspec.Struct):
-    """What the runtime knows about the disk that all stores of a node share."""
-
-    problem: str = ""
-    """Why the disk is not expected to store further rows, or an empty string."""
-    has_lost_commits: bool = False
-    """Whether acknowledged writes are gone from the disk, and neither a sync nor an operator has dealt with that."""
 
 
 class CompletenessTracker(Component):

@@ -8,6 +8,7 @@ from itertools import islice
 
 import msgspec
 
+from ..config import Config
 from ..core.completeness import Completeness
 from ..core.rows import MetaRow
 from ..core.turn import Turn
@@ -159,6 +160,7 @@ class PullSession(msgspec.Struct):
     """The vector checkpoints that the pull referred to. The peer may not know them."""
     peer_run: int = 0
     """The id of the peer's current run (process start)."""
+    started_s: float = 0.0
     requested_s: float = 0.0
     """The earliest time at which the next chunk can have been requested, on the clock that keeps running during
     system suspend.
@@ -217,6 +219,12 @@ class PullSession(msgspec.Struct):
             position=self.position,
             accepts_snapshot=self.accepts_snapshot,
         )
+
+    def pause_after_omission_s(self, now_s: float, config: Config) -> float:
+        """Return how long a full disk waits to pull again. The sender repeats its scan, so that gets a tenth of the
+        time at most.
+        """
+        return min(max(config.sync_idle_s, 10 * (now_s - self.started_s)), config.sync_deferred_s)
 
     def check_order(self, chunk: Chunk) -> None:
         """Raise `ProtocolViolation` unless `chunk` is the next one of this session, and has been requested."""

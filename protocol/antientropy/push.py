@@ -11,9 +11,11 @@ from typing import TYPE_CHECKING
 
 from ..config import Config
 from ..core.component import Component, MessageHandler
+from ..core.disk import DiskCondition
 from ..core.head_announcements import Announcements
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
+from ..keyspaces.definitions import Keyspaces
 from ..limits import HEARTBEAT_HEADS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.messages import Batch, DurableAck
@@ -38,7 +40,10 @@ class EntryPusher(Component):
         needs_ack: Callable[[], bool],
         precedes_commit: Callable[[NodeId, Batch], bool],
         cluster: ClusterView,
+        disk: DiskCondition,
+        keyspaces: Keyspaces,
     ) -> None:
+        self._disk, self._keyspaces = disk, keyspaces
         self._replica = replica
         self._sync = sync
         self._cluster = cluster
@@ -78,7 +83,8 @@ class EntryPusher(Component):
             )
         author, lineage = envelope.author, batch.lineage
         can_wait = not turn.is_urgent and self._precedes_commit(author, batch)
-        if not self._replica.merge_batch(turn, author, batch):
+        fits = not self._disk.is_full or all(map(self._keyspaces.fits_full_disk, batch.entries(author)))
+        if not (fits and self._replica.merge_batch(turn, author, batch)):
             if link.peer == author:
                 self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
             else:

@@ -25,7 +25,9 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from ..config import Config
+from ..core.completeness import COMPLETENESS_SINCE
 from ..core.component import Component, InputHandler, MessageHandler, by_link
+from ..core.disk import DiskCondition
 from ..core.durability_queue import AwaitedCommit
 from ..core.effects import EntriesFetched, Synced
 from ..core.rows import Entry, MetaRow
@@ -79,6 +81,7 @@ class SyncReceiver(Component):
         write_gate: WriteGate,
         first_sync: FirstSync,
         pulls: PullControl,
+        disk: DiskCondition,
     ) -> None:
         self._config, self._replica, self._store = config, replica, store
         self._write_gate, self._first_sync = write_gate, first_sync
@@ -109,7 +112,7 @@ class SyncReceiver(Component):
         The next session waits for it, or it would fetch those rows again.
         """
         self._retry_at_s = float("inf")
-        self.pulls = pulls
+        self.pulls, self._disk = pulls, disk
         self._refetched_peers: set[NodeId] = set()
         """The peers that have completed a re-fetch session since the last call of `refetch`."""
         self._resume = ResumePoint.load(self._store)
@@ -374,6 +377,7 @@ class SyncReceiver(Component):
 
     def _merge_chunk(self, turn: Turn, session: PullSession, chunk: Chunk) -> None:
         session.has_skipped |= bool(chunk.skipped)
+        session.has_deferred |= chunk.has_omitted
         # Adopting a cut that covers the skipped rows would keep an intact replica from supplying them.
         session.has_deferred |= chunk.skipped is SkippedRows.UNTRACEABLE and self._first_sync.is_new_replica
         with self._store.snapshot():  # without a snapshot, each key lookup locks and unlocks the file
@@ -382,6 +386,9 @@ class SyncReceiver(Component):
         session.lost_keys = chunk.lost_keys or session.lost_keys
         if session.manifest is not None:
             session.manifest.add_parts(chunk.manifest_parts)
+        if chunk.last and chunk.has_omitted:
+            self._end_partial_session(turn, session)
+            return
         if chunk.last:
             self._replica.lost_keys.on_session_end(turn, session.lost_keys)
             self._record_stale_session(turn, session)
@@ -413,6 +420,14 @@ class SyncReceiver(Component):
             session.has_deferred = True  # prevents adopting the cut
             self._schedule_retry(turn)
         session.has_deferred = session.has_deferred or origin in self._replica.future.deferred
+
+    def _end_partial_session(self, turn: Turn, session: PullSession) -> None:
+        """End a session that brought only what a full disk can store. It proves nothing, and is repeated later."""
+        pause_s = session.pause_after_omission_s(turn.now.mono_s, self._config)
+        self.on_heads_announced(turn, session.link, as_heads(session.cut))
+        self.missing_heads.postpone(turn.now.mono_s + pause_s)
+        self._schedule_retry(turn, pause_s)
+        self._close_session(turn)
 
     def _record_stale_session(self, turn: Turn, session: PullSession) -> None:
         if session.sender_is_stale and not session.has_deferred:
@@ -555,7 +570,7 @@ class SyncReceiver(Component):
             queued.link, node, self.pulls.last_id, now_s, now_s, refetch_above
         )
         established = self._established[queued.link]
-        session.peer_run = established.run
+        session.peer_run, session.started_s = established.run, now_s
         session.requested_s = session.received_s = turn.now.steady_s
         session.resurrected_before = self.pre_horizon.resurrected_count
         if self._replica.unsynced_error is not None:
@@ -567,6 +582,8 @@ class SyncReceiver(Component):
         if established.version >= SNAPSHOTS_SINCE:
             self.snapshots.prepare(session, self._resume)
         pull = session.first_request(queued, self._versions.max_seqs_of(node), self._resume)
+        if self._disk.is_full and not (refetch_above or self._first_sync.is_pending):
+            pull = replace(pull, is_disk_full=established.version >= COMPLETENESS_SINCE)
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit
             hashes = self._replica.digests.repair_hashes()
             turn.send_after_commit((queued.link,), replace(pull, bucket_hashes=hashes))

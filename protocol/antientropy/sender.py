@@ -93,10 +93,12 @@ class SyncSender(Component):
         is_for_witnesses: Callable[[int], bool] = lambda keyspace: True,
         reports_skipped_rows: bool = False,
         supports_snapshots: Callable[[], bool] = lambda: False,
+        fits_full_disk: Callable[[Entry], bool] = lambda entry: True,
     ) -> None:
         self._supports_snapshots = supports_snapshots
         self._offers: dict[LinkId, int] = {}
         """For each link whose latest pull was answered with the offer of a snapshot, the id of that session."""
+        self._fits_full_disk = fits_full_disk
         self._is_for_witnesses = is_for_witnesses
         self._config = config
         self._replica = replica
@@ -214,6 +216,7 @@ class SyncSender(Component):
         scan.cut |= {origin: min(seq, scan.cut.get(origin, 0)) for origin, seq in limits.items()}
         self._sessions[link] = SendSession(pull.session, scan, self._cut_of(scan, limits))
         self._sessions[link].offers_snapshot = pull.accepts_snapshot and self._may_offer_snapshot(link)
+        scan.fits_receiver = self._fits_full_disk if pull.is_disk_full else None
         if link in self._links and self._links[link].established.is_witness:
             scan.includes_keyspace = self._is_for_witnesses
         elif not pull.refetch_above and self._supports_manifests(link) and self._is_behind_horizon(pull):
@@ -325,6 +328,7 @@ class SyncSender(Component):
             sources=sources,
             skipped=session.skipped,
             lost_keys=() if session.has_more_rows else self._lost_keys(link, scan),
+            has_omitted=scan.has_omitted,
         )
         self._send(turn, link, session, chunk if session.next_index else self._as_first(link, session, chunk))
 

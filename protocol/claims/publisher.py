@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ..antientropy.completeness import DiskCondition
+import msgspec
+
 from ..core.completeness import Completeness
 from ..core.component import Component, InputHandler
+from ..core.disk import DiskCondition
 from ..core.turn import Turn
 from ..inputs import Input
 from ..membership.membership import Membership
@@ -45,6 +47,6 @@ class StatePublisher(Component):
             self._membership.publish_record(turn, completeness=state, cannot_store=cannot_store)
 
     def _on_disk_checked(self, turn: Turn, checked: DiskChecked) -> None:
-        disk = self._root.disk
-        disk.problem, disk.has_lost_commits = checked.condition.problem, checked.condition.has_lost_commits
+        for field, value in msgspec.structs.asdict(checked.condition).items():
+            setattr(self._root.disk, field, value)  # all stores share the object
         self.tick(turn)

@@ -20,8 +20,8 @@ Their deadlines are rounded up to it so that many fire in one wake-up; most have
 """
 
 
-BlobCheck = Callable[[int, bytes | None], bool]
-"""Returns whether a value in a keyspace names a blob that this node must receive before it votes for the value."""
+StorageCheck = Callable[[int, bytes | None], bool]
+"""Returns whether this node cannot store a value of a keyspace, because it lacks the space or the value's blob."""
 
 
 class UnreadableEntry(Exception):

@@ -44,7 +44,7 @@ from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import CommitNumber, FullKey, NodeId, Payload
 from ..wire.fields import Timestamp
-from .interfaces import BlobCheck
+from .interfaces import StorageCheck
 from .messages import Steps
 from .reads.quorum_read import QuorumResult
 from .reconfig.auto_replace import AutoReplace
@@ -79,7 +79,7 @@ class Transactions(Component):
         store: Store,
         rng: Random,
         route_to_primary: Callable[[Turn, TxnTask], None],
-        lacks_blob: BlobCheck,
+        cannot_store: StorageCheck,
     ) -> None:
         self._keyspaces = keyspaces
         self._route_to_primary = route_to_primary
@@ -105,7 +105,7 @@ class Transactions(Component):
             is_reachable=membership.has_live_link,
             has_run_ended=self._has_run_ended,
             stored_records=store.records(TXN_RECORD).values(),
-            lacks_blob=lacks_blob,
+            cannot_store=cannot_store,
         )
 
         self.voter_change = VoterChange(

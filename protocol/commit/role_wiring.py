@@ -26,7 +26,7 @@ from ..limits import OUTCOME_TAKEOVER_S, STEPS_KEYS_MAX
 from ..types import CommitNumber, FullKey, LinkId, NodeId
 from .coordinator import COORDINATOR_BALLOT, Coordinator
 from .coordinator_txn_state import Attempt
-from .interfaces import BlobCheck, CommittedStore, Timers, VoterConfig
+from .interfaces import CommittedStore, StorageCheck, Timers, VoterConfig
 from .messages import (
     Abstain,
     Accept,
@@ -87,7 +87,7 @@ class CommitProtocol:
         is_reachable: Callable[[NodeId, float], bool],
         has_run_ended: Callable[[TxnId], bool],
         stored_records: Iterable[bytes],
-        lacks_blob: BlobCheck = lambda keyspace, value: False,
+        cannot_store: StorageCheck = lambda keyspace, value: False,
     ) -> None:
         self._config, self._voter_config = config, voter_config
         self.outbox = StepOutbox(me, link_to)
@@ -104,7 +104,7 @@ class CommitProtocol:
             timers=self._timers,
             recover=self.recoveries.begin,
             rank=self._rank,
-            lacks_blob=lacks_blob,
+            cannot_store=cannot_store,
         )
         self.voter.load(stored_records)
         self.outcome_delivery = OutcomeDelivery(config, self.outbox, self._timers, has_run_ended)

@@ -34,7 +34,7 @@ from ..limits import (
     TXN_RECORDS_MAX,
 )
 from ..types import FullKey, NodeId
-from .interfaces import BlobCheck, CommittedStore, Timers, UnreadableEntry, VoterConfig
+from .interfaces import CommittedStore, StorageCheck, Timers, UnreadableEntry, VoterConfig
 from .locks import LockTable
 from .messages import (
     Abstain,
@@ -104,14 +104,14 @@ class LocalVoter:
         timers: Timers,
         recover: Callable[[Turn, TxnHeader], None],
         rank: Callable[[TxnHeader], int],
-        lacks_blob: BlobCheck,
+        cannot_store: StorageCheck,
     ) -> None:
         self._config, self._clock = config, clock
         self._committed_store, self._voter_config = committed_store, voter_config
         self._outbox, self._timers = outbox, timers
         self._recover, self._rank = recover, rank
         self.records = TxnRecords(clock, outbox, rank)
-        self._lacks_blob_of = lacks_blob
+        self._cannot_store_value = cannot_store
         self.locks = LockTable()
         self.last_prepared: TxnHeader | None = None
         """The latest transaction on which this voter has voted YES."""
@@ -184,7 +184,7 @@ class LocalVoter:
             self._outbox.send(queued.sender, LockWait(header.txid, index))
             return
         self._queue.pop((header.txid, index), None)
-        if no_vote is None and self._lacks_blob(step, index):
+        if no_vote is None and self._cannot_store(step, index):
             self._outbox.send(queued.sender, Abstain(header.txid, index))
         elif no_vote is None:
             self._prepare(turn, step, index)
@@ -199,10 +199,10 @@ class LocalVoter:
             if no_vote.reason == "repeated" and no_vote.blocker is not None:
                 self._send_outcome_if_known(queued.sender, no_vote.blocker)
 
-    def _lacks_blob(self, step: Prepare, index: int) -> bool:
-        """Return whether a value names a blob that is incomplete here. A YES vote vouches for the whole value."""
-        keyspace = step.header.voter_groups[index][0]
-        return any(self._lacks_blob_of(keyspace, op.value) for op in step.ops[index])
+    def _cannot_store(self, step: Prepare, index: int) -> bool:
+        """Return whether this node cannot store one of the values. A YES vote vouches for the whole value."""
+        full_key = step.header.full_key
+        return any(self._cannot_store_value(full_key(index, op)[0], op.value) for op in step.ops[index])
 
     def _check_prepare(self, turn: Turn, step: Prepare, index: int) -> NoVote | None:
         header = step.header

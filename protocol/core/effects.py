@@ -28,12 +28,14 @@ class Stage(Effect, frozen=True):
     rows that do not exist.
 
     `more_follows` means that no client is waiting for this commit and similar ones are coming, so the store may
-    wait briefly to batch them.
+    wait briefly to batch them. `only_removes` means that the rows are for requests that only remove data, so the
+    store may use its reserve for them even if some have values, such as the rows that reset a counter.
     """
 
     commit_number: CommitNumber
     rows: tuple[StoreRow, ...]
     more_follows: bool = False
+    only_removes: bool = False
 
 
 class Send(Effect, frozen=True):

@@ -49,6 +49,8 @@ class Turn:
         """Whether another commit is imminent, so that rows which can wait may wait longer to share its sync."""
         self.more_follows = False
         """Whether similar commits are coming, so that the store may briefly delay this one to batch them."""
+        self.removes_data = self.adds_data = False
+        """Whether a request of this turn only removes data, and whether one adds any. Set only on a full disk."""
         self.after_commit: list[AfterCommit] = []
         self.closed_links: dict[LinkId, str] = {}
         self.has_early_reply = False

@@ -33,9 +33,9 @@ class WriteBatcher:
             can_wait_long = turn.expects_commit or turn.has_only_bookkeeping
             delay_s = self._long_batch_delay_s if can_wait_long else self._batch_delay_s
             self.deadline_s = min(self.deadline_s, turn.now.mono_s + delay_s)
-            self._waiting.append(
-                Stage(turn.commit_number, tuple(turn.rows), turn.more_follows and not turn.after_commit)
-            )
+            more_follows = turn.more_follows and not turn.after_commit
+            only_removes = turn.removes_data and not turn.adds_data
+            self._waiting.append(Stage(turn.commit_number, tuple(turn.rows), more_follows, only_removes))
         if not (turn.is_urgent or turn.after_commit or turn.now.mono_s >= self.deadline_s):
             return []
         due, self._waiting, self.deadline_s = self._waiting, [], inf

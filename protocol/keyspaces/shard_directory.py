@@ -72,6 +72,7 @@ class Holdings(msgspec.Struct, frozen=True, array_like=True):
     """One member's replicas of a keyspace, as one `Holding` byte per shard. Only that member writes the row.
 
     `unreached` lists the members that hold one of the same shards, but that this one has no working link to.
+    `lacks_room` means that its disk has no room for a further replica of the keyspace.
     """
 
     store_id: bytes
@@ -79,10 +80,12 @@ class Holdings(msgspec.Struct, frozen=True, array_like=True):
     is_leaving: bool
     states: Annotated[bytes, msgspec.Meta(max_length=SHARDS_MAX)]
     unreached: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=MEMBERS_MAX)] = ()
+    lacks_room: bool = False
 
     def encode(self) -> bytes:
-        """Encode the row. Without `unreached`, it has the form that version 0.3 writes."""
-        return msgspec.msgpack.encode(self if self.unreached else msgspec.structs.astuple(self)[:-1])
+        """Encode the row. Empty fields at the end are left out, which gives the form that version 0.3 writes."""
+        length = 6 if self.lacks_room else 5 if self.unreached else 4
+        return msgspec.msgpack.encode(msgspec.structs.astuple(self)[:length])
 
     def state_of(self, shard: int) -> int:
         return self.states[shard] if shard < len(self.states) else Holding.NONE

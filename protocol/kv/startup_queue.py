@@ -12,6 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from ..core.component import Component, InputHandler
+from ..core.disk import DiskCondition
 from ..core.effects import Reply
 from ..core.memory import StoreMemory
 from ..core.turn import Turn
@@ -47,6 +48,7 @@ from ..outcomes import Done
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
 from ..types import Instant
+from .write_validation import DISK_FULL
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
@@ -101,8 +103,9 @@ class StartupQueue(Component):
         keyspaces: Keyspaces,
         compactor: VectorCompactor,
         memory: StoreMemory,
+        disk: DiskCondition,
     ) -> None:
-        self._compactor = compactor
+        self._compactor, self._disk = compactor, disk
         self._write_gate, self._first_sync, self._keyspaces = write_gate, first_sync, keyspaces
         self._waiting: deque[tuple[InputHandler, GatedRequest]] = deque()
         self._quota = memory.quota("waiting writes", WRITES_WAITING_MAX, lambda: len(self._waiting))
@@ -162,10 +165,27 @@ class StartupQueue(Component):
 
     def _dispatch(self, turn: Turn, handler: InputHandler, request: GatedRequest) -> None:
         error = self._compactor.check_first_write()
+        if self._disk.problem and not isinstance(request, NON_WRITE_REQUESTS):
+            error = error or self._admit_on_full_disk(turn, request)
         if error is None or isinstance(request, NON_WRITE_REQUESTS):
             handler(turn, request)
         else:
             turn.reply_after_commit(request.ref, error)
+
+    def _admit_on_full_disk(self, turn: Turn, request: GatedRequest) -> RequestError | None:
+        """Refuse a request that would add data, or record in the turn whether its commit may use the disk's reserve.
+
+        A part of an atomic request must fail together with the rest. `KeyWriter` decides about a `Put`, which may
+        be a retry or belong to voters.
+        """
+        may_refuse = self._disk.is_full and turn.now is not self._atomic_at
+        if _only_removes(request):
+            turn.removes_data = True
+        elif may_refuse and isinstance(request, WriteKeys | WriteMembers | Increment | Touch):
+            return DISK_FULL
+        else:
+            turn.adds_data = True
+        return None
 
     def _is_ready(self, turn: Turn, request: GatedRequest) -> bool:
         self._is_writable = self._write_gate.try_open(turn)
@@ -185,3 +205,13 @@ class StartupQueue(Component):
                 return isinstance(
                     request, Put | PutMany | Delete | Touch | Increment | Resolve | WaitUntilWritable
                 )
+
+
+def _only_removes(request: GatedRequest) -> bool:
+    match request:
+        case WriteKeys():
+            return all(value is None for value in request.values)
+        case WriteMembers():
+            return all(value is None for _, value, _ in request.changes)
+        case _:
+            return isinstance(request, Delete)

@@ -168,3 +168,7 @@ def storage_full(reason: str) -> RequestError:
         "free space on the daemon's disk or raise its quota, then try again; reads and membership still work",
         retryable=True,
     )
+
+
+DISK_FULL = storage_full("the disk is full")
+"""Refuses a write before it is staged. A commit that fails would also abort sync sessions, handoffs and deletes."""

@@ -21,6 +21,7 @@ import msgspec
 from ..antientropy.receiver import SyncReceiver
 from ..clock import ClusterTime
 from ..core.component import Component, InputHandler, MessageHandler
+from ..core.disk import DiskCondition
 from ..core.effects import Reply
 from ..core.rows import Entry
 from ..core.turn import Turn
@@ -43,6 +44,7 @@ from .idempotency import REQUEST_RECORD, IdempotencyCache
 from .lww_writer import LwwWriter
 from .write_validation import (
     DISK_BACKLOGGED,
+    DISK_FULL,
     Write,
     check_conditions,
     check_item,
@@ -105,7 +107,9 @@ class KeyWriter(Component):
         sibling_writes: SiblingWrites,
         run: int,
         cluster: ClusterView,
+        disk: DiskCondition,
     ) -> None:
+        self._disk = disk
         self._keyspaces = keyspaces
         self._lww_writer = lww_writer
         self._counters = counters
@@ -318,6 +322,8 @@ class KeyWriter(Component):
             turn.reply_after_commit(write.ref, too_few_members(self._sync.replica_peer_count, write.acks))
         elif isinstance(prepared, KeyAbsent):
             turn.reply_after_commit(write.ref, prepared)
+        elif self._disk.is_full and not isinstance(write, Delete):
+            turn.reply_after_commit(write.ref, DISK_FULL)
         else:
             record_keyspace_name(turn, self._replica, self._keyspaces, keyspace)
             staged = self._stage(turn, write, keyspace.id, time_ms) if prepared is None else prepared(turn)

@@ -60,9 +60,10 @@ class Pull(Payload, frozen=True):
     - `bucket_hashes`: the requester's digest of each hash bucket of keys, or of each group of buckets. If given,
       only buckets that differ are requested (see antientropy/divergence.py).
     - `accepts_snapshot`: whether the responder may offer a snapshot instead of rows (see antientropy/snapshot/).
+    - `is_disk_full`: requests only the entries that a full disk can store (see `Keyspaces.fits_full_disk`).
     """
 
-    later_fields = 3
+    later_fields = 4
     session: Counter
     vector: Heads
     known_run: Counter
@@ -72,6 +73,7 @@ class Pull(Payload, frozen=True):
     bucket_hashes: Annotated[bytes, msgspec.Meta(max_length=ROW_BUCKETS * SHORT_HASH_BYTES)] = b""
     position: Head | None = None
     accepts_snapshot: bool = False
+    is_disk_full: bool = False
 
 
 TOMBSTONES_SINCE = 3
@@ -166,9 +168,10 @@ class Chunk(Payload, frozen=True):
 
     `skipped` applies to the whole session once a chunk has carried it. Only shard replicas set it.
     The last chunk with rows lists in `lost_keys` the keys that a damaged sender may have left out.
+    `has_omitted` means that this chunk or an earlier one leaves out an entry because the receiver's disk is full.
     """
 
-    later_fields = 11
+    later_fields = 12
     session: Counter
     index: Counter
     lineage: Counter
@@ -187,6 +190,7 @@ class Chunk(Payload, frozen=True):
     snapshot_rows: Counter = 0
     source: Completeness = Completeness.CURRENT
     lost_keys: Annotated[tuple[tuple[Counter, bytes], ...], msgspec.Meta(max_length=LOST_KEYS_MAX)] = ()
+    has_omitted: bool = False
 
     def entries(self) -> Iterator[tuple[Origin, list[Entry]]]:
         """Yield (origin, entries) for each origin in the chunk."""

@@ -57,6 +57,10 @@ class SnapshotScan:
         """The manifest to send after the rows. None unless the receiver is behind the GC horizon."""
         self.includes_keyspace: Callable[[int], bool] = lambda keyspace: True
         """Returns whether the receiver stores a keyspace. A witness stores only a few."""
+        self.fits_receiver: Callable[[Entry], bool] | None = None
+        """If the receiver's disk is full, returns whether it can store an entry all the same."""
+        self.has_omitted = False
+        """Whether an entry did not fit, so that the receiver must not adopt the cut."""
 
     @property
     def position(self) -> Head | None:
@@ -105,7 +109,12 @@ class SnapshotScan:
         chunk = ChunkBuilder(rows_max)
         with store.snapshot():
             last = self._scan_index(store, chunk) and self._reread_keys(store, chunk)
-        return chunk.entries, last
+        if self.fits_receiver is None:
+            return chunk.entries, last
+        entries = list(filter(self.fits_receiver, chunk.entries))
+        if len(entries) < len(chunk.entries):
+            self.has_omitted, self.manifest = True, None
+        return entries, last
 
     def _is_unscanned(self, origin: Origin, seq: int) -> bool:
         if self._origin_index >= len(self._origins):
@@ -150,7 +159,7 @@ class BucketScan:
 
     cut: ClassVar[dict[Origin, int]] = {}
     position = manifest = None
-    is_aborted = False
+    is_aborted = has_omitted = False
     last_intact_seqs: ClassVar[dict[Origin, int]] = {}
 
     def __init__(self, buckets: set[int]) -> None:

@@ -23,6 +23,7 @@ from .replicas.local_replicas import LocalReplicas
 from .replicas.pull_scheduler import PullScheduler
 from .replicas.replica import ShardHost
 from .replicas.replica_links import ReplicaLinks
+from .replicas.room import ReplicaRoom
 from .replicas.shard_map import ShardMap
 from .replicas.supervisor import ShardSupervisor
 
@@ -39,7 +40,7 @@ class Sharding:
         self, root: StoreComponents, membership: Membership, keyspace_admin: KeyspaceAdmin, rng: Random
     ) -> None:
         self.map = ShardMap(membership, root.keyspaces, root.replica.origin[0], root.identity.run)
-        host = ShardHost(root, membership, self.map, PullScheduler(), count(1), rng)
+        host = ShardHost(root, membership, self.map, PullScheduler(), ReplicaRoom(root.disk), count(1), rng)
         self.replicas = LocalReplicas(host.pulls)
         self.replica_links = ReplicaLinks(membership.dialer.overlay, self.map, self.replicas)
         self.router = ShardRequestRouter(membership, root.keyspaces, self.map, self.replicas)

@@ -14,7 +14,6 @@ from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.access.rows import AccessRow
-from peernode.protocol.antientropy.completeness import DiskCondition
 from peernode.protocol.antientropy.snapshot.blocks import BlockRequest
 from peernode.protocol.antientropy.snapshot.transfer import BlockFetched
 from peernode.protocol.blobs.rules import NeedLinks
@@ -22,6 +21,7 @@ from peernode.protocol.claims.overrides import AcknowledgeDamage
 from peernode.protocol.claims.publisher import DiskChecked
 from peernode.protocol.claims.survey import SurveyStores
 from peernode.protocol.collections.layout import CollectionKind
+from peernode.protocol.core.disk import DiskCondition
 from peernode.protocol.core.effects import DialOutcome, Effect, Reply
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
@@ -91,7 +91,7 @@ from peernode.protocol.replica.pending_writes import SeqReservation
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE
 from peernode.protocol.replica.version_vector import RESERVED_META_KEY
 from peernode.protocol.sharding.forwarding.inputs import RequestServed, RouteRequest
-from peernode.protocol.sharding.placement.departure import HandOffShards
+from peernode.protocol.sharding.placement.departure import CancelHandoff, HandOffShards
 from peernode.protocol.sharding.placement.planner import Rebalance
 from peernode.protocol.sharding.replicas.local_replicas import ShardInput
 from peernode.protocol.types import LinkId, Payload
@@ -248,6 +248,7 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     RequestServed: st.builds(RequestServed, st.integers(0, 3), ref | some_keys),
     ShardInput: st.builds(ShardInput, shards, st.builds(Put, ref, st.just("big"), some_keys, some_keys)),
     Rebalance: st.builds(Rebalance, ref, st.just(UNKNOWN_SHARDED), st.booleans()),
+    CancelHandoff: st.builds(CancelHandoff, ref),
     HandOffShards: st.builds(HandOffShards, ref, ref, st.booleans()),
     Vouch: st.builds(Vouch, ref),
     RequestBulkDial: st.builds(RequestBulkDial, st.integers(0, 4)),
@@ -287,7 +288,9 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     ),
     RevokeTicket: st.builds(RevokeTicket, ref, ticket_id),
     CertificatesInstalled: st.builds(CertificatesInstalled),
-    DiskChecked: st.builds(DiskChecked, st.builds(DiskCondition, texts, st.booleans())),
+    DiskChecked: st.builds(
+        DiskChecked, st.builds(DiskCondition, texts, st.booleans(), st.booleans(), st.integers(0, 1 << 40))
+    ),
     **{it: st.builds(it, ref) for it in (SurveyStores, AcknowledgeDamage)},
     SetVotingStatus: st.builds(SetVotingStatus, texts),
     ForgetMember: st.builds(ForgetMember, ref, st.sampled_from(["b", "c", "me", "d"])),

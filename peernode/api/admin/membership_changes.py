@@ -26,7 +26,7 @@ from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
 from peernode.protocol.limits import SEEDS_MAX
 from peernode.protocol.membership.admission.revocation import DOMAIN
 from peernode.protocol.outcomes import Done, MemberForgotten
-from peernode.protocol.sharding.placement.departure import HandOffShards
+from peernode.protocol.sharding.placement.departure import CancelHandoff, HandOffShards
 from peernode.protocol.types import node_text
 
 from ...limits import CLOSE_WAIT_S, LEAVE_DRAIN_S, SEED_PROBE_S
@@ -44,11 +44,12 @@ class ClusterLeave(Params, frozen=True):
     """Parameters of `cluster.leave`.
 
     `force` accepts that shards are left with too few replicas, and writes or blobs with no other copy. `wait`
-    delays the response until this node's shard replicas have been handed off.
+    delays the response until this node's shard replicas have been handed off. `cancel` ends a handoff instead.
     """
 
     force: bool = False
     wait: bool = False
+    cancel: bool = False
 
 
 class ClusterForget(Params, frozen=True):
@@ -177,8 +178,10 @@ async def is_other_cluster(api: Api, address: str) -> bool:
 
 def leave(api: Api, params: ClusterLeave, respond: Responder[EmptyResponse]) -> None:
     """Check that others hold this node's data, hand off its shard replicas and voter roles, and leave the cluster."""
+    if params.cancel:
+        api.dispatch(CancelHandoff(lambda outcome: respond({} if isinstance(outcome, Done) else outcome)))
+        return
     handoff = api.runtime.blobs.handoff
-
     own, refusal = api.node.own_reports(), api.node.stop_check.leave_refusal
 
     async def wait_for_copies() -> None:

@@ -45,6 +45,7 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
             else "isolated"
             if node.is_isolated
             else "alive",
+            "leave_waits_for": node.leave_waits_for(),
             "address": node.record.address,
             "members": dict(states),
             "keys": api.store.queries.content.keys,

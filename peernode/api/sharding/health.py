@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterator
 from shlex import quote
 
+from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
+from peernode.protocol.sharding.replicas.supervisor import placement_of
+from peernode.protocol.types import NodeId
+
 from ...responses import NodeFinding
-from ...text.placement import state_text
+from ...text.placement import shards_text, state_text
 from ..api import Api
 from ..diagnostics.findings import problem
+from ..display_names import name_of
 from .placement_view import placement_view
 
 
 def check_health(api: Api) -> Iterator[NodeFinding]:
-    """Report the sharded keyspaces in which a shard has too few reachable replicas, or none."""
+    """Report the sharded keyspaces in which a shard has too few reachable replicas, or none, or cannot move."""
     for definition in api.node.shards.definitions.values():
+        yield from check_room(api, definition)
         if all(location.state in ("ok", "moving") for location in api.node.claims.locations(definition.id)):
             continue
         placement = placement_view(api, definition)
@@ -31,4 +38,18 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
             remedy += "to replace a lost member at once, run: peernode forget NAME"
         yield problem(
             "keyspaces", definition.name, f"the keyspace {definition.name} is {state_text(placement)}", remedy
+        )
+
+
+def check_room(api: Api, definition: KeyspaceDefinition) -> Iterator[NodeFinding]:
+    """Report the moves that wait because their target has no room, and no other member can take its place."""
+    waiting: defaultdict[NodeId, list[int]] = defaultdict(list)
+    for index in range(placement_of(definition).shards):
+        for node in api.node.shards.map.awaiting_room((definition.id, index)):
+            waiting[node].append(index)
+    for node, indexes in waiting.items():
+        name = name_of(api, node)
+        text = f"{name} has no room on its disk for {shards_text(indexes)} of the keyspace {definition.name}"
+        yield problem(
+            "disk", f"{definition.name} {name} room", text, f"free space on {name}, or add a member"
         )

@@ -90,30 +90,36 @@ def wait_until_joined(context: Context, cluster_id: str, daemon: daemon_registry
 @click.option(
     "--force", is_flag=True, help="Leave even if shards or blobs then have too few copies, or none."
 )
-def leave(context: Context, force: bool) -> None:
+@click.option("--cancel", is_flag=True, help="Stop handing off shards, and stay in the cluster.")
+def leave(context: Context, force: bool, cancel: bool) -> None:
     """Leave the cluster gracefully and stop the daemon.
 
     The node first hands over any writes that only it has, and notifies the other members. It rejoins the cluster on
     the next `peernode run`.
 
     If the node holds replicas of sharded keyspaces, the command waits until other members have taken them over. It
-    is refused if too few eligible members would remain. Interrupting the command does not stop the handoff.
-    It is also refused while the remaining members lack writes or blobs that this node has, or a complete copy.
+    is refused if too few eligible members would remain. Interrupting the command does not stop the handoff, but
+    --cancel does. It is also refused while the remaining members lack writes or blobs that this node has, or a
+    complete copy.
 
     \b
     peernode leave --node b
     """
     with context.connect() as node:
-        if replicas := node.status().get("shard_replicas"):
+        if cancel:
+            node.call("cluster.leave", cancel=True)
+        elif replicas := node.status().get("shard_replicas"):
             if not context.output.is_json:
                 context.output.notice(f"shard replicas to hand off first: {replicas}")
             if not context.has_timeout:
                 node.timeout_s = HANDOFF_TIMEOUT_S
-        node.call("cluster.leave", force=force or None, wait=bool(replicas) or None)
+            node.call("cluster.leave", force=force or None, wait=True)
+        else:
+            node.call("cluster.leave", force=force or None)
     if context.output.is_json:
-        context.output.document({"leaving": True})
+        context.output.document({"leaving": not cancel})
     else:
-        context.output.notice("leaving")
+        context.output.notice("staying" if cancel else "leaving")
 
 
 @client_command("forget")

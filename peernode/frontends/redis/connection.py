@@ -205,7 +205,7 @@ class RedisConnection:
                 next(work)
             except StopIteration as done:
                 return bytes(done.value)
-            if self._context.now_s >= deadline_s:
+            if self._context.now_s >= deadline_s or self._must_commit():
                 if self._is_executing:
                     self._is_work_silent = bool(self.session.replies_to_skip)
                     self._work_commit = GroupCommit()
@@ -214,12 +214,19 @@ class RedisConnection:
                 self._schedule_next_slice()
                 return self._deferred
 
+    def _must_commit(self) -> bool:
+        """Return whether an incremental command must wait for its writes. A small disk takes only small commits."""
+        runtime = self._context.api.runtime
+        return self._context.needs_commit and (
+            runtime.staged_bytes > INCREMENTAL_STAGED_BYTES_MAX or runtime.disk.space().needs_reserve
+        )
+
     def _schedule_next_slice(self) -> None:
         """Continue an incremental command soon. If it writes, keep it from getting far ahead of the disk."""
         context = self._context
         if context.needs_commit:
             context.api.dispatch(WaitUntilDurable(self._work_commit.on_outcome))
-        if context.needs_commit and context.api.runtime.staged_bytes > INCREMENTAL_STAGED_BYTES_MAX:
+        if self._must_commit():
             context.api.dispatch(Barrier(lambda _: self.wake()))
         else:
             self.wake()

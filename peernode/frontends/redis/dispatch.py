@@ -7,11 +7,13 @@ from functools import partial
 from itertools import takewhile
 from typing import Protocol
 
+from peernode.protocol.kv.write_validation import DISK_FULL
+
 from ...runtime.local_store import LocalStore
 from .access.login import audit_missing_login, refuse_http_client
 from .access.needs import authorize
 from .collections.index_preload import load_indexes
-from .database import TYPE_TAG, RedisDatabase
+from .database import TYPE_TAG, RedisDatabase, to_command_error
 from .interfaces import DeferredReply
 from .request_budget import RequestStopped
 from .resp.encoder import EXCERPT_BYTES_MAX, OK, QUEUED, CommandError, error, excerpt
@@ -34,6 +36,9 @@ HTTP_WORDS = (b"post", b"host:")
 
 NO_AUTH = "NOAUTH Authentication required."
 
+REMOVAL_WORDS = ("del", "unlink", "rem", "pop", "flush", "expire")
+"""A writing command whose name has one of these words may only remove data, and so is tried on a full disk."""
+
 
 class DatabaseRouter(Protocol):
     """Decides where a client's requests run if databases may be sharded. Implemented by `SlotRouter`."""
@@ -53,6 +58,7 @@ class CommandDispatcher:
         self._session, self._commands, self._router = session, session.commands, router
         self._needs_routing = session.is_cluster or session.context.api.node.shards.definitions
         """True on the cluster port, and otherwise a live view that is empty unless some keyspace is sharded."""
+        self._disk = session.context.api.node.disk
         self._sets = session.frontend.sets
         self._is_iteration_over = is_iteration_over
         self._index_loader: Iterator[bool] | None = None
@@ -98,7 +104,12 @@ class CommandDispatcher:
         self._sets.submit()
         if self._needs_routing:
             return self._route(command, arguments)
-        if len(arguments) <= 3 and command.indexed is None and session.queue is None:
+        if (
+            len(arguments) <= 3
+            and command.indexed is None
+            and session.queue is None
+            and not self._disk.is_full
+        ):
             return session.run(command, arguments)  # the most frequent case of `_run`
         return self._run(command, arguments)
 
@@ -116,6 +127,7 @@ class CommandDispatcher:
         session, key = self._session, arguments[1]
         if (
             session.queue is not None
+            or self._disk.is_full
             or (session.locks and session.locks.has_lock([key]))
             or (self._needs_routing and not self._router.is_unsharded())
         ):
@@ -165,12 +177,22 @@ class CommandDispatcher:
         session = self._session
         if session.queue is not None and not command.bypasses_multi:
             return self._queue_command(command, arguments)
+        if self._disk.is_full and self._lacks_space(command, arguments):
+            return self._reject(str(to_command_error(DISK_FULL)))
         if command.indexed is not None and not self._preload_indexes(command, arguments):
             return session.connection.retry_later(arguments)
         has_many = len(arguments) > FEW_ARGUMENTS_MAX or (len(arguments) > 3 and command.keys[1] < 0)
         if has_many or (command.indexed is not None and command.name not in SELF_LIMITING_COMMANDS):
             return self._run_limited(command, arguments)
         return session.run(command, arguments)
+
+    def _lacks_space(self, command: Command, arguments: list[bytes]) -> bool:
+        """Return whether a command would add data to a disk that is still full. A lock is stored by its voters."""
+        session = self._session
+        if not command.writes or any(word in command.name for word in REMOVAL_WORDS):
+            return False
+        session.context.api.runtime.report_disk()
+        return self._disk.is_full and not (session.locks and session.locks.has_lock(arguments[1:2]))
 
     def _preload_indexes(self, command: Command, arguments: list[bytes]) -> bool:
         """Load one slice of the member indexes that a request needs. Returns whether the request can run now."""

@@ -10,7 +10,6 @@ commits while the disk is nearly full, so that nothing is accepted that SQLite c
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -127,6 +126,10 @@ class CommitPipeline:
         if self._active is not None:
             self._active.due_s = -inf
 
+    def check_space(self) -> None:
+        """Have the next `maintain` with an idle worker look after the WAL and the reserve."""
+        self._needs_checkpoint = True
+
     def due_in_s(self) -> float | None:
         """Return how soon `maintain` has work, or None if only a commit or the worker can bring some."""
         if self._job_started_s is not None:
@@ -144,6 +147,7 @@ class CommitPipeline:
         if self._needs_checkpoint:
             self._needs_checkpoint = False
             self._writer.wal.checkpoint_if_due()
+            self._writer.keep_reserve()
         if self.due_in_s() == 0:
             self._start_job()
 
@@ -164,7 +168,7 @@ class CommitPipeline:
             self._throttle(self._active, changes)
         if self._stall_reason:
             return None
-        if self._active is None and (free_bytes := self._free_bytes()) >= JOURNAL_FREE_BYTES_MIN:
+        if self._active is None and (free_bytes := self._writer.free_bytes()) >= JOURNAL_FREE_BYTES_MIN:
             self._last_segment = number = self._last_segment + 1
             capacity = min(JOURNAL_SEGMENT_BYTES, free_bytes // JOURNAL_SPACE_FACTOR)
             file = self._writer.journal_files[number % 2]
@@ -194,7 +198,7 @@ class CommitPipeline:
         self._collect(None)
         while self._sealed is not None or self._active is not None:
             is_early = self._sealed is not None and self._now_s() < self._sealed.due_s
-            if not is_early or self._free_bytes() > self._free_at_stall:
+            if not is_early or self._writer.free_bytes() > self._free_at_stall:
                 self._start_job()
                 self._collect(None)
             if self._stall_reason:
@@ -238,7 +242,7 @@ class CommitPipeline:
             self._sealed.due_s = now_s + max(
                 JOURNAL_RETRY_S, JOURNAL_RETRY_FACTOR * (now_s - self._job_started_s)
             )
-            self._stall_reason, self._free_at_stall = str(full), self._free_bytes()
+            self._stall_reason, self._free_at_stall = str(full), self._writer.free_bytes()
             self._listener.on_stalled(self._stall_reason)
         else:
             if self._sealed is not None:
@@ -246,9 +250,3 @@ class CommitPipeline:
             self._sealed, self._stall_reason = None, ""
         self._job_started_s = None
         return True
-
-    def _free_bytes(self) -> int:
-        try:
-            return shutil.disk_usage(self._writer.path.parent).free
-        except OSError:
-            return 0  # the direct commit reports what is wrong with the directory

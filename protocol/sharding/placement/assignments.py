@@ -15,6 +15,7 @@ from ...keyspaces.shard_directory import (
     FOUNDERS_PREFIX,
     Assignment,
     Founders,
+    Holding,
     directory_key,
 )
 from ...limits import LOCAL_REPLICAS_MAX
@@ -96,10 +97,19 @@ class Assignments:
                 zone=dict(record.tags).get(ZONE_TAG, ""),
                 capacity=LOCAL_REPLICAS_MAX - used[node],
                 is_away=node not in self.map.reachable,
+                room_for=self._held_by(node, definition)
+                if self.map.lacks_room(node, definition.id)
+                else None,
             )
             for node in self.eligible(definition)
             if (record := self.map.record_of(node)) is not None
         }
+
+    def _held_by(self, node: NodeId, definition: KeyspaceDefinition) -> frozenset[int]:
+        indexes = range(placement_of(definition).shards)
+        return frozenset(
+            it for it in indexes if self.map.holders((definition.id, it)).get(node, 0) >= Holding.READY
+        )
 
     def store(self, turn: Turn, definition: KeyspaceDefinition, table: list[Row]) -> None:
         """Stage an assignment, unless it equals the stored one."""

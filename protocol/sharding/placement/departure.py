@@ -5,6 +5,7 @@ The node publishes that it is leaving, which makes it ineligible. The planner an
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from math import inf
 
@@ -43,6 +44,16 @@ class HandOffShards(Input, frozen=True):
     force: bool = False
 
 
+class CancelHandoff(Input, frozen=True):
+    """Stay in the cluster after all. Answered by `Done`, or by `RequestError` if no handoff is running."""
+
+    ref: object
+
+
+CANCELLED = RequestError("not_allowed", "this node stays in the cluster, because `leave --cancel` was run")
+NOT_LEAVING = RequestError("not_found", "this node is not handing off shards, so there is nothing to cancel")
+
+
 class Departure(Component):
     """Decides whether this node may leave, and reports when its shards no longer depend on it."""
 
@@ -61,7 +72,7 @@ class Departure(Component):
         self._check_at_s, self._cleanup_until_s = 0.0, inf
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
-        return {HandOffShards: self._on_request}
+        return {HandOffShards: self._on_request, CancelHandoff: self._on_cancel}
 
     @property
     def deadline_s(self) -> float:
@@ -73,13 +84,42 @@ class Departure(Component):
         self._check_at_s = now_s + self._root.config.shard_check_s
         is_forced = any(request.force for request in self._requests)
         if not is_forced and (error := self._refusal()):  # for example, another member is leaving too
-            self._supervisor.is_leaving = False
-            turn.log("shard.leave_cancelled", why=error.message)
-            self._finish(turn, error)
+            self._stay(turn, error)
         elif all(self._is_passed_on(it, is_forced=is_forced) for it in self._placed.values()):
             self._cleanup_until_s = min(self._cleanup_until_s, now_s + CLEANUP_WAIT_S)
             if now_s >= self._cleanup_until_s or self._is_cleaned_up():
                 self._finish(turn, Done())
+
+    def waits_for(self) -> list[str]:
+        """Describe what the handoff of this node's replicas is waiting for. The list is empty if none is running."""
+        counts = Counter(
+            (self._obstacle(shard, definition), definition.name)
+            for definition in self._placed.values()
+            if self._requests
+            for shard in self._own_shards(definition)
+        )
+        reasons = [
+            f"{obstacle} ({count} {'shard' if count == 1 else 'shards'} of {name})"
+            for (obstacle, name), count in counts.items()
+        ]
+        return reasons or (["this node to erase its replicas"] if self._requests else [])
+
+    def _obstacle(self, shard: ShardId, definition: KeyspaceDefinition) -> str:
+        assigned, name_of = self._map.assigned(shard), self._root.cluster.name_of
+        if away := [it for it in assigned if it not in self._map.reachable]:
+            return f"{name_of(away[0])}, which is unreachable: start it, or run `peernode forget {name_of(away[0])}`"
+        if self._map.me in assigned:
+            return "a member to plan where the replicas go"
+        if full := self._map.awaiting_room(shard):
+            return f"room on the disk of {name_of(full[0])}: free some, or add a member"
+        if len(assigned) < placement_of(definition).replicas:
+            return "more eligible members"
+        if copying := [it for it in assigned if it not in self._map.servers(shard)]:
+            return f"{name_of(copying[0])} to receive a copy"
+        replica = self._local.replicas.get(shard)
+        if cut_off := [it for it in assigned if replica is not None and it not in replica.peers.connected]:
+            return f"a connection to the replica on {name_of(cut_off[0])}"
+        return f"{', '.join(map(name_of, assigned))} to confirm the last writes"
 
     def _on_request(self, turn: Turn, request: HandOffShards) -> None:
         error = BUSY if len(self._requests) >= PLAN_JOBS_MAX else None if request.force else self._refusal()
@@ -92,6 +132,16 @@ class Departure(Component):
         self._requests.append(request)
         stores = {shard: it.components.replica for shard, it in self._local.replicas.items()}
         self._written = {shard: (it.origin, it.versions.own_head) for shard, it in stores.items()}
+
+    def _on_cancel(self, turn: Turn, request: CancelHandoff) -> None:
+        turn.emit(Reply(request.ref, Done() if self._requests else NOT_LEAVING))
+        if self._requests:
+            self._stay(turn, CANCELLED)
+
+    def _stay(self, turn: Turn, error: RequestError) -> None:
+        self._supervisor.is_leaving = False
+        turn.log("shard.leave_cancelled", why=error.message)
+        self._finish(turn, error)
 
     def _finish(self, turn: Turn, outcome: Outcome) -> None:
         for request in self._requests:

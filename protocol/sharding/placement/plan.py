@@ -31,6 +31,11 @@ class Candidate(msgspec.Struct, frozen=True):
     """Whether it is unreachable but expected back. It keeps its replicas and gets no more."""
     is_new: bool = False
     """Whether it joined recently. It gets its first replica only from a shard that has too few."""
+    room_for: frozenset[int] | None = None
+    """If its disk has no room for further replicas, the shards that it holds already.
+
+    It is assigned another shard only if no other member can take that, and the move then waits.
+    """
 
 
 def plan(previous: Sequence[Row], candidates: Mapping[NodeId, Candidate], replicas: int) -> list[Row]:
@@ -60,6 +65,7 @@ class Plan:
             kept = [node for node in dict.fromkeys(row) if node in self._candidates]
             self._assign(shard, kept[: self._replicas])
             yield len(row) ** 2
+        yield from self._replace_full_members()
         yield from self._add_missing()
         if any(it.is_away and self._shards_of[node] for node, it in self._candidates.items()):
             return
@@ -72,11 +78,20 @@ class Plan:
             yield from self._balance_replicas()
         yield from self._balance_primaries()
 
+    def _replace_full_members(self) -> Steps:
+        for shard, row in enumerate(self.table):
+            for full in [it for it in row if self._lacks_room(it, shard)]:
+                yield len(self._targets)
+                before = self.table[shard]
+                self._assign(shard, [it for it in before if it != full])
+                target = self._addition_with_room(shard)
+                self._assign(shard, before if target is None else _replaced(before, full, target))
+
     def _add_missing(self) -> Steps:
         for shard in range(len(self.table)):
             while len(row := self.table[shard]) < self._replicas:
                 yield len(self._targets)
-                if (node := self._best_addition(row)) is None:
+                if (node := self._best_addition(shard)) is None:
                     break
                 self._assign(shard, [*row, node])
 
@@ -87,7 +102,7 @@ class Plan:
                 row = self.table[shard]
                 zones = self._zones(row)
                 if len(zones) < zone_count and self._zones([it for it in row if it != source]) == zones:
-                    target = self._best_addition(row)
+                    target = self._addition_with_room(shard)
                     if target is not None and self._candidates[target].zone not in zones:
                         self._assign(shard, _replaced(row, source, target))
                     yield len(self._targets)
@@ -109,6 +124,7 @@ class Plan:
             moves = [
                 (self._new_peers(target, row), shard, row)
                 for shard in self._shards_of[source] - self._shards_of[target]
+                if not self._lacks_room(target, shard)
                 for row in [_replaced(self.table[shard], source, target)]
                 if len(self._zones(row)) >= len(self._zones(self.table[shard]))
             ]
@@ -134,13 +150,18 @@ class Plan:
                     has_changed = True
                 yield len(row)
 
-    def _best_addition(self, row: Row) -> NodeId | None:
-        """Return the best further member for a shard: in a new zone if possible, and then the least loaded."""
-        zones = self._zones(row)
+    def _addition_with_room(self, shard: int) -> NodeId | None:
+        node = self._best_addition(shard)
+        return None if node is None or self._lacks_room(node, shard) else node
 
-        def rank(node: NodeId) -> tuple[bool, float, int, int]:
+    def _best_addition(self, shard: int) -> NodeId | None:
+        """Return the best further member for a shard: one with room, in a new zone, and then the least loaded."""
+        zones = self._zones(row := self.table[shard])
+
+        def rank(node: NodeId) -> tuple[bool, bool, float, int, int]:
             candidate = self._candidates[node]
             return (
+                self._lacks_room(node, shard),
                 candidate.zone in zones,
                 self._load(node, 1),
                 self._new_peers(node, row),
@@ -165,6 +186,10 @@ class Plan:
 
     def _load(self, node: NodeId, added: int = 0) -> float:
         return (len(self._shards_of[node]) + added) / self._candidates[node].weight
+
+    def _lacks_room(self, node: NodeId, shard: int) -> bool:
+        room_for = self._candidates[node].room_for
+        return room_for is not None and shard not in room_for
 
     def _has_capacity(self, node: NodeId) -> bool:
         return len(self._shards_of[node]) < self._candidates[node].capacity

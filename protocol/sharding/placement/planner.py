@@ -99,11 +99,16 @@ class Planner(Component):
             presence[node] = last if last and last.is_away == is_away else Presence(is_away, turn.now.mono_s)
         if not (present and self._jobs.is_idle and self._root.readiness.is_caught_up(turn)):
             return
-        if min(present) == self._map.me if has_majority else self._must_unassign_self(definition):
+        if self._is_planner(present) if has_majority else self._must_unassign_self(definition):
             table = self._assignments.table(definition)
             candidates = self._candidates(definition, turn.now.mono_s)
             if any(table) and (table, candidates) != self._last_plans.get(definition.id):
                 self._jobs.add(self._replan(definition, table, candidates))
+
+    def _is_planner(self, present: frozenset[NodeId]) -> bool:
+        """A member with a full disk may be unable to plan, so the first one that can store rows plans as well."""
+        can_store = [it for it in present if not self._map.cannot_store(it)]
+        return self._map.me in (min(present), min(can_store, default=None))
 
     def _must_unassign_self(self, definition: KeyspaceDefinition) -> bool:
         return self._supervisor.is_leaving and self._map.me in self._assignments.assigned_members(definition)

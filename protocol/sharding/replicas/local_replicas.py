@@ -193,6 +193,8 @@ class LocalReplicas(Component):
             turn.stage(ShardRows(replica.row.number, tuple(own.rows)), can_wait=True)
             self._last_commits[replica] = turn.commit_number
         turn.is_urgent |= own.is_urgent
+        turn.removes_data |= own.removes_data
+        turn.adds_data |= own.adds_data
         due_s = self._deadlines_s[replica] = replica.deadline_s
         self._deadline_s = min(self._deadline_s, due_s)
         summary = (

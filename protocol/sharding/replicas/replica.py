@@ -40,6 +40,7 @@ from .handoff import Handoffs
 from .messages import Handoff, HandoffDone, ReplicaState, ShardStatus, Takeover, Yield
 from .peers import ShardPeer, ShardPeers
 from .pull_scheduler import PullScheduler, ScheduledPulls
+from .room import ReplicaRoom
 from .shard_map import ShardMap
 from .takeover import PrimaryRole
 
@@ -68,6 +69,7 @@ class ShardHost(NamedTuple):
     membership: Membership
     map: ShardMap
     pulls: PullScheduler
+    room: ReplicaRoom
     numbers: Iterator[int]
     rng: Random
 
@@ -138,6 +140,9 @@ class ShardReplica:
         """Whether the keyspace is dropped, so that the replica is synced and handed off but serves no client."""
         self.freeze_s = config.shard_handoff_s
         """How long the current or next handoff attempt may take."""
+        self.initial_room_bytes = host.room.room_bytes
+        self.lacks_room = False
+        """Whether this is a new replica that has stopped copying, because the disk has no room for the rest."""
         self._last_status: ShardStatus | None = None
         self._last_status_s = self._next_tick_s = -inf
         gate = components.startup_queue.gate
@@ -223,6 +228,8 @@ class ShardReplica:
     # Inputs and hooks
 
     def handle_input(self, turn: Turn, request: Input) -> None:
+        if type(request) is BlockFetched and self._refuses_rows():
+            return
         self._all.input_handlers[type(request)](turn, request)
         if type(request) is WaitForReplicas and self.components.key_writer.needs_acks:
             self._ack_requests.ask(turn)
@@ -307,13 +314,20 @@ class ShardReplica:
         elif isinstance(message, Yield):
             self.role.on_yield(link.peer, message)
             self._sync.on_heads_announced(turn, link.id, message.heads)
-        else:
+        elif not (isinstance(message, Chunk | Batch) and self._refuses_rows()):
             if isinstance(message, Chunk):
                 self._pulls.on_progress(turn.now.mono_s)
             elif isinstance(message, DurableAck):
                 self._ack_requests.on_ack(link.peer, message)
             for handler in self._all.message_handlers[type(message)]:
                 handler(turn, peer.link, envelope, message)
+
+    def _refuses_rows(self) -> bool:
+        """Return whether this is a new replica for whose next rows the disk has no room, which ends its copy."""
+        if self.state is ReplicaState.FILLING and self.components.first_sync.is_new_replica:
+            self.lacks_room |= not self._host.room.fits_chunk(self.components.replica.backlog.staged_bytes)
+            return self.lacks_room
+        return False
 
     def disconnect(self, turn: Turn, node: NodeId) -> None:
         """Forget a peer's replica. It no longer counts as holding anything, because it may be gone."""

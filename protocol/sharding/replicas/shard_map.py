@@ -79,6 +79,25 @@ class ShardMap:
         is_leaving = holdings is not None and holdings.is_leaving and holdings.run == self._run_of(node)
         return not is_leaving and weight_of(record) > 0 and placement.allows(record.tags)
 
+    def lacks_room(self, node: NodeId, keyspace: int) -> bool:
+        """Return whether a member has published that its disk can take no further replica of a keyspace."""
+        holdings = self.directory.holdings.get(keyspace, {}).get(node)
+        return self.cannot_store(node) or (
+            holdings is not None
+            and holdings.lacks_room
+            and self.record_of(node) is not None
+            and holdings.run == self._run_of(node)
+        )
+
+    def awaiting_room(self, shard: ShardId) -> list[NodeId]:
+        """Return the members that are assigned a shard, but have no room to receive it."""
+        holders = self.holders(shard)
+        return [
+            it
+            for it in self.assigned(shard)
+            if holders.get(it, 0) < Holding.READY and self.lacks_room(it, shard[0])
+        ]
+
     def assigned(self, shard: ShardId) -> list[NodeId]:
         """Return the members that should hold a shard, the preferred primary first."""
         assignment = self.directory.assignments.get(shard[0])
@@ -117,7 +136,7 @@ class ShardMap:
 
     def is_current(self, shard: ShardId, node: NodeId) -> bool:
         """Return whether a member has published that its replica of a shard is current, and can store rows."""
-        return self.holders(shard).get(node) == Holding.CURRENT and not self._cannot_store(node)
+        return self.holders(shard).get(node) == Holding.CURRENT and not self.cannot_store(node)
 
     def locate(self, shard: ShardId, placement: Placement) -> ShardLocation:
         """Return the state of a shard, according to what its replicas have published."""
@@ -151,13 +170,13 @@ class ShardMap:
     def _rank(self, shard: ShardId, node: NodeId) -> tuple[bool, int]:
         holders = self.holders(shard)
         # A member of an earlier version would not follow a change of the primary that only a member record shows.
-        is_full = self._cannot_store(node) and all(
+        is_full = self.cannot_store(node) and all(
             record.protocol_max >= COMPLETENESS_SINCE
             for record in filter(None, map(self.record_of, holders.keys() & self.reachable))
         )
         return is_full, -holders[node]
 
-    def _cannot_store(self, node: NodeId) -> bool:
+    def cannot_store(self, node: NodeId) -> bool:
         return (record := self.record_of(node)) is not None and record.cannot_store
 
     def _run_of(self, node: NodeId) -> int:

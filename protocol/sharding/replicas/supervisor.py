@@ -77,9 +77,12 @@ class ShardSupervisor(Component):
             self._check_at_s = 0.0
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
+        """Pause, but not for ever: the commits that keep failing may be those of clients."""
+        was_pending = self._table_commit.is_pending
         self._table_commit.cancel()
         self._load_table()
-        self._retry_at_s = self._publish_at_s = turn.now.mono_s + self._config.redial_max_s
+        if turn.now.mono_s >= self._retry_at_s + self._config.shard_check_s or was_pending:
+            self._retry_at_s = self._publish_at_s = turn.now.mono_s + self._config.redial_max_s
 
     def tick(self, turn: Turn) -> None:
         if (now_s := turn.now.mono_s) < self.deadline_s:
@@ -178,7 +181,9 @@ class ShardSupervisor(Component):
         ):
             return
         for definition in self._placed.values():
-            if not self._is_eligible(definition):
+            if not (
+                self._is_eligible(definition) and self._host.room.may_start(definition.id, turn.now.mono_s)
+            ):
                 continue
             for index in range(placement_of(definition).shards):
                 shard = (definition.id, index)
@@ -211,7 +216,8 @@ class ShardSupervisor(Component):
         if replica.state is ReplicaState.FILLING:
             # Rows salvaged from a corrupt store may exist nowhere else, so they are handed off like any others.
             is_wanted = self._is_assigned(replica) and self._is_eligible(replica.definition)
-            return (replica.is_stuck or not is_wanted) and replica.components.first_sync.is_new_replica
+            is_hopeless = replica.is_stuck or replica.lacks_room
+            return (is_hopeless or not is_wanted) and replica.components.first_sync.is_new_replica
         is_handed_off = len(replica.handoffs.confirmed) >= replica.placement.replicas
         return is_handed_off and self._local.is_idle(replica) and not self._is_assigned(replica)
 
@@ -219,6 +225,9 @@ class ShardSupervisor(Component):
         if replica.state is ReplicaState.DRAINING:
             self.handoff_count += 1
             turn.log("shard.handed_off", keyspace=replica.definition.name, shard=str(replica.row.shard))
+        elif replica.lacks_room:
+            self._host.room.on_refused(replica.shard[0], replica.initial_room_bytes, turn.now.mono_s)
+            turn.log("shard.no_room", keyspace=replica.definition.name, shard=str(replica.row.shard))
         self._close(turn, replica)
         self._unregister(turn, replica.shard)
 
@@ -296,11 +305,14 @@ class ShardSupervisor(Component):
                 self._holding((definition.id, index)) for index in range(placement_of(definition).shards)
             )
             unreached = self._unreached(definition, turn.now.mono_s)
+            lacks_room = not self._host.room.may_start(definition.id, turn.now.mono_s)
             holdings = Holdings(
-                root.write_gate.store_id, root.identity.run, self.is_leaving, states, unreached
+                root.write_gate.store_id, root.identity.run, self.is_leaving, states, unreached, lacks_room
             )
             published = self._map.directory.holdings.get(definition.id, {}).get(self._map.me)
-            if holdings == published or (published is None and not any(states) and not self.is_leaving):
+            if holdings == published or (
+                published is None and not (any(states) or self.is_leaving or lacks_room)
+            ):
                 continue
             full_key = (SYSTEM_KEYSPACE, directory_key(HOLDINGS_PREFIX, definition.id, self._map.me))
             if not root.replica.is_staged(full_key) and root.readiness.may_write(turn):

@@ -53,6 +53,14 @@ def full_disk_without_a_replica(bed: Testbed) -> Moments:
     yield from full_disk(bed, "c", "default")
 
 
+@fault
+def full_disk_is_drained(bed: Testbed) -> Moments:
+    for moment in full_disk(bed, "a", SHARDED):
+        bed.command("a", "tags", "set", "weight=0").check_returncode()
+        wait_until(lambda: not bed.call("a", "node.status")["shard_replicas"], 90, what="a to hand off")
+        yield f"{moment}, and has given its shards away"
+
+
 def full_disk(bed: Testbed, name: str, keyspace: str) -> Moments:
     bed.use_small_disk(name)
     bed.form()

@@ -357,7 +357,7 @@ def ignores_prepared_references(patch):
 @caught_by(simulated(vote), "a needed chunk")
 def votes_without_blob(patch):
     """A voter prepares a write whose blob it lacks."""
-    patch.setattr(LocalVoter, "_lacks_blob", lambda *_: False)
+    patch.setattr(LocalVoter, "_cannot_store", lambda *_: False)
 
 
 @caught_by(simulated(replaced_version), "a needed chunk")

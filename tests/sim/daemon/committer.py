@@ -53,6 +53,9 @@ class InlineCommitter:
     def acknowledge_failure(self) -> None:
         pass  # `run` drops the commits queued after a failed one before it notifies the core
 
+    def check_space(self) -> None:
+        """Do nothing, because the simulated disk is filled by refusing commits, and has no reserve."""
+
     def hurry_journal(self) -> None:
         self._pipeline.hurry()
         self._work.unpark()

@@ -8,8 +8,8 @@ from itertools import count
 
 from msgspec.structs import replace
 
-from peernode.protocol.antientropy.completeness import DiskCondition
 from peernode.protocol.claims.publisher import DiskChecked
+from peernode.protocol.core.disk import DiskCondition
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID, DEFAULT_KEYSPACE
@@ -19,6 +19,7 @@ from peernode.protocol.recovery.write_gate import LOCATION_META_KEY
 from peernode.protocol.replica.store import CorruptRow
 from peernode.protocol.store_wiring import StoreComponents
 from peernode.protocol.types import FullKey, NodeId, node_text
+from peernode.store.changes import Changes
 
 from ..cluster.checks import require
 from ..cluster.fakes import Disk, FakeKeys
@@ -46,6 +47,7 @@ class ClaimCluster(ShardCluster):
         self.machines, self.joiners = self.machines[: len(names)], self.machines[len(names) :]
         self.has_planner = True
         self.full_disks: set[Machine] = set()
+        self.has_reserves = seed % 2 == 1
         self.predecessors: dict[Machine, NodeId] = {}
         self.truth = Truth(self, shards)
         self.claims = ClaimChecks(self)
@@ -128,16 +130,21 @@ class ClaimCluster(ShardCluster):
         self.slow_links |= {(it, receiver) for it in senders}
 
     def fill_disk(self, machine: Machine) -> None:
+        """Make commits fail: those that add user data if the disks have reserves, or else all, as under a quota."""
         self.note("full disk", machine)
         self.on_change()
         self.full_disks.add(machine)
-        machine.fails_commit = lambda _: True
+        machine.fails_commit = lambda stage: not self.has_reserves or Changes([stage]).adds_user_data()
         self._report_disk(machine)
 
     def _report_disk(self, machine: Machine) -> None:
+        condition = DiskCondition()
+        if machine in self.full_disks:
+            condition.problem = "its disk is full"
+            if self.has_reserves:
+                condition.is_full, condition.room_bytes = True, 0
         if machine.node:
-            problem = "its disk is full" if machine in self.full_disks else ""
-            self.handle(machine, DiskChecked(DiskCondition(problem)))
+            self.handle(machine, DiskChecked(condition))
 
     def corrupt(self, machine: Machine, store: int, key: FullKey) -> None:
         self.note("corrupt", machine, key[1])

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from peernode.protocol.antientropy.completeness import CompletenessTracker
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.claims.stopping import StopCheck
 from peernode.protocol.claims.verdicts import Claims
+from peernode.protocol.keyspaces.definitions import Keyspaces
 from peernode.protocol.recovery.seq_reuse import SeqReuseRepair
 from peernode.protocol.replica.lost_keys import LostKeys
 from peernode.protocol.sharding.forwarding.write_positions import WritePositions
@@ -72,7 +75,26 @@ def lost_key_is_not_listed(patch):
 @caught_by(scenarios.full_primary, "primary")
 def full_disk_stays_primary(patch):
     """The primary is chosen from the shard directory alone, which a full disk cannot change."""
-    patch.setattr(ShardMap, "_cannot_store", lambda self, node: False)
+    patch.setattr(ShardMap, "cannot_store", lambda self, node: False)
+
+
+@caught_by(scenarios.full_member_is_drained, "placement")
+def full_disk_is_sent_all_entries(patch):
+    """A pull brings values too, whose failed commit takes the rows of the shard directory with it."""
+    patch.setattr(Keyspaces, "fits_full_disk", lambda self, entry: True)
+
+
+@caught_by(scenarios.full_member_is_drained, "backup")
+def partial_session_adopts_cut(patch):
+    """A session that left out values for a full disk covers them in the version vector."""
+    wrap(
+        patch,
+        SyncReceiver,
+        "_merge_chunk",
+        lambda original, self, turn, session, chunk: original(
+            self, turn, session, replace(chunk, has_omitted=False)
+        ),
+    )
 
 
 @caught_by(scenarios.lagging_primary, "primary")

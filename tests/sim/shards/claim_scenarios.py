@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from peernode.protocol.membership.tags import ChangeTags
 from peernode.protocol.replica.messages import Batch, Chunk
 from peernode.protocol.types import FullKey
 
+from ..cluster.checks import require
 from .claim_cluster import ClaimCluster
 from .claims import NEWS_S
 from .network import Machine
 from .questions import WaitingClient
+from .simulation import ignore
 from .truth import ROOT
 
 
@@ -63,6 +66,23 @@ def full_primary() -> None:
     write(cluster, b, 0)
     ask_all(cluster)
     cluster.advance(NEWS_S)
+    cluster.settle_claims()
+
+
+def full_member_is_drained() -> None:
+    """A member with a full disk gets the weight 0, and misses a write and the new assignment while it restarts."""
+    cluster, a, b, _ = started("abc", 2)
+    cluster.has_reserves = True
+    cluster.fill_disk(a)
+    cluster.handle(a, ChangeTags(ignore, (("weight", "0"),)))
+    cluster.drain()
+    cluster.crash(a)
+    write(cluster, b, ROOT, 0)
+    cluster.until(lambda: a.id not in cluster.assigned(b, 0), within_s=30)
+    cluster.boot(a)
+    cluster.advance(30)
+    require(not a.node.queries.shards.replicas, "placement: the full member still has its replica")
+    ask_all(cluster)
     cluster.settle_claims()
 
 

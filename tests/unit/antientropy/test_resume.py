@@ -12,6 +12,7 @@ from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.clock import ClusterTime, HybridClock
 from peernode.protocol.config import Config
+from peernode.protocol.core.disk import DiskCondition
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Outgoing, Turn
 from peernode.protocol.keyspaces.definitions import Keyspaces
@@ -84,7 +85,13 @@ def new_receiver(config: Config, replica: Replica, disk: Disk) -> SyncReceiver:
     alone = SimpleNamespace(expected_count=lambda: 0, remaining_peers=set)
     write_gate = WriteGate(config, identity, replica, seq_repair, time, alone, Random(1), lambda *_: None)
     return SyncReceiver(
-        config, replica, disk, write_gate, FirstSync(config, replica, Keyspaces(), disk), PullControl()
+        config,
+        replica,
+        disk,
+        write_gate,
+        FirstSync(config, replica, Keyspaces(), disk),
+        PullControl(),
+        DiskCondition(),
     )
 
 

@@ -153,6 +153,12 @@ for version, unreached in ((6, ()), (7, (HEAD[0],))):
     GOLDEN[f"v{version}/holdings.bin"] = Golden(
         _HOLDINGS, _HOLDINGS.encode(), msgspec.msgpack.Decoder(Holdings).decode
     )
+_HOLDINGS = replace(_HOLDINGS, unreached=(), lacks_room=True)
+GOLDEN["v7/holdings-no-room.bin"] = Golden(
+    _HOLDINGS, _HOLDINGS.encode(), msgspec.msgpack.Decoder(Holdings).decode
+)
+GOLDEN["v7/021-pull-full-disk.bin"] = message(replace(SAMPLES[Pull], is_disk_full=True))
+GOLDEN["v7/022-chunk-omitted.bin"] = message(replace(SAMPLES[Chunk], has_omitted=True))
 for record in (
     _ASSIGNMENT,
     Founders(_ASSIGNMENT, [b"a" * 16, b"b" * 16], 2, [1]),

@@ -4,6 +4,7 @@ from collections import Counter
 from random import Random
 
 import pytest
+from msgspec.structs import replace
 
 from peernode.protocol.limits import PLAN_WORK_PER_TURN_MAX
 from peernode.protocol.sharding.placement.plan import Candidate, Plan, plan
@@ -68,3 +69,23 @@ def test_a_join_in_a_large_cluster_is_planned_in_short_steps():
     table = plan(first.table, candidates, 3)
     assert set(loads(table).values()) == {3, 4}
     assert {node for old, row in zip(first.table, table, strict=True) for node in {*row} - {*old}} == {199}
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_member_without_room_is_the_last_resort(seed):
+    """It is assigned a shard that it lacks only if no other member can take it, and such a plan is stable."""
+    for _, table, candidates, replicas in history(seed):
+        if not candidates:
+            continue
+        full = min(candidates)
+        held = frozenset(index for index, row in enumerate(table) if full in row and index % 2)
+        changed = candidates | {full: replace(candidates[full], room_for=held)}
+        available = {node for node, it in changed.items() if not it.is_away}
+
+        result = plan(table, changed, replicas)
+
+        assert list(map(len, result)) == list(map(len, table))
+        assert all(
+            available <= {*row} for index, row in enumerate(result) if full in row and index not in held
+        )
+        assert plan(result, changed, replicas) == result

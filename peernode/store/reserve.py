@@ -1,0 +1,83 @@
+"""Disk space that the store sets aside, so that a node whose disk has filled up can still delete and give away data.
+
+Every commit needs space for SQLite's write-ahead log (WAL), even one that only deletes. The reserve is a file without
+content. A commit that fails for lack of space, and adds none of the users' data, shrinks the file and is repeated.
+The file then grows back before other commits can take the space.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from contextlib import suppress
+from pathlib import Path
+
+from ..limits import RESERVE_BELOW_BYTES, RESERVE_BYTES
+
+RESERVE_FILE = "reserve"
+STEP_BYTES = 64 << 10
+
+REMOVAL_SHARE = 7 / 8
+"""The part of the reserve that deletes may use. The rest is for the rows that let a node hand off its shards."""
+FREE_PAGES_SHARE = 3 / 4
+"""The part of the reserve for which free pages of the database can stand in.
+
+The database file does not shrink after deletes. This part gives ordinary commits the WAL that they need to reuse
+its pages.
+"""
+
+
+class Reserve:
+    """The reserve file of a data directory. One thread at a time may use it, and no method raises for a full disk."""
+
+    def __init__(self, directory: Path) -> None:
+        self._path = directory / RESERVE_FILE
+        self._complete_bytes = min(RESERVE_BYTES, shutil.disk_usage(directory).total // 8)
+        self._released_bytes = 0
+
+    def release(self, share: float) -> bool:
+        """Give more space to the file system, up to `share` of the reserve in all. Return whether there was any.
+
+        It is given in growing steps, because another program may take whatever the commit does not need.
+        """
+        size, kept = self._size(), int(self._complete_bytes * (1 - share))
+        if size <= kept or not share:
+            return False
+        self._released_bytes = max(4 * STEP_BYTES, 2 * self._released_bytes)
+        try:
+            os.truncate(self._path, max(kept, size - self._released_bytes))
+        except OSError:  # a full copy-on-write file system can refuse even this
+            return False
+        return True
+
+    def is_needed(self, free_bytes: int) -> bool:
+        """Return whether the reserve is kept. It is created once the disk has little free space."""
+        return free_bytes < RESERVE_BELOW_BYTES or self._size() > 0
+
+    def refill(self, free_page_bytes: int) -> None:
+        """Restore the size of the reserve, as far as the disk allows."""
+        self._released_bytes = 0
+        target = self._complete_bytes - min(free_page_bytes, int(self._complete_bytes * FREE_PAGES_SHARE))
+        size = self._size()
+        with suppress(OSError):
+            if size > target + STEP_BYTES:
+                os.truncate(self._path, target)
+            elif size < target:
+                self._grow(size, target)
+
+    def _grow(self, size: int, target: int) -> None:
+        file = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            for offset in range(size, target, STEP_BYTES):
+                if hasattr(os, "posix_fallocate"):
+                    os.posix_fallocate(file, offset, min(STEP_BYTES, target - offset))
+                else:  # macOS
+                    os.pwrite(file, bytes(min(STEP_BYTES, target - offset)), offset)
+        finally:
+            os.close(file)
+
+    def _size(self) -> int:
+        try:
+            return self._path.stat().st_size
+        except OSError:
+            return 0
