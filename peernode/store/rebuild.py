@@ -49,6 +49,7 @@ from .schema import (
     open_new,
     open_reader,
     row_checksum,
+    schema_of,
     stage_rebuilt,
 )
 from .table_writer import ChangeWriter
@@ -84,7 +85,7 @@ def rebuild(path: Path, report_shard_loss: Callable[[str], None] = lambda text: 
         with (
             closing(open_reader(path)) as old,
             closing(open_reader(path)) as lookup,
-            closing(open_new(temp_path)) as new,
+            closing(open_new(temp_path, schema_of(old))) as new,
         ):
             new.execute("BEGIN")
             if _copy_checksummed(old, new, ROOT_TABLES, "origin", {ROOT}):

@@ -4,19 +4,20 @@ Exactly one connection writes and checkpoints (two writers can corrupt a WAL fil
 `synchronous=FULL`, a commit returns only after its WAL frames are synced. Entries refer to their origin (writer) by
 a small integer id. Every row has a checksum over its content.
 
-A file with an older schema is migrated when it is opened. A backup is synced to disk first, and all missing
-migrations then run in one transaction. If the process is killed before that commits, the file is unchanged, and the
-next start tries again.
+A file with an older schema is migrated once its journal is replayed. A backup is synced to disk first, and all
+missing migrations then run in one transaction. If the process is killed before that commits, the schema is unchanged,
+and the next start tries again.
 """
 
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 import shutil
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from itertools import repeat
 from pathlib import Path
 from zlib import crc32
@@ -34,6 +35,8 @@ from .tables import ROOT
 
 PAGE_BYTES = 4096
 COPY_BYTES = 1 << 20
+SHARED_LOCK_BYTES = range(0x4000_0002, 0x4000_0200)
+"""The bytes of the database file on which a connection holds a read lock for as long as it has the WAL open."""
 NO_SPACE_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 NO_SPACE_CODES = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_WRITE, sqlite3.SQLITE_IOERR_GETTEMPPATH)
 """The SQLite errors that mean that a migration ran out of space.
@@ -145,6 +148,8 @@ The metadata table `mark` has the columns `name` and `value` in every version.
 """
 
 SCHEMA = len(MIGRATIONS)
+JOURNAL_SINCE = 6
+"""The first schema with a journal. The replay and the rebuild must be able to write it and all later ones."""
 
 ENTRY_COLUMNS = "keyspace, key, origin, seq, hlc, expires, checksum, value, renews, source"
 Columns = tuple[int, bytes, int, int, int, int, int, bytes | None, int, bytes]
@@ -181,8 +186,9 @@ class WrongSchema(Exception):
 
 
 def open_writer(path: Path, report: ReportProgress = lambda text: None) -> sqlite3.Connection:
-    """Open the database's only writing connection, migrating an older schema if necessary.
+    """Open the database's only writing connection, and migrate a schema from before the journal.
 
+    The caller must `migrate` any other older schema, after it has replayed the journal.
     `report` is called with a message when a migration starts. Raises `WrongSchema`.
     """
     if sqlite3.sqlite_version_info < SQLITE_MIN:
@@ -193,7 +199,7 @@ def open_writer(path: Path, report: ReportProgress = lambda text: None) -> sqlit
             f"{problem}: run peernode with another Python, such as one installed by uv"
         )
     _install_rebuilt(path)
-    rewrite_wal(path.with_name(f"{path.name}-wal"))
+    rewrite_wal(path)
     connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=384)
     connection.text_factory = _text
     try:
@@ -201,7 +207,8 @@ def open_writer(path: Path, report: ReportProgress = lambda text: None) -> sqlit
         _enable_wal(connection, path)
         connection.execute("PRAGMA synchronous=FULL")
         connection.execute("PRAGMA cache_size=-16384")
-        _migrate(connection, path, report)
+        if schema_of(connection) < JOURNAL_SINCE or not is_outdated(connection):
+            migrate(connection, path, report)
     except UnicodeDecodeError as error:  # SQLite's error message quotes a corrupt schema
         connection.close()
         raise sqlite3.DatabaseError(error.object.decode(errors="replace")) from None
@@ -211,8 +218,11 @@ def open_writer(path: Path, report: ReportProgress = lambda text: None) -> sqlit
     return connection
 
 
-def open_new(path: Path) -> sqlite3.Connection:
-    """Create a temporary database for a rebuild. It has no journal, and only `stage_rebuilt` syncs it."""
+def open_new(path: Path, old_schema: int) -> sqlite3.Connection:
+    """Create a temporary database for a rebuild. It has no journal, and only `stage_rebuilt` syncs it.
+
+    It keeps the old file's schema, so that the next start migrates the salvaged rows and those of the journal.
+    """
     connection = sqlite3.connect(path, isolation_level=None)
     for setting in (
         f"page_size={PAGE_BYTES}",
@@ -222,7 +232,7 @@ def open_new(path: Path) -> sqlite3.Connection:
         "secure_delete=ON",
     ):
         connection.execute(f"PRAGMA {setting}")
-    _migrate(connection, path, lambda text: None)
+    _apply_migrations(connection, 0, min(max(old_schema, JOURNAL_SINCE), SCHEMA), VERSION)
     return connection
 
 
@@ -265,8 +275,17 @@ def _enable_wal(connection: sqlite3.Connection, path: Path) -> None:
     sync_directory(path.parent)
 
 
-def _migrate(connection: sqlite3.Connection, path: Path, report: ReportProgress) -> None:
-    (file_schema,) = connection.execute("PRAGMA user_version").fetchone()
+def schema_of(connection: sqlite3.Connection) -> int:
+    return int(connection.execute("PRAGMA user_version").fetchone()[0])
+
+
+def is_outdated(connection: sqlite3.Connection) -> bool:
+    return schema_of(connection) < SCHEMA
+
+
+def migrate(connection: sqlite3.Connection, path: Path, report: ReportProgress) -> None:
+    """Bring the database to the current schema. Raises `WrongSchema` if it is newer, or if space is short."""
+    file_schema = schema_of(connection)
     if file_schema == SCHEMA:
         return
     if file_schema > SCHEMA:
@@ -281,7 +300,7 @@ def _migrate(connection: sqlite3.Connection, path: Path, report: ReportProgress)
             )
         raise WrongSchema(f"{written}; {reads}", hint)
     if file_schema == 0:
-        _apply_migrations(connection, file_schema, VERSION)
+        _apply_migrations(connection, file_schema, SCHEMA, VERSION)
         return
     copy = _back_up(connection, path, file_schema)
     report(
@@ -292,6 +311,7 @@ def _migrate(connection: sqlite3.Connection, path: Path, report: ReportProgress)
         _apply_migrations(
             connection,
             file_schema,
+            SCHEMA,
             f"{VERSION} (which saved the previous database as {copy.name})".replace("'", ""),
         )
     except sqlite3.OperationalError as error:
@@ -306,10 +326,12 @@ def _migrate(connection: sqlite3.Connection, path: Path, report: ReportProgress)
         ) from None
 
 
-def _apply_migrations(connection: sqlite3.Connection, file_schema: int, software: str) -> None:
-    record_version = RECORD_VERSION.format(software=software, schema=SCHEMA)
+def _apply_migrations(connection: sqlite3.Connection, file_schema: int, target: int, software: str) -> None:
+    record_version = RECORD_VERSION.format(software=software, schema=target)
     connection.create_function("row_checksum", -1, row_checksum, deterministic=True)
-    connection.executescript(f"BEGIN IMMEDIATE;{''.join(MIGRATIONS[file_schema:])}{record_version}COMMIT;")
+    connection.executescript(
+        f"BEGIN IMMEDIATE;{''.join(MIGRATIONS[file_schema:target])}{record_version}COMMIT;"
+    )
 
 
 def _back_up(connection: sqlite3.Connection, path: Path, schema: int) -> Path:
@@ -342,14 +364,12 @@ def _back_up(connection: sqlite3.Connection, path: Path, schema: int) -> Path:
 
 def entry_columns(connection: sqlite3.Connection) -> str:
     """Return `ENTRY_COLUMNS`, adapted if the file still has schema 5 because corruption stopped its migration."""
-    (file_schema,) = connection.execute("PRAGMA user_version").fetchone()
-    return ENTRY_COLUMNS.replace("source", "x'' AS source") if file_schema == 5 else ENTRY_COLUMNS
+    return ENTRY_COLUMNS.replace("source", "x'' AS source") if schema_of(connection) == 5 else ENTRY_COLUMNS
 
 
 def has_shard_tables(connection: sqlite3.Connection) -> bool:
     """Return False for a file that still has an older schema because corruption stopped its migration."""
-    (file_schema,) = connection.execute("PRAGMA user_version").fetchone()
-    return file_schema not in range(6)
+    return schema_of(connection) not in range(6)
 
 
 def sizes(connection: sqlite3.Connection) -> tuple[int, int]:
@@ -360,16 +380,31 @@ def sizes(connection: sqlite3.Connection) -> tuple[int, int]:
     return pages * page_bytes, (pages - free) * page_bytes
 
 
-def rewrite_wal(wal: Path) -> None:
+def rewrite_wal(database: Path) -> None:
     """Rewrite the WAL file, if it exists, so that everything that SQLite reads from it is really on disk.
 
     After a failed fsync, the kernel still serves the written pages, but marks them clean and never writes them
     again (ext4, XFS). SQLite would find those frames valid and append to them. A power failure would then lose all
-    later frames, and corrupt the database if a checkpoint is in progress. No connection may be open during this
-    call.
+    later frames, and corrupt the database if a checkpoint is in progress. This process must have no connection
+    open.
+
+    A reader in another process would keep a replaced file, and miss the frames that are added to the new one. The
+    file is therefore replaced only under a lock that excludes readers.
     """
+    wal = Path(f"{database}-wal")
     if not wal.exists():
         return
+    with ExitStack() as lock:
+        try:
+            file = lock.enter_context(database.open("r+b"))
+            fcntl.lockf(file, fcntl.LOCK_EX | fcntl.LOCK_NB, len(SHARED_LOCK_BYTES), SHARED_LOCK_BYTES.start)
+        except OSError:  # there is a reader, or no way to tell
+            _rewrite_durably(wal)
+        else:
+            _replace_with_copy(wal)
+
+
+def _replace_with_copy(wal: Path) -> None:
     temp_path = wal.with_name(f"{wal.name}.new")
     try:
         _copy_durably(wal, temp_path)
@@ -404,7 +439,7 @@ def _copy_durably(wal: Path, temp_path: Path) -> None:
 
 
 def _rewrite_durably(wal: Path) -> None:
-    """Rewrite and sync the WAL in place, for when there is no space for a copy.
+    """Rewrite and sync the WAL in place, for when it cannot be replaced with a copy.
 
     A power failure during the rewrite may corrupt a sector.
     """

@@ -29,7 +29,7 @@ from .journal.records import ID_BYTES, encode_record
 from .journal.recovery import COMMITS_META_KEY, JOURNAL_ID_META_KEY, Recovery
 from .reserve import REMOVAL_SHARE, Reserve
 from .rollback_detection import CommitCounter
-from .schema import ReportProgress, open_writer, sizes, sync_directory
+from .schema import ReportProgress, WrongSchema, is_outdated, migrate, open_writer, sizes, sync_directory
 from .table_writer import ChangeWriter
 from .tables import ROOT
 from .vacuum import vacuum_if_needed
@@ -73,6 +73,8 @@ class StoreWriter:
         """What the journal held at the start. Its `changes` are emptied once they are in the database."""
         names = (*self._files, *(file.path for file in self.journal_files))
         self._inodes = {name: inode_and_size(name)[0] for name in names}
+        if is_outdated(self._connection):
+            self._migrate(report)
         with suppress(StorageFull):  # the first commit tries again
             self._replay()
         if vacuum_if_needed(self._connection, self.path, report, force=self.eraser.needs_vacuum()):
@@ -108,6 +110,16 @@ class StoreWriter:
         """Raise if a small database is corrupt. A write through a corrupt index would leave two rows for one key."""
         if self.path.stat().st_size <= CHECK_AT_START_BYTES_MAX:
             check(self.path)
+
+    def _migrate(self, report: ReportProgress) -> None:
+        """Replay the journal under the schema that wrote it, so that the migration and its backup have all rows."""
+        self._replay()
+        try:
+            migrate(self._connection, self.path, report)
+        except WrongSchema:
+            self.wal.truncate()  # the previous version needs the space
+            raise
+        self._tables = ChangeWriter(self._connection)
 
     def _replay(self) -> None:
         """Move the recovered commits into the database, and empty the journal. Raises `StorageFull`."""

@@ -39,8 +39,8 @@ NEVER_CHECKS = (
 NO_SPACE_FOR_REBUILD = """
 from peernode.store import rebuild
 open_new = rebuild.open_new
-def open_small(path):
-    connection = open_new(path)
+def open_small(*arguments):
+    connection = open_new(*arguments)
     connection.execute("PRAGMA max_page_count=20")
     return connection
 rebuild.open_new = open_small

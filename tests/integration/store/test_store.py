@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import subprocess
+import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -112,3 +114,38 @@ def test_closing_makes_no_checkpoint(tmp_path: Path) -> None:
     files = [file.read_bytes() for file in (path, tmp_path / "store.sqlite-wal")]
     writer.close()
     assert [file.read_bytes() for file in (path, tmp_path / "store.sqlite-wal")] == files
+
+
+OUTSIDE_READER = """
+import sqlite3, sys
+database = sqlite3.connect(sys.argv[1], uri=True, isolation_level=None)
+for line in sys.stdin:
+    print(database.execute(line).fetchall(), flush=True)
+"""
+
+
+@pytest.mark.parametrize("mode", ["ro", "rw"])
+@pytest.mark.parametrize("begin", ["SELECT 1", "BEGIN"], ids=["idle", "in a transaction"])
+def test_reader_in_another_process_survives_a_restart(tmp_path: Path, mode: str, begin: str) -> None:
+    """A program that keeps the database open, such as a monitor, sees the commits of the next run."""
+    path, count = tmp_path / "store.sqlite", "SELECT count(*) FROM entry"
+
+    def run_and_write(seq: int) -> None:
+        with closing(StoreWriter(path)) as writer:
+            entry = Entry(1, b"%d" % seq, 1, NodeId(bytes(32)), 7, seq, b"v")
+            writer.apply([Stage(CommitNumber(1), (entry,))])
+
+    run_and_write(1)
+    command = [sys.executable, "-c", OUTSIDE_READER, f"{path.as_uri()}?mode={mode}"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as reader:
+
+        def ask(statement: str) -> str:
+            print(statement, file=reader.stdin, flush=True)
+            return reader.stdout.readline().strip()
+
+        ask(begin)
+        assert ask(count) == "[(1,)]"
+        run_and_write(2)
+        if begin == "BEGIN":
+            assert (ask(count), ask("COMMIT")) == ("[(1,)]", "[]")
+        assert ask(count) == "[(2,)]"
