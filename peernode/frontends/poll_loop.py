@@ -53,14 +53,18 @@ C = TypeVar("C", bound=PolledConnection)
 class PollLoop(ABC, Generic[C]):
     """Base class for a frontend server that serves all its connections from one epoll loop.
 
-    Subclasses implement `on_accept` and `close`, and may extend `begin_iteration` and `end_iteration`.
+    Subclasses implement `on_accept` and `close`, and may extend `start_tasks`, `begin_iteration` and `end_iteration`.
     """
 
     name = "client"
     """The prefix of this frontend's log event names."""
 
-    def __init__(self, listener: socket.socket | None, api: Api, log: Log, nursery: trio.Nursery) -> None:
-        self._listener, self.api, self.log, self._nursery = listener, api, log, nursery
+    _tasks: trio.Nursery
+    """The tasks that use the poller. `serve` closes it only after they have ended, because a task that was woken
+    before the cancellation still runs."""
+
+    def __init__(self, listener: socket.socket | None, api: Api, log: Log) -> None:
+        self._listener, self.api, self.log = listener, api, log
         self._to_flush: dict[C, None] = {}
         self._to_resume: dict[C, None] = {}
         self._resume_wakeup = trio.lowlevel.ParkingLot()
@@ -78,6 +82,10 @@ class PollLoop(ABC, Generic[C]):
     @abstractmethod
     def close(self) -> None:
         """Close all client connections."""
+
+    def start_tasks(self, tasks: trio.Nursery) -> None:
+        """Start the tasks that poll or watch sockets."""
+        tasks.start_soon(self.resume_paused)
 
     def begin_iteration(self) -> None:
         """Set the deadline of a new poll iteration, and record a long gap since the previous iteration."""
@@ -104,7 +112,6 @@ class PollLoop(ABC, Generic[C]):
         self.api.runtime.after_turn.append(self.flush)
         # Bound once, because it is called after every request.
         self._now = trio.lowlevel.current_clock().current_time
-        self._nursery.start_soon(self.resume_paused)
         self.api.shared.connection_limit.socket_providers.append(
             lambda: (sock for sock, _ in self._handlers.values())
         )
@@ -114,12 +121,14 @@ class PollLoop(ABC, Generic[C]):
         streaks = ReadStreaks(fd, self.api.runtime, self._now)
         self.api.runtime.poller_fds.append(fd)
         try:
-            while True:
-                await trio.lowlevel.wait_readable(fd)
-                woken_s = self._now()
-                while self._poll_once() and self._now() < woken_s + CLIENTS_TURN_S:
-                    pass
-                streaks.serve(woken_s, self._poll_once)
+            async with trio.open_nursery() as self._tasks:
+                self.start_tasks(self._tasks)
+                while True:
+                    await trio.lowlevel.wait_readable(fd)
+                    woken_s = self._now()
+                    while self._poll_once() and self._now() < woken_s + CLIENTS_TURN_S:
+                        pass
+                    streaks.serve(woken_s, self._poll_once)
         finally:
             self.api.runtime.poller_fds.remove(fd)
             self.api.runtime.after_turn.remove(self.flush)
@@ -253,7 +262,7 @@ class PollLoop(ABC, Generic[C]):
         except OSError as error:
             self.log.repeated(f"{self.name}.not_accepted", why=str(error))
             self.stop_listening(listener)
-            self._nursery.start_soon(self._accept_later, listener, on_accept)
+            self._tasks.start_soon(self._accept_later, listener, on_accept)
 
     async def _accept_later(self, listener: socket.socket, on_accept: AcceptCallback) -> None:
         """Resume accepting connections after a delay, following an error such as file descriptor exhaustion."""

@@ -52,7 +52,7 @@ class RedisFrontend(PollLoop[PolledClient]):
     name = "redis"
 
     def __init__(self, config: RedisConfig, api: Api, log: Log, nursery: trio.Nursery) -> None:
-        super().__init__(config.listener, api, log, nursery)
+        super().__init__(config.listener, api, log)
         self.context = RequestContext(api, log, dict(COMPAT_SETTINGS))
         self.sessions: dict[int, RedisSession] = {}
         self.locks = LockRouter(self.context, config.locks) if config.locks else None
@@ -69,9 +69,12 @@ class RedisFrontend(PollLoop[PolledClient]):
         await writable.wait()  # before that, writes would be queued and reads would not see them
         if self._cluster_listener is not None:
             self.listen(self._cluster_listener, partial(self.on_accept, is_cluster=True))
-        if self.api.shared.certificate is not None:
-            self._nursery.start_soon(self._handshakes.enforce_deadlines)
         await super().serve()
+
+    def start_tasks(self, tasks: trio.Nursery) -> None:
+        super().start_tasks(tasks)
+        if self.api.shared.certificate is not None:
+            tasks.start_soon(self._handshakes.enforce_deadlines)
 
     def close(self) -> None:
         self._handshakes.close()

@@ -65,25 +65,33 @@ async def serve(
     socket file is.
     """
     async with trio.open_nursery() as nursery:
-        server = SocketServer(listener, api, log, nursery, group)
-        if restore is not None:
-            nursery.start_soon(server.maintain_socket_file, restore)
-        await server.serve()
+        await SocketServer(listener, api, log, nursery, group, restore).serve()
 
 
 class SocketServer(PollLoop[SocketConnection]):
     """Serves all connections to the Unix socket."""
 
     def __init__(
-        self, listener: socket.socket, api: Api, log: Log, nursery: trio.Nursery, group: int | None = None
+        self,
+        listener: socket.socket,
+        api: Api,
+        log: Log,
+        nursery: trio.Nursery,
+        group: int | None = None,
+        restore: RestoreListener | None = None,
     ) -> None:
-        super().__init__(listener, api, log, nursery)
-        self._group = group
+        super().__init__(listener, api, log)
+        self._group, self._restore = group, restore
         self.registry = ClientRegistry(self, nursery)
 
     async def serve(self) -> None:
         self.api.runtime.attach_remote_client = self.admit_remote
         await super().serve()
+
+    def start_tasks(self, tasks: trio.Nursery) -> None:
+        super().start_tasks(tasks)
+        if self._restore is not None:
+            tasks.start_soon(self.maintain_socket_file, self._restore)
 
     def has_buffered_writes(self) -> bool:
         return len(self.registry.puts) > 0
