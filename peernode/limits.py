@@ -125,6 +125,8 @@ HTTP_LINGER_S = 1.0
 """How long the daemon discards input from a refused client, so that the client can read the error."""
 HTTP_SEND_BUFFER_BYTES = 64 * 1024
 """The kernel's send buffer for an HTTP client. A stream also stops batching messages at this size."""
+HTTP_PROBE_DELAY_S = 0.2
+"""How long HTTP requests wait for a step of the start or the stop, before a thread begins to answer the probes."""
 HTTP_HEARTBEAT_S = 10.0
 """How often an idle stream sends a comment to keep its connection open."""
 METRICS_MEMBERS_MAX = 64
@@ -152,7 +154,10 @@ TLS_FILE_BYTES_MAX = 256 * 1024
 TLS_RELOAD_S = 1.0
 """How often the certificate and its key are read to notice a renewal."""
 TLS_EXPIRY_WARNING_S = 14 * 24 * 3600
-"""How long before a certificate expires `health` reports it."""
+"""How long before a certificate expires `health` reports it, at the earliest."""
+TLS_EXPIRY_WARNING_FRACTION = 1 / 6
+"""The share of its lifetime that a certificate has left when `health` reports it. Automatic renewal usually begins
+when a third is left."""
 TLS_HANDSHAKE_BYTES_MAX = 32 * 1024
 """A client that has sent this much without finishing its handshake is disconnected."""
 TLS_DEADLINE_CHECK_S = 0.5

@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 from cryptography import x509
 
-from ..limits import TLS_EXPIRY_WARNING_S, TLS_RELOAD_S
+from ..limits import TLS_EXPIRY_WARNING_FRACTION, TLS_EXPIRY_WARNING_S, TLS_RELOAD_S
 from ..log import Log
 from .certificate_files import CertificateFileError, LoadedCertificate, load_certificate
 
@@ -68,7 +68,7 @@ class ServerCertificate:
         if self._failure is not None:
             yield self._failure
         for certificate in self.current.chain:
-            if state := self._validity_problem(certificate, TLS_EXPIRY_WARNING_S):
+            if state := self._validity_problem(certificate, renewal_margin_s(certificate)):
                 which = (
                     "the certificate" if certificate is self.current.chain[0] else "an issuer's certificate"
                 )
@@ -97,6 +97,12 @@ class ServerCertificate:
         if now + timedelta(seconds=margin_s) > end:
             return f"{'expired' if now > end else 'expires'} at {format_time(end)}"
         return ""
+
+
+def renewal_margin_s(certificate: x509.Certificate) -> float:
+    """Return how long before its expiry a certificate should have been renewed."""
+    lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
+    return min(TLS_EXPIRY_WARNING_S, TLS_EXPIRY_WARNING_FRACTION * lifetime.total_seconds())
 
 
 def format_time(time: datetime) -> str:

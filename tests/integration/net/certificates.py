@@ -22,7 +22,7 @@ class Issued:
         self,
         name: str,
         issuer: Issued | None,
-        days: tuple[int, int] = (-1, 90),
+        days: tuple[float, float] = (-1, 90),
         key: ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey | None = None,
     ) -> None:
         self.key = key or ec.generate_private_key(ec.SECP256R1())

@@ -141,9 +141,25 @@ async def test_future_certificate_is_used_once_it_is_valid(tmp_path):
 )
 def test_expiry_is_reported_two_weeks_ahead(tmp_path, days, issuer_days, expected):
     """Every certificate in the chain counts."""
-    issuer = Issued("intermediate", ROOT, (-9, issuer_days))
-    server = Issued("server", issuer, (-9, days))
+    issuer = Issued("intermediate", ROOT, (-90, issuer_days))
+    server = Issued("server", issuer, (-90, days))
 
     found = problems(open_certificate(install(tmp_path, server.pem + issuer.pem, server.key_pem)))
 
     assert expected in found if expected else not found
+
+
+@pytest.mark.parametrize("lifetime_days", [1 / 24, 1, 6, 45])
+@pytest.mark.parametrize("is_issuer", [False, True])
+def test_short_lived_certificate_is_judged_by_the_share_that_is_left(tmp_path, lifetime_days, is_issuer):
+    """It is reported only after its renewal is overdue, which is usually due when a third is left."""
+    short, long = (0, lifetime_days), (-1, 900)
+    issuer = Issued("intermediate", ROOT, short if is_issuer else long)
+    server = Issued("server", issuer, long if is_issuer else short)
+    files = install(tmp_path, server.pem + issuer.pem, server.key_pem)
+
+    def problems_at(share):
+        return problems(open_certificate(files, lambda: time.time() + share * lifetime_days * 86400))
+
+    assert problems_at(0) == problems_at(0.75) == ""
+    assert "expires at" in problems_at(0.85)
