@@ -25,6 +25,12 @@ PRECONDITIONS = frozenset({IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE})
 ENTITY_TAG = re.compile(r'(W/)?(?:"([^"]*)"|([^\s,]+))')
 """Matches (weak prefix, quoted tag, bare tag). Bare tags are accepted because shells often remove the quotes."""
 
+WEAK_TAG_ERROR = RequestError(
+    "conflict",
+    'If-Match has a weak ETag (W/"..."), which never matches: a proxy has probably compressed the response',
+    "turn off compression in the proxy (nginx: gzip off), or send the ETag without W/",
+)
+
 
 class Validators(NamedTuple):
     """The entity tag (without quotes) and modification time of an existing resource, where it has them."""
@@ -58,12 +64,17 @@ def conditional_response(headers: Mapping[str, str], response: HttpResponse) -> 
         return response
     if failed == IF_NONE_MATCH:
         return replace(response, status=HTTPStatus.NOT_MODIFIED, body=b"", stream=None)
-    return replace(precondition_error(failed).response(), on_end=response.on_end)
+    return replace(validator_error(headers, failed).response(), on_end=response.on_end)
 
 
-def precondition_error(
-    name: str, code: str = "conflict", hint: str = "GET the resource again for its current ETag"
-) -> HttpError:
+def validator_error(headers: Mapping[str, str], name: str, code: str = "conflict") -> HttpError:
+    """Return the 412 error for a resource with an ETag, whose precondition in the header `name` has failed."""
+    if name == IF_MATCH and any(weak for weak, _, _ in ENTITY_TAG.findall(headers[name])):
+        return HttpError(WEAK_TAG_ERROR, HTTPStatus.PRECONDITION_FAILED)
+    return precondition_error(name, "GET the resource again for its current ETag", code)
+
+
+def precondition_error(name: str, hint: str, code: str = "conflict") -> HttpError:
     """Return the 412 error for the failed precondition in the header `name`."""
     error = RequestError(code, f"the condition in {name.title()} does not hold for the current state", hint)
     return HttpError(error, HTTPStatus.PRECONDITION_FAILED)

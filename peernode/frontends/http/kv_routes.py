@@ -17,7 +17,14 @@ from ...api.api import Api
 from ...api.data.kv import not_found
 from ...limits import HTTP_WRITE_ATTEMPTS_MAX
 from .api_adapter import call_for, params_of
-from .conditions import IF_NONE_MATCH, PRECONDITIONS, Validators, failed_precondition, precondition_error
+from .conditions import (
+    IF_NONE_MATCH,
+    PRECONDITIONS,
+    Validators,
+    failed_precondition,
+    precondition_error,
+    validator_error,
+)
 from .messages import BYTES, HttpError, HttpRequest, HttpResponse, encode_json, invalid
 
 CONDITION_FAILED_CODES = ("conflict", "exists", "not_found")
@@ -95,7 +102,9 @@ async def write(api: Api, request: HttpRequest, method: str, params: dict[str, A
         if current is None and method == "kv.delete":  # a 404 takes precedence (RFC 9110, 13.2.1)
             raise HttpError(not_found(request.key))
         if (failed := failed_precondition(request.headers, current)) is not None:
-            raise precondition_error(failed, "exists" if failed == IF_NONE_MATCH else "conflict")
+            raise validator_error(
+                request.headers, failed, "exists" if failed == IF_NONE_MATCH else "conflict"
+            )
         try:
             expected = {"if_absent": True} if current is None else {"if_version": current.etag}
             return await call_for(api, request, method, params | expected)

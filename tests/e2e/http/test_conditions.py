@@ -118,3 +118,13 @@ def test_an_earlier_increment_from_another_node_changes_the_etag(daemons):
     assert web.ask("PUT", "/v1/kv/hits", b"0", if_match=etag).status == 412
     written = web.ask("PUT", "/v1/kv/hits?ttl=1h", b"5", if_match=response.headers["etag"])
     assert web.get("/v1/kv/hits", if_none_match=written.headers["etag"]).status == 304
+
+
+@pytest.mark.parametrize("verb", ["GET", "PUT", "DELETE"])
+def test_weak_tag_in_if_match_is_explained(web: HttpClient, verb: str) -> None:
+    """The error blames the proxy, because fetching the ETag again would give the same weak one."""
+    etag = web.ask("PUT", "/v1/kv/weak", b"v").headers["etag"]
+    weak, stale = (web.ask(verb, "/v1/kv/weak", if_match=it) for it in (f"W/{etag}", '"W/other"'))
+    assert weak.status == stale.status == 412
+    assert b"weak ETag" in weak.body and b"gzip off" in weak.body and b"again" not in weak.body
+    assert b"GET the resource again" in stale.body
