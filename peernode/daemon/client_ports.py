@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import socket
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +19,7 @@ from ..net.certificate_files import CertificateFileError
 from ..net.local_addresses import WILDCARD_HOSTS
 from ..net.server_certificate import ServerCertificate
 from ..run_options import RunOptions
-from ..runtime.time_and_random import Environment
+from ..runtime.time_and_random import Environment, RealEnvironment
 from ..text.pasted_input import as_utf8
 from .console import print_notice
 from .fatal_errors import StartError, caused_by_option
@@ -142,6 +145,16 @@ def open_http(options: RunOptions, certificate: ServerCertificate | None) -> htt
     return http.HttpConfig(
         listener, token, frozenset(it.lower().removesuffix(".") for it in names), certificate
     )
+
+
+@contextmanager
+def reopened_http(options: RunOptions) -> Iterator[http.HttpConfig | None]:
+    """Open the HTTP port of a daemon that has stopped. Yield None if that fails: the next start reports why."""
+    config, log = None, Log(options.log_level, lambda: time.time_ns() // 1_000_000)
+    with suppress(StartError):
+        config = open_http(options, load_tls(options, log, RealEnvironment()))
+    with nullcontext() if config is None else config.listener:
+        yield config
 
 
 def open_port(

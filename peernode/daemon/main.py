@@ -42,7 +42,7 @@ from ..system.resource_limits import raise_file_limit, share_arena_if_limited
 from ..system.socket_group import group_id, make_directory, share, shared_path
 from .advertise import LOOPBACK, own_host
 from .bootstrap import JoinRefused, change_cluster, create_cluster, join_cluster, read_ticket, ticket_for
-from .client_ports import check_no_shared_passwords, load_tls, open_http, open_redis
+from .client_ports import check_no_shared_passwords, load_tls, open_http, open_redis, reopened_http
 from .console import print_line, print_notice
 from .existing_cluster_hint import confirm_second_cluster, suggest_existing_nodes
 from .fatal_errors import StartError, caused_by_option, describe_fatal_error, is_corruption
@@ -87,7 +87,11 @@ def run_daemon(options: RunOptions) -> int:
         if is_corruption(error):
             notify_pause("repairing the database")
             try:
-                with locked_data_dir(data_dir_path(options)) as data_dir:
+                with (
+                    locked_data_dir(data_dir_path(options)) as data_dir,
+                    reopened_http(options) as http,
+                    answering_probes(http, "is repairing its database"),
+                ):
                     done = repair_store(data_dir, error, time.time_ns() // 1_000_000)
             except StartError as failed:
                 error, done = failed, None
@@ -163,7 +167,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         notify(STATUS="joining" if options.seeds or options.ticket else "starting")
         if secret is not None:
             enroll(data_dir, secret, environment)
-        async with answering_probes(http):
+        with answering_probes(http, "has not joined its cluster yet"):
             seeds, is_new = await ensure_membership(options, data_dir, listens_at, environment, log)
         follows = advertised is None and host in WILDCARD_HOSTS
         if follows:

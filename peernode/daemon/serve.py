@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import socket as sockets
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -49,7 +50,7 @@ from ..store.wal import StorageFull
 from ..store.writer import StoreWriter
 from ..version import VERSION
 from .advertise import follow_own_address
-from .http_frontend import start_http
+from .http_frontend import answering_probes, start_http
 from .join_progress import show_join_progress
 from .node_factory import ReadOnlyRuntime, Startup, wait_for_disk_space
 from .sd_notify import keep_notified, notify
@@ -106,7 +107,8 @@ async def serve(
     `on_ready` is called after the initial replication (the first sync), with the member that supplied the data, if
     any. Returns whether the daemon must restart immediately with a higher run id. Raises `Halted`.
     """
-    writer = StoreWriter(setup.data_dir.database, lambda what: log.event("store.migrated", what=what))
+    with answering_probes(setup.http, "is recovering, migrating or compacting its database"):
+        writer = StoreWriter(setup.data_dir.database, lambda what: log.event("store.migrated", what=what))
     reader = StoreReader(setup.data_dir.database)
     startup = Startup(config_of(setup), setup.keys, setup.data_dir.location_id(), reader, writer, environment)
     contexts = TlsContexts(setup.data_dir.chain_file, setup.data_dir.key_file, root_pem(setup.data_dir))
@@ -131,12 +133,14 @@ async def serve(
 
     try:
         checks = IntegrityChecker(setup.data_dir.database, environment)
-        checks.check_at_startup()
+        with answering_probes(setup.http, "is checking its database"):
+            checks.check_at_startup()
         reader.on_corruption = checks.on_corrupt_row
         report_recovery(writer, setup.data_dir, log, environment.now().wall_ms)
         node: Node | None
         try:
-            node = startup.create_node()
+            with answering_probes(setup.http, "is loading its database"):
+                node = startup.create_node()
         except StorageFull as full:
             hint = (
                 f"free space on the disk of {setup.data_dir.path} or raise its quota; "
@@ -174,11 +178,13 @@ async def serve(
         setup.listener.close()
         if setup.redis is not None:
             setup.redis.close()
-        if setup.http is not None:
-            setup.http.listener.close()
         reader.close()
-        if runtime is not None:
-            runtime.close()
+        with (
+            nullcontext() if setup.http is None else setup.http.listener,
+            answering_probes(setup.http, "is closing its database"),
+        ):
+            if runtime is not None:
+                runtime.close()
         if any(file.size for file in writer.journal_files):
             hint = "keep the journal files together with the database: the next start needs them"
             log.warning("store.journal_kept", hint=hint)

@@ -28,6 +28,8 @@ class HttpConfig:
     token: bytes | None
     hosts: frozenset[str]
     certificate: ServerCertificate | None = None
+    activity: str = ""
+    """What the node does while it answers only the probes, such as "is stopping"."""
 
     @property
     def tags(self) -> dict[str, str]:

@@ -16,9 +16,9 @@ from .messages import TEXT, HttpError, HttpRequest, HttpResponse, encode_json
 LIVE = HttpResponse(b"ok\n", TEXT)
 
 
-def response_before_join(path: str) -> HttpResponse:
-    """Return the response while the node has not joined a cluster yet: 200 for /livez, and otherwise 503."""
-    return LIVE if path == "/livez" else not_ready(["this node has not joined its cluster yet: see its log"])
+def response_without_node(path: str, activity: str) -> HttpResponse:
+    """Return the response while the node starts, stops or is repaired: 200 for /livez, and otherwise 503."""
+    return LIVE if path == "/livez" else not_ready([f"this node {activity}: see its log"])
 
 
 def not_ready(reasons: list[str]) -> HttpResponse:

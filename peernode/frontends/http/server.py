@@ -23,7 +23,7 @@ from .session import HttpSession
 
 
 async def serve(config: HttpConfig, api: Api | None) -> None:
-    """Serve HTTP until cancelled. `api` is None before the node has joined, when only the probes work."""
+    """Serve HTTP until cancelled. `api` is None while the node starts or stops, when only the probes work."""
     scopes: dict[HttpConnection, trio.CancelScope] = {}
     sending_large: set[HttpConnection] = set()
 

@@ -21,7 +21,7 @@ from .config import HttpConfig
 from .connection import HttpConnection, HttpDisconnected
 from .cross_origin import CROSS_ORIGIN, is_cross_origin
 from .messages import JSON, HttpError, HttpRequest, HttpResponse, invalid
-from .node_status import response_before_join
+from .node_status import response_without_node
 from .routes import KEY, ROUTES, HttpRoute
 
 TOO_MANY_LARGE_RESPONSES = RequestError(
@@ -41,7 +41,7 @@ VARIABLE_PATHS = {route.path.partition("{")[0]: route.path for route in ROUTES i
 
 
 class HttpSession:
-    """The request loop of one connection. `api` is None before the node has joined, when only the probes work.
+    """The request loop of one connection. `api` is None while the node starts or stops, when only the probes work.
 
     `large` is the shared set of connections that currently hold a large request or response.
     """
@@ -95,7 +95,7 @@ class HttpSession:
             lambda: self._reserve_large(TOO_MANY_LARGE_REQUESTS),
         )
         if api is None:
-            return response_before_join(route.path)
+            return response_without_node(route.path, self._config.activity)
         request = HttpRequest(key, parse_query(route, query), headers, body, login)
         check_needs(api, route, request)
         if route.verb == "GET":
