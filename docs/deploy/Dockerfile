@@ -23,7 +23,12 @@ ENV PATH=/opt/peernode/bin:$PATH \
 USER 10001:10001
 VOLUME /var/lib/peernode
 EXPOSE 7755 7750
+# The port may or may not use TLS. The certificate need not be valid for 127.0.0.1, so it is not verified.
 HEALTHCHECK --interval=10s --timeout=5s --start-period=60s \
-    CMD ["python", "-c", "import http.client as h, sys; c = h.HTTPConnection('127.0.0.1', 7750); c.request('GET', '/readyz'); sys.exit(c.getresponse().status != 200)"]
+    CMD ["python", "-c", "import http.client as h, ssl, sys\n\
+c = h.HTTPSConnection('127.0.0.1', 7750, context=ssl._create_unverified_context())\n\
+try: c.connect()\n\
+except (ssl.SSLError, ConnectionResetError): c = h.HTTPConnection('127.0.0.1', 7750)\n\
+c.request('GET', '/readyz'); sys.exit(c.getresponse().status != 200)"]
 ENTRYPOINT ["peernode"]
 CMD ["run"]

@@ -99,7 +99,8 @@ spec:
               containerPort: 7755
             - name: http
               containerPort: 7750
-          startupProbe: # allows 30 minutes for a migration or repair of the database
+          # With PEERNODE_TLS_CERT, add "scheme: HTTPS" to each httpGet.
+          startupProbe:
             httpGet: {path: /livez, port: http}
             periodSeconds: 5
             timeoutSeconds: 5
