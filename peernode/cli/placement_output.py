@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from shlex import quote
+
 from ..responses import KeyspacePlacement
-from ..text.placement import shards_text, state_text
+from ..text.placement import shards_text, short_list, state_text
 from .output import Output
 
 
@@ -19,6 +21,18 @@ def placement_fields(placement: KeyspacePlacement) -> dict[str, object]:
     if placement["forced"]:
         fields["forced"] = f"keys may be lost in {shards_text(placement['forced'])}, restarted by force"
     return fields
+
+
+def idle_member_fields(keyspace: str, placement: KeyspacePlacement) -> dict[str, object]:
+    """Explain why members have no replicas, if others have some to spare and nothing else holds the moves up."""
+    members = placement["members"]
+    idle = [it["name"] for it in members if it["eligible"] and it["state"] == "alive" and not it["assigned"]]
+    if not idle or placement["state"] != "ok" or all(it["assigned"] <= 1 for it in members):
+        return {}
+    return {
+        "note": f"no replicas are assigned to {short_list(idle)}: a new member gets its share after 5 minutes, "
+        f"if zones and weights allow it; to skip the delay, run: peernode keyspace rebalance {quote(keyspace)}"
+    }
 
 
 def show_members(output: Output, placement: KeyspacePlacement) -> None:

@@ -13,7 +13,13 @@ from .. import argument_parsers
 from ..completion import KEYSPACES
 from ..global_options import Context, client_command, plain_group
 from ..output import Output, iso_time
-from ..placement_output import parameters_text, placement_fields, show_members, show_shards
+from ..placement_output import (
+    idle_member_fields,
+    parameters_text,
+    placement_fields,
+    show_members,
+    show_shards,
+)
 
 
 @plain_group
@@ -173,7 +179,9 @@ def show(context: Context, name: str, by_shard: bool) -> None:
     if not info["defined"]:
         fields["note"] = "the keyspace was never created explicitly, so it has the lww policy"
     if placement := info.get("placement"):
-        context.output.fields(fields | placement_fields(placement))
+        context.output.fields(
+            fields | placement_fields(placement) | idle_member_fields(info["name"], placement)
+        )
         (show_shards if by_shard else show_members)(context.output, placement)
     else:
         context.output.fields(fields)

@@ -19,12 +19,16 @@ Row = list[NodeId]
 Steps = Iterator[int]
 """A computation that pauses after each step, and yields roughly how many members or replicas the step examined."""
 
+NEW_ZONE_GAIN, UNKNOWN_ZONE_GAIN = 2, 1
+"""A member without a zone is worse for a shard than one in another zone, and better than one in the same zone."""
+
 
 class Candidate(msgspec.Struct, frozen=True):
     """A member that may hold replicas of the keyspace being planned."""
 
     weight: float = 1.0
     zone: str = ""
+    """Empty if the member has no zone tag. It may then be in the zone of any other member."""
     capacity: int = LOCAL_REPLICAS_MAX
     """The number of replicas that it can hold in addition to those of other keyspaces."""
     is_away: bool = False
@@ -54,6 +58,7 @@ class Plan:
     ) -> None:
         self.table: list[Row] = [[] for _ in previous]
         self._previous, self._candidates, self._replicas = previous, candidates, replicas
+        self._zone_of = {node: it.zone if replicas > 1 else "" for node, it in candidates.items()}
         self._targets = sorted(node for node, it in candidates.items() if not it.is_away)
         self._shards_of: dict[NodeId, set[int]] = {node: set() for node in candidates}
         self._shared: Counter[tuple[NodeId, NodeId]] = Counter()
@@ -96,14 +101,14 @@ class Plan:
                 self._assign(shard, [*row, node])
 
     def _spread_over_zones(self) -> Steps:
-        zone_count = len(self._zones(self._targets))
+        widest = self._spread(self._targets)
         for shard in range(len(self.table)):
             for source in sorted(self.table[shard], key=self._load, reverse=True):
                 row = self.table[shard]
-                zones = self._zones(row)
-                if len(zones) < zone_count and self._zones([it for it in row if it != source]) == zones:
+                spread, others = self._spread(row), self._zones([it for it in row if it != source])
+                if spread < widest and _gain(self._zone_of[source], others) < NEW_ZONE_GAIN:
                     target = self._addition_with_room(shard)
-                    if target is not None and self._candidates[target].zone not in zones:
+                    if target is not None and self._spread(_replaced(row, source, target)) > spread:
                         self._assign(shard, _replaced(row, source, target))
                     yield len(self._targets)
             yield self._replicas
@@ -126,7 +131,7 @@ class Plan:
                 for shard in self._shards_of[source] - self._shards_of[target]
                 if not self._lacks_room(target, shard)
                 for row in [_replaced(self.table[shard], source, target)]
-                if len(self._zones(row)) >= len(self._zones(self.table[shard]))
+                if self._spread(row) >= self._spread(self.table[shard])
             ]
             if moves:
                 _, shard, row = min(moves)
@@ -158,11 +163,11 @@ class Plan:
         """Return the best further member for a shard: one with room, in a new zone, and then the least loaded."""
         zones = self._zones(row := self.table[shard])
 
-        def rank(node: NodeId) -> tuple[bool, bool, float, int, int]:
+        def rank(node: NodeId) -> tuple[bool, int, float, int, int]:
             candidate = self._candidates[node]
             return (
                 self._lacks_room(node, shard),
-                candidate.zone in zones,
+                -_gain(self._zone_of[node], zones),
                 self._load(node, 1),
                 self._new_peers(node, row),
                 -candidate.capacity,
@@ -182,7 +187,12 @@ class Plan:
         self._shared.update((one, other) for one in row for other in row)
 
     def _zones(self, row: Row) -> set[str]:
-        return {self._candidates[node].zone for node in row}
+        return {self._zone_of[node] for node in row}
+
+    def _spread(self, row: Row) -> int:
+        """Rate how well a row is spread over zones. Higher is better."""
+        zones = self._zones(row)
+        return NEW_ZONE_GAIN * len(zones - {""}) + UNKNOWN_ZONE_GAIN * ("" in zones)
 
     def _load(self, node: NodeId, added: int = 0) -> float:
         return (len(self._shards_of[node]) + added) / self._candidates[node].weight
@@ -197,6 +207,11 @@ class Plan:
     def _new_peers(self, node: NodeId, row: Row) -> int:
         """Count the members of a row that share no shard with `node`. Each peer costs a signature per commit."""
         return len([other for other in row if not self._shared.get((node, other))])
+
+
+def _gain(zone: str, zones: set[str]) -> int:
+    """Return what a member in `zone` adds to the spread of a row whose members are in `zones`."""
+    return 0 if zone in zones else NEW_ZONE_GAIN if zone else UNKNOWN_ZONE_GAIN
 
 
 def _replaced(row: Row, old: NodeId, new: NodeId) -> Row:

@@ -89,3 +89,27 @@ def test_a_member_without_room_is_the_last_resort(seed):
             available <= {*row} for index, row in enumerate(result) if full in row and index not in held
         )
         assert plan(result, changed, replicas) == result
+
+
+@pytest.mark.parametrize(
+    ("zones", "replicas", "expected"),
+    [
+        (["a", "b", ""], 2, {"a", "b"}),
+        (["", "", "a", "a", "b", "c"], 3, {"a", "b", "c"}),
+        (["a", "a", "a", ""], 2, {"a", ""}),
+        (["a", "a", "b", "b", ""], 3, {"a", "b", ""}),
+    ],
+)
+def test_member_without_a_zone_is_no_zone_of_its_own(zones, replicas, expected):
+    """It gets a replica only if the known zones do not suffice, also in a plan that began without any tags."""
+    candidates = {node: Candidate(zone=zone) for node, zone in enumerate(zones)}
+    untagged = plan([[]] * 16, dict.fromkeys(candidates, Candidate()), replicas)
+    for previous in ([[]] * 16, untagged):
+        table = plan(previous, candidates, replicas)
+        assert all({zones[node] for node in row} == expected for row in table)
+        assert plan(table, candidates, replicas) == table
+
+
+def test_zones_do_not_matter_for_a_single_replica():
+    """A member without a zone gets its share of a keyspace that cannot be spread anyway."""
+    assert loads(plan([[]] * 16, {0: Candidate(zone="a"), 1: Candidate()}, 1)) == {0: 8, 1: 8}
