@@ -71,6 +71,7 @@ class NodeQueries:
         """The registry of peer message types, used to decode messages."""
         self.close_counts = components.close_counts
         """The number of links closed for each reason. Code outside the core adds the peers that it rejects."""
+        self.label_of, self.is_replaced = components.cluster.label_of, components.cluster.is_replaced
         self.users = components.keyspaces.users
         self.claims, self.stop_check = components.claims, components.stop_check
         self.own_reports = components.surveyor.own_reports

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
-    from ..responses import KeyspacePlacement, ShardPlacement
+    from ..responses import KeyspacePlacement, PlacementMember, ShardPlacement
 
 ITEMS_SHOWN = 8
 
@@ -28,11 +28,21 @@ def state_text(placement: KeyspacePlacement) -> str:
     if forgotten := sorted({name for shard in shards for name in shard.get("last_holders", ())}):
         return f"{text} (last held by {short_list(forgotten)}, which the cluster has forgotten)"
     if missing := sorted({name for shard in shards for name in _missing(shard)}):
-        alive = {member["name"] for member in placement["members"] if member["state"] == "alive"}
+        members = placement["members"]
+        assigned = [it for it in members if it["assigned"]]
+        alive = {it["name"] for it in assigned if it["state"] == "alive"}
+        labels = {it["name"]: member_label(it, members) for it in assigned if it["name"] not in alive}
         if state == "unavailable" and alive.issuperset(missing):
             return f"{text} (alive, but serving no complete copy: {short_list(missing)})"
-        return f"{text} (waiting for {short_list(missing)})"
+        return f"{text} (waiting for {short_list([labels.get(it, it) for it in missing])})"
     return f"{text} (too few eligible members are assigned)"
+
+
+def member_label(member: PlacementMember, members: list[PlacementMember]) -> str:
+    """Return a member's name, and also its id if it is gone and another of `members` has taken the name."""
+    name, present = member["name"], [it for it in members if it["state"] not in ("dead", "left")]
+    is_replaced = member not in present and any(it["name"] == name for it in present)
+    return f"{name} (the former member {member['id'][:8]})" if is_replaced else name
 
 
 def shards_text(shards: Sequence[int]) -> str:

@@ -66,8 +66,8 @@ class BlobRules(Component):
         """Return the other members that have not left and are not witnesses."""
         return sorted(it for it in self._root.cluster.remaining_peers() if not self.is_witness(it))
 
-    def name_of(self, node: NodeId) -> str:
-        return self._root.cluster.name_of(node)
+    def label_of(self, node: NodeId) -> str:
+        return self._root.cluster.label_of(node)
 
     def required_holders(self, keyspace: int, acks: int) -> tuple[list[NodeId], int]:
         """Return the other members whose copies count for a write, and how many of them must hold its blob.

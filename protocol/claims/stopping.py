@@ -51,7 +51,7 @@ class StopCheck:
         local: LocalReplicas,
     ) -> None:
         self._root, self._membership, self._voter_sets = root, membership, voter_sets
-        self._map, self._local, self._name_of = shard_map, local, root.cluster.name_of
+        self._map, self._local, self._label_of = shard_map, local, root.cluster.label_of
 
     def verdict(self, own: OwnReports, survey: Survey) -> StopVerdict:
         """Judge whether every keyspace, shard and majority stays available, with all writes in `own`."""
@@ -174,7 +174,7 @@ class StopCheck:
         return [node for node, it in reached.items() if self._map.me in it and len(it) == needed]
 
     def _cut_off_text(self, members: Iterable[NodeId], target: str) -> str:
-        return f"{short_list(sorted(map(self._name_of, members)))}, which cannot reach {target}"
+        return f"{short_list(sorted(map(self._label_of, members)))}, which cannot reach {target}"
 
     def _check_voters(self, verdict: StopVerdict, definition: KeyspaceDefinition, survey: Survey) -> None:
         voters = self._voter_sets.configured_voters((definition.id, self._voter_sets.epoch(definition.id)))
@@ -199,7 +199,7 @@ class StopCheck:
     def _describe_voter(self, voter: VoterId, survey: Survey) -> str:
         member = self._membership.table.members.get(voter.node)
         if member is None or voter.node in survey.unreached:
-            return f"{self._name_of(voter.node)} {self._absence(voter.node)}"
+            return f"{self._label_of(voter.node)} {self._absence(voter.node)}"
         cause = member.record.cannot_vote or "it is still starting"
         if member.record.store_id != voter.store:
             cause = "it has a new database"
@@ -210,9 +210,7 @@ class StopCheck:
         cluster, member = self._root.cluster, self._membership.table.members.get(node)
         if member is None:
             return "is no longer a member"
-        if cluster.is_gone(node) and any(
-            it.record.name == member.record.name for it in cluster.expected_peers()
-        ):
+        if cluster.is_replaced(node):
             return "has been replaced, and the new member has not taken its place yet"
         if member.state is MemberState.ALIVE:
             return "has made no report"
@@ -236,5 +234,6 @@ class StopCheck:
             return STATE_TEXTS[report.completeness] if report.completeness else "has yet to receive them"
 
         return (
-            short_list(sorted(f"{self._name_of(it)} {describe(it)}" for it in members)) or "no member has one"
+            short_list(sorted(f"{self._label_of(it)} {describe(it)}" for it in members))
+            or "no member has one"
         )

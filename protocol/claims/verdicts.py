@@ -47,7 +47,7 @@ class Claims:
     ) -> None:
         self._root, self._members, self._formation = root, membership.table.members, formation
         self._map, self._local, self._initial = shard_map, local, initial_replicas
-        self._name_of = root.cluster.name_of
+        self._label_of = root.cluster.label_of
 
     # Ready
 
@@ -58,7 +58,7 @@ class Claims:
             return self._formation.waiting_error(self._map.me)
         state = self._root.completeness.state
         if state is Completeness.COPIED and (awaited := self._root.completeness.awaited_members()):
-            names = short_list(sorted(map(self._name_of, awaited)))
+            names = short_list(sorted(map(self._label_of, awaited)))
             return replace(FIRST_SYNC_PENDING, message=f"{FIRST_SYNC_PENDING.message} (waiting for {names})")
         return FIRST_SYNC_PENDING if state.awaits_first_sync else None
 
@@ -124,14 +124,14 @@ class Claims:
         unreached = [it for it in self.unreached_members(survey) if not self._root.cluster.has_left(it)]
         if unreached:
             problems.append(
-                f"no report from {short_list(map(self._name_of, unreached))}, which may have other writes"
+                f"no report from {short_list(map(self._label_of, unreached))}, which may have other writes"
             )
         for node, report in survey.of(ROOT_STORE).items():
             lag = self._root.sync_receiver.lag(node)
             if node != self._map.me and report.completeness:
-                problems.append(f"{self._name_of(node)} {STATE_TEXTS[report.completeness]}")
+                problems.append(f"{self._label_of(node)} {STATE_TEXTS[report.completeness]}")
             elif node != self._map.me and (lag.behind or lag.ahead) and not self._root.config.is_witness:
-                problems.append(f"{self._name_of(node)} and this node have not yet exchanged all writes")
+                problems.append(f"{self._label_of(node)} and this node have not yet exchanged all writes")
         differing = [it for it in self._shards() if not self._is_shard_in_sync(survey, it)]
         return problems + [
             f"the replicas of {shards_text(name, shards)} are not known to hold the same writes"
@@ -173,7 +173,7 @@ class Claims:
         listed = (
             it for it in survey.unreached if it in self._members and not self._members[it].record.witness
         )
-        return sorted(listed, key=self._name_of)
+        return sorted(listed, key=self._label_of)
 
     def members_ahead(self, survey: Survey) -> list[NodeId]:
         """Return the members that had reported writes to the root store which this node does not hold yet.

@@ -79,6 +79,17 @@ class ClusterView:
         member = self._table.find(node)
         return member.record.name if member is not None else node_text(node)[:8]
 
+    def label_of(self, node: NodeId) -> str:
+        """Return a member's name for a message. It also has the id if the name now belongs to another member."""
+        if (member := self._table.find(node)) is None:
+            return self.name_of(node)
+        return self._table.label_of(member, self._membership.record.name)
+
+    def is_replaced(self, node: NodeId) -> bool:
+        """Return whether a member is gone, and this node or an expected peer has its name."""
+        member = self._table.find(node)
+        return member is not None and self._table.is_replaced(member, self._membership.record.name)
+
     def is_known_run(self, stream: tuple[NodeId, int]) -> bool:
         """Return whether an (author, run id) is plausible: no later than the author's latest known start.
 
@@ -101,7 +112,7 @@ class ClusterView:
         A dead member may return with its store, so only members that have left are excluded.
         """
         replicas = (it for it in self._table.members.values() if it.state is not MemberState.LEFT)
-        return [it.record.name for it in replicas if it.record.protocol_max < version]
+        return [self.label_of(it.node) for it in replicas if it.record.protocol_max < version]
 
     def members_supporting(self, version: int) -> set[NodeId]:
         """Return this node, and the live members that support a protocol version."""

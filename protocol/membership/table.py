@@ -15,7 +15,7 @@ from ..clock import JUMP_MS
 from ..keyspaces.definitions import VoterCandidate
 from ..keyspaces.voter_identity import VoterId
 from ..limits import FORGOTTEN_KEPT_MS, MEMBERS_MAX
-from ..types import Instant, NodeId
+from ..types import Instant, NodeId, node_text
 from ..wire.envelope import read_header
 from ..wire.frames import HEADER
 from .detector.evidence import Suspicion
@@ -192,6 +192,22 @@ class MemberTable:
         """Return whether `node` is a listed member that is neither dead nor has left."""
         member = self.members.get(node)
         return member is not None and member.state not in GONE_STATES
+
+    def is_replaced(self, member: Member, own_name: str) -> bool:
+        """Return whether a member is dead, has left or was removed, and a present one has its name."""
+        if self.is_expected(member.node):
+            return False
+        names = (it.record.name for it in self.members.values() if it.state not in GONE_STATES)
+        return member.record.name == own_name or member.record.name in names
+
+    def label_of(self, member: Member, own_name: str) -> str:
+        """Return a member's name for a message, with its id if it has been replaced."""
+        name = member.record.name
+        return (
+            f"{name} (the former member {node_text(member.node)[:8]})"
+            if self.is_replaced(member, own_name)
+            else name
+        )
 
     def expected_count(self) -> int:
         """Return the number of other members that are neither dead nor have left."""

@@ -21,7 +21,13 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
             "if there is none, restore a backup into a new cluster and add the users again"
         )
         yield problem("clients", f"{node.config.name} users", DAMAGED_USERS.message, remedy)
-    records = [node.record, *(it.record for it in node.members.values() if it.state is not MemberState.LEFT)]
+    # A dead member may return, unless it has been replaced.
+    others = (
+        it
+        for it in node.members.values()
+        if it.state is not MemberState.LEFT and not node.is_replaced(it.node)
+    )
+    records = [node.record, *(it.record for it in others)]
     if not any(it.requires_user for it in records):
         return
     for record in sorted((it for it in records if not it.requires_user), key=lambda it: it.name):

@@ -27,7 +27,6 @@ from peernode.protocol.types import NodeId
 from ...limits import USER_CHANGE_WAIT_MS
 from ..api import Api
 from ..data import event
-from ..display_names import name_of
 from ..subscriptions import NotificationSink
 
 CONFIRMATION_TOPIC = "peernode-access"
@@ -89,7 +88,7 @@ class Confirmations:
                     ask_interval_s = min(2 * ask_interval_s, ASK_INTERVAL_S_MAX)
                 await trio.sleep(poll_s)
                 poll_s = min(1.5 * poll_s, POLL_S_MAX)
-        names = sorted(name_of(self._api, it.node) for it in self._pending() if not it.record.witness)
+        names = sorted(self._api.node.label_of(it.node) for it in self._pending() if not it.record.witness)
         if not (names and self._is_removal):
             return None
         return RequestError(

@@ -16,19 +16,16 @@ from peernode.protocol.claims.stopping import OwnReports
 from peernode.protocol.claims.survey import Survey, SurveyStores
 from peernode.protocol.claims.wording import short_list
 from peernode.protocol.errors import Outcome
-from peernode.protocol.membership.table import GONE_STATES, MemberState
-from peernode.protocol.types import node_text
+from peernode.protocol.membership.table import MemberState
 
 from ...limits import CLAIM_POLL_S, STOP_CHECK_S, SYNC_WAIT_MS_MAX
 from ...responses import CaughtUp, MissingData, OkToStop
 from ...runtime.data_loss_log import ROLLED_BACK
 from ..api import Api
 from ..callbacks import result_of
-from ..display_names import name_of
 from ..rpc_types import NoParams, Params, Responder
 from ..session_tokens import encode_token
 from ..sharding.sync_wait import wait_for_shards
-from .members import live_names
 
 
 class SyncWait(Params, frozen=True):
@@ -92,7 +89,7 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
             for it in api.runtime.losses.incidents
         ]
         if ahead:
-            names = short_list(sorted(name_of(api, it) for it in ahead))
+            names = short_list(sorted(api.node.label_of(it) for it in ahead))
             cause = f", because {problem}" if (problem := api.runtime.disk.unwritable_reason()) else ""
             missing.append(
                 {"state": "behind", "reason": f"this node has not received all writes of {names}{cause}"}
@@ -117,11 +114,8 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
 
 def unreachable_names(api: Api, survey: Survey) -> list[str]:
     """Name the members that did not answer, except those that left cleanly and have been replaced."""
-    names, in_use = [], live_names(api)
-    for member in (api.node.members[it] for it in api.node.claims.unreached_members(survey)):
-        name = member.record.name
-        if member.state not in GONE_STATES or name not in in_use:
-            names.append(name)
-        elif member.state is MemberState.DEAD:
-            names.append(f"{name} (the former member {node_text(member.node)[:8]})")
-    return names
+    return [
+        api.node.label_of(node)
+        for node in api.node.claims.unreached_members(survey)
+        if not (api.node.members[node].state is MemberState.LEFT and api.node.is_replaced(node))
+    ]

@@ -155,7 +155,7 @@ def unconfirmed_members(api: Api, definition: KeyspaceDefinition) -> list[str]:
     entry = api.store.queries.newest(SYSTEM_KEYSPACE, definition.key)
     holders = api.node.shards.map.directory.holdings.get(definition.id, {})
     return sorted(
-        name_of(api, node)
+        api.node.label_of(node)
         for node, member in api.node.members.items()
         if not (
             member.record.witness or node in holders or (entry and api.store.queries.has_acked(node, entry))
@@ -396,7 +396,7 @@ def forced_view(api: Api, next_voters: NextVoters | None) -> ForcedView | None:
     return {
         "at_ms": forced.at_ms,
         "by": forced.by,
-        "lost": [name_of(api, voter.node) for voter in forced.lost],
+        "lost": [api.node.label_of(voter.node) for voter in forced.lost],
     }
 
 

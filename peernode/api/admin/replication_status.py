@@ -181,7 +181,7 @@ def key_sync_view(
         missing = [member for member in peers if not all(holds(member.node, write) for write in writes)]
     blobs = blobs_of(entry)
     missing += [it for it in peers if not blobs <= held.get(it.node, set()) and it not in missing]
-    names = [member.record.name for member in missing]
+    names = [api.node.label_of(member.node) for member in missing]
     if not all(api.runtime.blobs.is_complete(*blob) for blob in blobs):
         names.append(api.node.config.name)
     all_missing_alive = all(member.state is MemberState.ALIVE for member in missing)

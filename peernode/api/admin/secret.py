@@ -75,7 +75,7 @@ def find_secret(api: Api, text: str) -> NodeId | RequestError:
 def check_all_reachable(api: Api) -> RequestError | None:
     """Return an error if a member is unreachable, because nodes that only it has met would lose their membership."""
     present = (MemberState.ALIVE, MemberState.LEFT)
-    names = sorted(it.record.name for it in api.node.members.values() if it.state not in present)
+    names = sorted(api.node.label_of(it.node) for it in api.node.members.values() if it.state not in present)
     if not names:
         return None
     return RequestError(

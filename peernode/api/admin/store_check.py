@@ -15,7 +15,6 @@ from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SYSTEM_KEY
 
 from ...runtime.integrity_checks import IntegrityResult
 from ..api import Api
-from ..display_names import name_of
 from ..rpc_types import EmptyResponse, NoParams, Params, Responder
 from ..sharding.store_check import check_shards
 
@@ -88,7 +87,7 @@ def check_database(api: Api, params: StoreCheck, on_finding: Callable[[Integrity
 def listing_error(api: Api, finding: IntegrityResult, listing: str) -> RequestError | None:
     """Return an error if an integrity check, or the comparison with a peer, shows that `listing` may lack keys."""
     divergent = [
-        name_of(api, node)
+        api.node.label_of(node)
         for node, is_repaired in api.store.queries.divergent_peers.items()
         if not is_repaired
     ]

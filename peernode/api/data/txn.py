@@ -291,7 +291,7 @@ def describe_progress(
         if not voters:
             return "the transaction cannot be decided because one of its keyspaces was dropped"
         if 2 * len(silent) > len(voters):
-            names = ", ".join(sorted(name_of(api, voter) for voter in silent))
+            names = ", ".join(sorted(map(api.node.label_of, silent)))
             return (
                 f"a majority of the voters of {keyspace_name(api, voter_group[0])} "
                 f"has not reported on the transaction; "

@@ -16,7 +16,6 @@ from ...limits import CLIENTS_MAX, RESTART_LOOP_MIN, RESTARTS_APART_S
 from ...responses import NodeFinding
 from ..api import Api, FeatureState
 from ..connection_limit import files_for_clients
-from ..display_names import name_of
 from .findings import warning
 from .health import connection_limit_remedy, network_remedy
 
@@ -51,7 +50,7 @@ def advisory_findings(api: Api) -> Iterator[NodeFinding]:
         yield warning("members", f"{api.node.config.name} second cluster", text, dials.remedy)
     # Only a warning: a witness may deliberately be on a slow link.
     for node, reason in api.runtime.degraded_paths().items():
-        name = name_of(api, node)
+        name = api.node.label_of(node)
         yield warning(
             "network", name, f"the network connection to {name} is poor: {reason}", network_remedy(name)
         )
@@ -80,7 +79,7 @@ def check_restarts(api: Api) -> Iterator[NodeFinding]:
         if longest_interval_s < RESTARTS_APART_S and api.now().mono_s < times_s[-1] + 2 * max(
             longest_interval_s, 5
         ):
-            name = name_of(api, node)
+            name = api.node.label_of(node)
             text = f"{name} keeps restarting: {RESTART_LOOP_MIN} times in {times_s[-1] - times_s[0]:.0f} s"
             remedy = (
                 f"check the log of {name} to see why it exits; "

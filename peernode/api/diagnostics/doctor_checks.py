@@ -36,7 +36,6 @@ from ...responses import NodeFinding, ProbeReport
 from ...runtime.data_dir import DataDirError
 from ..admin.keyspace import voter_view
 from ..api import Api
-from ..display_names import name_of
 from ..sharding.local_shards import LagTotals
 from ..sharding.placement_checks import check_placement
 from .advisories import advisory_findings
@@ -207,7 +206,7 @@ def check_quorums(api: Api) -> Iterator[NodeFinding]:
         elif len(voters) == 1 and members > 1:
             text = (
                 f"the keyspace {name} has only one voter: "
-                f"it cannot accept writes while {name_of(api, voters[0].node)} is down"
+                f"it cannot accept writes while {api.node.label_of(voters[0].node)} is down"
             )
             remedy = (
                 set_voters_command
@@ -238,7 +237,7 @@ def check_quorums(api: Api) -> Iterator[NodeFinding]:
 def check_replication(api: Api) -> Iterator[NodeFinding]:
     """Yield findings for writes deferred because of future timestamps, and seeds that refuse this node."""
     own_name = api.node.config.name
-    for name in sorted({name_of(api, node) for node in api.store.queries.deferred_authors}):
+    for name in sorted({api.node.label_of(node) for node in api.store.queries.deferred_authors}):
         text = f"writes from {name} are deferred because their timestamps are in the future"
         yield problem("clock", f"{name} ahead", text, f"check the clock of {name} with `date`")
     for address, reason in api.runtime.dialer.refusing_seeds.items():

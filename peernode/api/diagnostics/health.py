@@ -27,7 +27,6 @@ from ..admin.store_check import store_problems
 from ..api import Api, escape_non_utf8
 from ..blobs import health as blobs
 from ..connection_limit import RAISE_FILE_LIMIT_HINT
-from ..display_names import name_of
 from ..sharding import health as sharding
 from ..sharding.local_shards import divergent_peers
 from .findings import problem
@@ -109,7 +108,7 @@ def check_keyspaces(api: Api) -> Iterator[NodeFinding]:
 
 def check_divergence(api: Api) -> Iterator[NodeFinding]:
     for node, is_repaired in divergent_peers(api).items():
-        name = name_of(api, node)
+        name = api.node.label_of(node)
         text = (REPAIRED if is_repaired else DIVERGED).format(name=name)
         yield problem("sync", " and ".join(sorted((api.node.config.name, name))), text)
 
@@ -132,7 +131,7 @@ def check_completeness(api: Api) -> Iterator[NodeFinding]:
         for text in claims.own_problems():
             yield problem("sync", f"{own_name} {text}", text, "wait, and see: peernode sync status")
     for node, text in claims.member_problems().items():
-        name = name_of(api, node)
+        name = api.node.label_of(node)
         yield problem("sync", f"{name} incomplete", text, f"on {name}: peernode health")
 
 
@@ -188,7 +187,7 @@ def check_members(api: Api) -> Iterator[NodeFinding]:
     names = live_names(api)
     for member in unavailable:
         name, link_problem = member.record.name, poor_links.get(member.node)
-        if member.state is MemberState.DEAD and name in names:
+        if member.state is MemberState.DEAD and api.node.is_replaced(member.node):
             short_id = node_text(member.node)[:ID_CHARS_MIN]
             yield problem("members", f"{name} {short_id}", REPLACED.format(name=name, id=short_id))
             continue
@@ -211,7 +210,7 @@ def check_voters(api: Api) -> Iterator[NodeFinding]:
     nodes.update(member.node for member in api.node.members.values() if member.record.witness)
     for node in sorted(nodes - {api.node.node_id} if api.runtime.disk_full_reason() else nodes):
         if reason := cannot_vote_reason(api, node):
-            name = name_of(api, node)
+            name = api.node.label_of(node)
             yield problem(
                 "keyspaces", f"{name} vote", f"{name} cannot vote: {reason}", f"on {name}: peernode doctor"
             )
@@ -269,7 +268,7 @@ def skew_text(api: Api, skew: ClockSkew) -> str:
         return f"this machine's clock is off: it jumped by {skew.jump_ms / 1000:+.1f} s while this node was running"
     if skew.is_disputed:
         others = sorted(
-            (name_of(api, node), ms) for node, ms in skew.offsets_ms.items() if abs(ms) > SUSPECT_MS
+            (api.node.label_of(node), ms) for node, ms in skew.offsets_ms.items() if abs(ms) > SUSPECT_MS
         )
         offsets = ", ".join(f"{name} {ms / 1000:+.1f} s" for name, ms in others[:CLOCKS_NAMED_MAX])
         return (

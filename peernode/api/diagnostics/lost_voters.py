@@ -15,7 +15,6 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.membership.table import MemberState
 
 from ..api import Api
-from ..display_names import name_of
 
 MINORITY_LOST_HINT = (
     "a member that returns with a new database soon becomes a voter again; if it does not return, "
@@ -49,7 +48,7 @@ def find_voter_losses(api: Api) -> Iterator[VoterLoss]:
     for keyspace in api.node.keyspaces():
         voters = api.node.voters(keyspace.id)
         lost_names = [
-            name_of(api, voter.node)
+            api.node.label_of(voter.node)
             for voter in voters
             if api.node.store_id_of(voter.node) not in (None, voter.store)
             or (

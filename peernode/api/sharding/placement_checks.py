@@ -9,6 +9,7 @@ from shlex import quote
 from statistics import mean
 
 from peernode.protocol.keyspaces.definitions import KeyspaceDefinition, define, id_text
+from peernode.protocol.membership.table import GONE_STATES
 from peernode.protocol.sharding.placement.assignments import ZONE_TAG
 from peernode.protocol.sharding.replicas.shard_map import ShardLocation
 from peernode.protocol.sharding.replicas.supervisor import placement_of
@@ -16,10 +17,9 @@ from peernode.protocol.types import node_text
 
 from ...limits import SHARD_MOVE_STUCK_S
 from ...responses import NodeFinding, PlacementMember
-from ...text.placement import shards_text, short_list
+from ...text.placement import member_label, shards_text, short_list
 from ..api import Api
 from ..diagnostics.findings import problem, warning
-from ..display_names import name_of
 from .local_shards import complete_replicas
 from .placement_view import member_views
 
@@ -30,6 +30,7 @@ def check_placement(api: Api) -> Iterator[NodeFinding]:
         members = member_views(api, definition, locations)
         yield from check_moves(api, definition)
         yield from check_zones(definition, locations, members)
+        yield from check_zone_tags(definition, members)
         yield from check_members(definition, members)
         yield from check_shadowed_keys(api, definition)
     yield from check_disk_size(api)
@@ -46,7 +47,9 @@ def check_moves(api: Api, definition: KeyspaceDefinition) -> Iterator[NodeFindin
             and move.unchanged_since_s <= stuck_before_s
         }
         if stuck:
-            names = short_list(sorted({name_of(api, node) for nodes in stuck.values() for node in nodes}))
+            names = short_list(
+                sorted({api.node.label_of(node) for nodes in stuck.values() for node in nodes})
+            )
             awaited = names or ("a reachable replica" if is_incoming else "more eligible members")
             text = (
                 f"{own_name} has made no progress in {action} {shards_text(sorted(stuck))} of the keyspace "
@@ -80,10 +83,25 @@ def check_zones(
         yield warning("keyspaces", f"{definition.name} zones", text, remedy)
 
 
+def check_zone_tags(definition: KeyspaceDefinition, members: list[PlacementMember]) -> Iterator[NodeFinding]:
+    """Report eligible members without a zone, if others have one."""
+    eligible = [it for it in members if it["eligible"] and it["state"] not in GONE_STATES]
+    untagged = [it["name"] for it in eligible if not it["zone"]]
+    if placement_of(definition).replicas > 1 and 0 < len(untagged) < len(eligible):
+        text = (
+            f"some members of the keyspace {definition.name} have no zone tag: {short_list(untagged)}; "
+            "they get replicas only if the other members have too few zones, and may then share a zone with them"
+        )
+        remedy = "on each of these members, run: peernode tags set zone=ZONE"
+        yield warning("keyspaces", f"{definition.name} zone tags", text, remedy)
+
+
 def check_members(definition: KeyspaceDefinition, members: list[PlacementMember]) -> Iterator[NodeFinding]:
     """Report replicas on members that should have none, and members for which there are too few shards."""
     name, placement = definition.name, placement_of(definition)
-    if ineligible := [it["name"] for it in members if not it["eligible"] and (it["ready"] or it["assigned"])]:
+    if ineligible := [
+        member_label(it, members) for it in members if not it["eligible"] and (it["ready"] or it["assigned"])
+    ]:
         text = f"the keyspace {name} has replicas on members that are not eligible: {short_list(ineligible)}"
         remedy = (
             f"make sure that enough eligible members ({placement.replicas}) are running; "

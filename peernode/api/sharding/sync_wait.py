@@ -16,7 +16,6 @@ from ...responses import MissingData
 from ..api import Api
 from ..callbacks import result_of
 from ..data.kv import KvMget
-from ..display_names import name_of
 from .routing import ROUTER, shards_of, token_heads_of
 from .services import ServiceCall
 
@@ -68,7 +67,7 @@ async def wait_for_shard(
             "reason": f"{gap} has no reachable replica (replicas: {names})",
         }
     else:
-        names = short_list(sorted(name_of(api, it) for it in survey.of(shard)))
+        names = short_list(sorted(api.node.label_of(it) for it in survey.of(shard)))
         cause = "cannot reach each other" if location.disconnected else "have not exchanged all writes"
         item = {"state": "behind", "reason": f"the replicas of {gap} {cause} ({names})"}
     missing.append(item | {"keyspace": definition.name, "shard": shard[1]})

@@ -157,7 +157,7 @@ class Fetcher:
                     if not missing:
                         missing = await self._inspect(blob)
             except BulkError as error:
-                reason = f"cannot fetch chunks from {self._context.rules.name_of(peer)}: {error}"
+                reason = f"cannot fetch chunks from {self._context.rules.label_of(peer)}: {error}"
         return reason
 
     async def _inspect(self, blob: Blob) -> Counter[Chunk]:

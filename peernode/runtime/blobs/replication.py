@@ -94,7 +94,7 @@ class Replicator:
     def _too_few_members(self, acks: int) -> BlobError:
         rules = self._context.rules
         members, needed = rules.required_holders(self._keyspace, acks)
-        failures = [f"{rules.name_of(node)}: {it.error}" for node, it in self._holders.items() if it.error]
+        failures = [f"{rules.label_of(node)}: {it.error}" for node, it in self._holders.items() if it.error]
         reason = "; ".join(failures[: needed + BLOB_SPARE_HOLDERS]) or f"only {len(members)} can store blobs"
         text = f"the blob must be copied to {needed} of the other members, but too few can take it ({reason})"
         return unavailable(text, "peernode health lists the members that are unreachable or have a full disk")

@@ -369,8 +369,10 @@ class ShardRequestRouter(Component):
         )
 
     def _name_of(self, node: NodeId) -> str:
-        member = self._membership.table.find(node)  # a forgotten member keeps its name
-        record = self._map.record_of(node) if member is None else member.record
+        table = self._membership.table
+        if (member := table.find(node)) is not None:  # a forgotten member keeps its name
+            return table.label_of(member, self._membership.record.name)
+        record = self._map.record_of(node)
         return record.name if record is not None else "a former member"
 
 

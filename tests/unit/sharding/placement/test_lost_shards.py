@@ -21,5 +21,5 @@ def test_the_state_does_not_wait_for_a_live_member_without_a_copy():
     """Waiting helps only if the assigned member is away."""
     shard = {"shard": 0, "state": "unavailable", "assigned": ["a"], "ready": []}
     for state, cause in ("alive", "alive, but serving no complete copy: a"), ("dead", "waiting for a"):
-        members = [{"name": "a", "state": state}]
+        members = [{"name": "a", "state": state, "assigned": 1}]
         assert cause in state_text({"state": "unavailable", "map": [shard], "members": members})
