@@ -19,14 +19,14 @@ from itertools import product
 from peernode.client import Client
 from peernode.runtime.fault_injection import set_packet_loss
 
-from ...integration.net.certificates import install
+from ...integration.net.certificates import ROOT, Issued, install
 from ...release import NEWEST
 from ...waiting import wait_until
 from ..access.users import add_user, login_outcome
 from ..harness import old_releases
 from ..harness.daemons import environment
 from ..harness.full_disk import enlarge
-from .testbed import Testbed
+from .testbed import Testbed, await_none
 from .truth import SHARDED
 
 Moments = Iterator[str]
@@ -342,7 +342,7 @@ def absent_member(bed: Testbed, remove: Callable[[str], None], bring_back: Calla
 
 @fault
 def rolling_restart(bed: Testbed) -> Moments:
-    bed.form()
+    form_with_tls_and_users(bed)
     for name in "abc":
         result = bed.command(name, "ok-to-stop", "--wait", "1m")
         assert result.returncode == 0, result.stdout
@@ -354,16 +354,26 @@ def rolling_restart(bed: Testbed) -> Moments:
 
 @fault
 def rolling_replacement(bed: Testbed) -> Moments:
+    """The new members have the names of the old ones, and add `--require-user`. One of the old ones has crashed."""
+    use_tls(bed)
     bed.form()
+    add_reader(bed)
     for name in "abc":
-        bed.stop(name)
+        (bed.kill if name == "c" else bed.stop)(name)
         bed.erase(name)
+        bed.nodes[name].options.append("--require-user")
         bed.start(name)
         bed.await_ready(name)
         for batch in bed.truth.batches:  # that is what ready means
             batch.certain |= {name} & bed.truth.stores(batch.keyspace)
+    for name in "abc":
+        await_none(partial(reports_of_anonymous_clients, bed, name), "the records of the new members")
     yield "each member was replaced as soon as the previous one was ready"
     bed.forget_former()
+
+
+def reports_of_anonymous_clients(bed: Testbed, name: str) -> list[str]:
+    return [it for it in bed.call(name, "node.health")["reasons"] if "--require-user" in it]
 
 
 @fault
@@ -387,17 +397,33 @@ def previous_release(bed: Testbed) -> Moments:
 
 @fault
 def tls_and_users(bed: Testbed) -> Moments:
-    certificate, key = install(bed.home)
+    form_with_tls_and_users(bed)
+    yield from cut_replicas(bed)
+
+
+def form_with_tls_and_users(bed: Testbed) -> None:
+    use_tls(bed)
     for node in bed.nodes.values():
-        node.options += ["--require-user", f"--tls-cert={certificate}", f"--tls-key={key}"]
-        node.has_tls = True
+        node.options.append("--require-user")
     bed.form()
+    add_reader(bed)
+
+
+def use_tls(bed: Testbed) -> None:
+    """Give all members a new certificate that lives for one day."""
+    server = Issued("server", ROOT, (0, 1))
+    certificate, key = install(bed.home, server.pem, server.key_pem)
+    for node in bed.nodes.values():
+        node.options += [f"--tls-cert={certificate}", f"--tls-key={key}"]
+        node.has_tls = True
+
+
+def add_reader(bed: Testbed) -> None:
     password = bed.insist("a", lambda it: add_user(it, "reader", "read --all-keyspaces"))
     for node in bed.nodes.values():
         wait_until(lambda node=node: login_outcome(node.daemon, password) == "reader", what="the user")
     bed.password_file.touch(0o600)
     bed.password_file.write_text(password)
-    yield from cut_replicas(bed)
 
 
 @fault
