@@ -32,6 +32,7 @@ from .aliases import aliases_of, resolve_alias, suggest_command
 from .completion import registry_completer
 from .option_help import GlobalOption, write_options
 from .output import FORMATS, Output
+from .waiting import WaitReporter
 
 T = TypeVar("T")
 DEFAULT_TIMEOUT_S = 5.0
@@ -86,6 +87,7 @@ class Context:
     """
     has_timeout: bool
     """Whether --timeout was given. If not, requests time out after `DEFAULT_TIMEOUT_S` and streams never do."""
+    waits: WaitReporter
 
     def connect(self) -> Client:
         return Client(self.socket_path(), timeout_s=self.timeout_s)
@@ -403,8 +405,10 @@ def with_context(function: Callable[..., Any]) -> Callable[..., Any]:
         deferred_notes: list[str] = []
         note = deferred_notes.append if printer.is_json else printer.notice
         timeout_s = DEFAULT_TIMEOUT_S if timeout is None else timeout / 1000
-        context = Context(socket, node, cluster, timeout_s, printer, note, has_timeout=timeout is not None)
-        result = function(*args, context, **rest)
+        waits = WaitReporter(printer)
+        context = Context(socket, node, cluster, timeout_s, printer, note, timeout is not None, waits)
+        with waits.observing():
+            result = function(*args, context, **rest)
         for text in deferred_notes:
             printer.notice(text)
         return result

@@ -31,8 +31,5 @@ def timestamped(text: str) -> str:
 
 def with_timestamps(context: Context, bar: ProgressBar | None = None) -> Context:
     """Return a context whose messages have timestamps. A note that is printed later keeps its original time."""
-    return replace(
-        context,
-        output=TimestampedOutput(**asdict(context.output) | {"bar": bar}),
-        note=lambda text: context.note(timestamped(text)),
-    )
+    output = context.waits.output = TimestampedOutput(**asdict(context.output) | {"bar": bar})
+    return replace(context, output=output, note=lambda text: context.note(timestamped(text)))

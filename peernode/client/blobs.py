@@ -19,6 +19,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from typing import Any, NamedTuple
 
 from .blob_format import (
@@ -40,6 +41,7 @@ from .limits import CHUNK_BYTES_MAX, CHUNKS_IN_FLIGHT_MAX, OFFERED_CHUNKS_MAX
 from .transport.channel import Channel
 from .transport.connection import is_from_signal_handler
 from .transport.virtual_socket_paths import TUNNELS
+from .transport.wait_observer import report_wait
 
 __all__ = [
     "BLOB_BYTES_MAX",
@@ -199,7 +201,7 @@ class Blobs:
 
     def _when_fetched(self, ref: BlobRef, method: str, params: dict[str, object], msgid: int = 0) -> Any:
         """Return the result of a read, repeating it while the blob arrives. `msgid` is an attempt already sent."""
-        stall = _StallTimer(self._calls.stall_s)
+        stall = self._calls.stall_timer(method)
         while True:
             sent_s = time.monotonic()
             try:
@@ -297,7 +299,7 @@ class Upload:
         self._with_content.add(self.chunks[index])
 
     def _replicate(self, acks: int | None, progress: Progress | None) -> None:
-        stall = _StallTimer(self._calls.stall_s)
+        stall = self._calls.stall_timer("blob.replicate")
         while True:
             state = self._calls.call(
                 "blob.replicate", handle=self._handle, acks=acks, wait_ms=_wait_ms(POLL_S)
@@ -338,6 +340,9 @@ class _BlobCalls:
             raise response
         return response
 
+    def stall_timer(self, method: str) -> _StallTimer:
+        return _StallTimer(self.stall_s, partial(report_wait, self._channel.path, method))
+
     def discard(self, msgids: Iterable[int]) -> None:
         self._channel.discard(msgids)
 
@@ -354,14 +359,15 @@ class _BlobCalls:
 
 
 class _StallTimer:
-    """Detects that a count of bytes has not changed for `stall_s`."""
+    """Detects that a count of bytes has not changed for `stall_s`, and reports how long it has not."""
 
-    def __init__(self, stall_s: float) -> None:
-        self._stall_s, self._count, self._changed_s = stall_s, 0, time.monotonic()
+    def __init__(self, stall_s: float, report: Callable[[float], None]) -> None:
+        self._stall_s, self._report, self._count, self._changed_s = stall_s, report, 0, time.monotonic()
 
     def is_stalled(self, count: int) -> bool:
         if count != self._count:
             self._count, self._changed_s = count, time.monotonic()
+        self._report(time.monotonic() - self._changed_s)
         return time.monotonic() - self._changed_s >= self._stall_s
 
 

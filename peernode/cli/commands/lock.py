@@ -58,7 +58,8 @@ def lock(context: Context, name: str, command: tuple[str, ...], ttl: int, wait: 
     deadline_s = math.inf if wait is None else time.monotonic() + wait / 1000
     lost_text = f"the lock {name!r} was lost, and the command was stopped"
     with context.connect_persistent(deadline_s - time.monotonic()) as node:
-        lease = acquire(context, node, name, ttl / 1000, deadline_s)
+        with context.waits.waiting():
+            lease = acquire(context, node, name, ttl / 1000, deadline_s)
         try:
             code = run_with_lease(node, lease, list(command), context.timeout_s)
         except NotAllowed as refusal:

@@ -19,6 +19,7 @@ from .. import argument_parsers
 from ..completion import MEMBERS
 from ..global_options import Context, client_command, client_group
 from ..output import format_age, one_line
+from ..waiting import NOTICE_AFTER_S
 from .tags import own_tags
 from .watch_members import STATES, watch
 
@@ -26,6 +27,7 @@ HANDOFF_TIMEOUT_S = 7 * 86_400.0
 """How long `leave` waits for shard replicas to move. The daemon itself waits indefinitely."""
 JOIN_TIMEOUT_S, JOIN_POLL_S = 15.0, 0.1
 """How long to wait for a daemon to restart in another cluster, and the polling interval during that wait."""
+KEEPS_JOINING = "the daemon keeps trying to join"
 
 KEY_FILE_BYTES_MAX = 10_000
 """The size limit of a cluster key file. A real key has fewer than 200 bytes."""
@@ -54,7 +56,8 @@ def join(context: Context, seeds: tuple[str, ...], ticket: str | None) -> None:
         daemon = next((one for one in daemon_registry.running() if Path(one.socket) == node.path), None)
         response = node.call("cluster.join", seeds=list(seeds), ticket=ticket)
     if "cluster_id" in response:
-        wait_until_joined(context, response["cluster_id"], daemon)
+        with context.waits.waiting(KEEPS_JOINING):
+            wait_until_joined(context, response["cluster_id"], daemon)
     if context.output.is_json:
         context.output.document(response)
     else:
@@ -69,8 +72,10 @@ def wait_until_joined(context: Context, cluster_id: str, daemon: daemon_registry
     The daemon keeps its process id, but does not respond for a while. Raises NotAllowed if the daemon exits, which
     means that its ticket was rejected, and TimedOut if joining takes too long.
     """
-    deadline_s = time.monotonic() + max(JOIN_TIMEOUT_S, context.timeout_s)
-    while time.monotonic() < deadline_s:
+    started_s = time.monotonic()
+    while (waited_s := time.monotonic() - started_s) < max(JOIN_TIMEOUT_S, context.timeout_s):
+        if waited_s >= NOTICE_AFTER_S:
+            context.waits.say("the node has restarted, and needs a member of the other cluster to admit it")
         with suppress(NoDaemon, TimedOut), context.connect() as node:
             if node.status()["cluster_id"] == cluster_id and len(node.members()) > 1:
                 return
@@ -82,7 +87,8 @@ def wait_until_joined(context: Context, cluster_id: str, daemon: daemon_registry
             )
         time.sleep(JOIN_POLL_S)
     raise TimedOut(
-        "timed out waiting for the node to join the cluster", hint="see the daemon's log for the reason"
+        "timed out waiting for the node to join the cluster",
+        hint=f"{KEEPS_JOINING}; see its log for the reason",
     )
 
 

@@ -149,7 +149,7 @@ def ok_to_stop(context: Context, wait: int | None) -> int:
     \b
     peernode ok-to-stop --wait 10m && systemctl restart peernode
     """
-    deadline_s, shown = time.monotonic() + (wait or 0) / 1000, list[str]()
+    deadline_s = time.monotonic() + (wait or 0) / 1000
     while True:
         try:
             report = check_stop(context)
@@ -159,9 +159,9 @@ def ok_to_stop(context: Context, wait: int | None) -> int:
             report = {"ok": False, "reasons": [error.message], "warnings": []}
         if report["ok"] or time.monotonic() >= deadline_s:
             break
-        if report["reasons"] != shown and not context.output.is_json:
-            context.output.notice(f"waiting: {one_line('; '.join(shown := report['reasons']))}")
-        time.sleep(RECHECK_S)
+        context.waits.say("; ".join(report["reasons"]))
+        with context.waits.waiting():
+            time.sleep(RECHECK_S)
     if context.output.is_json:
         context.output.document(report)
     else:

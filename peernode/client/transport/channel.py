@@ -11,6 +11,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable
 from copy import copy
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
@@ -27,6 +28,7 @@ from ..errors import (
 from .connection import CONNECT_RETRY_S, DaemonConnection, try_connect
 from .fork_safety import this_process
 from .login import LOGIN_METHOD, Password, check_login, login_params, login_timeout_error
+from .wait_observer import OBSERVER, OBSERVER_S_MAX, report_wait, wait_observed
 
 if TYPE_CHECKING:
     from ..near_cache import NearCache
@@ -212,6 +214,7 @@ class Channel:
             self.check_usable()
             if time.monotonic() >= deadline_s:
                 raise accept_timeout_error(self.path, self.timeout_s)
+            self._report_connecting(deadline_s)
             time.sleep(CONNECT_RETRY_S)
         trackers = self.near, self._session
         connection = DaemonConnection(sock, self.path, last_msgid, self.notices_max, *trackers)
@@ -228,10 +231,15 @@ class Channel:
                 self.check_usable()  # `close` cannot interrupt this connection yet
                 if time.monotonic() >= deadline_s:
                     raise login_timeout_error(self.path, self.timeout_s)
+                self._report_connecting(deadline_s)
             check_login(connection.rpc.pop_response(msgid))
         except BaseException:
             connection.close_with(interrupted_error(self.path))
             raise
+
+    def _report_connecting(self, deadline_s: float) -> None:
+        if (remaining_s := deadline_s - time.monotonic()) > OBSERVER_S_MAX:
+            report_wait(self.path, LOGIN_METHOD, self.timeout_s - remaining_s)
 
     def _queue(self, method: str, params: dict[str, Any]) -> int:
         if self._connection.is_lost:
@@ -252,8 +260,14 @@ class Channel:
             text = f"the connection to {self.path} on which this request was sent is closed"
             raise NoDaemon(text, hint="retry the request")
         try:
-            if not connection.wait_response(msgid, self.timeout_s + extra_s):
-                text = f"no answer from {self.path} within {self.timeout_s + extra_s:g} s"
+            timeout_s = self.timeout_s + extra_s
+            if (observer := OBSERVER.get()) is None:
+                is_answered = connection.wait_response(msgid, timeout_s)
+            else:
+                method, wait = connection.rpc.method_of(msgid), partial(connection.wait_response, msgid)
+                is_answered = wait_observed(observer, self.path, method, wait, timeout_s)
+            if not is_answered:
+                text = f"no answer from {self.path} within {timeout_s:g} s"
                 raise TimedOut(text, hint="the request may still be carried out", retryable=True)
         except BaseException:
             connection.close_with(interrupted_error(self.path))

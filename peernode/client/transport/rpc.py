@@ -41,7 +41,8 @@ class RpcClientState:
             near.on_connect()
         self.unsent = bytearray()
         self.responses: dict[int, Any] = {}
-        self._pending: set[int] = set()
+        self._pending: dict[int, str] = {}
+        """The method of each request that awaits its response, by message id."""
         self.last_msgid = last_msgid
         self._packer: msgpack.Packer | None = None
         """Reused because creating a packer is slow. None while in use, in case a signal handler makes a call."""
@@ -79,7 +80,7 @@ class RpcClientState:
             )
         if self._near is not None:
             self._near.on_request(self.last_msgid, sent_params)
-        self._pending.add(self.last_msgid)
+        self._pending[self.last_msgid] = method
         self.unsent += request
         return self.last_msgid
 
@@ -91,15 +92,18 @@ class RpcClientState:
     def is_pending(self, msgid: int) -> bool:
         return msgid in self._pending
 
+    def method_of(self, msgid: int) -> str:
+        return self._pending[msgid]
+
     def pop_response(self, msgid: int) -> Any:
         """Remove and return a received response. An error response is returned as a `PeernodeError`."""
-        self._pending.discard(msgid)
+        self._pending.pop(msgid, None)
         return self.responses.pop(msgid)
 
     def discard(self, msgids: Iterable[int]) -> None:
         """Discard the responses to the requests `msgids`, including responses that arrive later."""
         for msgid in msgids:
-            self._pending.discard(msgid)
+            self._pending.pop(msgid, None)
             self.responses.pop(msgid, None)
 
     def feed(self, chunk: bytes) -> list[Notice]:
