@@ -6,6 +6,7 @@ stderr. `run` is the only place where an error becomes an exit code.
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import os
 import sys
@@ -125,6 +126,7 @@ click.version_option(VERSION, message="peernode %(version)s")(root)
 def main(arguments: list[str] | None = None) -> None:
     """Run the CLI and exit with its exit code, skipping interpreter shutdown, which takes 10 ms."""
     prepare_streams()
+    faulthandler.enable()  # a fatal signal would otherwise leave nothing in the log of a daemon or a bridge
     code = run(sys.argv[1:] if arguments is None else arguments)
     with suppress(OSError):
         sys.stdout.flush()

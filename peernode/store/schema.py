@@ -32,6 +32,7 @@ from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SIBLINGS_K
 from ..limits import MIGRATION_SPARE_BYTES, WAL_BYTES_MAX
 from ..version import VERSION
 from .tables import ROOT
+from .wal_index import connect_writer
 
 PAGE_BYTES = 4096
 COPY_BYTES = 1 << 20
@@ -200,7 +201,7 @@ def open_writer(path: Path, report: ReportProgress = lambda text: None) -> sqlit
         )
     _install_rebuilt(path)
     rewrite_wal(path)
-    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, cached_statements=384)
+    connection = connect_writer(path)
     connection.text_factory = _text
     try:
         connection.execute(f"PRAGMA page_size={PAGE_BYTES}")
@@ -408,13 +409,15 @@ def _replace_with_copy(wal: Path) -> None:
     temp_path = wal.with_name(f"{wal.name}.new")
     try:
         _copy_durably(wal, temp_path)
+        temp_path.rename(wal)
     except OSError as error:
-        temp_path.unlink(missing_ok=True)
+        with suppress(OSError):  # a full disk can refuse even this
+            temp_path.unlink()
         if error.errno not in NO_SPACE_ERRNOS:
             raise
         _rewrite_durably(wal)
         return
-    _rename_durably(temp_path, wal)
+    sync_directory(wal.parent)
 
 
 def _rename_durably(temp_path: Path, path: Path) -> None:
@@ -441,13 +444,21 @@ def _copy_durably(wal: Path, temp_path: Path) -> None:
 def _rewrite_durably(wal: Path) -> None:
     """Rewrite and sync the WAL in place, for when it cannot be replaced with a copy.
 
-    A power failure during the rewrite may corrupt a sector.
+    A power failure during the rewrite may corrupt a sector. A full copy-on-write file system refuses the rewrite.
+    The cached pages are then dropped instead, so that SQLite reads what is on disk.
     """
     with wal.open("r+b", buffering=0) as file:
-        while chunk := file.read(COPY_BYTES):
-            file.seek(-len(chunk), os.SEEK_CUR)
-            file.write(chunk)
-        os.fsync(file.fileno())
+        try:
+            while chunk := file.read(COPY_BYTES):
+                file.seek(-len(chunk), os.SEEK_CUR)
+                file.write(chunk)
+        except OSError as error:
+            if error.errno not in NO_SPACE_ERRNOS or not hasattr(os, "posix_fadvise"):
+                raise
+            os.fsync(file.fileno())
+            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+        else:
+            os.fsync(file.fileno())
 
 
 def open_reader(path: Path, *, check_same_thread: bool = True) -> sqlite3.Connection:

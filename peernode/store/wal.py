@@ -104,7 +104,8 @@ class Wal:
             ).fetchone()
             remaining = written if is_busy or checkpointed < written else 0  # a reader holds an old snapshot
         except sqlite3.OperationalError as error:
-            if error.sqlite_errorcode not in DISK_FULL_CODES:
+            # A full copy-on-write file system can refuse to truncate. The next checkpoint repeats that step.
+            if error.sqlite_errorcode not in (*DISK_FULL_CODES, sqlite3.SQLITE_IOERR_TRUNCATE):
                 raise
         self._checkpoint_at_pages = remaining + CHECKPOINT_PAGES
 

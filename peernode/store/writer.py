@@ -152,7 +152,7 @@ class StoreWriter:
         daemon must exit.
         """
         if not self.can_append:
-            if self.recovery.changes.stores:
+            if self.recovery.changes.stores or any(file.size for file in self.journal_files):
                 self._replay()
             changes.stores[ROOT].metadata[JOURNAL_ID_META_KEY] = self._journal_id
         sync_s = self.write(changes, self.last_commit + 1, _reserve_share(changes))

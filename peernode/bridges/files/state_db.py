@@ -20,12 +20,13 @@ from ..versions import ItemVersion
 from .path_versions import ABSENT, CONFLICT_SUFFIX, FILE, LINK, Distrust, PathRecord, PathState
 
 SCHEMA = """
-PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL;
+PRAGMA locking_mode=EXCLUSIVE; PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL;
 CREATE TABLE IF NOT EXISTS paths (path blob PRIMARY KEY, known blob) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS facts (name text PRIMARY KEY, value int);
 CREATE TABLE IF NOT EXISTS volumes (path blob PRIMARY KEY, identity text) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS earlier (path blob PRIMARY KEY, digests blob) WITHOUT ROWID;
 """
+"""The exclusive mode needs no memory-mapped `-shm` file, through which a full disk could raise SIGBUS."""
 DIGEST_BYTES = 8
 
 

@@ -8,7 +8,7 @@ import time
 from pathlib import Path
 
 from ...limits import JOURNAL_PREALLOCATED_BYTES_MAX, JOURNAL_SMALL_RECORD_BYTES
-from ..schema import sync_directory
+from ..schema import NO_SPACE_ERRNOS, sync_directory
 from ..wal import StorageFull
 
 JOURNAL_SUFFIXES = (".journal-0", ".journal-1")
@@ -55,9 +55,17 @@ class JournalFile:
         return time.monotonic() - started_s
 
     def clear(self) -> None:
-        """Empty the file durably, so that no old record can reappear among new ones after a power failure."""
-        if self.size:  # a full copy-on-write file system can refuse even this
-            os.ftruncate(self._file, 0)
+        """Empty the file durably, so that no old record can reappear among new ones after a power failure.
+
+        Raises `StorageFull`, because a full copy-on-write file system can refuse even this.
+        """
+        try:
+            if self.size:
+                os.ftruncate(self._file, 0)
+        except OSError as error:
+            if error.errno not in NO_SPACE_ERRNOS:
+                raise
+            raise StorageFull(f"cannot empty the journal: {error.strerror}") from None
         self.size = self._end = 0
         self._sync()
 
