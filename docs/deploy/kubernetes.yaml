@@ -110,7 +110,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           readinessProbe:
-            httpGet: {path: /readyz, port: http}
+            httpGet: {path: "/readyz?reads", port: http} # also passes on a full disk
             initialDelaySeconds: 10 # paces a rolling update
             periodSeconds: 5
             timeoutSeconds: 5

@@ -72,6 +72,14 @@ class Claims:
             for name, shards in self._by_keyspace(self._initial.missing())
         ]
 
+    def unreadable_reasons(self, *, has_started: bool) -> list[str]:
+        """Return why some reads fail. A node that has not stored its start has neither links nor shard replicas."""
+        if not has_started and self._root.keyspaces.sharded:
+            return ["this node started on a full disk, and cannot serve sharded keyspaces until it has space"]
+        is_damaged = self._root.completeness.state is Completeness.DAMAGED
+        root = [f"this node {STATE_TEXTS[Completeness.DAMAGED]}"] if is_damaged else []
+        return root or self._replica_problems(Completeness.DAMAGED)
+
     # Healthy
 
     def own_problems(self) -> list[str]:
@@ -82,16 +90,17 @@ class Claims:
         elif root.state is Completeness.DAMAGED:
             problems.append(f"this node {STATE_TEXTS[root.state]}")
         for state in (Completeness.BEHIND, Completeness.DAMAGED, Completeness.COPIED):
-            shards = [
-                it
-                for it in self._local.replicas
-                if (own := self._local.ready(it)) and own.completeness is state
-            ]
-            problems += [
-                f"this node {STATE_TEXTS[state]} in {shards_text(name, indexes)}"
-                for name, indexes in self._by_keyspace(shards if state is not root.state else ())
-            ]
+            problems += self._replica_problems(state) if state is not root.state else []
         return problems
+
+    def _replica_problems(self, state: Completeness) -> list[str]:
+        shards = [
+            it for it in self._local.replicas if (own := self._local.ready(it)) and own.completeness is state
+        ]
+        return [
+            f"this node {STATE_TEXTS[state]} in {shards_text(name, indexes)}"
+            for name, indexes in self._by_keyspace(shards)
+        ]
 
     def member_problems(self) -> dict[NodeId, str]:
         """Return a description of each live member that has published that its root store is not current."""

@@ -34,16 +34,16 @@ async def livez(api: Api, request: HttpRequest) -> HttpResponse:
 
 async def readyz(api: Api, request: HttpRequest) -> HttpResponse:
     """Readiness probe. Succeeds if this node has its cluster's data and accepts writes, even during a network
-    partition. Otherwise returns 503 with `reasons`."""
-    node, full_reason = api.node, api.runtime.disk_full_reason()
+    partition. Otherwise returns 503 with `reasons`. With the flag `reads`, a full disk does not fail the probe, but
+    anything that makes reads fail does, such as a damaged store."""
+    node = api.node
     errors = [WITNESS_ERROR] if node.config.is_witness else []
     errors += filter(None, [api.store.queries.new_origin_error])
     reasons = [f"{error.message}; {error.hint}" for error in errors] + api.node.claims.unready_reasons()
-    reasons += (
-        [f"the database cannot accept writes, or accepts only small ones: {full_reason}"]
-        if full_reason
-        else []
-    )
+    if "reads" in request.query:
+        reasons += node.claims.unreadable_reasons(has_started=api.runtime.committer is not None)
+    elif full_reason := api.runtime.disk_full_reason():
+        reasons.append(f"the database cannot accept writes, or accepts only small ones: {full_reason}")
     reasons += ["this node is leaving the cluster"] if node.is_leaving else []
     return not_ready(reasons) if reasons else LIVE
 

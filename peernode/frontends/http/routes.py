@@ -96,7 +96,7 @@ ROUTES = (
         needs=BY_METHOD,
     ),
     HttpRoute("GET", "/livez", node_status.livez, TEXT, is_probe=True, needs=()),
-    HttpRoute("GET", "/readyz", node_status.readyz, TEXT, is_probe=True, needs=()),
+    HttpRoute("GET", "/readyz", node_status.readyz, TEXT, query=("reads",), is_probe=True, needs=()),
     HttpRoute("GET", "/metrics", metrics.metrics, TEXT, needs=STATUS),
     HttpRoute("GET", "/openapi.json", openapi, needs=()),
     HttpRoute("GET", "/v1/status", node_status.status, needs=STATUS),
@@ -242,6 +242,8 @@ def body_of(route: HttpRoute) -> dict[str, Any]:
 
 def schema_of(method: str, name: str) -> dict[str, Any]:
     """Return the JSON schema of a query parameter. Byte strings and the duration `ttl` are strings."""
+    if not method:
+        return {"type": "string", "description": "A flag, whose value is ignored."}
     params = METHODS[method].params
     if name in ("ttl", "keyspace") or scalar_fields(params).get(name) in (bytes, str):
         return {"type": "string"}

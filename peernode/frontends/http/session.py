@@ -189,11 +189,11 @@ def check_host(config: HttpConfig, headers: dict[str, str]) -> None:
 def parse_query(route: HttpRoute, query: str) -> dict[str, bytes]:
     """Parse a query string, and reject unknown parameters, so that a misspelt `ttl` cannot store a key forever.
 
-    GET routes without parameters ignore the query, because scrapers and probes add their own.
+    Probes and GET routes without parameters ignore unknown ones, because scrapers and probes add their own.
     """
     pairs = parse_qsl(query, keep_blank_values=True, encoding="latin-1")
     for name, _ in pairs:
-        if name not in route.query and (route.query or route.verb != "GET"):
+        if name not in route.query and not route.is_probe and (route.query or route.verb != "GET"):
             hint = (
                 f"valid parameters: {', '.join(route.query)}"
                 if route.query
