@@ -511,8 +511,8 @@ DELAYED_BYTES_MAX = 8 << 20
 
 FIRST_SYNC_S = 2.0
 """How long a restarted member waits for its first sync before it reports that it is ready anyway."""
-NOT_READY_S = 5.0
-"""How long a new member waits for its first sync before it logs what it is waiting for. The interval then doubles."""
+NOT_READY_S = 3.0
+"""How long a starting or stopping daemon waits before it says what for. For a first sync, this then doubles."""
 NOT_READY_MAX_S = 300.0
 """The longest interval between those log messages, so that a recent one is always in the log."""
 FREE_SPACE_POLL_S = 1.0

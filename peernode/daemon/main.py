@@ -26,7 +26,6 @@ from peernode.protocol.limits import NAME_CHARS_MAX
 from peernode.protocol.membership.tags import check_tags
 from peernode.protocol.types import NodeId, node_text
 
-from ..frontends.socket.server import open_listener as open_local
 from ..limits import UNAUTHENTICATED_MAX
 from ..log import Log
 from ..net.address import DEFAULT_PORT, join_address, resolve_address, scoped_host, split_address
@@ -39,14 +38,15 @@ from ..runtime.runtime import Runtime
 from ..runtime.time_and_random import Environment, MachineClock, RealEnvironment
 from ..system import daemon_registry
 from ..system.resource_limits import raise_file_limit, share_arena_if_limited
-from ..system.socket_group import group_id, make_directory, share, shared_path
+from ..system.socket_group import group_id, shared_path
 from .advertise import LOOPBACK, own_host
 from .bootstrap import JoinRefused, change_cluster, create_cluster, join_cluster, read_ticket, ticket_for
 from .client_ports import check_no_shared_passwords, load_tls, open_http, open_redis, reopened_http
-from .console import print_line, print_notice
+from .console import notice_if_slow, print_line, print_notice
 from .existing_cluster_hint import confirm_second_cluster, suggest_existing_nodes
 from .fatal_errors import StartError, caused_by_option, describe_fatal_error, is_corruption
 from .http_frontend import answering_probes
+from .local_socket import open_socket_or_spare, remove_socket, restore_socket
 from .sd_notify import notify, notify_pause
 from .secret_start import enroll, load_secret
 from .serve import DaemonSetup, serve
@@ -180,7 +180,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         default = daemon_registry.socket_path(path) if group is None else shared_path(options.cluster, name)
         local_path = (options.socket or default).absolute()
         redis = open_redis(options)
-        local = open_socket(local_path, group)
+        local = open_socket_or_spare(local_path, group)
         setup = DaemonSetup(
             data_dir=data_dir,
             keys=keys,
@@ -216,7 +216,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             return await serve_until_signal(setup, environment, log, is_new, options.is_json)
         finally:
             daemon_registry.unregister(registration)
-            local_path.unlink(missing_ok=True)
+            remove_socket(local_path)
 
 
 def register(registration: daemon_registry.Registration) -> None:
@@ -233,17 +233,17 @@ def register(registration: daemon_registry.Registration) -> None:
 def restore_runtime_files(
     registration: daemon_registry.Registration, group: int | None
 ) -> socket.socket | None:
-    """Recreate the daemon's registration file and Unix socket if a cleaner of /tmp or /run has deleted them.
+    """Recreate the daemon's registration file and Unix socket if a cleaner of /tmp or /run has deleted them,
+    or if the disk had no space for them.
 
     Returns the new listening socket, or None if none was created.
     """
     path = Path(registration.socket)
-    with suppress(OSError, StartError):  # the caller retries periodically
+    with suppress(OSError):  # the caller retries periodically
         if Path(registration.data_dir, "lock").exists():  # otherwise the whole node is being deleted
             if not daemon_registry.is_registered(registration):
                 daemon_registry.register(registration)
-            if not os.path.lexists(path):
-                return open_socket(path, group)
+            return restore_socket(path, group)
     return None
 
 
@@ -342,16 +342,23 @@ async def ensure_membership(
             # node.
             addresses = tuple(it for it in seeds or ticket.addresses if not reaches_listener(it, listens_at))
             data_dir.save_pending_join(addresses)
-            await join_cluster(data_dir, ticket, addresses, seeds, environment, log)
+            with notice_if_slow(admission_text(addresses)):
+                await join_cluster(data_dir, ticket, addresses, seeds, environment, log)
         elif not data_dir.is_member:
             data_dir.save_pending_join(seeds)
-            ticket = await ticket_for(seeds, listens_at, environment, log)
-            await join_cluster(data_dir, ticket, ticket.addresses, seeds, environment, log)
+            with notice_if_slow(admission_text(seeds)):
+                ticket = await ticket_for(seeds, listens_at, environment, log)
+                await join_cluster(data_dir, ticket, ticket.addresses, seeds, environment, log)
     except JoinRefused as refused:
         data_dir.save_pending_join(())
         with caused_by_option("ticket", "seeds"):
             raise StartError(str(refused), refused.hint, code=7) from None
     return tuple(dict.fromkeys((*seeds, *data_dir.seeds()))), is_new
+
+
+def admission_text(addresses: tuple[str, ...]) -> str:
+    asked = ", ".join(addresses) or "no address"
+    return f"no member has admitted this node yet (asking {asked}); Ctrl-C cancels the join"
 
 
 def print_cluster_key_notice(data_dir: DataDir) -> None:
@@ -418,23 +425,6 @@ def shared_group(options: RunOptions) -> int | None:
         return None if options.socket_group is None else group_id(options.socket_group)
     except ValueError as error:
         raise StartError(f"--socket-group: {error}", code=2) from None
-
-
-@caused_by_option("socket")
-def open_socket(path: Path, group: int | None) -> socket.socket:
-    try:
-        if group is not None:
-            make_directory(path.parent)
-        elif path.parent.name.startswith("peernode"):
-            daemon_registry.make_private(path.parent)
-        listener = open_local(path)
-        if group is not None and (closed := share(path, group)) is not None:
-            print_notice(
-                f"hint: the group of {path} cannot enter {closed}; choose another path with --socket"
-            )
-        return listener
-    except OSError as error:
-        raise StartError(f"cannot open the local socket: {error}", "use --socket PATH") from None
 
 
 def open_faults() -> FaultInjector | None:

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from random import Random
 
 import trio
+from msgspec.structs import replace
 
 from peernode.protocol.config import Config
 from peernode.protocol.core.effects import Stage
@@ -29,6 +30,10 @@ from ..store.wal import StorageFull
 from ..store.writer import StoreWriter
 
 RECOVERED_SEGMENT = 1
+READ_ONLY_HINT = (
+    "free space on the daemon's disk or raise its quota, then try again; the node started on a full disk, "
+    "and until then serves only local reads of keyspaces that are not sharded"
+)
 
 
 class Startup:
@@ -71,7 +76,7 @@ class ReadOnlyRuntime(Runtime):
         if isinstance(input_, Leave):
             self.stopped.set()
         elif callable(answer := getattr(input_, "ref", None)):
-            answer(storage_full(self.node.commit_error))
+            answer(replace(storage_full(self.node.commit_error), hint=READ_ONLY_HINT))
 
 
 async def wait_for_disk_space(

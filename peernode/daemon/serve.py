@@ -50,6 +50,7 @@ from ..store.wal import StorageFull
 from ..store.writer import StoreWriter
 from ..version import VERSION
 from .advertise import follow_own_address
+from .console import notice_if_slow
 from .http_frontend import answering_probes, start_http
 from .join_progress import show_join_progress
 from .node_factory import ReadOnlyRuntime, Startup, wait_for_disk_space
@@ -58,6 +59,8 @@ from .secret_start import resolve_seeds
 from .services import READ_ONLY_SERVICES, SERVICES, Service
 from .store_repair import report_recovery
 from .store_thread import apply_journal, start_thread
+
+KILL_IS_SAFE = "Ctrl-C takes effect after that, and kill -9 loses no acknowledged write"
 
 
 @dataclass
@@ -107,7 +110,10 @@ async def serve(
     `on_ready` is called after the initial replication (the first sync), with the member that supplied the data, if
     any. Returns whether the daemon must restart immediately with a higher run id. Raises `Halted`.
     """
-    with answering_probes(setup.http, "is recovering, migrating or compacting its database"):
+    with (
+        answering_probes(setup.http, "is recovering, migrating or compacting its database"),
+        notice_if_slow(f"the database is being opened and recovered; {KILL_IS_SAFE}"),
+    ):
         writer = StoreWriter(setup.data_dir.database, lambda what: log.event("store.migrated", what=what))
     reader = StoreReader(setup.data_dir.database)
     startup = Startup(config_of(setup), setup.keys, setup.data_dir.location_id(), reader, writer, environment)
@@ -115,6 +121,7 @@ async def serve(
     runtime: Runtime | None = None
 
     def serve_reads(read_only_node: Node, nursery: trio.Nursery) -> ReadOnlyRuntime:
+        read_only_node.components.known_peers.assume_start(start_input(setup))
         read_only = ReadOnlyRuntime(
             node=read_only_node,
             keys=setup.keys,
@@ -182,6 +189,7 @@ async def serve(
         with (
             nullcontext() if setup.http is None else setup.http.listener,
             answering_probes(setup.http, "is closing its database"),
+            notice_if_slow(f"the disk has yet to store the last commits; {KILL_IS_SAFE}"),
         ):
             if runtime is not None:
                 runtime.close()
@@ -221,9 +229,8 @@ def start_tasks(
 
             nursery.start_soon(serve_redis, setup.redis, api, runtime.log)
         start_http(nursery, setup.http, api)
-    is_from_secret = setup.data_dir.is_from_secret
-    runtime.dispatch(Start(setup.seeds, setup.has_lost_store, setup.data_dir.known_peers(), is_from_secret))
-    if setup.secret_id or is_from_secret:
+    runtime.dispatch(start_input(setup))
+    if setup.secret_id or setup.data_dir.is_from_secret:
         nursery.start_soon(resolve_seeds, runtime, setup.seeds)
     nursery.start_soon(runtime.blobs.run)
     nursery.start_soon(persist_known_peers, runtime, setup.data_dir)
@@ -233,6 +240,12 @@ def start_tasks(
     others = tuple(seed for seed in setup.seeds if seed != setup.address)
     nursery.start_soon(show_join_progress, runtime)
     nursery.start_soon(report_ready, runtime, others, on_ready)
+
+
+def start_input(setup: DaemonSetup) -> Start:
+    return Start(
+        setup.seeds, setup.has_lost_store, setup.data_dir.known_peers(), setup.data_dir.is_from_secret
+    )
 
 
 def open_api(runtime: Runtime, setup: DaemonSetup, services: tuple[Service, ...]) -> Api:

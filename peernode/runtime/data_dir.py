@@ -35,7 +35,7 @@ from peernode.protocol.types import Grant, NodeId
 
 from ..store.journal.files import JOURNAL_SUFFIXES
 from ..store.rollback_detection import counter_files
-from ..store.schema import open_reader
+from ..store.schema import NO_SPACE_ERRNOS, open_reader
 from ..store.wal import StorageFull
 from ..store.writer import StoreWriter
 
@@ -238,8 +238,14 @@ class DataDir:
         return port if 0 < port < 65536 else None
 
     def save_port(self, port: int) -> None:
-        if port != self.last_port():  # avoid the write, so that a restart works on a full disk
+        """Remember the port for the next start. A restart on a full disk works without that."""
+        if port == (last := self.last_port()):
+            return
+        try:
             self._write("address", f"{port}\n".encode())
+        except OSError as error:
+            if last is None or error.errno not in NO_SPACE_ERRNOS:
+                raise
 
     @property
     def is_from_secret(self) -> bool:

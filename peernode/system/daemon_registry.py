@@ -108,6 +108,30 @@ def _short_directory() -> Path:
     return Path(f"/tmp/peernode-{os.getuid()}")
 
 
+def memory_directory(uid: int) -> Path:
+    """Return a user's directory for the files that a daemon needs to be reached, when its disks are full."""
+    return Path(f"/dev/shm/peernode-{uid}")
+
+
+def spare_socket_path(path: Path, uid: int) -> Path:
+    """Return where a user's daemon listens while there is no disk space for a socket file at `path`."""
+    return memory_directory(uid) / f"{hash_path(os.path.realpath(path), 8)}.sock"
+
+
+def find_spare_socket(path: Path) -> Path | None:
+    """Return the spare socket for `path`, if this user or the owner of its directory has one."""
+    owners = [os.getuid()]
+    with suppress(OSError):
+        owners.append(path.parent.stat().st_uid)
+    for uid in owners:
+        with suppress(OSError):
+            status = memory_directory(uid).lstat()  # any user can create a directory of that name
+            is_private = status.st_uid == uid and not status.st_mode & 0o077
+            if is_private and (spare := spare_socket_path(path, uid)).exists():
+                return spare
+    return None
+
+
 def hash_path(path: Path | str, size: int) -> str:
     """Return a hash of `path` with `size` bytes, in hexadecimal, for use in file names."""
     from hashlib import blake2b  # imported late: it loads OpenSSL, which client commands do not need
@@ -150,11 +174,13 @@ def peer_uid(sock: socket.socket) -> int | None:
 
 
 def register(registration: Registration) -> None:
-    """Write a daemon's registration file. Raises `OSError` if the fallback directory is unwritable too."""
-    try:
-        _write(home() / "run", registration)
-    except OSError:
-        _write(_fallback_directory(), registration)
+    """Write a daemon's registration file. Raises `OSError` if the fallback directories are unwritable too."""
+    *preferred, last = _registries()
+    for directory in preferred:
+        with suppress(OSError):
+            return _write(directory, registration)
+    make_private(last.parent)
+    return _write(last, registration)
 
 
 def _write(directory: Path, registration: Registration) -> None:
@@ -176,16 +202,16 @@ def _write(directory: Path, registration: Registration) -> None:
 
 
 def is_registered(registration: Registration) -> bool:
-    is_in_home = os.path.lexists(_file_in(home() / "run", registration))
-    return is_in_home or os.path.lexists(_file_in(_fallback_directory(), registration))
+    return any(os.path.lexists(_file_in(directory, registration)) for directory in _registries())
 
 
 def unregister(registration: Registration) -> None:
-    for directory in (home() / "run", _fallback_directory()):
+    for directory in _registries():
         with suppress(OSError):
             _file_in(directory, registration).unlink()
-    with suppress(OSError):
-        _fallback_directory().rmdir()
+    for fallback in _registries()[1:]:
+        with suppress(OSError):
+            fallback.rmdir()
     if (link := _link_to_home()) is not None and not running():
         link.unlink(missing_ok=True)
 
@@ -194,9 +220,10 @@ def _file_in(directory: Path, registration: Registration) -> Path:
     return directory / f"{registration.name}-{hash_path(registration.data_dir, 4)}.json"
 
 
-def _fallback_directory() -> Path:
-    """Return the registry directory under /tmp, for daemons whose home is missing, unwritable or full."""
-    return _short_directory() / f"{_as_file_name(home())}.run"
+def _registries() -> list[Path]:
+    """Return the registry directory, and its fallbacks for a home that is missing, unwritable or full."""
+    name = f"{_as_file_name(home())}.run"
+    return [home() / "run", _short_directory() / name, memory_directory(os.getuid()) / name]
 
 
 def _link_to_home() -> Path | None:
@@ -217,7 +244,7 @@ def _as_file_name(path: Path | str) -> str:
 
 def running() -> list[Registration]:
     """Return this user's running daemons, sorted by name. Among equal names, the cluster `dev` comes first."""
-    return _running_in(home() / "run", _fallback_directory())
+    return _running_in(*_registries())
 
 
 def starting_nodes() -> list[str]:

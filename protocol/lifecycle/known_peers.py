@@ -91,12 +91,30 @@ class KnownPeers(Component):
         """
         stored_seeds = tuple(address.decode() for address in self._store.records(SEED_RECORD))
         self._add_seeds(turn, (*start.seeds, *stored_seeds))
-        dialer, members = self._membership.dialer, self._membership.table.members
-        may_have_had_peers = start.has_lost_store if start.known_peers is None else bool(start.known_peers)
-        has_lost_members = may_have_had_peers and not members
-        if has_lost_members:
+        dialer = self._membership.dialer
+        if self._has_lost_members(start):
             for address in start.known_peers or ():
                 dialer.add_seed(address, turn.now.mono_s)
+        if (cause := self._first_sync_cause(start, has_seeds=dialer.has_seeds)) is not None:
+            self._first_sync.start(turn, cause)
+            if cause is FirstSyncCause.FORMING:
+                self._membership.update_record(forming=True)
+        elif self._first_sync.is_from_copy:
+            self._first_sync.accept_copy(turn)
+
+    def assume_start(self, start: Start) -> None:
+        """Require a first sync like `discover`, for a node that only serves reads and can store nothing."""
+        has_seeds = any(it != self._membership.dialer.own_address for it in start.seeds)
+        cause = self._first_sync_cause(start, has_seeds=has_seeds or bool(self._store.records(SEED_RECORD)))
+        if cause is not None and not self._first_sync.is_pending:
+            self._first_sync.assume(cause)
+
+    def _has_lost_members(self, start: Start) -> bool:
+        may_have_had_peers = start.has_lost_store if start.known_peers is None else bool(start.known_peers)
+        return may_have_had_peers and not self._membership.table.members
+
+    def _first_sync_cause(self, start: Start, *, has_seeds: bool) -> FirstSyncCause | None:
+        members = self._membership.table.members
         was_alone = start.known_peers == ()  # a seed may be this node itself, under another name
         is_new = (
             not (members or self._replica.versions.vector or was_alone)
@@ -104,14 +122,12 @@ class KnownPeers(Component):
         )
         is_unused = not start.known_peers and self._store.get_meta(FIRST_SYNC_META_KEY) is None
         if self._first_sync.is_forming or (start.is_from_secret and is_unused):
-            self._first_sync.start(turn, FirstSyncCause.FORMING)
-            self._membership.update_record(forming=True)
-        elif has_lost_members:
-            self._first_sync.start(turn, FirstSyncCause.STATE_LOST)
-        elif (is_new or self._first_sync.is_from_copy) and (dialer.has_seeds or members):
-            self._first_sync.start(turn, FirstSyncCause.NEW_MEMBER if is_new else FirstSyncCause.COPIED)
-        elif self._first_sync.is_from_copy:
-            self._first_sync.accept_copy(turn)
+            return FirstSyncCause.FORMING
+        if self._has_lost_members(start):
+            return FirstSyncCause.STATE_LOST
+        if (is_new or self._first_sync.is_from_copy) and (has_seeds or members):
+            return FirstSyncCause.NEW_MEMBER if is_new else FirstSyncCause.COPIED
+        return None
 
     def _on_resolved(self, turn: Turn, resolved: SeedsResolved) -> None:
         """Dial the seeds' addresses at which no live member is known, and stop dialing those that are gone."""

@@ -16,6 +16,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from copy import copy
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -83,6 +84,9 @@ def try_connect(path: Path) -> sockets.socket | None:
             raise
         if isinstance(error, BlockingIOError):
             return None
+        if (spare := daemon_registry.find_spare_socket(path)) is not None:
+            with suppress(NoDaemon):  # a killed daemon has left it behind
+                return try_connect(spare)
         raise unreachable_error(path, error) from None
     owner = daemon_registry.peer_uid(sock)
     if os.getuid() != 0 and owner not in (None, os.getuid()) and not is_trusted(path, owner):

@@ -44,6 +44,9 @@ def open_listener(path: Path) -> socket.socket:
     mask = os.umask(0o177)
     try:
         listener.bind(str(path))
+    except OSError:
+        listener.close()
+        raise
     finally:
         os.umask(mask)
     # A large backlog: clients without our library fail immediately when it is full.
