@@ -48,7 +48,7 @@ MAY_CONTINUE = "the daemon may still carry out the request"
 AFTER_INTERRUPT = {
     "auth": NOTHING_CONTINUES,
     "blob": "the transfer is abandoned",
-    "cluster.leave": "the node continues to leave",
+    "cluster.leave": "the node continues to leave; to stop its handoff, run: peernode leave --cancel",
     "event.request": "responders may still act on the request",
     "event.subscribe": NOTHING_CONTINUES,
     "lock.acquire": "if the lock is still granted, it is free again after its --ttl",
@@ -116,6 +116,8 @@ def describe_wait(path: Path, method: str) -> str:
     """Return what a request is waiting for, and what the daemon knows to be wrong."""
     try:
         with Client(path, timeout_s=OBSERVER_S_MAX / 2) as node:
+            if method == "cluster.leave" and (awaited := node.call("node.status").get("leave_waits_for")):
+                return f"the handoff waits for {'; '.join(awaited[:REASONS_SHOWN_MAX])}"
             reasons = node.call("node.health")["reasons"]
     except TimedOut:
         return f"the daemon at {path} does not respond; it may be paused, overloaded or blocked by its disk"
