@@ -16,10 +16,16 @@ from ..api import Api
 from ..diagnostics.findings import problem
 from ..display_names import name_of
 from .placement_view import placement_view
+from .redis_addresses import SHARED_ADDRESS_REMEDY, shared_addresses
 
 
 def check_health(api: Api) -> Iterator[NodeFinding]:
-    """Report the sharded keyspaces in which a shard has too few reachable replicas, or none, or cannot move."""
+    """Report the sharded keyspaces in which a shard has too few reachable replicas, or none, or cannot move.
+
+    Also report the members that Redis Cluster clients cannot tell apart.
+    """
+    for address, text in shared_addresses(api.node.shards.map).items():
+        yield problem("clients", address, f"{text}; {SHARED_ADDRESS_REMEDY}")
     for definition in api.node.shards.definitions.values():
         yield from check_room(api, definition)
         if all(location.state in ("ok", "moving") for location in api.node.claims.locations(definition.id)):

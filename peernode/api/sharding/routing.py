@@ -75,6 +75,18 @@ def route(
     )
 
 
+def route_remotely(
+    api: Api, shard: ShardId, call: ServiceCall, respond: Responder[Any], *, is_long_poll: bool
+) -> None:
+    """Run a service on another member's replica of `shard`, even if this node has one."""
+
+    def on_routed(routed: Routed | RequestError) -> None:
+        respond(decode_result(routed.body) if isinstance(routed, Routed) else routed)
+
+    body = msgspec.msgpack.encode(call)
+    api.dispatch(RouteRequest(on_routed, shard, body, call.is_write, False, is_long_poll, is_remote=True))
+
+
 def shards_of(definition: KeyspaceDefinition) -> list[ShardId]:
     return [(definition.id, index) for index in range(placement_of(definition).shards)]
 

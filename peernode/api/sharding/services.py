@@ -24,6 +24,8 @@ from ..access.forwarding import Caller
 SERVICE_TABLE = {
     "redis.run": "peernode.frontends.redis.server.serve_batch",
     "redis.wait": "peernode.frontends.redis.cluster.wait.count_acks",
+    "redis.client": "peernode.frontends.redis.server.report_client",
+    "redis.relay": "peernode.frontends.redis.cluster.forwarder.relay",
 } | {
     name: f"peernode.api.{spec.on_replica or spec.function}"
     for name, spec in METHOD_TABLE.items()

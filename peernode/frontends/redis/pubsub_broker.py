@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 from functools import partial
 from typing import Protocol, Self
 
@@ -15,6 +15,7 @@ from peernode.protocol.events.bus import Publish
 from peernode.protocol.events.replay_buffer import BufferedEvent, EventCursor
 from peernode.protocol.inputs import WaitUntilDurable
 from peernode.protocol.limits import EVENT_OVERHEAD_BYTES, KEY_BYTES_MAX
+from peernode.protocol.types import NodeId
 
 from ...limits import CLIENTS_BYTES_MAX, SUBSCRIBED_PATTERNS_BYTES_MAX
 from .context import RequestContext
@@ -106,14 +107,14 @@ class PubSubBroker:
     def _local_counts(self) -> dict[ChannelKey, int]:
         return {channel: len(sessions) for channel, sessions in self.local.items()}
 
-    def subscriber_count(self, channel: ChannelKey) -> int:
-        """Return the number of subscribers to a channel or pattern on all nodes."""
-        return len(self.local.get(channel, ())) + self.remote.count(channel)
+    def subscriber_count(self, channel: ChannelKey, others: Container[NodeId] | None = None) -> int:
+        """Return the number of subscribers to a channel or pattern on this node and on `others`, by default all."""
+        return len(self.local.get(channel, ())) + self.remote.count(channel, others)
 
-    def subscribed_names(self, kind: str) -> list[bytes]:
-        """Return the names of the channels or patterns of one `kind` that have subscribers on any node."""
-        local_names = [name for channel_kind, name in self.local if channel_kind == kind]
-        return list(dict.fromkeys([*local_names, *self.remote.subscribed_names(kind)]))
+    def subscribed_names(self, kind: str, *, is_local: bool) -> list[bytes]:
+        """Return the channels or patterns of one `kind` that have subscribers on any node, or on this one."""
+        names = [name for channel_kind, name in self.local if channel_kind == kind]
+        return names if is_local else list(dict.fromkeys([*names, *self.remote.subscribed_names(kind)]))
 
     # Subscriptions
 

@@ -14,22 +14,42 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from hashlib import sha256
+from typing import NamedTuple
 from zlib import crc32
 
 from .database import RedisDatabase
+from .resp.encoder import CommandError
 
 CACHED_CURSORS_MAX = 10_000
 """The maximum number of cursors whose keys are cached in memory. These keys take at most 10 MiB."""
+CURSOR_END = 1 << 53
+"""All cursors are below this number, above which JavaScript clients round them."""
+SHARD_CURSOR_END = 1 << 44
+"""The cursors within a shard are below this number, which leaves room for the shard's index (cluster/scan.py)."""
 CHECKSUM_BITS = 16
-"""The width of the key checksum in a cursor, which detects a row ID that now belongs to another key.
-
-It leaves 36 bits for the row ID below `HASHED_CURSOR_MIN`.
-"""
-HASHED_CURSOR_MIN = 1 << 52
-"""The lowest cursor of a key without a row ID. All are below 2**53, above which JavaScript rounds a number."""
-HASH_BITS = 36
+"""The width of the key checksum in a cursor, which detects a row ID that now belongs to another key."""
 ROW_ID_STEP = 4096
 """The precision of the row ID in a hashed cursor. The search for its key covers twice as many rows."""
+
+
+class CursorFormat(NamedTuple):
+    """The lowest hashed cursor, and the width of its hash. A key whose row ID does not fit below it is hashed too."""
+
+    hashed_min: int
+    hash_bits: int
+
+    def hash_of(self, user: str, key: bytes) -> int:
+        return int.from_bytes(sha256(user.encode() + key).digest()) % (1 << self.hash_bits)
+
+
+ROOT_FORMAT, SHARD_FORMAT = CursorFormat(CURSOR_END // 2, 36), CursorFormat(SHARD_CURSOR_END // 2, 28)
+
+
+def parse_cursor(text: bytes, end: int = CURSOR_END) -> int:
+    """Parse the cursor of any scan. Raises `CommandError` unless it is below `end`, as all that were issued are."""
+    if not (text.isdigit() and len(text) <= len(str(1 << 64)) and int(text) < end):
+        raise CommandError("ERR invalid cursor")
+    return int(text)
 
 
 class ScanCursors:
@@ -43,12 +63,11 @@ class ScanCursors:
 
     def cursor_after(self, database: RedisDatabase, user: str, key: bytes) -> int:
         """Return a cursor that resumes a scan after `key`. The cursor is never 0."""
-        reader = database.store.reader
-        if row_id := reader.row_id(database.id, key):
-            cursor = _cursor_of(row_id, user, key)
-        else:
-            position = (reader.last_row_id() // ROW_ID_STEP << HASH_BITS) % HASHED_CURSOR_MIN
-            cursor = HASHED_CURSOR_MIN + position + _hash_of(user, key)
+        reader, form = database.store.reader, ROOT_FORMAT if database.shard is None else SHARD_FORMAT
+        row_id = reader.row_id(database.id, key)
+        if not row_id or (cursor := _cursor_of(row_id, user, key)) >= form.hashed_min:
+            position = (reader.last_row_id() // ROW_ID_STEP << form.hash_bits) % form.hashed_min
+            cursor = form.hashed_min + position + form.hash_of(user, key)
         self._keys[user, database.id, cursor] = key
         self._keys.move_to_end((user, database.id, cursor))
         if len(self._keys) > CACHED_CURSORS_MAX:
@@ -63,21 +82,17 @@ class ScanCursors:
         if (cached := (user, database.id, cursor)) in self._keys:
             self._keys.move_to_end(cached, last=False)
             return self._keys[cached]
-        reader = database.store.reader
-        if cursor >= HASHED_CURSOR_MIN:
-            position, hashed = divmod(cursor - HASHED_CURSOR_MIN, 1 << HASH_BITS)
+        reader, form = database.store.reader, ROOT_FORMAT if database.shard is None else SHARD_FORMAT
+        if cursor >= form.hashed_min:
+            position, hashed = divmod(cursor - form.hashed_min, 1 << form.hash_bits)
             keys = reader.keys_added_since(database.id, position * ROW_ID_STEP, 2 * ROW_ID_STEP)
-            return min((it for it in keys if _hash_of(user, it) == hashed), default=None)
+            return min((it for it in keys if form.hash_of(user, it) == hashed), default=None)
         row_id = (cursor >> CHECKSUM_BITS) - 1
         key = reader.key_of_row(row_id)
         if key is None:
             return None
         # The row may belong to another keyspace, so the key is looked up again in this one.
         return key if _cursor_of(reader.row_id(database.id, key), user, key) == cursor else None
-
-
-def _hash_of(user: str, key: bytes) -> int:
-    return int.from_bytes(sha256(user.encode() + key).digest()) % (1 << HASH_BITS)
 
 
 def _cursor_of(row_id: int, user: str, key: bytes) -> int:

@@ -23,9 +23,10 @@ from ..poll_loop import PollLoop, ReadyCallback
 from ..tls_handshakes import TlsHandshakes
 from ..tls_socket import TlsSocket
 from .cluster.batch_runner import BatchRunner
+from .cluster.client_maps import GIVEN_MAPS, count_connections
 from .cluster.commands import CLUSTER_COMMANDS
 from .cluster.forwarder import Forwarder
-from .cluster.messages import CommandBatch
+from .cluster.messages import ClientId, CommandBatch
 from .cluster.primaries import LocalPrimaries
 from .cluster.router import ShardServices
 from .commands.info import COMPAT_SETTINGS
@@ -159,6 +160,21 @@ def serve_batch(api: Api, batch: CommandBatch, respond: Callable[[object], None]
     frontend = FRONTEND.get(api)
     frontend.resume_later(
         BatchRunner(frontend, frontend.shards.primaries, api.store.replica.shard, batch, respond)
+    )
+
+
+def report_client(api: Api, client: ClientId, respond: Callable[[object], None]) -> None:
+    """Respond with the `ClientReport` of this node."""
+    frontend, now_s = FRONTEND.get(api), trio.current_time()
+    primaries = frontend.shards.primaries
+    read = GIVEN_MAPS.get(api).last_read(client)
+    respond(
+        (
+            count_connections(frontend.sessions, client),
+            read,
+            now_s - primaries.started_at_s,
+            now_s - primaries.no_master_until_s,
+        )
     )
 
 

@@ -5,7 +5,7 @@ Each node announces changed counts in a cluster event, and announces all of its 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Annotated
 
 import msgspec
@@ -78,10 +78,13 @@ class RemoteSubscribers:
         self._next_announce_s = 0.0
         self._schedule_announcement()
 
-    def count(self, channel: ChannelKey) -> int:
-        """Return the number of subscribers to a channel or pattern on all other live nodes."""
-        counts = self._counts.get(channel)
-        return sum(count for node, count in counts.items() if self._is_alive(node)) if counts else 0
+    def count(self, channel: ChannelKey, nodes: Container[NodeId] | None = None) -> int:
+        """Return the number of subscribers to a channel or pattern on the other live nodes, or those in `nodes`."""
+        if not (counts := self._counts.get(channel)):
+            return 0
+        return sum(
+            it for node, it in counts.items() if self._is_alive(node) and (nodes is None or node in nodes)
+        )
 
     def subscribed_names(self, kind: str) -> Iterable[bytes]:
         """Return the names of the channels or patterns of one `kind` that have subscribers on other live nodes."""

@@ -22,6 +22,8 @@ class RouteRequest(Input, frozen=True):
     is_write: bool
     at_primary: bool = False
     is_long_poll: bool = False
+    is_remote: bool = False
+    """Whether the replica must be on another member. Such requests have an order of their own."""
 
 
 class Routed(Outcome, frozen=True):

@@ -58,8 +58,8 @@ REQUEST_OVERHEAD_BYTES = 512
 RETARGET_WAIT_S = 10.0
 """How long requests wait for a slow one at the previous target, such as a write that waits for acknowledgements."""
 
-LaneKey = tuple[ShardId, bool, int]
-"""The shard, `at_primary`, and 0, or a unique number for the lane of a long poll."""
+LaneKey = tuple[ShardId, bool, bool, int]
+"""The shard, `at_primary`, `is_remote`, and 0, or a unique number for the lane of a long poll."""
 
 
 class Target(NamedTuple):
@@ -80,7 +80,7 @@ class Lane:
     """The unanswered requests that must start in order."""
 
     def __init__(self, key: LaneKey, target: Target) -> None:
-        self.key, self.shard, self.at_primary = key, key[0], key[1]
+        self.key, self.shard, self.at_primary, self.is_remote = key, key[0], key[1], key[2]
         self.target, self.generation = target, 0
         self.queue: deque[QueuedRequest] = deque()
         self.in_flight: dict[int, tuple[QueuedRequest, Marks]] = {}
@@ -200,7 +200,8 @@ class ShardRequestRouter(Component):
         elif self._count > ROUTED_REQUESTS_MAX or self._bytes > ROUTED_BYTES_MAX:
             self._finish(turn, request, TOO_MANY_ROUTED)
         else:
-            key = (request.shard, request.at_primary, next(self._numbers) if request.is_long_poll else 0)
+            number = next(self._numbers) if request.is_long_poll else 0
+            key = (request.shard, request.at_primary, request.is_remote, number)
             lane = self._lanes[key] = self._lanes.get(key) or Lane(key, self._here)
             lane.queue.append(QueuedRequest(request, turn.now.mono_s))
             self._to_advance[lane], self._has_work = None, True
@@ -249,13 +250,14 @@ class ShardRequestRouter(Component):
     def _choose_target(self, lane: Lane, now_s: float) -> Target | None:
         """Return the most preferred replica that is reachable and has not been tried in this round."""
         me = self._here.node
-        local = None if lane.at_primary or me in lane.failed else self._local.ready(lane.shard)
+        skipped = {*lane.failed, me} if lane.is_remote else lane.failed.keys()
+        local = None if lane.at_primary or me in skipped else self._local.ready(lane.shard)
         if local is not None and self._is_preferred(local):
             return self._here
         for node in self._map.servers(lane.shard):
             # The shard map lags, and a member that has left stops as soon as this node acknowledges that.
             member = self._membership.table.members.get(node)
-            if node in lane.failed or (member is not None and member.state is MemberState.LEFT):
+            if node in skipped or (member is not None and member.state is MemberState.LEFT):
                 continue
             if node == me:
                 return self._here

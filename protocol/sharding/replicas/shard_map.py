@@ -122,13 +122,24 @@ class ShardMap:
         Current replicas come first and those on a full disk last. Otherwise the order of the assignment applies.
         """
         if shard not in self._servers:
-            holders, assigned = self.holders(shard), self.assigned(shard)
-            order = [*assigned, *sorted(holders.keys() - assigned)]
-            ready = [
-                node for node in order if holders.get(node, 0) >= Holding.READY and node in self.reachable
-            ]
-            self._servers[shard] = sorted(ready, key=lambda node: self._rank(shard, node))
+            self._servers[shard] = [node for node in self._ranked(shard) if node in self.reachable]
         return self._servers[shard]
+
+    def primary(self, shard: ShardId) -> NodeId | None:
+        """Return the primary of a shard, even if this node reaches it only through another replica.
+
+        The first reachable replica does not take over while it has a link to a more preferred one.
+        """
+        first = next(iter(self.servers(shard)), None)
+        if first is None or first == self.me or self.holders(shard).keys() <= self.reachable:
+            return first
+        if (record := self.record_of(first)) is None or record.protocol_max < COMPLETENESS_SINCE:
+            return first  # it does not publish which holders it cannot reach
+        unreached = self.directory.holdings[shard[0]][first].unreached
+        for node in self._ranked(shard):
+            if node == first or not (node in self.reachable or node in unreached or self._is_gone(node)):
+                return node
+        return first
 
     def has_current_server(self, shard: ShardId) -> bool:
         """Return whether the primary of a shard is a current replica on another member."""
@@ -166,6 +177,17 @@ class ShardMap:
         servers, holdings = self.servers(shard), self.directory.holdings.get(shard[0], {})
         pairs = [(one, other) for one in servers for other in holdings[one].unreached if other in servers]
         return sorted({node for pair in pairs for node in pair})
+
+    def _ranked(self, shard: ShardId) -> list[NodeId]:
+        holders, assigned = self.holders(shard), self.assigned(shard)
+        order = [*assigned, *sorted(holders.keys() - assigned)]
+        ready = [node for node in order if holders.get(node, 0) >= Holding.READY]
+        return sorted(ready, key=lambda node: self._rank(shard, node))
+
+    def _is_gone(self, node: NodeId) -> bool:
+        return (
+            not self._membership.is_member(node) or self._membership.table.members[node].state in GONE_STATES
+        )
 
     def _rank(self, shard: ShardId, node: NodeId) -> tuple[bool, int]:
         holders = self.holders(shard)

@@ -39,6 +39,21 @@ def test_a_scan_continues_after_its_cursor_is_forgotten(daemons):
         assert scan(redis, cursor ^ 1)[1][0] == KEYS[0], "a cursor that does not fit its row starts again"
 
 
+def test_impossible_cursors_are_refused(redis):
+    """A cursor that no scan returns, such as one that a client has rounded or negated, is an error."""
+    redis.ask(("HSET", "H", "a", 1), ("SADD", "S", "a"), ("ZADD", "Z", 1, "a"))
+    for command in (["SCAN"], ["HSCAN", "H"], ["SSCAN", "S"], ["ZSCAN", "Z"], ["HSCAN", "missing"]):
+        for cursor in (1 << 53, 1 << 64, -7, "1e21", "9" * 5000):
+            assert redis(*command, cursor) == b"-ERR invalid cursor\r\n", (command, cursor)
+
+
+def test_cluster_commands_are_refused_as_in_redis(redis, real):
+    """The commands with which clients probe for a cluster get the error of a Redis without cluster support."""
+    requests = (["READONLY"], ["READWRITE"], ["ASKING"], ["CLUSTER", "SLOTS"])
+    with RespClient(real) as theirs:
+        assert redis.ask(*requests) == theirs.ask(*requests)
+
+
 def replies(port, commands):
     ending = ("RESET", "CLIENT REPLY ON", "QUIT")
     with RespClient(port) as redis:

@@ -182,7 +182,10 @@ def test_setbit_is_a_write(daemons: Daemons, tmp_path: Path) -> None:
 
 
 def test_events_for_new_moved_and_copied_keys_match_redis(redis: RespClient, port: int, real: int) -> None:
-    """Creating, moving and copying keys publishes the same events as in Redis, including in the target database."""
+    """Creating, moving and copying keys publishes the same events as in Redis, including in the target database.
+
+    Those of MOVE also have the same order.
+    """
 
     last = encode(("pmessage", "__keyevent@*", "__keyevent@0__:set", "end"))
 
@@ -202,6 +205,6 @@ def test_events_for_new_moved_and_copied_keys_match_redis(redis: RespClient, por
                 client(*request.split())
             messages = list(iter(listener.answer, last))
             client("CONFIG", "SET", "notify-keyspace-events", "")
-            return sorted(messages)
+            return sorted(messages) + [it for it in messages if b":move_" in it]
 
     assert events_from(port) == events_from(real)

@@ -6,21 +6,35 @@ express: clients would take such a member for a replica only, and leave its keys
 
 from __future__ import annotations
 
+from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, hash_slot
 
+from ....api.sharding.redis_addresses import Master, find_masters
+from ....api.sharding.routing import shards_of
 from ..commands.command_info import introspection_command
 from ..commands.info import reply_ok
 from ..commands.table import COMMANDS
 from ..resp.encoder import EMPTY_ARRAY, ZERO, CommandError, array, bulk, excerpt, number, simple
 from ..session import Command, RedisSession, command_group
-from .topology import Master, not_sharded_error, redis_id, slots_by_master
+from .client_maps import GIVEN_MAPS
+from .topology import not_sharded_error, redis_id, slots_by_master
+
+
+def sharded_keyspace(session: RedisSession) -> KeyspaceDefinition:
+    if (keyspace := session.context.api.node.shards.find(session.database.name)) is None:
+        raise not_sharded_error(session.database.name)
+    return keyspace
 
 
 def masters_of(session: RedisSession) -> dict[Master, list[range]]:
-    queries, name = session.context.api.node.shards, session.database.name
-    if (keyspace := queries.find(name)) is None:
-        raise not_sharded_error(name)
-    return slots_by_master(queries.map, keyspace)
+    return slots_by_master(session.context.api.node.shards.map, sharded_keyspace(session))
+
+
+def give_map(session: RedisSession, *, lists_idle: bool) -> dict[Master, list[range]]:
+    """Return the masters that a client is to learn of, and remember that it has. Idle ones have no slots."""
+    masters = {master: ranges for master, ranges in masters_of(session).items() if ranges or lists_idle}
+    GIVEN_MAPS.get(session.context.api).record(session, (it.node for it in masters))
+    return masters
 
 
 def slots(session: RedisSession, _: list[bytes]) -> bytes:
@@ -34,7 +48,8 @@ def slots(session: RedisSession, _: list[bytes]) -> bytes:
             ]
         )
 
-    rows = sorted((it[0], it[-1], master) for master, ranges in masters_of(session).items() for it in ranges)
+    masters = give_map(session, lists_idle=False)
+    rows = sorted((it[0], it[-1], master) for master, ranges in masters.items() for it in ranges)
     return array([array([number(first), number(last), describe(master)]) for first, last, master in rows])
 
 
@@ -58,17 +73,28 @@ def shards(session: RedisSession, _: list[bytes]) -> bytes:
             slots=array([number(slot) for it in ranges for slot in (it[0], it[-1])]), nodes=array([node])
         )
 
-    return array([describe(*it) for it in masters_of(session).items()])
+    return array([describe(*it) for it in give_map(session, lists_idle=True).items()])
 
 
 def nodes(session: RedisSession, _: list[bytes]) -> bytes:
-    def describe(master: Master, ranges: list[range]) -> str:
-        flags = "myself,master" if master.node == session.context.api.node.node_id else "master"
-        address = f"{master.host}:{master.port}@{master.peer_port}"
-        served = "".join(f" {it[0]}-{it[-1]}" for it in ranges)
-        return f"{redis_id(master.node).decode()} {address} {flags} - 0 0 0 connected{served}\n"
+    """List the masters, and as failed, the absent members that would take shards back.
 
-    return session.encode_verbatim("".join(describe(*it) for it in masters_of(session).items()))
+    Lettuce follows a MOVED only to a node that it has seen here.
+    """
+    shard_map, masters = session.context.api.node.shards.map, give_map(session, lists_idle=True)
+
+    def describe(master: Master) -> str:
+        flags, link = ("master", "connected") if master in masters else ("master,fail", "disconnected")
+        address = f"{master.host}:{master.port}@{master.peer_port}"
+        served = "".join(f" {it[0]}-{it[-1]}" for it in masters.get(master, ()))
+        myself = "myself," if master.node == shard_map.me else ""
+        return f"{redis_id(master.node).decode()} {address} {myself}{flags} - 0 0 0 {link}{served}\n"
+
+    shards = shards_of(sharded_keyspace(session))
+    expected = find_masters(shard_map, {node for shard in shards for node in shard_map.assigned(shard)})
+    taken = {it.address for it in masters}  # a replaced member has the address of its successor
+    failed = [it for it in expected if it.address not in taken]
+    return session.encode_verbatim("".join(map(describe, [*masters, *failed])))
 
 
 def info(session: RedisSession, _: list[bytes]) -> bytes:

@@ -1,11 +1,10 @@
-"""The commands that consist of several steps on shards: SCAN, KEYS, DBSIZE, FLUSHDB, RANDOMKEY and WATCH.
+"""The commands that consist of several steps on shards: KEYS, DBSIZE, FLUSHDB, RANDOMKEY and WATCH.
 
 If a shard is unavailable, the command fails. It never returns a partial result.
 """
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -13,13 +12,11 @@ import msgspec
 
 from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.keyspaces.placement import ShardId
-from peernode.protocol.limits import SHARDS_MAX
 
 from ....api.sharding.services import UNKNOWN_RESULT
 from ..commands.keys import check_flush
 from ..database import to_command_error
-from ..resp.encoder import EMPTY_ARRAY, OK, CommandError, array, bulk, number
-from ..resp.parser import try_parse_int
+from ..resp.encoder import OK, bulk, number
 from .forwarder import ShardClient
 from .shard_commands import Page
 
@@ -27,30 +24,6 @@ T = TypeVar("T")
 
 PARALLEL_SHARDS_MAX = 32
 """How many shards are asked for a page at a time."""
-SCAN_REPLY_HEAD = re.compile(rb"\*2\r\n\$\d+\r\n(\d{1,20})\r\n")
-
-
-async def scan(client: ShardClient, shards: list[ShardId], arguments: list[bytes]) -> bytes:
-    """Scan the shards one after the other. The cursor combines the index of a shard with a cursor within it.
-
-    A replica does not recognize the cursor of another one, so the scan of a shard starts over if its primary changes.
-    """
-    cursor = try_parse_int(arguments[1].removeprefix(b"-"))
-    if cursor is None:
-        raise CommandError("ERR invalid cursor")
-    position, index = divmod(cursor, SHARDS_MAX)
-    if not (remaining := [shard for shard in shards if shard[1] >= index]):
-        return array([bulk(b"0"), EMPTY_ARRAY])
-    shard, *later = remaining
-    request = [b"scan", b"%d" % (position if shard[1] == index else 0), *arguments[2:]]
-    (reply,) = await client.run_checked([(shard, request)])
-    if (head := SCAN_REPLY_HEAD.match(reply)) is None:
-        raise to_command_error(UNKNOWN_RESULT)
-    if position := int(head[1]):
-        cursor = position * SHARDS_MAX + shard[1]
-    else:
-        cursor = later[0][1] if later else 0
-    return array([bulk(b"%d" % cursor), reply[head.end() :]])
 
 
 async def keys(client: ShardClient, shards: list[ShardId], arguments: list[bytes]) -> bytes:
@@ -121,7 +94,6 @@ def decode(reply: bytes, result_type: type[T]) -> T:
 
 
 DATABASE_COMMANDS = {
-    "scan": scan,
     "keys": keys,
     "dbsize": dbsize,
     "flushdb": flush,

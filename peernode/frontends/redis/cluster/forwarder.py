@@ -2,6 +2,9 @@
 
 A client has at most one batch in flight for each shard, so its commands on a key run in order even if the primary
 changes. A call is sent again only if it is known not to have run.
+
+If this node has no link to a primary, another replica relays the call. Running it at that replica would give the
+shard two primaries, and scripts would lose their atomicity.
 """
 
 from __future__ import annotations
@@ -20,13 +23,13 @@ from peernode.protocol.sharding.forwarding.write_positions import WritePositions
 
 from ....api.access.forwarding import caller_of
 from ....api.api import Api
-from ....api.sharding.routing import route
-from ....api.sharding.services import UNKNOWN_RESULT
+from ....api.sharding.routing import route, route_remotely
+from ....api.sharding.services import UNKNOWN_CALL, UNKNOWN_RESULT, ServiceCall, load_service
 from ....limits import REDIS_BATCH_BYTES, REDIS_PRIMARY_WAIT_S, TRANSACTION_BYTES_MAX
 from ..database import to_command_error
 from ..resp.encoder import CommandError, error
 from ..session import LOGIN_ENDED, RedisSession
-from .messages import BatchResult, Call, CommandBatch
+from .messages import BatchResult, Call, CommandBatch, RelayedCall, Service
 
 T = TypeVar("T")
 
@@ -52,7 +55,7 @@ class Forwarder:
 
     async def call_each(
         self,
-        service: str,
+        service: Service,
         params: Mapping[ShardId, object],
         result_type: type[T],
         *,
@@ -74,17 +77,17 @@ class Forwarder:
                 done.set()
 
         def send() -> None:
+            shard_map = self._api.node.shards.map
             for shard, request in params.items():
-                route(
-                    self._api,
-                    shard,
-                    service,
-                    request,
+                call, respond = (
+                    RelayedCall(service, request, is_write, is_long_poll),
                     partial(on_result, shard),
-                    is_write=is_write,
-                    at_primary=True,
-                    is_long_poll=is_long_poll,
                 )
+                if (primary := shard_map.primary(shard)) is None or primary in shard_map.reachable:
+                    call_primary(self._api, shard, call, respond)
+                else:
+                    relayed = ServiceCall("redis.relay", call, is_write, [])
+                    route_remotely(self._api, shard, relayed, respond, is_long_poll=is_long_poll)
 
         if not self._outbox:
             self._nursery.start_soon(self._send_outbox)
@@ -97,6 +100,29 @@ class Forwarder:
         with self._api.runtime.batch:
             for send in outbox:
                 send()
+
+
+def call_primary(api: Api, shard: ShardId, call: RelayedCall, respond: Callable[[object], None]) -> None:
+    route(
+        api,
+        shard,
+        call.service,
+        call.params,
+        respond,
+        is_write=call.is_write,
+        at_primary=True,
+        is_long_poll=call.is_long_poll,
+    )
+
+
+def relay(api: Api, call: RelayedCall, respond: Callable[[object], None]) -> None:
+    """Pass another member's call on to the primary of this replica's shard. It is never relayed again."""
+    try:
+        params: object = msgspec.convert(call.params, load_service(call.service).params)
+    except msgspec.ValidationError:
+        respond(UNKNOWN_CALL)
+    else:
+        call_primary(api, api.store.replica.shard, msgspec.structs.replace(call, params=params), respond)
 
 
 class ShardQueue:

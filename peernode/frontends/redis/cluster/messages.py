@@ -7,10 +7,12 @@ from typing import Annotated, Literal
 import msgspec
 
 from peernode.protocol.sharding.forwarding.write_positions import WritePosition
+from peernode.protocol.types import NodeId
 
 from ....api.access.forwarding import Caller
 from ..shared_services import DATABASE_COUNT
 
+Service = Literal["redis.run", "redis.wait", "redis.client"]
 Arguments = Annotated[list[bytes], msgspec.Meta(min_length=1)]
 
 ENCODING_OVERHEAD_BYTES = 5
@@ -56,3 +58,35 @@ class AckRequest(msgspec.Struct, frozen=True, array_like=True):
     position: WritePosition
     replicas: int
     wait_ms: Annotated[int, msgspec.Meta(ge=0, le=WAIT_POLL_MS)]
+
+
+class ClientId(msgspec.Struct, frozen=True, array_like=True):
+    """What the connections of one cluster client have in common: its host, and the name of its library."""
+
+    host: str
+    library: bytes
+
+
+class SlotRead(msgspec.Struct, frozen=True, array_like=True):
+    """The masters in a slot map that a client has read, and how long ago it did."""
+
+    masters: list[NodeId]
+    age_s: float
+
+
+class ClientReport(msgspec.Struct, frozen=True, array_like=True):
+    """What a master has seen of a cluster client, and for how long it has been running and been a master."""
+
+    connections: int
+    last_read: SlotRead | None
+    running_for_s: float
+    master_for_s: float
+
+
+class RelayedCall(msgspec.Struct, frozen=True, array_like=True):
+    """A call that a replica passes on to its shard's primary, to which the sender has no link."""
+
+    service: Service
+    params: object
+    is_write: bool
+    is_long_poll: bool

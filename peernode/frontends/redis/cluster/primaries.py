@@ -23,6 +23,9 @@ class LocalPrimaries:
         self._shards = self._runtime.node.shards
         self._redirect_at_s: dict[ShardId, float] = {}
         self._sharded_names: set[str] = set()
+        self.started_at_s = self.no_master_until_s = state.context.now_s
+        """When this frontend started, and when this node last became the primary of its first shard of database 0."""
+        self._is_master = False
         self._runtime.subscribe(ShardRolesChanged, self._on_roles_changed)
 
     def close(self) -> None:
@@ -58,6 +61,9 @@ class LocalPrimaries:
         served = [shard for shard, it in self._shards.replicas.items() if it.definition.name == name]
         for shard in (*self._changes.shards, *served):
             self._refresh(shard)
+        if not self._is_master:
+            self.no_master_until_s = self.state.context.now_s
+        self._is_master = any(self._shards.replicas[it].role.is_preferred for it in served)
         names = {it.name for it in self.state.databases if it.is_sharded}
         if names != self._sharded_names:
             self._sharded_names = names

@@ -12,17 +12,20 @@ from peernode.protocol.keyspaces.definitions import KeyspaceDefinition
 from peernode.protocol.keyspaces.placement import HASH_SLOTS, ShardId
 from peernode.protocol.sharding.replicas.supervisor import placement_of
 
-from ....api.sharding.routing import direct_api
+from ....api.sharding.routing import direct_api, shards_of
 from ....runtime.local_store import LocalStore
 from ..commands.lock_script_runner import UNSUPPORTED_ON_LOCK
 from ..database import RedisDatabase
 from ..interfaces import DeferredReply, PipelinedConnection
 from ..resp.encoder import CommandError, error
 from ..session import Command, RedisSession
+from ..topics import CHANNEL, SHARD
 from . import fan_out
+from .client_maps import ClientMap
 from .forwarder import NO_PRIMARY, RETRY_DELAY_S, Forwarder, ShardClient
 from .pipeline import CommandRun
 from .primaries import LocalPrimaries
+from .scan import ShardScanner
 from .slot_keys import SLOT_COMMANDS
 from .slots import CROSS_SLOT, check_portable, common_slot
 from .topology import check_full_coverage, not_sharded_error, redirection, shards_by_primary
@@ -32,7 +35,8 @@ Target = RedisDatabase | DeferredReply
 """The database on which a request is to run now, or the reply that the router will send for it."""
 
 DISCARDED = "EXECABORT Transaction discarded because of:"
-KEYLESS_ROUTED_COMMANDS = frozenset(("exec", "wait", *fan_out.DATABASE_COMMANDS, *SLOT_COMMANDS))
+NUMSUB_KINDS = {"pubsub|numsub": CHANNEL, "pubsub|shardnumsub": SHARD}
+KEYLESS_ROUTED_COMMANDS = frozenset(("exec", "wait", "scan", *fan_out.DATABASE_COMMANDS, *SLOT_COMMANDS))
 
 
 class ShardServices(NamedTuple):
@@ -52,6 +56,7 @@ class SlotRouter:
         self._session, self._connection = session, connection
         self._primaries, self._nursery = services.primaries, services.nursery
         self._client = ShardClient(session, services.forwarder)
+        self._client_map, self._scanner = ClientMap(self._client), ShardScanner(self._client)
         self._shards = session.context.api.node.shards
         self._resolved_for: tuple[int, int] | None = None
         self._resolved: KeyspaceDefinition | None = None
@@ -66,6 +71,11 @@ class SlotRouter:
             return self._route_keyless(keyspace, command, arguments)
         if not session.is_cluster and (keyspace is None or session.queue is not None):
             return session.database
+        if command.name in NUMSUB_KINDS and session.is_cluster and keyspace and session.queue is None:
+            kind = NUMSUB_KINDS[command.name]
+            return self._reply_later(
+                partial(self._client_map.count_subscribers, keyspace, kind, arguments[2:])
+            )
         keys = command.keys_in(arguments)
         if not keys or command.may_block or (session.locks and session.locks.has_lock(keys)):
             return session.database
@@ -145,7 +155,7 @@ class SlotRouter:
     def _hold_or_redirect(self, shard: ShardId, slot: int, arguments: list[bytes]) -> DeferredReply:
         """Hold a request back while this node takes a shard over or gives it up, or else redirect the client."""
         shard_map, now_s = self._shards.map, trio.current_time()
-        if shard_map.servers(shard)[:1] != [shard_map.me] and not self._primaries.has_just_resigned(shard):
+        if shard_map.primary(shard) != shard_map.me and not self._primaries.has_just_resigned(shard):
             raise redirection(shard_map, shard, slot)
         if arguments is not self._held:
             self._held, self._held_until_s = arguments, now_s + self._client.forwarder.primary_wait_s
@@ -186,9 +196,25 @@ class SlotRouter:
             return session.database
         if command.name in SLOT_COMMANDS:
             return self._reply_later(partial(SLOT_COMMANDS[command.name], client, keyspace, arguments))
-        return self._reply_later(
-            partial(fan_out.DATABASE_COMMANDS[command.name], client, self._shards_of(keyspace), arguments)
-        )
+        return self._reply_later(partial(self._run_on_database, keyspace, command, arguments))
+
+    async def _run_on_database(
+        self, keyspace: KeyspaceDefinition, command: Command, arguments: list[bytes]
+    ) -> bytes:
+        """Run a command on all shards, or on the cluster port, on those that this member answers for."""
+        own, shard_map, is_cluster = shards_of(keyspace), self._shards.map, self._session.is_cluster
+        if is_cluster:
+            check_full_coverage(shard_map, keyspace)
+            own = [own[it] for it in shards_by_primary(shard_map, keyspace)[shard_map.me]]
+
+        async def extend() -> list[ShardId]:
+            if not is_cluster or command.name == "randomkey":
+                return own
+            return await self._client_map.shards(keyspace, may_overlap=command.writes)
+
+        if command.name == "scan":
+            return await self._scanner.scan(keyspace, own, extend, arguments)
+        return await fan_out.DATABASE_COMMANDS[command.name](self._client, await extend(), arguments)
 
     def _route_transaction(
         self, keyspace: KeyspaceDefinition | None, command: Command, arguments: list[bytes]
@@ -213,19 +239,10 @@ class SlotRouter:
         """Flush the sharded databases, and then have FLUSHALL executed again for the others."""
         for database in self._session.frontend.databases:
             if (keyspace := self._shards.find(database.name)) is not None:
-                await fan_out.flush(self._client, self._shards_of(keyspace), arguments)
+                await fan_out.flush(self._client, shards_of(keyspace), arguments)
         self._held, self._session.replies_to_skip = arguments, replies_to_skip
         self._connection.unread(arguments)
         return b""
-
-    def _shards_of(self, keyspace: KeyspaceDefinition) -> list[ShardId]:
-        """Return the shards that the commands on the whole database cover on the client's port."""
-        if self._session.is_cluster:
-            check_full_coverage(self._shards.map, keyspace)
-            return [
-                (keyspace.id, it) for it in shards_by_primary(self._shards.map, keyspace)[self._shards.map.me]
-            ]
-        return [(keyspace.id, it) for it in range(placement_of(keyspace).shards)]
 
     def _reply_later(self, work: Callable[[], Awaitable[bytes]]) -> DeferredReply:
         async def reply() -> None:

@@ -15,7 +15,7 @@ from ..resp.numbers import parse_int
 from .fan_out import decode, sum_pages
 from .forwarder import ShardClient
 from .shard_commands import Page
-from .topology import find_master, redirection
+from .topology import master_of
 
 
 async def count_keys(client: ShardClient, keyspace: KeyspaceDefinition, arguments: list[bytes]) -> bytes:
@@ -46,10 +46,7 @@ def own_shard(client: ShardClient, keyspace: KeyspaceDefinition, slot: int) -> S
     """Return a slot's shard, or None if another member serves it. Raises CLUSTERDOWN if no member does."""
     shard_map = client.session.context.api.node.shards.map
     shard = keyspace.id, slot * placement_of(keyspace).shards // HASH_SLOTS
-    servers = shard_map.servers(shard)
-    if not servers or find_master(shard_map, servers[0]) is None:
-        raise redirection(shard_map, shard, slot)
-    return shard if servers[0] == shard_map.me else None
+    return shard if master_of(shard_map, shard).node == shard_map.me else None
 
 
 SLOT_COMMANDS = {"cluster|countkeysinslot": count_keys, "cluster|getkeysinslot": get_keys}

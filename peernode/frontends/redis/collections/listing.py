@@ -16,6 +16,7 @@ from ..globs import compile_glob
 from ..resp.encoder import EMPTY_ARRAY, SYNTAX_ERROR, CommandError, array, bulk
 from ..resp.numbers import parse_int
 from ..resp.parser import try_parse_int
+from ..scan_cursors import parse_cursor
 from ..session import RedisSession
 from .collection import CollectionView
 
@@ -118,14 +119,12 @@ def scan_members(session: RedisSession, arguments: list[bytes], kind: Collection
     therefore needs no server-side state, and is valid on every node and after a restart. A member that exists
     during the whole scan is returned once.
     """
-    if not arguments[2].removeprefix(b"-").isdigit():
-        raise CommandError("ERR invalid cursor")
+    cursor = parse_cursor(arguments[2], cursor_of(b"\xff" * HASH_BYTES) + 1)
     collection = CollectionView(session.database, arguments[1], kind)
-    cursor = try_parse_int(arguments[2]) or 0
     if not collection.exists:
         return array([bulk(b"0"), EMPTY_ARRAY])
     pattern, count, with_values = parse_scan_options(arguments[3:], kind)
-    start = (max(0, cursor - 1) << CURSOR_SHIFT) % (1 << 8 * HASH_BYTES)
+    start = max(0, cursor - 1) << CURSOR_SHIFT
     count = min(max(count, SCAN_COUNT_MIN if cursor else FIRST_SCAN_COUNT_MIN), SCAN_COUNT_MAX)
     page = collection.page((start - 1).to_bytes(HASH_BYTES) if start else None, count)
     if page.next is None:

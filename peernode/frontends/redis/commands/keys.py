@@ -18,6 +18,7 @@ from ..request_budget import RequestStopped
 from ..resp.encoder import OK, ONE, SYNTAX_ERROR, ZERO, CommandError, array, bulk, number, simple
 from ..resp.numbers import parse_int, parse_int32
 from ..resp.parser import try_parse_int
+from ..scan_cursors import parse_cursor
 from ..session import FIRST_KEY, Command, RedisSession, command_group
 
 PAGE_SIZE = 100
@@ -68,13 +69,17 @@ def _rename(session: RedisSession, arguments: list[bytes], *, only_new: bool) ->
         raise CommandError(NO_SUCH_KEY)
     if old == new or (only_new and database.state(new) is not None):
         return False
-    write_copy = prepare_copy(database, old, database, new)
-    database.delete(old)  # first, because Redis publishes the event of the old name first
+    _relocate(database, old, database, new)
+    return True
+
+
+def _relocate(source: RedisDatabase, old: bytes, target: RedisDatabase, new: bytes) -> None:
+    write_copy = prepare_copy(source, old, target, new)
+    source.delete(old)  # first, because Redis publishes the event of the old key first
     try:
         write_copy()
     except CommandError as failure:
         raise RequestStopped(str(failure)) from None  # this undoes the delete
-    return True
 
 
 def copy(session: RedisSession, arguments: list[bytes]) -> bytes:
@@ -104,9 +109,8 @@ def move(session: RedisSession, arguments: list[bytes]) -> bytes:
         raise CommandError(SAME_OBJECT)
     if session.database.state(arguments[1]) is None or target_database.state(arguments[1]) is not None:
         return ZERO
-    prepare_copy(session.database, arguments[1], target_database, arguments[1])()
+    _relocate(session.database, arguments[1], target_database, arguments[1])
     session.frontend.changes.record_event(target_database, arguments[1], "g move_to")
-    session.database.delete(arguments[1])
     return ONE
 
 
@@ -192,9 +196,7 @@ def scan(session: RedisSession, arguments: list[bytes]) -> bytes:
 
     A cursor identifies the last key visited, so every key that exists during the whole scan is returned.
     """
-    cursor = try_parse_int(arguments[1].removeprefix(b"-"))
-    if cursor is None:
-        raise CommandError("ERR invalid cursor")
+    cursor = parse_cursor(arguments[1])
     count, pattern, type_filter = SCAN_COUNT, b"*", b""
     options = iter(arguments[2:])
     for option in map(bytes.upper, options):

@@ -3,9 +3,15 @@
 A subscriber receives the messages that arrive after it subscribed, in the order in which each node published them.
 A message published after a write also leaves this node after that write, so a subscriber that then reads the key
 sees the written value.
+
+PUBSUB reports the subscribers of all nodes, except on the Redis Cluster port, whose clients add up the replies.
 """
 
 from __future__ import annotations
+
+from collections.abc import Container
+
+from peernode.protocol.types import NodeId
 
 from ..globs import compile_glob
 from ..interfaces import DeferredReply, IncrementalWork
@@ -74,7 +80,7 @@ def publish_command(name: str, kind: str) -> Command:
 
 
 def channels_command(name: str, kind: str) -> Command:
-    """Build PUBSUB CHANNELS or SHARDCHANNELS, which list the channels with subscribers on any node."""
+    """Build PUBSUB CHANNELS or SHARDCHANNELS, which list the channels that have subscribers."""
 
     def run(session: RedisSession, arguments: list[bytes]) -> bytes | DeferredReply:
         if len(arguments) > 3:
@@ -93,21 +99,32 @@ def channels_command(name: str, kind: str) -> Command:
                 yield
             return array(matched)
 
-        return session.run_incrementally(work(session.frontend.pubsub.subscribed_names(kind)))
+        return session.run_incrementally(work(subscribed_names(session, kind)))
 
     return Command(name, -2, run)
 
 
 def numsub_command(name: str, kind: str) -> Command:
     def run(session: RedisSession, arguments: list[bytes]) -> bytes:
-        count = session.frontend.pubsub.subscriber_count
-        return array([part for it in arguments[2:] for part in (bulk(it), number(count((kind, it))))])
+        return encode_counts(session, kind, arguments[2:], () if session.is_cluster else None)
 
     return Command(name, -2, run)
 
 
+def encode_counts(
+    session: RedisSession, kind: str, names: list[bytes], others: Container[NodeId] | None
+) -> bytes:
+    """Encode the number of subscribers of each channel on this node and on `others`, or on all if that is None."""
+    count = session.frontend.pubsub.subscriber_count
+    return array([part for it in names for part in (bulk(it), number(count((kind, it), others)))])
+
+
 def numpat(session: RedisSession, _: list[bytes]) -> bytes:
-    return number(len(session.frontend.pubsub.subscribed_names(PATTERN)))
+    return number(len(subscribed_names(session, PATTERN)))
+
+
+def subscribed_names(session: RedisSession, kind: str) -> list[bytes]:
+    return session.frontend.pubsub.subscribed_names(kind, is_local=session.is_cluster)
 
 
 COMMANDS = (

@@ -28,10 +28,12 @@ NAMES_BY_REASON = {
     "HyperLogLog is not supported: use a set, or INCR": "pfadd pfcount pfmerge",
     "LCS is not supported: GET both values and compare them in the client": "lcs",
     "this bit operation is not supported: use GETBIT, SETBIT or BITCOUNT": "bitfield bitfield_ro bitop bitpos",
-    "This instance has cluster support disabled": "cluster",  # clients match on this exact text
+    "This instance has cluster support disabled": (  # clients match on this exact text
+        "asking cluster readonly readwrite"
+    ),
     NO_ADMINISTRATION: (
-        "bgrewriteaof bgsave debug failover lastsave lolwut migrate module monitor psync readonly "
-        "readwrite replconf replicaof restore save shutdown slaveof swapdb sync dump"
+        "bgrewriteaof bgsave debug failover lastsave lolwut migrate module monitor psync "
+        "replconf replicaof restore save shutdown slaveof swapdb sync dump"
     ),
 }
 

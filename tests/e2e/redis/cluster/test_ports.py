@@ -19,7 +19,7 @@ from .. import random_commands
 from ..differential import Comparison
 from ..resp import RespClient, encode, split_array
 from ..servers import free_port, require_program
-from .members import KEYS, Member, create, start, start_with_ports
+from .members import KEYS, Member, create, scan_all, start, start_with_ports
 
 ON_PORTLESS, REPLICATED, UNSHARDED = 1, 2, 3
 """Database numbers. Database 0 has one replica of each shard, on the two members with ports."""
@@ -66,15 +66,6 @@ def routed(cluster: Cluster, redis: RespClient) -> Iterator[RespClient]:
 @pytest.fixture(params=["local", "remote"])
 def key(request: pytest.FixtureRequest, cluster: Cluster) -> str:
     return str(getattr(cluster, request.param))
-
-
-def scan_all(client: RespClient) -> list[bytes]:
-    keys, cursor = list[bytes](), b"0"
-    while True:
-        head, page = split_array(client("SCAN", cursor, "COUNT", 70))
-        keys += split_array(page)
-        if (cursor := head.split()[1]) == b"0":
-            return sorted(keys)
 
 
 def test_replies_match_redis(cluster: Cluster, key: str, real: int, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,6 +137,31 @@ def test_cluster_ports_partition_keys(cluster: Cluster, redis: RespClient, route
         assert b"db0:keys=2," in routed("INFO")
         assert routed.ask(["DBSIZE"], ["FLUSHALL"]) == [number(2), OK]
         assert scan_all(other) == scan_all(redis) != []
+
+
+def test_unknown_cursor_is_not_the_end(redis: RespClient, routed: RespClient) -> None:
+    """A cursor of a shard that does not exist, or beyond 2**53, is an error on both ports."""
+    for client in (redis, routed):
+        for cursor in (len(KEYS), 255, 1 << 60):
+            assert client("SCAN", cursor) == b"-ERR invalid cursor\r\n"
+
+
+def test_cluster_port_reports_own_subscribers(
+    cluster: Cluster, redis: RespClient, routed: RespClient
+) -> None:
+    """PUBSUB covers all members on the ordinary port, and on the cluster port only the one that is asked."""
+    requests = [
+        ("PUBSUB", *it.split()) for it in ("NUMSUB c", "SHARDNUMSUB s", "NUMPAT", "CHANNELS", "SHARDCHANNELS")
+    ]
+
+    def replies(count: int) -> list[bytes]:
+        counts = [array([bulk(it), number(count)]) for it in (b"c", b"s")]
+        return [*counts, number(count), *(array([bulk(it)] * count) for it in (b"c", b"s"))]
+
+    with RespClient(cluster.b.cluster_port) as subscriber, RespClient(cluster.b.cluster_port) as other:
+        subscriber.ask(("SUBSCRIBE", "c"), ("SSUBSCRIBE", "s"), ("PSUBSCRIBE", "p*"))
+        wait_until(lambda: redis.ask(*requests) == replies(1), what="the subscriptions")
+        assert (routed.ask(*requests), other.ask(*requests)) == (replies(0), replies(1))
 
 
 def test_masters_have_no_replicas(routed: RespClient) -> None:
@@ -275,6 +291,21 @@ def test_redis_tools_work(cluster: Cluster, redis: RespClient) -> None:
         run("redis-benchmark", "--cluster", "-q", "-n", "100", "-c", "4", "-t", "set,get").count("per second")
         == 2
     )
+
+
+def test_shared_address_is_explained(daemons: Daemons) -> None:
+    """Members that advertise one address, as the default does on several machines, name the remedy and never loop."""
+    address = f"127.0.0.1:{(port := free_port())}"
+    start(daemons, "a", "--redis-cluster", address, "--tag", "ports=yes")
+    start_with_ports(daemons, "b", "--redis-cluster-advertise", address)
+    create(daemons, "redis")
+    with RespClient(port) as client:
+        refusals = [it for it in client.ask(*(("GET", key) for key in KEYS), ["DBSIZE"]) if it != NULL]
+    assert len(refusals) == 3
+    assert all(it.startswith(b"-CLUSTERDOWN") and b"--redis-cluster 0.0.0.0:6380" in it for it in refusals)
+    health = daemons.command("health", "--node", "a")
+    assert health.returncode and "--redis-cluster-advertise" in health.stdout
+    assert f"a, b all advertise {address}" in " ".join(health.stdout.split())
 
 
 def test_unserved_slots_are_explained(daemons: Daemons) -> None:
