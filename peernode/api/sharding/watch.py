@@ -7,7 +7,6 @@ block the event loop.
 from __future__ import annotations
 
 from functools import partial
-from os import urandom
 from typing import Any
 
 import msgspec
@@ -189,7 +188,7 @@ class WatchHub:
 
     def __init__(self, api: Api) -> None:
         self._api = api
-        self.server = WatchServer(self, urandom(12), api.now().mono_s)
+        self.server = WatchServer(self, api.runtime.environment.entropy(12), api.now().mono_s)
         self.watches: set[ShardedSubscription] = set()
         self._due: dict[ShardedSubscription, None] = {}
         self._has_work = trio.Event()
