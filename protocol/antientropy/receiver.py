@@ -369,7 +369,7 @@ class SyncReceiver(Component):
 
     def _on_block(self, turn: Turn, fetched: BlockFetched) -> None:
         session = self._session
-        if session is not None and session.id == fetched.request.session:
+        if session is not None and session.snapshot is not None and session.id == fetched.request.session:
             self._resume = self.snapshots.on_block(turn, session, fetched) or self._resume
             if session.snapshot is None:
                 self._queue.appendleft(QueuedPull(session.link))  # the resume point suits no other peer
