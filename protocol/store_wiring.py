@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from functools import partial
 from typing import TYPE_CHECKING
 
+from .antientropy import full_disk
 from .antientropy.completeness import CompletenessTracker
 from .antientropy.divergence import DivergenceDetector
 from .antientropy.peer_watermarks import PeerWatermarks
@@ -176,7 +178,7 @@ class StoreComponents(ABC):
             is_for_witnesses=self.keyspaces.is_stored_on_witnesses,
             reports_skipped_rows=reports_skipped_rows,
             supports_snapshots=lambda: not cluster.replicas_below(SNAPSHOTS_SINCE),
-            fits_full_disk=self.keyspaces.fits_full_disk,
+            fits_full_disk=partial(full_disk.may_fit, self.keyspaces),
         )
         self.divergence = DivergenceDetector(config, replica, sync, cluster)
         self.completeness = CompletenessTracker(

@@ -1,7 +1,7 @@
 """Tracks whether the store's disk is slow or full, for the log and for `health`.
 
 A small write can succeed on a full disk, so one success does not clear the full state. It is cleared when the file
-system has free space again. If the file system showed free space all along, as with an exceeded quota, it is
+system has free space again. If the file system showed ample space all along, as with an exceeded quota, it is
 cleared by a successful commit as large as the failed one, or after `DISK_ALERT_S`.
 """
 
@@ -59,6 +59,8 @@ class DiskHealth:
         self._syncs_s: deque[float] = deque([0.0], maxlen=SLOW_SYNCS_MIN)
         self._synced_s = self._failed_s = -inf
         self._full_reason, self._had_free_space, self._failed_bytes = "", False, 0
+        self._enough_bytes = inf
+        """If lack of space explains the last failure, the free space and free pages at which that is over."""
         self._last_submitted = 0
         self._waiting_since_s = inf
         """Since when a commit has been waiting without any commit finishing."""
@@ -89,10 +91,17 @@ class DiskHealth:
             return "its disk is full"
         return "its disk does not respond" if self._now_s() > self._waiting_since_s + DISK_STUCK_S else ""
 
-    def condition(self, has_lost_commits: bool, sizes: tuple[int, int] | None) -> DiskCondition:
-        """Describe the disk to the core. `sizes` are the database's total and used bytes, if shards may need room."""
-        problem, space = self.unwritable_reason(), self.space()
-        room_bytes = space.room_bytes(sizes[0] - sizes[1]) if sizes else inf
+    def condition(self, has_lost_commits: bool, free_page_bytes: int | None) -> DiskCondition:
+        """Describe the disk to the core. `free_page_bytes` is the unused part of the database, if it was measured."""
+        space = self.space()
+        if (
+            self._full_reason
+            and space.free + (free_page_bytes or 0) >= self._enough_bytes
+            and not space.is_full
+        ):
+            self._clear_full()
+        problem = self.unwritable_reason()
+        room_bytes = inf if free_page_bytes is None else space.room_bytes(free_page_bytes)
         return DiskCondition(problem, has_lost_commits, bool(self._full_reason) and space.is_full, room_bytes)
 
     def on_submitted(self, commit_number: int) -> None:
@@ -114,7 +123,7 @@ class DiskHealth:
         if self.full_reason() and self._had_free_space and size >= self._failed_bytes:
             self._clear_full()
 
-    def on_commit_failed(self, size: int, reason: str) -> None:
+    def on_commit_failed(self, size: int, reason: str, free_page_bytes: int = 0) -> None:
         self.on_finished(inf)
         if not self._full_reason:  # log only once: the log may be on the same disk
             hint = f"free space on the disk of {self._data_dir} or raise its quota"
@@ -124,6 +133,10 @@ class DiskHealth:
         self._had_free_space = (self._had_free_space or not self._full_reason) and self._has_free_space()
         self._full_reason, self._failed_s = reason, self._now_s()
         self._failed_bytes = max(self._failed_bytes, size)
+        # A commit is written to both the WAL and the database, so a large one can fail while some space is free.
+        free = self.space().free
+        needed = max(size, DISK_FREE_BYTES_MIN)
+        self._enough_bytes = free + free_page_bytes + needed if free < 4 * needed else inf
 
     def _clear_full(self) -> None:
         self._full_reason, self._failed_bytes = "", 0

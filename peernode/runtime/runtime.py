@@ -354,25 +354,31 @@ class Runtime:
                     self.report_disk()
                 self.dispatch(Durable(stages[-1].commit_number))
             case CommitFailed(why, size):
-                self.disk.on_commit_failed(size, why)
+                self.disk.on_commit_failed(size, why, self._free_page_bytes())
                 self.committer.acknowledge_failure()
                 self.dispatch(PersistFailed(why))
                 self.report_disk()
             case JournalApplied(segment):
                 self.reader.on_applied(segment)
             case JournalStalled(why):
-                self.disk.on_commit_failed(0, why)
+                self.disk.on_commit_failed(0, why, self._free_page_bytes())
             case StoreFailed(error):
                 self._nursery.start_soon(raise_fatal, error)
 
     def report_disk(self) -> None:
         """Tell the core if the condition of the disk has changed, because it limits what the stores may claim."""
-        sizes = self.store_bytes() if self.node.shards.placed else None
-        condition = self.disk.condition(bool(self.losses.incidents), sizes)
+        is_measured = self.node.shards.placed or self.node.disk.problem
+        condition = self.disk.condition(
+            bool(self.losses.incidents), self._free_page_bytes() if is_measured else None
+        )
         if self.disk.space().needs_reserve and self.committer is not None:
             self.committer.check_space()
         if condition != self.node.disk:
             self.dispatch(DiskChecked(condition))
+
+    def _free_page_bytes(self) -> int:
+        total_bytes, used_bytes = self.store_bytes()
+        return total_bytes - used_bytes
 
     def disk_full_reason(self) -> str:
         """Return why the store accepts no writes, or only small ones, or "" if it has enough space."""

@@ -44,6 +44,14 @@ class Eraser:
             self._connection.execute("PRAGMA secure_delete=ON").fetchall()
             self._is_secure = True
 
+    def spare_freed_pages(self) -> None:
+        """Stop overwriting freed pages until `enable_secure_delete`, because each takes space in the WAL.
+
+        Some builds of SQLite overwrite them by default, although only shard rows need that.
+        """
+        self._connection.execute("PRAGMA secure_delete=FAST").fetchall()
+        self._is_secure = False
+
     def needs_vacuum(self) -> bool:
         return self._has_stale_bytes and not self._can_rewrite()
 

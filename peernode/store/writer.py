@@ -20,7 +20,7 @@ from pathlib import Path
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.recovery.write_gate import RUN_META_KEY
 
-from ..limits import CHECK_AT_START_BYTES_MAX, DISK_FREE_BYTES_MIN, JOURNAL_FREE_BYTES_MIN
+from ..limits import CHECK_AT_START_BYTES_MAX, DISK_FREE_BYTES_MIN, RESERVE_BELOW_BYTES
 from .changes import Changes
 from .check import check
 from .eraser import Eraser
@@ -236,11 +236,12 @@ class StoreWriter:
     def _transact(self, changes: Changes) -> float:
         try:
             self._connection.execute("BEGIN IMMEDIATE")
+            is_short_of_space = self.free_bytes() < RESERVE_BELOW_BYTES
             if changes.purges or changes.stores.keys() != {ROOT}:
                 self.eraser.enable_secure_delete()
-            has_purged = self._tables.write(
-                changes, is_short_of_space=self.free_bytes() < JOURNAL_FREE_BYTES_MIN
-            )
+            elif is_short_of_space:
+                self.eraser.spare_freed_pages()
+            has_purged = self._tables.write(changes, is_short_of_space=is_short_of_space)
             started_s = time.monotonic()
             self._connection.execute("COMMIT")
         except sqlite3.OperationalError as error:

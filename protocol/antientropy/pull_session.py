@@ -10,16 +10,18 @@ import msgspec
 
 from ..config import Config
 from ..core.completeness import Completeness
-from ..core.rows import MetaRow
+from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
 from ..limits import CHECKPOINTS_ADVERTISED_MAX, SYNC_STAGED_MAX
 from ..replica.manifest import Manifest
 from ..replica.messages import Chunk, ChunkRequest, Pull, ResumeVector, as_truncated_heads, as_vector
+from ..replica.replica import Replica
 from ..replica.store import Origin, Store
 from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE, VectorCheckpoints, is_checkpoint
 from ..types import CommitNumber, FullKey, Instant, LinkId, NodeId, node_text
 from ..wire.fields import COUNTER_MAX, Head, Heads
+from .full_disk import takes_no_space
 
 RESUME_META_KEY = "resume"
 
@@ -147,6 +149,9 @@ class PullSession(msgspec.Struct):
 
     The sender omitted the entries that it superseded, so the sender's version vector must not be adopted.
     """
+    is_disk_full: bool = False
+    has_omitted: bool = False
+    """Whether the sender or the receiver has left out an entry, because the receiver's disk is full."""
     has_skipped: bool = False
     """Whether the sender has left out corrupt rows, so that the session does not prove a full copy."""
     source: Completeness = Completeness.CURRENT
@@ -218,7 +223,16 @@ class PullSession(msgspec.Struct):
             self.refetch_above,
             position=self.position,
             accepts_snapshot=self.accepts_snapshot,
+            is_disk_full=self.is_disk_full,
         )
+
+    def storable(self, replica: Replica, entries: list[Entry]) -> list[Entry]:
+        """Return the received entries that are to be merged, which are all unless the disk is full."""
+        if not self.is_disk_full:
+            return entries
+        kept = [it for it in entries if takes_no_space(replica, it)]
+        self.has_omitted |= len(kept) < len(entries)
+        return kept
 
     def pause_after_omission_s(self, now_s: float, config: Config) -> float:
         """Return how long a full disk waits to pull again. The sender repeats its scan, so that gets a tenth of the

@@ -22,6 +22,7 @@ from ..replica.messages import Batch, DurableAck
 from ..replica.replica import Replica
 from ..types import CommitNumber, NodeId, Payload
 from ..wire.fields import Head
+from .full_disk import may_fit, takes_no_space
 from .receiver import SyncReceiver
 
 if TYPE_CHECKING:
@@ -83,7 +84,9 @@ class EntryPusher(Component):
             )
         author, lineage = envelope.author, batch.lineage
         can_wait = not turn.is_urgent and self._precedes_commit(author, batch)
-        fits = not self._disk.is_full or all(map(self._keyspaces.fits_full_disk, batch.entries(author)))
+        fits = not self._disk.is_full or all(
+            may_fit(self._keyspaces, it) and takes_no_space(self._replica, it) for it in batch.entries(author)
+        )
         if not (fits and self._replica.merge_batch(turn, author, batch)):
             if link.peer == author:
                 self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])

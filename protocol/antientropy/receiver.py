@@ -84,8 +84,7 @@ class SyncReceiver(Component):
         disk: DiskCondition,
     ) -> None:
         self._config, self._replica, self._store = config, replica, store
-        self._write_gate, self._first_sync = write_gate, first_sync
-        self._versions = replica.versions
+        self._write_gate, self._first_sync, self._versions = write_gate, first_sync, replica.versions
         self.pre_horizon = PreHorizonEntries(replica, write_gate)
         self.reconciler = Reconciler(replica, store, self.pre_horizon, write_gate)
         self.snapshots = SnapshotReceiver(config, replica, store, first_sync, self._merge_entries)
@@ -368,8 +367,7 @@ class SyncReceiver(Component):
             self._merge_chunk(turn, session, chunk)
 
     def _on_block(self, turn: Turn, fetched: BlockFetched) -> None:
-        session = self._session
-        if session is not None and session.snapshot is not None and session.id == fetched.request.session:
+        if (session := self._session) is not None and session.id == fetched.request.session:
             self._resume = self.snapshots.on_block(turn, session, fetched) or self._resume
             if session.snapshot is None:
                 self._queue.appendleft(QueuedPull(session.link))  # the resume point suits no other peer
@@ -377,22 +375,22 @@ class SyncReceiver(Component):
 
     def _merge_chunk(self, turn: Turn, session: PullSession, chunk: Chunk) -> None:
         session.has_skipped |= bool(chunk.skipped)
-        session.has_deferred |= chunk.has_omitted
         # Adopting a cut that covers the skipped rows would keep an intact replica from supplying them.
         session.has_deferred |= chunk.skipped is SkippedRows.UNTRACEABLE and self._first_sync.is_new_replica
         with self._store.snapshot():  # without a snapshot, each key lookup locks and unlocks the file
             for origin, entries in chunk.entries():
-                self._merge_entries(turn, session, origin, entries)
+                self._merge_entries(turn, session, origin, session.storable(self._replica, entries))
+        session.has_omitted |= chunk.has_omitted
+        session.has_deferred |= session.has_omitted
         session.lost_keys = chunk.lost_keys or session.lost_keys
         if session.manifest is not None:
             session.manifest.add_parts(chunk.manifest_parts)
-        if chunk.last and chunk.has_omitted:
-            self._end_partial_session(turn, session)
-            return
-        if chunk.last:
+        if chunk.last and not session.has_omitted:
             self._replica.lost_keys.on_session_end(turn, session.lost_keys)
             self._record_stale_session(turn, session)
-        if chunk.last and session.manifest is not None and not session.has_deferred:
+        if chunk.last and session.has_omitted:
+            self._end_partial_session(turn, session)
+        elif chunk.last and session.manifest is not None and not session.has_deferred:
             self._apply_manifest(turn, session, session.manifest, chunk)
         elif chunk.last:
             self._complete(turn, session)
@@ -427,6 +425,8 @@ class SyncReceiver(Component):
         self.on_heads_announced(turn, session.link, as_heads(session.cut))
         self.missing_heads.postpone(turn.now.mono_s + pause_s)
         self._schedule_retry(turn, pause_s)
+        if not session.source.awaits_first_sync:
+            self._first_sync.on_system_keyspace_fetched()
         self._close_session(turn)
 
     def _record_stale_session(self, turn: Turn, session: PullSession) -> None:
@@ -581,9 +581,9 @@ class SyncReceiver(Component):
             session.start_vector = self._write_gate.seq_reuse.heads_for(node, session.start_vector)
         if established.version >= SNAPSHOTS_SINCE:
             self.snapshots.prepare(session, self._resume)
-        pull = session.first_request(queued, self._versions.max_seqs_of(node), self._resume)
         if self._disk.is_full and not (refetch_above or self._first_sync.is_pending):
-            pull = replace(pull, is_disk_full=established.version >= COMPLETENESS_SINCE)
+            session.is_disk_full = established.version >= COMPLETENESS_SINCE
+        pull = session.first_request(queued, self._versions.max_seqs_of(node), self._resume)
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit
             hashes = self._replica.digests.repair_hashes()
             turn.send_after_commit((queued.link,), replace(pull, bucket_hashes=hashes))

@@ -26,7 +26,6 @@ import msgspec
 
 from ..access.directory import UserDirectory
 from ..access.rows import is_access_key
-from ..core.rows import Entry
 from ..errors import DECODE_ERRORS, RequestError
 from ..limits import KEYSPACE_CHARS_MAX, KEYSPACE_IDS_CACHED_MAX, KEYSPACES_MAX
 from .epochs import EPOCH_KEY_PREFIX, Epochs
@@ -295,14 +294,6 @@ class Keyspaces:
             or keyspace.id in self._by_id
         )
         return not is_known and len(self._implicit_names) < KEYSPACES_MAX
-
-    def fits_full_disk(self, entry: Entry) -> bool:
-        """Return whether a member with a full disk stores a peer's entry, although it lacks earlier ones.
-
-        It needs the system keyspace to hand off its shards, and tombstones to gain space. Those of other policies
-        than `lww` are left out, because they can be a part of a write whose value is in another row.
-        """
-        return entry.keyspace == SYSTEM_KEYSPACE or (entry.value is None and self.is_lww(entry.keyspace))
 
     def is_lww(self, keyspace: int) -> bool:
         """Return whether a keyspace is known to have the last-write-wins (`lww`) policy."""

@@ -28,7 +28,7 @@ class LoginGate(Component):
     def error(self) -> RequestError | None:
         if self._keyspaces.users.damaged:
             return DAMAGED_USERS
-        is_early = self._is_starting and not self._first_sync.has_synced_this_run
+        is_early = self._is_starting and not self._first_sync.is_informed
         return self._keyspaces.unsynced_error or (JUST_STARTED if is_early else None)
 
     @property

@@ -113,6 +113,9 @@ class FirstSync(Component):
         It is in the past once the sync is complete, or if no peer is connected.
         """
         self._has_synced_this_run = False
+        self.is_informed = False
+        """Whether a sync of this run has brought the system keyspace, which is all that a full disk may get."""
+        self._informing_commit = AwaitedCommit()
         self._is_partial = False
         """Whether the last session deferred some entries, and has not been accepted as the first sync yet."""
         self._awaited_commit = AwaitedCommit()
@@ -190,6 +193,14 @@ class FirstSync(Component):
             self._finish(turn)
         return True
 
+    def on_system_keyspace_fetched(self) -> None:
+        """Record that a session has staged a peer's system keyspace, although it left out other entries."""
+        if staged := self._replica.in_flight:
+            self._informing_commit.wait_for(staged[-1].number)
+        else:
+            self.is_informed = True
+            self._update_errors()
+
     def on_sync_idle(self, turn: Turn) -> None:
         """Retry completing a first sync that deferred entries. Called when no session is running or queued."""
         if self._is_partial and self._links:
@@ -217,6 +228,9 @@ class FirstSync(Component):
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         self._cause_commit.finish(commit_number)
+        if self._informing_commit.finish(commit_number):
+            self.is_informed = True
+            self._update_errors()
         if self._awaited_commit.finish(commit_number):
             self._finish(turn)
         elif self._replica.staging.committed_blocks:
@@ -224,6 +238,7 @@ class FirstSync(Component):
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._awaited_commit.cancel()
+        self._informing_commit.cancel()
         self._is_cause_unstored |= self._cause_commit.is_pending
         self._cause_commit.cancel()
         self._update_errors()
@@ -247,11 +262,11 @@ class FirstSync(Component):
         self.wait_until_s = turn.now.mono_s
         self._cause = FirstSyncCause.COMPLETE
         self._awaited_commit.cancel()
-        self._has_synced_this_run = True
+        self._has_synced_this_run = self.is_informed = True
         self._update_errors()
 
     def _update_errors(self) -> None:
-        is_early = self._links and not self._has_synced_this_run
+        is_early = self._links and not self.is_informed
         # Caches are not told of the rows in a block, so no key is reported as absent while one is staged.
         is_filling = self.is_pending or self._replica.staging.blocks
         pending = NOT_FORMED if self.is_forming else FIRST_SYNC_PENDING if is_filling else None

@@ -60,7 +60,7 @@ class Pull(Payload, frozen=True):
     - `bucket_hashes`: the requester's digest of each hash bucket of keys, or of each group of buckets. If given,
       only buckets that differ are requested (see antientropy/divergence.py).
     - `accepts_snapshot`: whether the responder may offer a snapshot instead of rows (see antientropy/snapshot/).
-    - `is_disk_full`: requests only the entries that a full disk can store (see `Keyspaces.fits_full_disk`).
+    - `is_disk_full`: requests only the entries that a full disk can store (see antientropy/full_disk.py).
     """
 
     later_fields = 4

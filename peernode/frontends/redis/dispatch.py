@@ -36,7 +36,7 @@ HTTP_WORDS = (b"post", b"host:")
 
 NO_AUTH = "NOAUTH Authentication required."
 
-REMOVAL_WORDS = ("del", "unlink", "rem", "pop", "flush", "expire")
+REMOVAL_WORDS = ("del", "unlink", "rem", "pop", "flush", "expire", "getex")
 """A writing command whose name has one of these words may only remove data, and so is tried on a full disk."""
 
 
@@ -265,6 +265,7 @@ class CommandDispatcher:
             session.queue is not None
             or not session.is_authenticated
             or session.frontend.changes.observes_commands
+            or self._disk.is_full
             or bool(session.subscriptions or session.replies_to_skip or session.locks)
         )
 

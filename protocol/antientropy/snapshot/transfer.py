@@ -105,7 +105,8 @@ class SnapshotReceiver:
 
         `session.snapshot` becomes None if the session is over.
         """
-        assert session.snapshot is not None
+        if session.snapshot is None:
+            return None
         session.awaits_block, session.last_progress_s = False, turn.now.mono_s
         try:
             if not (error := fetched.error or self._obstacle(turn, session)):

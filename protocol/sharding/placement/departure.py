@@ -87,7 +87,9 @@ class Departure(Component):
             self._stay(turn, error)
         elif all(self._is_passed_on(it, is_forced=is_forced) for it in self._placed.values()):
             self._cleanup_until_s = min(self._cleanup_until_s, now_s + CLEANUP_WAIT_S)
-            if now_s >= self._cleanup_until_s or self._is_cleaned_up():
+            if (is_clean := self._is_cleaned_up()) or now_s >= self._cleanup_until_s:
+                if not is_clean:
+                    turn.log("shard.not_erased", note="the data directory may still hold rows of the shards")
                 self._finish(turn, Done())
 
     def waits_for(self) -> list[str]:
@@ -106,10 +108,13 @@ class Departure(Component):
 
     def _obstacle(self, shard: ShardId, definition: KeyspaceDefinition) -> str:
         assigned, name_of = self._map.assigned(shard), self._root.cluster.name_of
-        if away := [it for it in assigned if it not in self._map.reachable]:
-            return f"{name_of(away[0])}, which is unreachable: start it, or run `peernode forget {name_of(away[0])}`"
+        if away := [name_of(it) for it in assigned if it not in self._map.reachable]:
+            return f"{away[0]}, which is unreachable from here: start it, repair the link, or forget it if it is lost"
         if self._map.me in assigned:
-            return "a member to plan where the replicas go"
+            problem = self._root.disk.problem
+            return (
+                f"a new plan, which this node may be unable to store: {problem}" if problem else "a new plan"
+            )
         if full := self._map.awaiting_room(shard):
             return f"room on the disk of {name_of(full[0])}: free some, or add a member"
         if len(assigned) < placement_of(definition).replicas:

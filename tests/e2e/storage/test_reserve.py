@@ -14,6 +14,7 @@ from itertools import count
 import pytest
 
 from peernode.client import Client, PeernodeError
+from peernode.protocol.kv.write_validation import DISK_FULL
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, environment
@@ -70,12 +71,19 @@ def fill_with_file(daemon: Daemon) -> None:
 
 
 def exhaust(daemon: Daemon) -> None:
-    """Fill the disk until a write fails, because the journal and the WAL first give their space back."""
-    with daemon.connect() as node, pytest.raises(PeernodeError, match="nothing was written"):
-        for number in count():
-            fill_with_file(daemon)
-            node.put(f"large{number}", bytes(200_000))
-    fill_with_file(daemon)
+    """Fill the disk until the node refuses writes at once. The journal and the WAL first give their space back."""
+    numbers = count()
+
+    def is_refused() -> bool:
+        fill_with_file(daemon)
+        try:
+            node.put(f"large{next(numbers)}", bytes(200_000))
+        except PeernodeError as error:
+            return str(error).startswith(DISK_FULL.message)
+        return False
+
+    with daemon.connect() as node:
+        wait_until(is_refused)
 
 
 @contextmanager
@@ -172,11 +180,40 @@ def test_deletes_on_another_member_free_a_full_one(start) -> None:
         wait_until(lambda: "disk is full" in str(on_b.health()["reasons"]))
         assert not on_b.sync_status()["in_sync"]
 
+        assert b.terminate() == 0  # so that all tombstones arrive in one commit
         for key in keys[:100]:
             on_a.delete(key)
+        digest = on_a.status()["digest"]
 
+    with b.start(prefix=TOLERATES_STALLS).connect() as on_b:
         wait_until(lambda: on_b.sync_status()["in_sync"] and on_b.health()["healthy"], timeout_s=60)
-        assert on_b.status()["digest"] == on_a.status()["digest"]
+        assert on_b.status()["digest"] == digest
+
+
+def test_a_full_member_that_is_behind_serves_after_a_restart(start) -> None:
+    """It needs only the keyspaces and users of the others. Deletes of keys that it never held take no reserve."""
+    a, b = start("a"), start("b", is_small=True)
+    with a.connect() as on_a:
+        on_a.put("k", "v", keyspace="implicit", acks=1)
+        exhaust(b)
+        on_a.put_many((f"missed{number}", os.urandom(200_000)) for number in range(10))
+        unseen = [f"{number:0500}" for number in range(500)]
+        on_a.put_many((key, "v") for key in unseen)
+        for key in unseen:
+            on_a.delete(key)
+        b.kill()
+        b.start(prefix=TOLERATES_STALLS)
+
+    with b.connect() as on_b:
+
+        def deletes() -> bool:
+            with suppress(PeernodeError):
+                return on_b.delete("k", keyspace="implicit")
+            return False
+
+        wait_until(lambda: on_b.status()["links"] == 1)
+        wait_until(deletes)
+        assert wait_until(lambda: on_b.status()["markers"]) == 1
 
 
 @pytest.mark.timeout(180)

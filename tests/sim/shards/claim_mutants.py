@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from peernode.protocol.antientropy import full_disk
 from peernode.protocol.antientropy.completeness import CompletenessTracker
+from peernode.protocol.antientropy.pull_session import PullSession
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.claims.stopping import StopCheck
 from peernode.protocol.claims.verdicts import Claims
-from peernode.protocol.keyspaces.definitions import Keyspaces
 from peernode.protocol.recovery.seq_reuse import SeqReuseRepair
 from peernode.protocol.replica.lost_keys import LostKeys
 from peernode.protocol.sharding.forwarding.write_positions import WritePositions
@@ -81,7 +82,8 @@ def full_disk_stays_primary(patch):
 @caught_by(scenarios.full_member_is_drained, "placement")
 def full_disk_is_sent_all_entries(patch):
     """A pull brings values too, whose failed commit takes the rows of the shard directory with it."""
-    patch.setattr(Keyspaces, "fits_full_disk", lambda self, entry: True)
+    patch.setattr(full_disk, "may_fit", lambda keyspaces, entry: True)
+    patch.setattr(PullSession, "storable", lambda self, replica, entries: entries)
 
 
 @caught_by(scenarios.full_member_is_drained, "backup")
