@@ -379,7 +379,7 @@ JOURNAL_FREE_BYTES_MIN = 8 << 20
 """With less free disk space, commits bypass the journal."""
 RESERVE_BYTES = 16 << 20
 """Disk space that is set aside for deletes and for handing off shards on a full disk, at most an eighth of the
-disk."""
+disk. A disk that is smaller than this has no reserve."""
 RESERVE_BELOW_BYTES = 1 << 30
 """The free disk space below which the reserve is created."""
 PURGE_BYTES_MAX = 512 << 10

@@ -25,6 +25,7 @@ from ..limits import (
     RESERVE_BELOW_BYTES,
 )
 from ..log import Log
+from ..store.reserve import complete_bytes
 
 SLOW_SYNCS_MIN = 3
 """The number of consecutive slow syncs at which the disk counts as slow. Any disk is slow occasionally."""
@@ -41,8 +42,13 @@ class DiskSpace(NamedTuple):
         return self.free < min(DISK_FREE_BYTES_MIN, self.total // 8) or not self.total
 
     @property
+    def shortage(self) -> str:
+        """Why writes will fail on a disk whose reserve may have hidden that so far, or an empty string."""
+        return "the disk is full" if self.is_full and self.needs_reserve else ""
+
+    @property
     def needs_reserve(self) -> bool:
-        return self.free < RESERVE_BELOW_BYTES
+        return self.free < RESERVE_BELOW_BYTES and complete_bytes(self.total) > 0
 
     def room_bytes(self, free_page_bytes: int) -> int:
         """Return the space that new shard replicas may take, rounded down so that the result rarely changes."""
@@ -102,7 +108,8 @@ class DiskHealth:
             self._clear_full()
         problem = self.unwritable_reason()
         room_bytes = inf if free_page_bytes is None else space.room_bytes(free_page_bytes)
-        return DiskCondition(problem, has_lost_commits, bool(self._full_reason) and space.is_full, room_bytes)
+        is_full = bool(self._full_reason and space.shortage)
+        return DiskCondition(problem, has_lost_commits, is_full, room_bytes)
 
     def on_submitted(self, commit_number: int) -> None:
         """Record that the commits up to `commit_number` were submitted to the store."""

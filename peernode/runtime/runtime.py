@@ -382,7 +382,7 @@ class Runtime:
 
     def disk_full_reason(self) -> str:
         """Return why the store accepts no writes, or only small ones, or "" if it has enough space."""
-        return self.node.commit_error or self.disk.full_reason()
+        return self.node.commit_error or self.disk.full_reason() or self.disk.space().shortage
 
     @property
     def corrupt_keys(self) -> set[FullKey]:

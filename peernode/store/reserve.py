@@ -27,12 +27,19 @@ its pages.
 """
 
 
+def complete_bytes(disk_bytes: int) -> int:
+    """Return the size of the reserve on a file system of this size. On a tiny one, it could not hold a commit."""
+    return min(RESERVE_BYTES, disk_bytes // 8) if disk_bytes >= RESERVE_BYTES else 0
+
+
 class Reserve:
     """The reserve file of a data directory. One thread at a time may use it, and no method raises for a full disk."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / RESERVE_FILE
-        self._complete_bytes = min(RESERVE_BYTES, shutil.disk_usage(directory).total // 8)
+        self._complete_bytes = complete_bytes(shutil.disk_usage(directory).total)
+        self._claimed_bytes = self._size()
+        """The size to which the file grows back whatever is free. Beyond that, it leaves half of the space."""
         self._released_bytes = 0
 
     def release(self, share: float) -> bool:
@@ -52,17 +59,18 @@ class Reserve:
 
     def is_needed(self, free_bytes: int) -> bool:
         """Return whether the reserve is kept. It is created once the disk has little free space."""
-        return free_bytes < RESERVE_BELOW_BYTES or self._size() > 0
+        return self._complete_bytes > 0 and (free_bytes < RESERVE_BELOW_BYTES or self._size() > 0)
 
-    def refill(self, free_page_bytes: int) -> None:
+    def refill(self, free_bytes: int, free_page_bytes: int) -> None:
         """Restore the size of the reserve, as far as the disk allows."""
         self._released_bytes = 0
         target = self._complete_bytes - min(free_page_bytes, int(self._complete_bytes * FREE_PAGES_SHARE))
         size = self._size()
+        self._claimed_bytes = max(self._claimed_bytes, min(self._complete_bytes, (size + free_bytes) // 2))
         with suppress(OSError):
             if size > target + STEP_BYTES:
                 os.truncate(self._path, target)
-            elif size < target:
+            elif size < (target := min(target, self._claimed_bytes)):
                 self._grow(size, target)
 
     def _grow(self, size: int, target: int) -> None:

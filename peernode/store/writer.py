@@ -195,7 +195,7 @@ class StoreWriter:
         ):
             self.wal.try_truncate()
         total, used = sizes(self._connection)
-        self._reserve.refill(total - used)
+        self._reserve.refill(self.free_bytes(), total - used)
 
     def close(self) -> None:
         """Close all files, without applying the journal or checkpointing the WAL."""

@@ -15,7 +15,7 @@ class DiskCondition(msgspec.Struct):
     has_lost_commits: bool = False
     """Whether acknowledged writes are gone from the disk, and neither a sync nor an operator has dealt with that."""
     is_full: bool = False
-    """Whether a commit has failed, and the file system still has no free space.
+    """Whether a commit has failed, and the file system has no free space apart from the reserve.
 
     Commits that add no user data then use the store's reserve. A commit that fails takes all later staged ones with
     it, so the node refuses values before it stages them.

@@ -373,7 +373,7 @@ def test_abandoned_iterators_do_not_affect_later_calls(on: Clients) -> None:
 
     assert a.get("0001").value == b"x" * 1000
     calls = a._channels.call_channel()._connection.rpc
-    assert (calls.responses, calls._pending) == ({}, set()), "no state remains for abandoned calls"
+    assert (calls.responses, calls._pending) == ({}, {}), "no state remains for abandoned calls"
 
 
 def test_import_survives_a_daemon_restart(pair: Daemons, on: Clients) -> None:

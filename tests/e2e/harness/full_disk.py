@@ -11,6 +11,9 @@ import pytest
 
 from peernode.client import Client, PeernodeError
 
+NO_RESERVE = "from peernode.store import reserve; reserve.RESERVE_BELOW_BYTES = 0\n"
+"""A patch with which a daemon creates no reserve, as if its disk had filled up all at once."""
+
 
 @contextmanager
 def small_disk(directory: Path, size_mib: int = 2) -> Iterator[None]:

@@ -116,7 +116,8 @@ def allowed(before: str | None, name: str, histories: list[list[Step]]) -> set[s
     """Return the values that a member may have after each client's steps on its key.
 
     An expiry also removes members that were added before its deadline. It can be cancelled by PERSIST or EXPIRE, and
-    by another node that finds the collection empty and adds to it.
+    by another node that finds the collection empty and adds to it. The expiry of a field is a refresh of the value
+    that its node has, so it does not remove a value that another node wrote and that had not arrived.
     """
     actions = {
         step.action for steps in histories for step in steps if step.effect or step.action == "persist"
@@ -137,7 +138,7 @@ def allowed(before: str | None, name: str, histories: list[list[Step]]) -> set[s
         candidates += last
     if not certain:
         values.add(before)
-    changed_s = max((step.earliest_s for step in certain), default=0.0)
+    changed_s = max((step.earliest_s for step in certain if step.action != "expire field"), default=0.0)
     return values | {step.effect[name] for step in candidates if step.latest_s >= changed_s}
 
 

@@ -47,6 +47,8 @@ HISTORIES = {
     "a later add elsewhere": ([[add("a", 3)], [delete(1)]], {"a"}),
     "an unanswered add": ([[Step("H0", "add", [], {"m0": "a"})]], {"old", "a"}),
     "an expiry": ([[step("expire", ALL_ABSENT, 1)]], {None}),
+    "a field expires": ([[add("a", 1), step("expire field", {"m0": None}, 3)]], {None}),
+    "a field expires elsewhere": ([[add("a", 1)], [step("expire field", {"m0": None}, 3)]], {"a", None}),
     "an expiry and PERSIST": ([[step("expire", ALL_ABSENT, 1)], [step("persist", {}, 1)]], {"old", None}),
 }
 

@@ -113,7 +113,7 @@ def test_an_old_copy_is_not_ready_on_a_full_disk(daemons: Daemons, ballast: Ball
 
 @pytest.mark.parametrize("ballast", ["tmpfs"], indirect=True)
 def test_readiness_after_a_start_on_a_full_disk(daemons: Daemons, ballast: Ballast) -> None:
-    """A node that could not record its start is ready for reads, unless it has to serve a sharded keyspace."""
+    """A node that starts on a full disk is ready for reads, unless it has shards and no reserve to start with."""
     web = HttpClient(a := daemons("a")).start()
     a.terminate()
     ballast.take_blocks()
@@ -124,6 +124,7 @@ def test_readiness_after_a_start_on_a_full_disk(daemons: Daemons, ballast: Balla
     assert daemons.command("keyspace", "create", "s", "--shards", "1", "--replicas", "1").returncode == 0
     a.terminate()
     a.log.write_text("")
+    (a.directory / "reserve").unlink()
     ballast.take_blocks()
     start_on_full_disk(a, *web.options)
     assert "cannot serve sharded keyspaces" in web.get("/readyz?reads").json["reasons"][0]

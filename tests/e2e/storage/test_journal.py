@@ -10,7 +10,7 @@ from ...soak.bit_flips import CONTENTS
 from ...soak.killed_writes import run_kills
 from ...waiting import wait_until
 from ..harness.daemons import Daemons
-from ..harness.full_disk import small_disk
+from ..harness.full_disk import NO_RESERVE, small_disk
 from ..harness.journal import KEEPS_JOURNAL, NEVER_APPLIES, journal_bytes, journal_files
 from ..harness.patched_daemon import patched
 from .test_corruption import filled_node, hide_keys
@@ -41,11 +41,11 @@ def test_corrupt_database_is_rebuilt_with_its_journal(daemons: Daemons) -> None:
 
 
 def test_journal_outlasts_restarts_on_a_full_disk(daemons: Daemons) -> None:
-    """Writes that SQLite has no space for stay readable across a stop and a kill, and are applied later."""
+    """Without a reserve, writes that SQLite has no space for stay readable across restarts, and are applied later."""
     a, values = daemons("a"), {b"%d" % number: b"%d" % number * 40_000 for number in range(10)}
     with small_disk(a.directory, 64):
         try:
-            with a.start(prefix=patched(KEEPS_JOURNAL)).connect() as node:
+            with a.start(prefix=patched(KEEPS_JOURNAL + NO_RESERVE)).connect() as node:
                 node.put_many(values)
             fill_disk(ballast := a.directory / "ballast")
             assert (a.terminate(), "store.journal_kept" in a.log.read_text()) == (0, True)
