@@ -25,7 +25,7 @@ from ...waiting import wait_until
 from ..access.users import add_user, login_outcome
 from ..harness import old_releases
 from ..harness.daemons import environment
-from ..harness.full_disk import enlarge
+from ..harness.full_disk import enlarge, fill_up
 from .testbed import Testbed, await_none
 from .truth import SHARDED
 
@@ -55,10 +55,22 @@ def full_disk_without_a_replica(bed: Testbed) -> Moments:
 
 @fault
 def full_disk_is_drained(bed: Testbed) -> Moments:
-    for moment in full_disk(bed, "a", SHARDED):
-        bed.command("a", "tags", "set", "weight=0").check_returncode()
-        wait_until(lambda: not bed.call("a", "node.status")["shard_replicas"], 90, what="a to hand off")
-        yield f"{moment}, and has given its shards away"
+    directory = bed.nodes["a"].daemon.directory
+    bed.use_small_disk("a")
+    enlarge(directory, 32)  # large enough to have a reserve
+    bed.form()
+    bed.stop("a")
+    fill_up(directory / "ballast")
+    bed.start("a")
+    bed.truth.full.add("a")
+    bed.write("b", [SHARDED, "default"], exceeds_small_disk=True)
+    bed.move_to_zone("c", "eu")
+    bed.move_to_zone("a", "us")
+    wait_until(lambda: not bed.call("a", "node.status")["shard_replicas"], 90, what="a to hand off")
+    bed.truth.spread()
+    yield "a has given its shards away, and cannot store what b has accepted"
+    enlarge(directory)
+    bed.write("a")
 
 
 def full_disk(bed: Testbed, name: str, keyspace: str) -> Moments:

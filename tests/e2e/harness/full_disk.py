@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -32,6 +32,13 @@ def small_disk(directory: Path, size_mib: int = 2) -> Iterator[None]:
 def enlarge(directory: Path, size_mib: int = 64) -> None:
     """Enlarge the file system that `small_disk` has mounted at `directory`."""
     subprocess.run(["mount", "-o", f"remount,size={size_mib}m", str(directory)], check=True)
+
+
+def fill_up(ballast: Path) -> None:
+    """Append to a file until its file system is full, as another program would."""
+    with suppress(OSError), ballast.open("ab", buffering=0) as file:
+        while True:
+            file.write(bytes(1 << 16))
 
 
 def fill(client: Client) -> dict[bytes, bytes]:

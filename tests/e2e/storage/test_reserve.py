@@ -18,7 +18,7 @@ from peernode.protocol.kv.write_validation import DISK_FULL
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons, environment
-from ..harness.full_disk import enlarge, small_disk
+from ..harness.full_disk import enlarge, fill_up, small_disk
 from ..harness.shard_deadlines import TOLERATES_STALLS
 from ..redis.resp import RespClient
 from ..redis.servers import free_port
@@ -62,10 +62,7 @@ def fill_with_keys(node: Client, size: int, keyspace: str = "default") -> list[s
 
 def fill_with_file(daemon: Daemon) -> None:
     """Take all free space as another program would, and wait until the node has noticed."""
-    ballast = daemon.directory / "ballast"
-    with suppress(OSError), ballast.open("ab", buffering=0) as file:
-        while True:
-            file.write(bytes(1 << 16))
+    fill_up(daemon.directory / "ballast")
     with daemon.connect() as node:
         wait_until(lambda: "disk is full" in str(node.health()["reasons"]))
 

@@ -194,13 +194,13 @@ def repeats_failed_sync(patch):
 def empties_journal_before_commit(patch):
     """A journal file is emptied before the database has its commits."""
 
-    def write(original, self, changes, last_commit):
+    def write(original, self, changes, last_commit, *rest):
         for file in self.journal_files if self.can_append else ():
             if any(
                 it.number == last_commit for it in records.find_records(Path(file.path).read_bytes(), None)
             ):
                 file.clear()
-        return original(self, changes, last_commit)
+        return original(self, changes, last_commit, *rest)
 
     wrap(patch, StoreWriter, "write", write)
 
