@@ -91,6 +91,7 @@ class CommitPipeline:
         self, writer: StoreWriter, worker: Worker, listener: JournalListener, now_s: Callable[[], float]
     ) -> None:
         self._writer, self._worker, self._listener, self._now_s = writer, worker, listener, now_s
+        self._free_bytes = writer.free_bytes
         self._active: Segment | None = None
         self._sealed: Segment | None = None
         self._last_segment = NO_SEGMENT
@@ -168,7 +169,7 @@ class CommitPipeline:
             self._throttle(self._active, changes)
         if self._stall_reason:
             return None
-        if self._active is None and (free_bytes := self._writer.free_bytes()) >= JOURNAL_FREE_BYTES_MIN:
+        if self._active is None and (free_bytes := self._free_bytes()) >= JOURNAL_FREE_BYTES_MIN:
             self._last_segment = number = self._last_segment + 1
             capacity = min(JOURNAL_SEGMENT_BYTES, free_bytes // JOURNAL_SPACE_FACTOR)
             file = self._writer.journal_files[number % 2]
@@ -198,7 +199,7 @@ class CommitPipeline:
         self._collect(None)
         while self._sealed is not None or self._active is not None:
             is_early = self._sealed is not None and self._now_s() < self._sealed.due_s
-            if not is_early or self._writer.free_bytes() > self._free_at_stall:
+            if not is_early or self._free_bytes() > self._free_at_stall:
                 self._start_job()
                 self._collect(None)
             if self._stall_reason:
@@ -242,7 +243,7 @@ class CommitPipeline:
             self._sealed.due_s = now_s + max(
                 JOURNAL_RETRY_S, JOURNAL_RETRY_FACTOR * (now_s - self._job_started_s)
             )
-            self._stall_reason, self._free_at_stall = str(full), self._writer.free_bytes()
+            self._stall_reason, self._free_at_stall = str(full), self._free_bytes()
             self._listener.on_stalled(self._stall_reason)
         else:
             if self._sealed is not None:
