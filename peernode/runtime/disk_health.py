@@ -25,7 +25,7 @@ from ..limits import (
     RESERVE_BELOW_BYTES,
 )
 from ..log import Log
-from ..store.reserve import complete_bytes
+from ..store.reserve import reserve_bytes
 
 SLOW_SYNCS_MIN = 3
 """The number of consecutive slow syncs at which the disk counts as slow. Any disk is slow occasionally."""
@@ -48,7 +48,7 @@ class DiskSpace(NamedTuple):
 
     @property
     def needs_reserve(self) -> bool:
-        return self.free < RESERVE_BELOW_BYTES and complete_bytes(self.total) > 0
+        return self.free < RESERVE_BELOW_BYTES and reserve_bytes(self.total) > 0
 
     def room_bytes(self, free_page_bytes: int) -> int:
         """Return the space that new shard replicas may take, rounded down so that the result rarely changes."""

@@ -73,7 +73,7 @@ class Changes:
         self.deleted_count = 0
         """The number of tombstones and dropped entries among these rows."""
         self.only_removes = False
-        """Whether the commit was made for requests that only remove data. `CommitGroup` sets it."""
+        """Whether all of the users' values serve requests that only remove data. `CommitGroup` sets it."""
         for stage in stages:
             self.add(stage.rows)
 

@@ -114,7 +114,9 @@ class CommitGroup:
 
     def commit(self, pipeline: CommitPipeline) -> CommitDurable | CommitFailed:
         """Store the group. A full disk returns `CommitFailed`, and other errors are raised."""
-        self._changes.only_removes = all(stage.only_removes for stage in self.stages)
+        if any(stage.only_removes for stage in self.stages):
+            others = Changes(stage for stage in self.stages if not stage.only_removes)
+            self._changes.only_removes = not others.adds_user_data()
         try:
             return CommitDurable(tuple(self.stages), self._changes, *pipeline.commit(self._changes))
         except StorageFull as full:

@@ -27,7 +27,7 @@ its pages.
 """
 
 
-def complete_bytes(disk_bytes: int) -> int:
+def reserve_bytes(disk_bytes: int) -> int:
     """Return the size of the reserve on a file system of this size. On a tiny one, it could not hold a commit."""
     return min(RESERVE_BYTES, disk_bytes // 8) if disk_bytes >= RESERVE_BYTES else 0
 
@@ -37,7 +37,7 @@ class Reserve:
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / RESERVE_FILE
-        self._complete_bytes = complete_bytes(shutil.disk_usage(directory).total)
+        self.complete_bytes = reserve_bytes(shutil.disk_usage(directory).total)
         self._claimed_bytes = self._size()
         """The size to which the file grows back whatever is free. Beyond that, it leaves half of the space."""
         self._released_bytes = 0
@@ -47,7 +47,7 @@ class Reserve:
 
         It is given in growing steps, because another program may take whatever the commit does not need.
         """
-        size, kept = self._size(), int(self._complete_bytes * (1 - share))
+        size, kept = self._size(), int(self.complete_bytes * (1 - share))
         if size <= kept or not share:
             return False
         self._released_bytes = max(4 * STEP_BYTES, 2 * self._released_bytes)
@@ -59,14 +59,14 @@ class Reserve:
 
     def is_needed(self, free_bytes: int) -> bool:
         """Return whether the reserve is kept. It is created once the disk has little free space."""
-        return self._complete_bytes > 0 and (free_bytes < RESERVE_BELOW_BYTES or self._size() > 0)
+        return self.complete_bytes > 0 and (free_bytes < RESERVE_BELOW_BYTES or self._size() > 0)
 
     def refill(self, free_bytes: int, free_page_bytes: int) -> None:
         """Restore the size of the reserve, as far as the disk allows."""
         self._released_bytes = 0
-        target = self._complete_bytes - min(free_page_bytes, int(self._complete_bytes * FREE_PAGES_SHARE))
+        target = self.complete_bytes - min(free_page_bytes, int(self.complete_bytes * FREE_PAGES_SHARE))
         size = self._size()
-        self._claimed_bytes = max(self._claimed_bytes, min(self._complete_bytes, (size + free_bytes) // 2))
+        self._claimed_bytes = max(self._claimed_bytes, min(self.complete_bytes, (size + free_bytes) // 2))
         with suppress(OSError):
             if size > target + STEP_BYTES:
                 os.truncate(self._path, target)

@@ -186,14 +186,17 @@ class StoreWriter:
             return 0  # the next commit reports what is wrong with the directory
 
     def keep_reserve(self) -> None:
-        """On a disk with little space, refill the reserve, and keep the WAL from taking the remaining space."""
+        """On a disk with little space, refill the reserve, and keep the WAL so short that it can be checkpointed.
+
+        A checkpoint may need as much space as the WAL has, and only then gives that back. It may use the reserve.
+        """
         if not self._reserve.is_needed(free_bytes := self.free_bytes()):
             return
-        if (
-            free_bytes < 2 * DISK_FREE_BYTES_MIN + (wal_bytes := inode_and_size(self._files[1])[1])
-            and wal_bytes
-        ):
-            self.wal.try_truncate()
+        wal_bytes = inode_and_size(self._files[1])[1]
+        if wal_bytes > max(0, min(self._reserve.complete_bytes // 2, free_bytes - 2 * DISK_FREE_BYTES_MIN)):
+            while not self.wal.try_truncate() and self.free_bytes() < wal_bytes:
+                if not self._reserve.release(REMOVAL_SHARE):
+                    break
         total, used = sizes(self._connection)
         self._reserve.refill(self.free_bytes(), total - used)
 
