@@ -218,6 +218,7 @@ class CommitPipeline:
                 self._apply(segment)
             segment.file.clear()
             self._writer.wal.checkpoint_if_due()
+            self._writer.keep_reserve()
         if self._writer.eraser.due_in_s() == 0:
             self._writer.eraser.erase()
 
