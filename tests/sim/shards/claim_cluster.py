@@ -48,6 +48,8 @@ class ClaimCluster(ShardCluster):
         self.has_planner = True
         self.full_disks: set[Machine] = set()
         self.has_reserves = seed % 2 == 1
+        self._disguised: set[Machine] = set()
+        """The machines that were given an old copy that they could not recognize."""
         self.predecessors: dict[Machine, NodeId] = {}
         self.truth = Truth(self, shards)
         self.claims = ClaimChecks(self)
@@ -163,6 +165,7 @@ class ClaimCluster(ShardCluster):
         """Stop a node and give it an old copy or an empty disk. A snapshot of a whole disk is not recognizable."""
         self.replace_disk(machine, backup and backup.copy())
         is_disguised = backup is not None and not is_recognizable
+        self._disguised |= {machine} if is_disguised else set()
         self.note("disguised" if is_disguised else "recognizable", machine)
         machine.location = backup.get_meta(LOCATION_META_KEY) if is_disguised else self.rng.randbytes(4)
         self.truth.on_disk_replaced(machine, is_recognizable=is_recognizable)
@@ -194,9 +197,18 @@ class ClaimCluster(ShardCluster):
             question.on_step()
         super().begin_step()
 
+    def rollbacks_found(self) -> list[int]:
+        """Count how often each machine with a disguised old copy has found that out.
+
+        That can happen long after the restore, if the only evidence is a row beyond a gap in the sequence numbers.
+        """
+        return [
+            it.node.components.write_gate.store_id_resets for it in self.running() if it in self._disguised
+        ]
+
     def write_continuously(self, steps: int) -> None:
         """Check that all nodes stay healthy while rows take a step to arrive, so that stores always lack some."""
-        self.claims.is_steady = True
+        self.claims.is_steady, self.claims.known_rollbacks = True, self.rollbacks_found()
         for _ in range(steps):
             self.begin_step()
             self.slow_links = {(one, other) for one in self.machines for other in self.machines}

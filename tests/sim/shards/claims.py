@@ -48,6 +48,7 @@ class ClaimChecks:
         self._booted_s: dict[Machine, float] = {}
         self.is_steady = False
         """Whether only writes happen, so that every node must stay healthy."""
+        self.known_rollbacks: list[int] = []
 
     def on_boot(self, machine: Machine) -> None:
         truth = self._truth
@@ -74,7 +75,7 @@ class ClaimChecks:
             self._check_reads(machine, store)
         self._check_ready(machine)
         self._check_restart(machine)
-        if self.is_steady:
+        if self.is_steady and self._cluster.rollbacks_found() == self.known_rollbacks:
             problems = self.health_problems(machine)
             require(not problems, f"flapping: under continuous writes, {machine} reports {problems}")
 
