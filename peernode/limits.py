@@ -260,6 +260,16 @@ FILE_SPACE_RESERVE_BYTES_MAX = 64 << 20
 """A large file leaves an eighth of the disk free, up to this much, because the daemon may use the same disk."""
 FILE_UNSYNCED_BYTES_MAX = 32 << 20
 """Data that is written to a large file between two syncs. A larger backlog would delay other writers on the disk."""
+FILE_HISTORY_DEFAULT_S = 7 * 86400
+"""How long `peernode files` keeps a replaced or deleted version, unless `--keep-deleted` is given."""
+FILE_HISTORY_BYTES_MAX = 1 << 30
+"""The disk space of one directory's history. Large files are dropped before small ones, oldest first."""
+FILE_HISTORY_FREE_BYTES = 1 << 30
+"""A history shrinks so that an eighth of its disk stays free, up to this much."""
+FILE_HISTORY_BYTES_MIN = 1 << 20
+"""The size below which a history does not shrink for lack of free space, because that would help no other program."""
+RECENT_CHANGES_MAX = 10
+"""The latest changes that the status report of a synchronized directory lists."""
 EARLIER_CONTENTS_KEPT = 32
 """Earlier contents of a synchronized file that a bridge recognizes in a restored directory. It recognizes older ones
 only by their modification time."""

@@ -19,7 +19,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from ..client import Client, PeernodeError
+from ..client import Client, NotAllowed, PeernodeError
 from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY_S
 from ..system import daemon_registry
 from .child_command import TERMINATION_SIGNALS
@@ -60,7 +60,7 @@ class Bridge:
 
     The bridge synchronizes `location`, a resolved path or a database URL, with `keyspace`. `kind` is "files",
     "keep" or "sync". `path` is the path as the user gave it, before symbolic links were resolved, or None for a
-    database server.
+    database server. A bridge that `is_read_only` also runs for a user who may not report: see `may_report`.
     """
 
     def __init__(
@@ -71,6 +71,8 @@ class Bridge:
         keyspace: str,
         log: Callable[[str], None],
         path: Path | None = None,
+        *,
+        is_read_only: bool = False,
     ) -> None:
         self.node, self.location, self.keyspace, self.log = node, location, keyspace, log
         self._path = path and path.absolute()
@@ -88,17 +90,39 @@ class Bridge:
         self._warnings: dict[str, str] = {}
         self._heartbeat: tuple[list[str], float] = [], -math.inf
         """The problems in the last heartbeat, and when it was sent."""
-        status = None
-        while status is None:
+        self.is_read_only, self.may_report = is_read_only, True
+        identity = None
+        while identity is None:
             with self.tolerating():
-                self._send_heartbeat([])
-                status = node.status()
-        self.name, self.cluster_id = status["name"], status["cluster_id"]
+                identity = self._introduce()
+        self.name, self.cluster_id = identity
         self.id = _short_hash(self.cluster_id, self.name, keyspace, location)
         self._key = f"{kind}/{self.name}/{self.id}"
         for signum in TERMINATION_SIGNALS:
             if signal.getsignal(signum) is not signal.SIG_IGN:
                 signal.signal(signum, self._stop)
+
+    def _introduce(self) -> tuple[str, str]:
+        """Send the first heartbeat. Return the node's name, and the id of its cluster if the user may read it."""
+        try:
+            self._send_heartbeat([])
+        except NotAllowed:
+            if not self.is_read_only:
+                raise
+            self.may_report = False
+        try:
+            status = self.node.status()
+            identity = status["name"], status["cluster_id"]
+        except NotAllowed:
+            if not self.is_read_only:
+                raise
+            identity = own_name(self.node), ""
+        if not self.may_report:
+            self.log(
+                "`files status` and `health` will not show this directory, because the user lacks the grant "
+                f"`write --keyspace {REPORTS_KEYSPACE}`"
+            )
+        return identity
 
     @property
     def is_stopped(self) -> bool:
@@ -257,6 +281,8 @@ class Bridge:
 
     def _publish(self) -> None:
         """Send the heartbeat and store the last report, if they have changed or are due again."""
+        if not self.may_report:
+            return
         messages = (*self._retry_problem(), *self._warnings.values(), *self._report.get("problems", ()))
         problems = [shortened(it) for it in messages if it][:BRIDGE_PROBLEMS_MAX]
         self._send_heartbeat(problems)
@@ -302,6 +328,11 @@ def exclusive_lock(lock: Path, location: str) -> Iterator[None]:
                 f"another peernode process is already replicating {location}", "stop that process first"
             ) from None
         yield
+
+
+def own_name(node: Client) -> str:
+    """Return the name of the daemon's member. Every user may read it."""
+    return node.members()[0]["name"]
 
 
 def shortened(text: str) -> str:

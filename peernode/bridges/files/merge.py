@@ -4,24 +4,29 @@ A local change is written with the causal context of the version that the direct
 version. A path without local changes is updated to the keyspace's version. The first bridge to see concurrent
 versions stores the losers in the keyspace as conflict copies. Their names are deterministic, so all bridges agree
 on them.
+
+A change of only the modification time is stored as the same version with another time. Every edit or delete of that
+version therefore supersedes it, also a concurrent one, and it causes no conflict.
 """
 
 from __future__ import annotations
 
 import errno
 import os
+import stat
 import time
 from collections.abc import Callable, Iterable
-from itertools import chain
 
 from ...client import PeernodeError
 from ..version_store import VersionStore, VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from .disk.directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, UnreadContent, UnsupportedPath
-from .disk.staged_file import StagedFile
 from .disk.watcher import walk
+from .history.archive import Archive, KeptVersion
+from .history.keeper import NO_ROOM_REASON, VersionKeeper
 from .ignore.rules import IGNORE_FILE, IgnoreRules
 from .large.large_files import CHANGED_REASON, LargeFiles, TransferPending
+from .merge_plan import MergePlan, write_order
 from .path_versions import (
     ABSENT,
     DIRECTORY,
@@ -48,6 +53,10 @@ PREEXISTING_MS = 0
 
 It is 0, so that the cluster's version wins the conflict.
 """
+BEHIND_REASON = (
+    "this node's daemon has an older version than the file; if the cluster was restored on purpose, "
+    "run peernode files verify --repair"
+)
 DIRECTORY_CONFLICTS = {
     errno.ENOTEMPTY: "the directory was deleted on another node, but is not empty on this node"
 }
@@ -56,42 +65,13 @@ DIRECTORY_CONFLICTS |= dict.fromkeys(
 )
 
 
-class MergePlan:
-    """The planned actions for one batch of paths.
-
-    `puts` go to the keyspace and `writes` to the directory. The path records in `before` are saved before either
-    happens, and those in `sent` after their put has succeeded. The daemon may refuse puts that name blobs, so
-    `large_puts` keeps them apart for each merged path. `staged` has the content of the large files in `writes`.
-    """
-
-    def __init__(self) -> None:
-        self.puts: list[VersionWrite] = []
-        self.large_puts: dict[bytes, list[VersionWrite]] = {}
-        self.staged: dict[bytes, StagedFile] = {}
-        self.writes: dict[bytes, tuple[ItemVersion, str]] = {}
-        self.before: dict[bytes, PathRecord] = {}
-        self.sent: dict[bytes, PathRecord] = {}
-
-    def add_puts(self, path: bytes, puts: list[VersionWrite]) -> None:
-        if any(body_of(it.version).large_content for it in puts):
-            self.large_puts[path] = puts
-        else:
-            self.puts += puts
-
-    def has_put(self, path: bytes) -> bool:
-        """Return whether the plan already writes this key to the keyspace.
-
-        A key is written at most once per batch. Any remaining work is found when the watch reports that write.
-        """
-        return any(it.key == path for it in chain(self.puts, *self.large_puts.values()))
-
-
 class PathMerger:
     """Sends local file changes to the keyspace, and applies remote changes to the directory.
 
     `blocked` maps each path that could not be merged to the reason. `keys_with_prefix` lists keys of the keyspace.
     `waiting` has the paths of the last batch that must be merged again when their transfers are done, and
-    `outdated` those that were skipped because they had changed meanwhile.
+    `outdated` those that must be merged again soon, as when they have changed meanwhile. If `is_receive_only`,
+    nothing is sent: a local change is recorded, and stays until the cluster's version changes.
     """
 
     def __init__(
@@ -104,8 +84,14 @@ class PathMerger:
         keys_with_prefix: Callable[[bytes], list[bytes]],
         saved: SavedFiles,
         large: LargeFiles,
+        archive: Archive,
+        *,
+        is_receive_only: bool = False,
     ) -> None:
-        self._large = large
+        self._large, self._keeper = large, VersionKeeper(archive, directory, large)
+        self._is_receive_only = is_receive_only
+        self._overrides: dict[bytes, bytes] = {}
+        """For each path, the change with which this bridge has last superseded a version whose chunks were lost."""
         self.waiting: set[bytes] = set()
         self.outdated: set[bytes] = set()
         self._directory, self._state_db, self._store, self._node = directory, state_db, store, node
@@ -126,10 +112,12 @@ class PathMerger:
         plan, were_blocked = MergePlan(), signatures.keys() & self.blocked.keys()
         self.waiting.clear()
         self.outdated.clear()
+        self._keeper.begin_batch()
         for path, stored in self._store.read(signatures).items():
             last_reason = self.blocked.pop(path, None)
             kind = body_of(resolve_siblings(stored)[0]).kind if stored.versions else ABSENT
-            if plan.has_put(path) or (not signatures[path] and is_ignored(path, kind == DIRECTORY)):
+            is_directory = (kind or self._state_db.get(path).local.kind) == DIRECTORY
+            if plan.has_put(path) or (not signatures[path] and is_ignored(path, is_directory)):
                 continue
             try:
                 on_disk = self._read(path, signatures[path])
@@ -143,6 +131,10 @@ class PathMerger:
                     self.blocked[path] = last_reason
             except OSError as error:
                 self.blocked[path] = error.strerror or str(error)
+        self._directory.sync()
+        for path in self._keeper.commit():
+            del plan.writes[path]
+            self.blocked[path] = NO_ROOM_REASON
         self._state_db.update(plan.before.items())
         self._revive_parents(path for path, it in plan.sent.items() if it.local.kind != ABSENT)
         self._send(plan, plan.puts)
@@ -151,6 +143,10 @@ class PathMerger:
                 self._send(plan, puts)
             except PeernodeError as error:
                 self.blocked[path] = error.message
+        self._state_db.update(
+            (path, record._replace(signature=self._directory.set_time(path, signatures[path], modified_ns)))
+            for path, (modified_ns, record) in plan.times.items()
+        )
         if plan.writes.keys() - were_blocked:  # retries of failed writes must not trigger a reload
             before_writing()
         return bool(plan.writes) and self._write(plan, were_blocked, is_ignored)
@@ -166,14 +162,24 @@ class PathMerger:
         return bool(stored.versions) and stored.context != self._state_db.get(path).context
 
     def _read(self, path: bytes, signature: StatSignature) -> PathState | None:
-        """Return the state of a path, or None if it no longer has `signature`. May raise TransferPending."""
+        """Return the state of a path, or None if it no longer has `signature`. May raise TransferPending.
+
+        A change is synced before anything is recorded about it. Otherwise a power cut could empty or remove the
+        file, and that would be sent as the next edit.
+        """
         try:
             on_disk = self._directory.read(path)
         except UnreadContent as unread:
             if unread.signature != signature:
                 return None
-            self._large.upload(path, signature)  # it will probably be sent, so one pass hashes and uploads it
+            if self._is_receive_only:
+                self._large.read(path, signature)
+            else:  # it will probably be sent, so one pass hashes and uploads it
+                self._large.upload(path, signature)
             return self._read(path, signature)
+        record = self._state_db.get(path)
+        if on_disk.summary != record.local or record.signature not in (None, signature):
+            self._directory.sync_change(path, on_disk.kind)
         return on_disk if self._directory.signature(path) == signature else None
 
     def _send(self, plan: MergePlan, puts: list[VersionWrite]) -> None:
@@ -181,6 +187,7 @@ class PathMerger:
         self._state_db.update(
             (path, it._replace(context=contexts[path])) for path, it in plan.sent.items() if path in contexts
         )
+        self._overrides |= {path: it for path, it in plan.overrides.items() if path in contexts}
         self.blocked |= {
             it.key: "the file has too many concurrent versions" for it in puts if it.key not in contexts
         }
@@ -200,8 +207,15 @@ class PathMerger:
         """
         summary = on_disk.summary
         recovered = self._state_db.get(path).recovered(summary, stored)
-        winner, losers = resolve_siblings(stored) if stored.versions else (None, [])
+        winner = resolve_siblings(stored)[0] if stored.versions else None
         resolution = self._classify(path, recovered, on_disk, signature)
+        if self._is_receive_only:
+            trusted = PathRecord() if resolution is PathResolution.OBSOLETE else recovered
+            record = self._without_sending(
+                PathRecord(trusted.version, trusted.context, summary, signature), stored
+            )
+            plan.before[path] = self._plan_receive(plan, path, record, on_disk, stored) if winner else record
+            return
         is_edit = resolution in (PathResolution.EDIT, PathResolution.BACKDATED_EDIT)
         record = recovered._replace(distrust=Distrust.NONE) if is_edit else PathRecord()
         if resolution is PathResolution.BACKDATED_EDIT and winner and body_of(winner).kind in (FILE, LINK):
@@ -233,41 +247,125 @@ class PathMerger:
             version = version._replace(at_ms=max(round(time.time() * 1000), winner.at_ms + 1))
             record = recovered  # if sending fails, the retry must reach the same resolution
         if version is None:
-            plan.before[path] = (
-                self._plan_receive(plan, path, record, stored, winner, losers) if winner else record
-            )
+            self._restore_chunks(path, on_disk, signature, stored)
+            plan.before[path] = self._plan_receive(plan, path, record, on_disk, stored) if winner else record
         elif on_disk.large_content and self._large.upload(path, signature) != on_disk.content:
             raise UnsupportedPath(CHANGED_REASON)
         else:
             plan.before[path] = record._replace(signature=None, outgoing=version._replace(body=summary))
             plan.sent[path] = PathRecord(summarized(version), "", summary, signature)
             plan.add_puts(path, [VersionWrite(path, version, context)])
+            self._keep_overwritten(path, record, on_disk, stored)
+
+    def _without_sending(self, record: PathRecord, stored: StoredVersions) -> PathRecord:
+        """Return the record of a path in a receive-only directory. Raises UnsupportedPath instead of a rollback."""
+        winner = summarized(resolve_siblings(stored)[0]) if stored.versions else None
+        is_behind = record.version and stored.is_before(record.version.change, record.version.past)
+        if record.local.is_like(body_of(winner) if winner else PathState()):
+            return record._replace(version=winner) if is_behind or record.has_local_change else record
+        if is_behind and record.version and (winner or body_of(record.version).kind != ABSENT):
+            raise UnsupportedPath(BEHIND_REASON)
+        return record
 
     def _plan_receive(
-        self,
-        plan: MergePlan,
-        path: bytes,
-        record: PathRecord,
-        stored: StoredVersions,
-        winner: ItemVersion,
-        losers: list[ItemVersion],
+        self, plan: MergePlan, path: bytes, record: PathRecord, on_disk: PathState, stored: StoredVersions
     ) -> PathRecord:
-        """Plan the merge of a path that has nothing to send. Return the record to save beforehand."""
-        body = body_of(winner)
-        if len(stored.versions) > 1:
-            puts = [*self._conflict_copies(path, losers, plan), VersionWrite(path, winner, stored.context)]
-            if contents := [content for it in puts if (content := body_of(it.version).large_content)]:
-                self._large.await_chunks(path, contents)
-            plan.add_puts(path, puts)
+        """Plan the merge of a stored path that has no edit to send. Return the record to save beforehand."""
+        if len(stored.versions) > 1 and not self._is_receive_only:
+            self._plan_resolution(plan, path, record, stored)
             return record
+        winner = resolve_siblings(stored)[0]
+        body, signature = body_of(winner), record.signature or ()
         if record.version and body.summary == body_of(record.version):
-            return record._replace(version=summarized(winner), context=stored.context)
+            record = record._replace(version=summarized(winner), context=stored.context)
+            return self._plan_time(plan, path, record, on_disk, winner)
         if body.kind == ABSENT == record.local.kind:
             return PathRecord(summarized(winner), stored.context)
+        is_only_copy = self._is_receive_only and record.has_local_change and record.local.kind != DIRECTORY
+        is_kept = (
+            record.local.kind and (record.version or is_only_copy) and not body.has_same_content(on_disk)
+        )
+        if is_kept:
+            self._keeper.prepare_large(path, on_disk, signature, body, is_only_copy=is_only_copy)
         if body.large_content:
             plan.staged[path] = self._large.download(path, body.large_content)
+        if is_kept:
+            kept = kept_version(path, record, on_disk, winner.node, body)
+            self._keeper.keep(kept, on_disk.content, is_only_copy=is_only_copy)
         plan.writes[path] = winner, stored.context
         return record._replace(signature=None, incoming=summarized(winner))
+
+    def _plan_resolution(
+        self, plan: MergePlan, path: bytes, record: PathRecord, stored: StoredVersions
+    ) -> None:
+        """Plan to replace concurrent versions by their winner, and to store the losers as conflict copies.
+
+        If one of them is this directory's, those whose chunks cannot be fetched are left out, and are not named as
+        obsolete. A bridge that has such a file sends it again, which starts the conflict anew. That is done once
+        for each change, so that two bridges cannot take turns for ever.
+        """
+        change = record.version.change if record.version else b""
+        available = stored
+        if change != self._overrides.get(path) and any(it.change == change for it in stored.current):
+            versions = tuple(
+                it for it in stored.versions if it.change == change or not self._is_lost(body_of(it))
+            )
+            available = stored._replace(versions=versions)
+        winner, losers = resolve_siblings(available)
+        puts = [*self._conflict_copies(path, losers, plan), VersionWrite(path, winner, stored.context)]
+        if contents := [content for it in puts if (content := body_of(it.version).large_content)]:
+            self._large.await_chunks(path, contents)
+        plan.add_puts(path, puts)
+        if available != stored:
+            plan.overrides[path] = change
+
+    def _plan_time(
+        self, plan: MergePlan, path: bytes, record: PathRecord, on_disk: PathState, winner: ItemVersion
+    ) -> PathRecord:
+        """Plan to send or apply a new modification time of an unchanged file. Return the record to save first."""
+        before, body = self._state_db.get(path), body_of(winner)
+        if (
+            on_disk.kind != FILE
+            or not body.has_same_content(on_disk)
+            or body.modified_ns == on_disk.modified_ns
+        ):
+            return record
+        if (
+            not self._is_receive_only
+            and before.local == record.local
+            and before.is_touched(record.signature or ())
+        ):
+            touched = winner._replace(body=body._replace(modified_ns=on_disk.modified_ns))
+            plan.add_puts(path, [VersionWrite(path, touched, record.context)])
+            plan.sent[path] = record
+            return before
+        if record.context != before.context:
+            plan.times[path] = body.modified_ns, record
+            return record._replace(context=before.context)
+        return record
+
+    def _is_lost(self, body: PathState) -> bool:
+        return bool(body.large_content and self._large.state(body.large_content).error)
+
+    def _restore_chunks(
+        self, path: bytes, on_disk: PathState, signature: StatSignature, stored: StoredVersions
+    ) -> None:
+        """Upload a large file again if a stored version has its content, and the daemon cannot fetch its chunks."""
+        if any(on_disk.has_same_content(body_of(it)) for it in stored.versions) and self._is_lost(on_disk):
+            self._large.upload(path, signature)
+
+    def _keep_overwritten(
+        self, path: bytes, record: PathRecord, on_disk: PathState, stored: StoredVersions
+    ) -> None:
+        """Keep the version that a local change replaces, unless it is large, while the daemon still has it.
+
+        If the users of all machines replace a version at the same time, no bridge removes it from a directory.
+        """
+        for version in stored.versions:
+            body = body_of(version)
+            is_replaced = record.version and version.change == record.version.change and body.kind != ABSENT
+            if is_replaced and not body.large_content and not body.has_same_content(on_disk):
+                self._keeper.keep(kept_version(path, record, body, self._node, on_disk), body.content)
 
     def _classify(
         self, path: bytes, record: PathRecord, on_disk: PathState, signature: StatSignature
@@ -358,7 +456,9 @@ class PathMerger:
         done: dict[bytes, PathRecord] = {}
 
         def is_local(path: bytes, is_directory: bool) -> bool:
-            return is_ignored(path, is_directory) or done.get(path, self._state_db.get(path)).is_leftover
+            record = done.get(path, self._state_db.get(path))
+            is_unsent = self._is_receive_only and not (record.version and body_of(record.version).kind)
+            return is_ignored(path, is_directory) or record.is_leftover or is_unsent
 
         for path in write_order(
             {path: body_of(version).kind == ABSENT for path, (version, _) in plan.writes.items()}
@@ -373,15 +473,28 @@ class PathMerger:
                     and summary.kind == DIRECTORY
                     and self._directory.has_only(path, is_local)
                 ):
-                    summary = self._directory.write(path, body, summary, plan.staged.get(path))
-                done[path] = PathRecord(summarized(version), context, summary, None)
+                    destination = self._keeper.destination(path)
+                    summary = self._directory.write(path, body, summary, plan.staged.get(path), destination)
+                    self._keeper.finish(path)
+                signature = self._directory.signature(path) if body.kind == FILE else ()
+                is_intact = signature[4:6] == (body.size, body.modified_ns)
+                done[path] = PathRecord(
+                    summarized(version), context, summary, signature if is_intact else None
+                )
             except OSError as error:
+                if error.errno == errno.ENOTEMPTY and self._large.is_transferring_below(path):
+                    self.outdated.add(path)
+                    continue
                 if error.errno == errno.ENOTEMPTY and self._state_db.get(path).version is None:
                     # A restored directory has new files, so it is sent as new.
                     done[path] = PathRecord(signature=None)
                 self.blocked[path] = DIRECTORY_CONFLICTS.get(error.errno or 0) or error.strerror or str(error)
                 # Not on the first failure: related changes may be in flight.
-                if error.errno in DIRECTORY_CONFLICTS and path in were_blocked:
+                if error.errno in MISSING_PATH_ERRNOS and self._is_receive_only:
+                    self._revert_parents(path)
+                elif (
+                    error.errno in DIRECTORY_CONFLICTS and path in were_blocked and not self._is_receive_only
+                ):
                     self._resolve_directory_conflict(path, error)
         self._directory.sync()
         self._state_db.update(done.items())
@@ -412,6 +525,13 @@ class PathMerger:
             ):
                 self._resurrect_directory(parent, on_disk)
 
+    def _revert_parents(self, path: bytes) -> None:
+        """Have the cluster's directories above `path` written again, after a user has removed them here."""
+        for parent in parents_of(path):
+            if parent and (record := self._state_db.get(parent)).local.kind != DIRECTORY:
+                self._state_db.update([(parent, record._replace(version=None, context=""))])
+                self.outdated.add(parent)
+
     def _resolve_directory_conflict(self, path: bytes, error: OSError) -> None:
         """Resurrect a directory that one node deleted while another node added a file to it."""
         parent = path.rpartition(b"/")[0]
@@ -439,7 +559,11 @@ class PathMerger:
             )
 
 
-def write_order(is_deleted_by_path: dict[bytes, bool]) -> list[bytes]:
-    """Order paths for writing: deletions first, children before parents; then the rest, parents first."""
-    deleted = sorted((path for path, is_deleted in is_deleted_by_path.items() if is_deleted), reverse=True)
-    return deleted + sorted(path for path, is_deleted in is_deleted_by_path.items() if not is_deleted)
+def kept_version(path: bytes, record: PathRecord, old: PathState, node: str, new: PathState) -> KeptVersion:
+    """Describe the state `old`, which the member `node` replaces by `new`, for the history."""
+    since_ms = (
+        record.version.at_ms if record.version and not record.has_local_change else old.modified_ns // 10**6
+    )
+    if record.signature and stat.S_ISREG(record.signature[0]):  # the writer's clock may be ahead
+        since_ms = min(since_ms, times_of(record.signature)[1] // 10**6)
+    return KeptVersion(path, old.summary, old.size, since_ms, node, is_deleted=new.kind == ABSENT)

@@ -2,8 +2,7 @@
 
 Changes are debounced: a path is merged once it has stopped changing. Before that, `VolumeMonitor` checks that the
 path is still on the same file system, and `RestoreDetector` checks that the change is not part of a restored
-backup. If the directory suddenly becomes empty, the bridge pauses, because an unmounted volume is more likely than
-a deliberate delete.
+backup. `RootMonitor` pauses the bridge while the directory is missing or suddenly empty.
 """
 
 from __future__ import annotations
@@ -15,25 +14,25 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterable
-from contextlib import closing
-from pathlib import Path
+from contextlib import nullcontext
 from typing import Any
 
 from ...client import Changes, PeernodeError
+from ...client.blobs import Blobs
 from ...limits import BRIDGE_BATCH_KEYS_MAX, DIRECTORY_PATHS_MAX
-from ...system import daemon_registry
 from ...text.progress import ProgressBar
-from ..child_command import check_command
-from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge, exclusive_lock, invalid_error
+from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge
 from ..replica_freshness import is_catching_up
 from .comparison.convergence_check import FilesStatusResponder, path_fields, skipped_problem
 from .comparison.verify import FileScrubber
 from .disk.directory_io import SyncedDirectory
 from .disk.watcher import FileWatcher
+from .history.archive import Archive
 from .ignore.rules import IGNORE_FILE, IgnoreRules, ignored_by_version_0_2
 from .large.large_files import LargeFiles
 from .large.large_format import file_version_store
-from .merge import PathMerger, write_order
+from .merge import PathMerger
+from .merge_plan import write_order
 from .path_versions import (
     ABSENT,
     DIRECTORY,
@@ -45,9 +44,11 @@ from .path_versions import (
     is_within,
 )
 from .reload.command import Reloader
-from .safeguards.missing_files import find_obstacle, has_lost_all_files, is_ignore_file, pause_message
-from .safeguards.mount_monitor import RESUME_FILE, VolumeMonitor, birth_time_ns
+from .report import RecentChanges, local_change_fields
+from .safeguards.missing_files import find_obstacle, is_ignore_file
+from .safeguards.mount_monitor import RESUME_FILE, VolumeMonitor
 from .safeguards.restore_detection import QUIET_S, RestoreDetector
+from .safeguards.root_monitor import RootMonitor
 from .safeguards.saved_copies import SavedFiles
 from .state_db import StateDb
 
@@ -60,36 +61,6 @@ SCAN_TIME_SHARE = 1 / 500
 """The fraction of time that an idle bridge spends on full scans, subject to `SCAN_INTERVAL_RANGE_S`."""
 RETRY_DELAY_RANGE_S = 1.0, 30.0
 """The initial and maximum backoff for retrying a path that could not be read or written."""
-
-
-def mirror(
-    bridge: Bridge, command: list[str], *, has_explicit_keyspace: bool, file_bytes_max: int, bar: ProgressBar
-) -> int:
-    """Synchronize the directory until the bridge is stopped. Return the exit code.
-
-    If the user passed --keyspace (`has_explicit_keyspace`), another directory on this node may share the keyspace.
-    Files larger than `file_bytes_max` are skipped. `bar` shows the progress of transfers. Raises PeernodeError.
-    """
-    root, home = Path(bridge.location), daemon_registry.home().resolve()
-    check_command(command)
-    if home.is_relative_to(root):
-        raise invalid_error(f"{root} contains this node's secrets, in {home}", "choose another directory")
-    state_path = home / ".files" / bridge.id
-    state_path.parent.mkdir(0o700, parents=True, exist_ok=True)
-    if not has_explicit_keyspace:
-        bridge.claim_default_keyspace(f"the keyspace {bridge.keyspace!r}")
-    with exclusive_lock(state_path.with_suffix(".lock"), str(root)), closing(StateDb(state_path)) as state_db:
-        if "inode" not in state_db.meta:
-            root.mkdir(exist_ok=True)
-            state_db.set_meta("is_new", True)
-        directory = SyncedDirectory(root, bridge.name, file_bytes_max)
-        saved = SavedFiles(state_path.with_suffix(".saved"), bridge.log)
-        with (
-            closing(Reloader(command, state_db, bridge)) as reloader,
-            closing(VolumeMonitor(directory, state_db)) as volumes,
-        ):
-            DirectoryMirror(bridge, directory, state_db, reloader, volumes, saved).run(bar)
-    return bridge.exit_code
 
 
 class DirectoryMirror:
@@ -107,18 +78,34 @@ class DirectoryMirror:
         reloader: Reloader,
         volumes: VolumeMonitor,
         saved: SavedFiles,
+        archive: Archive,
     ) -> None:
         self._bridge, self._directory, self._state_db, self._reloader = bridge, directory, state_db, reloader
         store = file_version_store(bridge.node, bridge.keyspace)
         self._large = LargeFiles(bridge, directory, state_db)
         self._merger = PathMerger(
-            directory, state_db, store, bridge.name, bridge.id, self._keys_with_prefix, saved, self._large
+            directory,
+            state_db,
+            store,
+            bridge.name,
+            bridge.id,
+            self._keys_with_prefix,
+            saved,
+            self._large,
+            archive,
+            is_receive_only=bridge.is_read_only,
         )
-        self._volumes, self._saved = volumes, saved
+        self._volumes, self._saved, self._archive = volumes, saved, archive
         self._restores = RestoreDetector(directory, state_db, bridge.log, self._recheck)
-        self._scrubber = FileScrubber(directory, state_db, store)
+        self._scrubber = FileScrubber(
+            directory, state_db, store, None if bridge.is_read_only else Blobs(bridge.node, bridge.keyspace)
+        )
         self._ignore_rules = IgnoreRules(directory.root)
-        self._watcher = FileWatcher(directory.root, bridge.wake)
+        self._watcher = FileWatcher(directory, bridge.wake)
+        self._root = RootMonitor(
+            bridge, directory, state_db, volumes, self._ignore_rules, self._distrust_root
+        )
+        self._recent = RecentChanges()
         if "has_git_rules" not in state_db.meta:
             self._distrust_ignored(ignored_by_version_0_2(directory.root), state_db.records)
             state_db.set_meta("has_git_rules", True)
@@ -134,7 +121,6 @@ class DirectoryMirror:
         self._scan_interval_s = SCAN_INTERVAL_RANGE_S[0]
         self._missed_by_inotify: set[bytes] = set()
         """Changed paths that a periodic scan has found, and that inotify has not reported so far."""
-        self._pause_reason = ""
         self._retries: dict[bytes, tuple[str, float]] = {}
 
     def run(self, bar: ProgressBar) -> None:
@@ -144,16 +130,19 @@ class DirectoryMirror:
                 changes = changes or self._start_watch()
                 if self._failure is not None:
                     raise self._failure
-                responder = responder or FilesStatusResponder(bridge)
-                with responder.responding(self._report):
+                if bridge.may_report and not responder:
+                    responder = FilesStatusResponder(bridge)
+                with responder.responding(self._report) if responder else nullcontext():
                     next_s = self._process_due()
+                self._archive.step()
+                bridge.warn("history", self._archive.problem)
                 next_s = min(
                     next_s,
                     self._reloader.step(is_idle=not self._remote_changes and next_s > time.monotonic()),
                 )
                 bridge.report(self._report)  # this fails while the daemon is down
                 bridge.log_state(
-                    self._pause_reason
+                    self._root.pause_reason
                     or f"synchronizing {bridge.location} with the keyspace {bridge.keyspace!r}"
                 )
                 if bar.is_enabled:
@@ -167,14 +156,17 @@ class DirectoryMirror:
     def _start_watch(self) -> Changes:
         bridge = self._bridge
         if not bridge.has_keyspace("manual"):
+            if bridge.is_read_only:
+                text = f"no machine has shared a directory through the keyspace {bridge.keyspace!r} yet"
+                raise PeernodeError(text, retryable=True)
             bridge.node.create_keyspace(bridge.keyspace, "manual")
-        if self._state_db.meta.get("is_new") and is_catching_up(bridge.node):
+        if self._state_db.meta.get("is_new") and not bridge.is_read_only and is_catching_up(bridge.node):
             # A file from an old machine image would win against its delete if it were sent before the delete
             # arrived.
             raise PeernodeError("this node is still catching up with the cluster", retryable=True)
         # Fetch the ignore file first, because it determines which other paths are synchronized.
         is_new = self._state_db.get(IGNORE_FILE).version is None
-        if is_new and self._check_root() and not self._directory.signature(IGNORE_FILE):
+        if is_new and self._root.check() and not self._directory.signature(IGNORE_FILE):
             self._merger.merge({IGNORE_FILE: ()}, self._ignore_rules.is_ignored, self._reloader.schedule)
         changes = bridge.node.watch(keyspace=bridge.keyspace)
         self._remote_changes = dict.fromkeys(self._state_db.records)
@@ -203,7 +195,7 @@ class DirectoryMirror:
 
     def _process_due(self) -> float:
         """Examine and merge the paths that are due. Return the monotonic time at which more work is due."""
-        if not self._check_root():
+        if not self._root.check():
             self._recheck(self._large.release_all())
             return time.monotonic() + 1
         self._collect_changes()
@@ -218,6 +210,8 @@ class DirectoryMirror:
             return now_s
         ready = self._defer_for_ignore_files(ready, now_s)
         self._restores.detect(signatures, ready, now_s)
+        if undecided := self._restores.undecided:
+            ready = {path: signature for path, signature in ready.items() if not is_within(path, undecided)}
         self._defer_rename_sources(ready, now_s)
         order = write_order(
             {
@@ -228,7 +222,7 @@ class DirectoryMirror:
         )
         order = [*order, *sorted(ready.keys() - order)]
         for start in range(0, len(order), BRIDGE_BATCH_KEYS_MAX):
-            if self._bridge.is_stopped or not self._check_root() or self._has_remounted():
+            if self._bridge.is_stopped or not self._root.check() or self._has_remounted():
                 break
             if len(order) > BRIDGE_BATCH_KEYS_MAX:
                 self._bridge.report(self._report)
@@ -259,7 +253,7 @@ class DirectoryMirror:
                 self._restores.release(path)
 
     def _merge(self, signatures: dict[bytes, StatSignature]) -> None:
-        before = {path: self._state_db.get(path).version for path in signatures}
+        before = {path: self._state_db.get(path) for path in signatures}
         if self._merger.merge(signatures, self._ignore_rules.is_ignored, self._reloader.schedule):
             self._reloader.schedule()
         for path in signatures:
@@ -268,7 +262,8 @@ class DirectoryMirror:
                 self._due[path] = math.inf
                 continue
             self._large.release(path)
-            self._reloader.observe(path, before[path])
+            self._reloader.observe(path, before[path].version)
+            self._recent.observe(path, before[path], self._state_db.get(path))
             del self._due[path]
             self._debouncing.pop(path, None)
             if path in self._missed_by_inotify:
@@ -280,8 +275,9 @@ class DirectoryMirror:
                 self._due[path] = time.monotonic() + DEBOUNCE_S
             else:
                 self._retries.pop(path, None)
-                if is_ignore_file(path) and self._merger.is_unfinished(path, before[path]):
+                if is_ignore_file(path) and self._merger.is_unfinished(path, before[path].version):
                     self._recheck([path])
+        self._recheck(self._merger.outdated - signatures.keys())
 
     def _block(self, path: bytes, reason: str) -> None:
         """Mark a path as blocked, and schedule a retry with exponential backoff.
@@ -435,8 +431,10 @@ class DirectoryMirror:
             self._unschedule(path)
             self._block(path, error.strerror or str(error))
             return None
-        if self._ignore_rules.is_ignored(
-            path, stat.S_ISDIR(signature[0]) if signature else record.local.kind == DIRECTORY
+        is_directory = stat.S_ISDIR(signature[0]) if signature else record.local.kind == DIRECTORY
+        is_known = signature or record.local.kind != ABSENT  # otherwise the merge goes by the cluster's kind
+        if all(
+            self._ignore_rules.is_ignored(path, it) for it in ([is_directory] if is_known else [False, True])
         ):
             self._distrust_ignored(self._ignore_rules.is_ignored, [path])
             self._unschedule(path)
@@ -478,48 +476,9 @@ class DirectoryMirror:
             self._due[path] = min(until_s, now_s + QUIET_S)
         return until_s <= now_s
 
-    def _check_root(self) -> bool:
-        """Return whether the root directory is usable: present, readable and not suddenly empty.
-
-        If it is usable again after being emptied or replaced, its paths are marked with a `Distrust` reason.
-        """
-        state_db, root = self._state_db, self._directory.root
-        try:
-            identity = {"inode": root.stat().st_ino % (1 << 63), "born_ns": birth_time_ns(os.fsencode(root))}
-            volume = self._volumes.root_volume_id()
-            os.scandir(root).close()
-        except (FileNotFoundError, NotADirectoryError):
-            state_db.set_meta("inode", -1)
-            self._pause_reason = pause_message(root, "missing")
-            return False
-        except OSError as error:
-            self._pause_reason = (
-                f"{root} cannot be read ({error.strerror}): nothing is synchronized until it can be"
-            )
-            return False
-        is_replaced = any(state_db.meta.get(name, value) != value for name, value in identity.items())
-        was_empty = state_db.meta.get("was_empty")
-        if has_lost_all_files(
-            self._directory, self._state_db, self._ignore_rules, at_least=1 if is_replaced or was_empty else 2
-        ):
-            state_db.set_meta("was_empty", True)
-            self._pause_reason = pause_message(root, "empty")
-            return False
-        if is_replaced or was_empty:
-            distrust = Distrust.RESTORED if state_db.meta.get("volume") == volume else Distrust.FOREIGN
-            self._restores.distrust(
-                [b""], distrust if is_replaced else Distrust.INTERRUPTED, time.monotonic()
-            )
-            self._bridge.log(
-                f"{root} was {'replaced' if is_replaced else 'emptied'}: "
-                "missing files are restored from the cluster, "
-                "and old files do not replace newer ones"
-            )
-            self._watcher.needs_full_scan = True
-        for name, value in (identity | {"volume": volume, "was_empty": False}).items():
-            state_db.set_meta(name, value)
-        self._pause_reason = ""
-        return True
+    def _distrust_root(self, reason: Distrust) -> None:
+        self._restores.distrust([b""], reason, time.monotonic())
+        self._watcher.needs_full_scan = True
 
     def _keys_with_prefix(self, prefix: bytes) -> list[bytes]:
         return [path for path in self._stored_keys if path.startswith(prefix)]
@@ -532,14 +491,17 @@ class DirectoryMirror:
         pending = len(self._due.keys() - blocked.keys())
         return {
             "files": state_db.file_count,
-            "total": state_db.checksum,
+            **local_change_fields(state_db, self._ignore_rules, is_receive_only=self._bridge.is_read_only),
+            "recent": list(self._recent.items),
+            "keep_deleted_s": self._archive.age_s,
+            "is_emptied": self._root.is_emptied,
             "pending": pending,
             "bytes_done": bytes_done,
             "bytes_remaining": bytes_remaining,
             "max_file_size": self._directory.file_bytes_max,
             "scanning": watcher.needs_full_scan,
             "responds": True,
-            "paused": self._pause_reason or None,
+            "paused": self._root.pause_reason or None,
             **path_fields(state_db.conflicts, blocked | self._volumes.blocked),
             "saved_in": str(self._saved.path) if self._saved.path.exists() else None,
             "problems": self._problems(failed),
@@ -549,5 +511,5 @@ class DirectoryMirror:
         """Return the problem messages for the status report. A path is included after its second failure."""
         blocked = {path: reason for path, reason in failed.items() if self._retries.get(path, ("",))[0]}
         blocked |= self._watcher.unreadable
-        problems = self._pause_reason, *self._volumes.blocked.values(), skipped_problem(blocked)
+        problems = self._root.pause_reason, *self._volumes.blocked.values(), skipped_problem(blocked)
         return list(filter(None, problems))

@@ -67,6 +67,11 @@ class PathState(NamedTuple):
         return LargeContent(self.content).reference.size if len(self.content) == REF_BYTES else 0
 
     @property
+    def size(self) -> int:
+        """The length of the content in bytes. Do not use it on a `summary`."""
+        return self.large_content.reference.size if self.large_content else len(self.content)
+
+    @property
     def summary(self) -> PathState:
         """A compact copy for change detection, with the content hashed and the modification time cleared."""
         if self.large_content:
@@ -82,6 +87,10 @@ class PathState(NamedTuple):
 
     def has_same_content(self, other: PathState) -> bool:
         return (self.kind, self.content) == (other.kind, other.content)
+
+    def is_like(self, other: PathState) -> bool:
+        """Return whether the kind, content and mode are equal. Owners are left out: only root can set them."""
+        return self.has_same_content(other) and self.mode == other.mode
 
 
 class Distrust(IntEnum):
@@ -143,6 +152,22 @@ class PathRecord(NamedTuple):
         return (
             self.local.kind == DIRECTORY and self.version is not None and body_of(self.version).kind == ABSENT
         )
+
+    @property
+    def has_local_change(self) -> bool:
+        """Whether the path differs from its version, as it may in a receive-only directory."""
+        expected = body_of(self.version) if self.version else PathState()
+        return not self.local.is_like(expected) and not self.is_leftover
+
+    def is_touched(self, signature: StatSignature) -> bool:
+        """Return whether a user has set a new modification time on the unchanged file that now has `signature`.
+
+        A copy with an earlier time is not counted, because it comes from a backup.
+        """
+        if not self.signature or self.distrust or self.local.kind != FILE:
+            return False
+        before_ns, after_ns = times_of(self.signature)[0], times_of(signature)[0]
+        return after_ns > before_ns or (after_ns < before_ns and signature[1] == self.signature[1])
 
     @property
     def written_ns(self) -> int:
@@ -291,13 +316,14 @@ def is_deleted_copy(version: ItemVersion, siblings: list[ItemVersion]) -> bool:
     return body_of(version).summary.fingerprint in deleted
 
 
-def rank(version: ItemVersion) -> tuple[bool, bool, int, bytes, tuple[bytes, ...]]:
+def rank(version: ItemVersion) -> tuple[bool, bool, int, bytes, tuple[bytes, ...], int]:
     """Return the sort key of concurrent versions; the highest wins.
 
-    An edit wins against a delete, a directory against a file, and otherwise the later version wins.
+    An edit wins against a delete, a directory against a file, and otherwise the later version wins. Only
+    touches of one version have the same id.
     """
-    kind = body_of(version).kind
-    return kind != ABSENT, kind == DIRECTORY, version.at_ms, version.change, version.past
+    kind, *_, modified_ns = body_of(version)
+    return kind != ABSENT, kind == DIRECTORY, version.at_ms, version.change, version.past, modified_ns
 
 
 def break_cycle(versions: tuple[ItemVersion, ...]) -> ItemVersion:

@@ -105,6 +105,7 @@ class StateDb:
     def _open(self, path: Path) -> None:
         self.records: dict[bytes, PathRecord] = {}
         self.conflicts: set[bytes] = set()
+        self.local_changes: set[bytes] = set()
         self.file_count = self.checksum = 0
         self._connection = sqlite3.connect(path)
         self._connection.executescript(SCHEMA)
@@ -136,6 +137,9 @@ class StateDb:
         self.conflicts.discard(path)
         if record.local.kind != ABSENT and CONFLICT_SUFFIX.search(path):
             self.conflicts.add(path)
+        self.local_changes.discard(path)
+        if record.has_local_change:
+            self.local_changes.add(path)
 
 
 def digest_of(summary: PathState) -> bytes:

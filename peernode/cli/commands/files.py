@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from pathlib import Path
 from typing import Any
@@ -13,17 +14,30 @@ from ...bridges.files.comparison.convergence_check import (
     NO_RESPONSE_MESSAGE,
     directory_statuses,
 )
+from ...bridges.files.comparison.repair import repair
 from ...bridges.files.comparison.verify import compare
 from ...bridges.files.disk.directory_io import SyncedDirectory
-from ...bridges.files.mirror import mirror
-from ...bridges.main_loop import Bridge, invalid_error, read_reports
-from ...bridges.replica_freshness import staleness_reasons
-from ...limits import SYNCED_FILE_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
+from ...bridges.files.history.archive import Archive, archive_path
+from ...bridges.files.history.replacer import Replacer
+from ...bridges.files.startup import mirror
+from ...bridges.main_loop import Bridge, invalid_error, own_name
+from ...bridges.replica_freshness import is_catching_up, staleness_reasons
+from ...client import Client, NotAllowed, PeernodeError
+from ...limits import FILE_HISTORY_DEFAULT_S, SYNCED_FILE_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
 from ...text.progress import ProgressBar, progress_text
-from ..global_options import GLOBAL_OPTIONS, CommandGroup, Context, NumberType, WrapperCommand, client_command
+from ..global_options import (
+    GLOBAL_OPTIONS,
+    CommandGroup,
+    Context,
+    Duration,
+    NumberType,
+    WrapperCommand,
+    client_command,
+)
 from ..log_timestamps import with_timestamps
-from ..output import one_line
+from ..output import one_line, printable
 from .doctor import EXIT_DEGRADED
+from .files_history import history, own_report, recover
 
 KEYSPACE = "files"
 SIZE = re.compile(r"(\d{1,20}(?:\.\d+)?)\s*(?:([kmgt])(i?b?)|b|bytes)?")
@@ -61,8 +75,23 @@ class FileSize(NumberType):
     metavar="SIZE",
     help="Neither send nor write files larger than this, such as 100MiB. Default: 4GiB.",
 )
+@click.option(
+    "--keep-deleted",
+    type=Duration(),
+    metavar="T",
+    default=FILE_HISTORY_DEFAULT_S * 1000,
+    show_default=False,
+    help="Keep replaced and deleted versions for this long, for `files recover`. 0 keeps none. Default: 7d.",
+)
+@click.option("--receive-only", is_flag=True, help="Apply the cluster's changes, and send none.")
 def keep(
-    context: Context, command: list[str], folder: Path, keyspace: str | None, max_file_size: int | None
+    context: Context,
+    command: list[str],
+    folder: Path,
+    keyspace: str | None,
+    max_file_size: int | None,
+    keep_deleted: int,
+    receive_only: bool,
 ) -> int:
     """Synchronize DIR between all nodes that run this command.
 
@@ -77,6 +106,7 @@ def keep(
     \b
     peernode files /etc/nginx/sites -- nginx -s reload
     peernode files ~/notes --keyspace notes
+    peernode files /srv/www --receive-only
     """
     if not folder.exists() and len(folder.parts) == 1:  # may be a mistyped subcommand
         raise invalid_error(
@@ -87,13 +117,20 @@ def keep(
     context = with_timestamps(context, bar)
     with bar, context.connect_persistent() as node:
         bridge = Bridge(
-            node, "files", str(folder.resolve()), keyspace or KEYSPACE, context.output.notice, folder
+            node,
+            "files",
+            str(folder.resolve()),
+            keyspace or KEYSPACE,
+            context.output.notice,
+            folder,
+            is_read_only=receive_only,
         )
         return mirror(
             bridge,
             command,
             has_explicit_keyspace=keyspace is not None,
             file_bytes_max=max_file_size or SYNCED_FILE_DEFAULT_BYTES,
+            history_s=keep_deleted / 1000,
             bar=bar,
         )
 
@@ -132,11 +169,18 @@ def status(context: Context, keyspace: str | None) -> None:
     metavar="NAME",
     help="Keyspace to compare with. Default: that of the running `peernode files DIR`, otherwise files.",
 )
-def verify(context: Context, folder: Path, keyspace: str | None) -> int:
+@click.option(
+    "--repair",
+    "repairs",
+    is_flag=True,
+    help="Revert the differences to the cluster's versions. The local ones are kept in the history.",
+)
+def verify(context: Context, folder: Path, keyspace: str | None, repairs: bool) -> int:
     """Read every file in DIR, compare it with the cluster's, and list the differences.
 
-    Content, type and mode are compared; owners and times are not. Nothing is changed, and `peernode files` need not
-    be running. Exit 8 if anything differs or cannot be read, or if this node may lack changes of another one.
+    Content, type and mode are compared; owners and times are not. Nothing is changed without --repair, and
+    `peernode files` need not be running. Exit 8 if anything differs or cannot be read, or if this node may lack
+    changes of another one.
 
     \b
     peernode files verify /etc/nginx/sites
@@ -147,19 +191,27 @@ def verify(context: Context, folder: Path, keyspace: str | None) -> int:
             f"the directory {root} does not exist", "check the path, and that its volume is mounted"
         )
     with context.connect() as node:
-        name = node.status()["name"]
-        running = (it for it in read_reports(node, "files") if (it["node"], it["place"]) == (name, str(root)))
-        report = next(running, {})
+        name = own_name(node)
+        report = own_report(node, root)
         keyspace = keyspace or report.get("keyspace", KEYSPACE)
         if node.keyspace(keyspace)["policy"] != "manual":
             raise invalid_error(
                 f"no directory is synchronized through the keyspace {keyspace!r}",
                 "pass the directory's keyspace with --keyspace",
             )
-        caveats = staleness_reasons(node)
+        caveats = doubts(node, repairs=repairs)
         directory = SyncedDirectory(root, name, report.get("max_file_size", SYNCED_FILE_BYTES_MAX))
         bar = ProgressBar(quiet=context.output.is_json or context.output.quiet)
         compared, reasons = compare(node, keyspace, directory, bar)
+        repaired: list[bytes] = []
+        if repairs and reasons:
+            archive = Archive(archive_path(root), report.get("keep_deleted_s", math.inf), context.note)
+            replacer = Replacer(directory, archive, name, bar, is_undo=False)
+            repaired, failures = repair(node, keyspace, replacer, reasons)
+            compared, reasons = compare(node, keyspace, directory, bar)
+            reasons |= {
+                path: f"cannot be repaired: {failures[path]}" for path in failures.keys() & reasons.keys()
+            }
     differences = [
         {"path": path.decode(errors="backslashreplace"), "why": reason}
         for path, reason in sorted(reasons.items())
@@ -167,8 +219,12 @@ def verify(context: Context, folder: Path, keyspace: str | None) -> int:
     is_equal = not differences and not caveats
     if context.output.is_json:
         document = {"folder": str(root), "keyspace": keyspace, "equal": is_equal, "doubts": caveats}
+        if repairs:
+            document["repaired"] = [path.decode(errors="backslashreplace") for path in repaired]
         context.output.document(document | {"compared": compared, "differences": differences})
     else:
+        for path in repaired:
+            print(f"{printable(path)}: reverted to the cluster's version")
         for it in differences:
             print(one_line(f"{it['path']}: {it['why']}"))
         for caveat in caveats:
@@ -177,8 +233,22 @@ def verify(context: Context, folder: Path, keyspace: str | None) -> int:
     return 0 if is_equal else EXIT_DEGRADED
 
 
+def doubts(node: Client, *, repairs: bool) -> list[str]:
+    """Return why the daemon may lack changes. Raises PeernodeError if a repair would apply outdated versions."""
+    try:
+        reasons = staleness_reasons(node)
+    except NotAllowed:
+        return ["it is unknown whether this daemon has all changes, because the user lacks `read --status`"]
+    if repairs and reasons and is_catching_up(node):
+        text = "nothing was repaired, because this node is still catching up with the cluster"
+        raise PeernodeError(text, code="unavailable", hint="try again when `peernode sync status` is in sync")
+    return reasons
+
+
 def status_notes(directory: dict[str, Any]) -> list[str]:
     node, more = directory["node"], directory["left_out_count"] - len(directory["left_out"])
+    local_changes = directory.get("local_changes", ())
+    more_changes = directory.get("local_change_count", 0) - len(local_changes)
     progress = progress_text(directory["bytes_done"], directory["bytes_remaining"])
     return [
         *(
@@ -192,6 +262,8 @@ def status_notes(directory: dict[str, Any]) -> list[str]:
         *(f"conflict in {directory['keyspace']}: {path}" for path in directory["conflicts"]),
         *(f"skipped on {node}: {it['path']}: {it['why']}" for it in directory["left_out"]),
         *([f"skipped on {node}: {more} more paths"] if more else []),
+        *(f"changed only on {node}: {path}" for path in local_changes),
+        *([f"changed only on {node}: {more_changes} more paths"] if more_changes else []),
         *([f"saved files on {node}: {directory['saved_in']}"] if directory["saved_in"] else []),
     ]
 
@@ -204,8 +276,10 @@ class FilesGroup(CommandGroup):
             name for it in keep.params if isinstance(it, click.Option) and not it.is_flag for name in it.opts
         }
         words = (it for previous, it in zip(["", *args], args, strict=False) if previous not in takes_value)
-        first = next((it for it in words if not it.startswith("-")), None)
-        if first is not None and first in self.commands:
+        first, second, *_ = *(it for it in words if it == "--" or not it.startswith("-")), None, None
+        # These subcommands need an argument, and version 0.3 took their names for directories.
+        is_directory = first in ("history", "recover") and second in (None, "--") and Path(first).is_dir()
+        if first is not None and first in self.commands and not is_directory:
             index = args.index(first)
             args = [first, *args[:index], *args[index + 1 :]]
         elif first is not None:
@@ -215,9 +289,9 @@ class FilesGroup(CommandGroup):
 
 files = FilesGroup(
     "files",
-    [keep, status, verify],
+    [keep, status, verify, history, recover],
     params=[*GLOBAL_OPTIONS],
-    subcommand_metavar="DIR [--keyspace NAME] [-- CMD...] | status | verify DIR",
+    subcommand_metavar="DIR [--keyspace NAME] [-- CMD...] | status | verify DIR | history DIR | recover DIR",
     help="Synchronize a directory between nodes.\n\nRun `peernode files DIR` on each node. "
     "For details, see: peernode files keep --help",
 )

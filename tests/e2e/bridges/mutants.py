@@ -19,8 +19,9 @@ from typing import Any
 from peernode.bridges.files import merge as merge_module
 from peernode.bridges.files import mirror
 from peernode.bridges.files.comparison import verify
+from peernode.bridges.files.disk import directory_io
 from peernode.bridges.files.large import transfers
-from peernode.bridges.files.mirror import DirectoryMirror
+from peernode.bridges.files.safeguards.root_monitor import RootMonitor
 from peernode.bridges.sql_keep import (
     base_image,
     base_policy,
@@ -156,6 +157,11 @@ def compares_soon() -> None:
     verify.PASS_INTERVAL_S, mirror.SCAN_INTERVAL_RANGE_S, mirror.OPEN_FILE_DEBOUNCE_S = 0.5, (0.5, 0.5), 0.5
 
 
+def syncs_as_tmpfs() -> None:
+    """Leave the pages of a user's file dirty, so that a later write through a mapping changes no timestamp."""
+    directory_io.sync_file = transfers.sync_file = lambda _: None
+
+
 def starts_soon() -> None:
     failover.FIRST_FILE_WAIT_S = 0
 
@@ -272,7 +278,7 @@ def losers_dropped() -> None:
 
 
 def empty_directory_believed() -> None:
-    wrap_attribute(DirectoryMirror, "_check_root", lambda *_: True)
+    wrap_attribute(RootMonitor, "check", lambda *_: True)
 
 
 if __name__ == "__main__":

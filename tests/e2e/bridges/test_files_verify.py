@@ -138,7 +138,7 @@ def test_a_running_bridge_finds_changes_that_it_was_not_notified_of(bridges):
     A second write to a mapped page changes no timestamp, and inotify misses a write through a hard link outside the
     directory.
     """
-    pair = DirectoryPair(bridges, FILES, changes=("compares_soon",))
+    pair = DirectoryPair(bridges, FILES, changes=("compares_soon", "syncs_as_tmpfs"))
     os.link(pair.two / "b", link := bridges.directory / "link")
     with (pair.two / "a").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
         mapped[:] = b"dirty"

@@ -150,7 +150,7 @@ def test_restored_large_files_do_not_roll_the_cluster_back(bridges):
 
 def test_change_without_a_new_time_is_found_and_the_old_content_saved(bridges):
     """The periodic comparison reads large files too, and finds a write through a memory mapping."""
-    pair = LargePair(bridges, changes=("compares_soon",))
+    pair = LargePair(bridges, changes=("compares_soon", "syncs_as_tmpfs"))
     (draft := bridges.directory / "draft").write_bytes(data := A[:300_000])
     with draft.open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapping:
         mapping[0] = data[0]  # only the first write to a clean page updates the times

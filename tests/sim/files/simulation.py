@@ -1,15 +1,18 @@
 """Runs the merge logic of `peernode files` on real directories, with simulated replication, time and randomness.
 
-Users edit and delete files, bridges run and crash, and replicas exchange writes, all in an order that the seed
-determines. Then the faults stop, and three invariants are checked:
+Users edit, touch and delete files, bridges run and crash, machines lose power, and replicas exchange writes, all in
+an order that the seed determines. Then the faults stop, and these invariants are checked:
 
 - Termination: the bridges stop writing.
 - Convergence: all directories have the same content.
-- No lost edit: every edit is in some file, unless a user overwrote or deleted it.
+- No lost edit: every edit is in some file, unless a user overwrote or deleted it, or a power cut took it before its
+  bridge had sent it.
+- Recovery: content that has reached a second machine is in some file or in some history. What a bridge has removed
+  from its directory is in the history of that machine.
 """
 
 import os
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from itertools import permutations
 from pathlib import Path
 from random import Random
@@ -19,9 +22,16 @@ from unittest.mock import patch
 
 from peernode.bridges.files import merge
 from peernode.bridges.files.disk.directory_io import SyncedDirectory
+from peernode.bridges.files.history.archive import Archive, read_archive
+from peernode.bridges.files.history.recovery import content_of
+from peernode.bridges.files.ignore.rules import TEMP_PREFIX
+from peernode.bridges.files.path_versions import body_of
+from peernode.bridges.files.safeguards import power_loss
 from peernode.bridges.files.safeguards.saved_copies import SavedFiles
 from peernode.bridges.files.state_db import StateDb
+from peernode.bridges.versions import unpack_version
 
+from .disks import Disk, syncing_to
 from .replicas import replicas
 
 NAME = "a.conf"
@@ -29,8 +39,12 @@ NAME = "a.conf"
 PHASES = 4
 """Each phase ends with a check: a later edit would hide a wrong outcome."""
 CHANGES = 1, 5
+ACTIONS = ("delete",) * 3 + ("edit",) * 2 + ("touch",)
 DELIVERIES = 5, 25
 CRASH_PROBABILITY = 0.1
+POWER_CUT_SHARE = 0.5
+"""The part of the crashes in which the whole machine loses power."""
+STATE_COMMITS_LOST_MAX = 3
 QUIET_ROUNDS_MAX = 50
 """Correct bridges need a few rounds: to resolve a conflict, to receive the result, and to write the file."""
 
@@ -40,26 +54,58 @@ class Crash(Exception):
 
 
 class Machine:
-    """A directory, its bridge and its replica."""
+    """A directory, its bridge, its history and its replica. The daemon syncs the replica, so it loses nothing."""
 
     def __init__(self, simulation, name, home, replica):
         self._simulation, self.name, self.replica = simulation, name, replica
-        self.root = home / name
+        self.root, self._history, self._saved = home / name, home / f"{name}.history", home / "saved"
         self.root.mkdir()
-        self.memory = StateDb(":memory:")
+        self._history.mkdir()
+        self.disk = Disk([self.root, self._history])
+        self.removed = set()
+        """The contents that the bridge has replaced or deleted."""
         self._touched = set()
-        self._directory = SyncedDirectory(self.root, name)
-        replica.after_write = self._directory.sync = simulation.maybe_crash
+        replica.after_write = simulation.maybe_crash
+        self.memory, self._commits = None, []
+        self._start_bridge()
+
+    def _start_bridge(self):
+        """Start with a state database that has the transactions in `_commits`."""
+        if self.memory:
+            self.memory.close()
+        self.memory = StateDb(":memory:")
+        update = self.memory.update
+        for records in self._commits:
+            update(records)
+
+        def commit(records):
+            if records := [it for it in records if it[1] != self.memory.get(it[0])]:
+                self._commits.append(records)
+                update(records)
+
+        self.memory.update = commit
+        self._directory = SyncedDirectory(self.root, self.name)
+        saved, archive = SavedFiles(self._saved, print), Archive(self._history, 3600, print)
         self._merger = merge.PathMerger(
             self._directory,
             self.memory,
-            replica,
-            name,
-            name,
+            self.replica,
+            self.name,
+            self.name,
             lambda _: [],
-            SavedFiles(home / "saved", print),
-            large=None,
+            saved,
+            None,
+            archive,
         )
+
+    @property
+    def recoverable(self):
+        """The contents that `files recover` can read from the history."""
+        contents = set()
+        for kept in read_archive(self._history, []):
+            with suppress(OSError), content_of(kept) as (content, _):
+                contents.add(content.decode())
+        return contents
 
     @property
     def files(self):
@@ -83,17 +129,46 @@ class Machine:
         self._before_change(name)
         (self.root / name).unlink(missing_ok=True)
 
+    def touch(self, name):
+        now_ns = self._simulation.tick() * 10**9
+        os.utime(self.root / name, ns=(now_ns, now_ns))
+        self._touched.add(name.encode())
+
     def run_bridge(self):
         """Merge all pending paths once. After a crash, the bridge starts again and examines every path."""
         if not self.pending:
             return
         paths, self._touched, self.replica.changed = sorted(self.pending), set(), set()
-        timestamps = {path: self._directory.signature(path) for path in paths}
+        timestamps, before = {path: self._directory.signature(path) for path in paths}, self.files
         try:
             self._merger.merge(timestamps, lambda *_: False, lambda: None)
+            has_crashed = False
         except Crash:
-            self._touched = {*paths, *self.replica.keys()}
+            has_crashed = True
         self._touched |= {path for path in paths if self._directory.signature(path) != timestamps[path]}
+        contents = set(self.files.values())
+        self.removed |= set(before.values()) - contents
+        self._simulation.spread |= {it for it in contents if not it.startswith(self.name)}
+        if has_crashed and self._simulation.rng.random() < POWER_CUT_SHARE:
+            self.lose_power()
+        elif has_crashed:
+            self._restart()
+
+    def lose_power(self, choose=None):
+        """Lose what was not synced. `choose` picks from the possible outcomes, which begin with the worst one."""
+        choose, before = choose or self._simulation.rng.choice, set(self.files.values())
+        self.disk.lose_power(choose)
+        del self._commits[max(0, len(self._commits) - choose(range(STATE_COMMITS_LOST_MAX + 1))) :]
+        self._simulation.written -= before - set(self.files.values()) - self._simulation.sent
+        self._restart()
+        power_loss.distrust_emptied_files(self._directory, self.memory)
+
+    def _restart(self):
+        self._start_bridge()
+        for name in self.root.iterdir():
+            if name.name.startswith(TEMP_PREFIX.decode()):
+                name.unlink()
+        self._touched = {*self.memory.records, *self.replica.keys(), *map(str.encode, self.files)}
 
     def _before_change(self, name):
         self._simulation.replaced.add(self.files.get(name))
@@ -107,8 +182,14 @@ class Simulation:
     def __init__(self, home, rng):
         self.rng, self._now_s = rng, 0
         self.crash_probability = 0.0
-        self.written, self.replaced = set(), set()
+        self.written, self.replaced, self.spread = set(), set(), set()
         self.machines = [Machine(self, f"n{it}", home, replica) for it, replica in enumerate(replicas(3), 1)]
+
+    @property
+    def sent(self):
+        """The contents that a bridge has given to its daemon."""
+        writes = (write for it in self.machines for write in it.replica.writes.values())
+        return {body_of(unpack_version(it.value)).content.decode() for it in writes}
 
     def tick(self):
         """Advance the virtual clock by one second, and return the time."""
@@ -120,16 +201,20 @@ class Simulation:
             raise Crash
 
     def change(self):
-        """Perhaps deliver some writes, then let a user edit or delete a file."""
+        """Perhaps deliver some writes, then let a user change a file."""
         while self.rng.random() < 0.5:
             self.deliver()
         machine = self.rng.choice(self.machines)
         name = self.rng.choice([NAME, *sorted(machine.files)]) if self.rng.random() < 0.1 else NAME
-        if name in machine.files and self.rng.random() < 0.6:
-            machine.delete(name)
-        else:
-            machine.edit(name)
+        action = self.rng.choice(ACTIONS) if name in machine.files else "edit"
+        getattr(machine, action)(name)
+        self.maybe_lose_power(machine)
         machine.run_bridge()
+        self.maybe_lose_power(machine)
+
+    def maybe_lose_power(self, machine):
+        if self.rng.random() < self.crash_probability:
+            machine.lose_power()
 
     def deliver(self):
         """Deliver the writes of one machine to another, whose bridge may or may not run before the next delivery."""
@@ -137,6 +222,7 @@ class Simulation:
         machine.replica.pull(other.replica)
         for _ in range(self.rng.choice((0, 1, 1, 2))):
             machine.run_bridge()
+        self.maybe_lose_power(machine)
 
     def settle(self):
         """Run without faults until nothing is pending, check the invariants, and return the files."""
@@ -155,11 +241,19 @@ class Simulation:
         assert all(files == first for files in others), f"the directories differ: {first}, {others}"
         lost = self.written - self.replaced - set(first.values())
         assert not lost, f"edits were lost: {sorted(lost)}"
+        histories = [it.recoverable | {"", *first.values()} for it in self.machines]
+        gone = self.spread - set().union(*histories)
+        assert not gone, f"contents cannot be recovered: {sorted(gone)}"
+        for machine, history in zip(self.machines, histories, strict=True):
+            assert machine.removed <= history, (
+                f"{machine.name} has not kept {sorted(machine.removed - history)}"
+            )
         return first
 
     def close(self):
         for machine in self.machines:
             machine.memory.close()
+            machine.disk.close()
 
 
 @contextmanager
@@ -169,6 +263,7 @@ def simulation_in(home, seed=0):
         simulation = stack.enter_context(closing(Simulation(home, Random(seed))))
         stack.enter_context(patch.object(merge, "time", SimpleNamespace(time=simulation.tick)))
         stack.enter_context(patch.object(merge, "os", SimpleNamespace(urandom=simulation.rng.randbytes)))
+        stack.enter_context(syncing_to([it.disk for it in simulation.machines], simulation.maybe_crash))
         yield simulation
 
 

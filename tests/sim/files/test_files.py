@@ -1,9 +1,15 @@
 """The merge decisions of `peernode files`, under schedules that can be replayed."""
 
+from operator import itemgetter
+
 import pytest
 
 from peernode.bridges.files import merge
+from peernode.bridges.files.disk.directory_io import SyncedDirectory
+from peernode.bridges.files.history.archive import Archive
+from peernode.bridges.files.history.keeper import VersionKeeper
 from peernode.bridges.files.path_versions import FILE, body_of, rank
+from peernode.bridges.files.safeguards import power_loss
 from peernode.bridges.versions import StoredVersions, nearest_ancestors
 
 from ..mutation import caught_by, mutants_of
@@ -27,7 +33,7 @@ def outcome_of(home, script):
     """Run a script and return the final files.
 
     `n1>n2` delivers n1's writes to n2. `n1:run` runs n1's bridge once, and so do `n1:edit` and `n1:delete`, after
-    changing the file.
+    changing the file. `n1:write` edits it without a run, and `n1:cut` loses all that n1 has not synced.
     """
     with simulation_in(home) as simulation:
         machines = {machine.name: machine for machine in simulation.machines}
@@ -36,9 +42,12 @@ def outcome_of(home, script):
             if step[2] == ">":
                 machines[argument].replica.pull(machine.replica)
                 continue
-            if argument != "run":
-                getattr(machine, argument)(NAME)
-            machine.run_bridge()
+            if argument == "cut":
+                machine.lose_power(itemgetter(0))
+            elif argument != "run":
+                getattr(machine, argument.replace("write", "edit"))(NAME)
+            if argument != "write":
+                machine.run_bridge()
         return simulation.settle()
 
 
@@ -76,8 +85,32 @@ def test_a_copy_from_an_old_image_does_not_win_against_a_delete_that_arrives_lat
     "seed", [*range(10), *(pytest.param(it, marks=pytest.mark.slow) for it in range(10, 60))]
 )
 def test_directories_converge_and_no_edit_is_lost(tmp_path, seed):
-    """Directories converge without losing an edit under concurrent edits, deletes, crashes and reordering."""
+    """Directories converge without losing an edit under concurrent edits, deletes, power cuts and reordering."""
     play(tmp_path, seed)
+
+
+@pytest.mark.parametrize(
+    ("script", "expected"),
+    [
+        ("n1:edit n1>n2 n2:run n1:cut", {NAME: "n1 at 1"}),
+        ("n1:edit n1>n2 n2:run n2:edit n2:cut", {NAME: "n2 at 2"}),
+        ("n1:edit n1:delete n1:cut", {}),
+        ("n1:edit n1>n2 n2:run n2:write n2:cut", {NAME: "n1 at 1", f"{NAME}.conflict-n2": ""}),
+    ],
+    ids=["new file", "edit", "delete", "unseen edit"],
+)
+def test_a_power_cut_does_not_spread(tmp_path, script, expected):
+    """What a bridge has sent survives on its own disk, and a file that was emptied before that replaces nothing."""
+    assert outcome_of(tmp_path, script) == expected
+
+
+@pytest.mark.parametrize(
+    ("change", "expected"), [("edit", {NAME: "n2 at 2"}), ("delete", {}), ("touch", {NAME: "n1 at 1"})]
+)
+def test_a_touch_never_wins_a_conflict(tmp_path, change, expected):
+    """A later `touch` on another machine neither displaces a change nor causes a conflict copy."""
+    assert outcome_of(tmp_path, f"n1:edit n1>n2 n2:run n2:{change} n1:touch") == expected
+    assert len({it.stat().st_mtime_ns for it in tmp_path.glob(f"n?/{NAME}")}) == len(expected)
 
 
 def test_the_same_seed_gives_the_same_files(tmp_path_factory):
@@ -127,6 +160,39 @@ def makes_no_conflict_copies(patch):
 def writes_no_files(patch):
     """Other machines' edits are not written to the directory."""
     patch.setattr(merge.PathMerger, "_write", lambda *_: [])
+
+
+@caught_by(in_new_home(outcome_of, "n1:edit n1>n2 n2:run n1:cut"), "edits were lost")
+def records_unsynced_names(patch):
+    """A file is synced before it is sent, but its directory is not."""
+    patch.setattr(SyncedDirectory, "sync", lambda _: None)
+
+
+@caught_by(in_new_home(outcome_of, "n1:edit n1>n2 n2:run n1:cut"), "edits were lost")
+def records_unsynced_data(patch):
+    """Only the directory of a file is synced before the file is sent, and an emptied file counts as an edit."""
+    patch.setattr(SyncedDirectory, "sync_change", lambda directory, path, _: directory._unsynced.add(path))
+    patch.setattr(power_loss, "distrust_emptied_files", lambda *_: None)
+
+
+@caught_by(in_new_home(outcome_of, "n1:edit n1>n2 n2:run n1:delete"), "contents cannot be recovered")
+def keeps_no_history(patch):
+    """No replaced version is kept."""
+    patch.setattr(VersionKeeper, "keep", lambda *_, **__: None)
+
+
+@caught_by(
+    in_new_home(outcome_of, "n1:edit n1>n2 n2:run n1:delete n2:delete"), "contents cannot be recovered"
+)
+def keeps_only_what_others_replace(patch):
+    """A version that a local user overwrites is not kept."""
+    patch.setattr(merge.PathMerger, "_keep_overwritten", lambda *_: None)
+
+
+@caught_by(in_new_home(outcome_of, "n1:edit n1>n2 n2:run n1:delete n1>n2 n2:run n2:cut"), "n2 has not kept")
+def does_not_sync_the_history(patch):
+    """The name of a kept version is not synced before the version is replaced."""
+    patch.setattr(Archive, "_adopt", lambda *_: None)
 
 
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)

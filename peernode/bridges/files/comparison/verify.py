@@ -162,20 +162,27 @@ class FileScrubber:
 
     Each second it compares a few of the bridge's path records with both the directory and the keyspace. `next_s` is
     the monotonic time at which `step` next has work. Large files are read in a separate, slower pass, whose results
-    the comparison then sees.
+    the comparison then sees. With `blobs`, it also finds large files whose chunks the daemon has lost.
     """
 
-    def __init__(self, directory: SyncedDirectory, state_db: StateDb, store: VersionStore) -> None:
-        self._directory, self._state_db, self._store = directory, state_db, store
+    def __init__(
+        self, directory: SyncedDirectory, state_db: StateDb, store: VersionStore, blobs: Blobs | None
+    ) -> None:
+        self._directory, self._state_db, self._store, self._blobs = directory, state_db, store, blobs
+        self._unconfirmed: list[bytes] = []
+        """The large files whose chunks have not been looked up in this round."""
         self._remaining: list[bytes] = []
         self._hashers: list[FileHasher] = []
-        self.next_s = time.monotonic() + 1
+        self.next_s = self._next_round_s = time.monotonic() + 1
 
     def step(self, now_s: float, is_in_sync: Callable[[bytes], bool]) -> list[tuple[bytes, str]]:
         """Check the next few paths for which `is_in_sync` is true. Return (path, description) per mismatch."""
         if now_s < self.next_s:
             return []
         self._hash_large_file()
+        if self._blobs and not self._unconfirmed and now_s >= self._next_round_s:
+            self._unconfirmed = [path for path, it in self._state_db.records.items() if it.local.large_size]
+            self._next_round_s = now_s + PASS_INTERVAL_S
         self._remaining = self._remaining or [
             path for path, it in self._state_db.records.items() if it.local.kind != ABSENT
         ]
@@ -183,7 +190,17 @@ class FileScrubber:
         del self._remaining[-FILES_SCRUBBED_PER_S:]
         self.next_s = now_s + (1 if self._remaining or self._hashers else PASS_INTERVAL_S)
         results = [(path, self._difference(path, stored)) for path, stored in self._store.read(paths).items()]
+        results += [(path, "has chunks that this node's daemon lacks") for path in self._incomplete_files()]
         return [(path, reason) for path, reason in results if reason and is_in_sync(path)]
+
+    def _incomplete_files(self) -> Iterator[bytes]:
+        if self._blobs is None:
+            return
+        for path in self._unconfirmed[-FILES_SCRUBBED_PER_S:]:
+            local = self._state_db.get(path).local
+            if local.large_size and self._blobs.state(LargeContent(local.content).reference).error:
+                yield path
+        del self._unconfirmed[-FILES_SCRUBBED_PER_S:]
 
     def _hash_large_file(self) -> None:
         if not self._hashers and not self._remaining:

@@ -37,6 +37,7 @@ from ..path_versions import (
     may_escape,
     parents_of,
 )
+from .read_only import real_mode, writable
 from .staged_file import StagedFile
 from .symlinks import UnportableLink, portable_target
 
@@ -120,16 +121,51 @@ class SyncedDirectory:
 
     @contextmanager
     def open_nearest_parent(self, path: bytes) -> Iterator[int]:
-        """Open the deepest existing directory above `path`."""
+        """Open the deepest existing directory above `path`, to create a file in it."""
         nearest = next(it for it in parents_of(path) if not it or self.is_directory(it))
-        with self._open_parent(nearest and nearest + b"/") as (parent, _):
+        with self._open_writable_parent(nearest and nearest + b"/") as (parent, _):
             yield parent
 
     def rename(self, path: bytes, new_path: bytes) -> None:
         """Rename a file durably within its directory. `new_path` must not exist."""
-        with self._open_parent(path) as (parent, name):
+        with self._open_writable_parent(path) as (parent, name):
             rename_at(parent, name, new_path.rpartition(b"/")[2], NO_REPLACE)
             os.fsync(parent)
+
+    def can_move(self, path: bytes, destination: Path) -> bool:
+        """Return whether a file can be renamed into the directory `destination`, and has no other name."""
+        with self._open_parent(path) as (parent, name):
+            status = os.lstat(name, dir_fd=parent)
+            try:  # a rename between two mounts fails before its source is looked up
+                os.rename(TEMP_PREFIX, os.fsencode(destination) + b"/" + TEMP_PREFIX, src_dir_fd=parent)
+            except OSError as error:
+                if error.errno != errno.ENOENT:
+                    return False
+        is_owner = os.geteuid() in (0, status.st_uid)
+        return is_owner and status.st_nlink == 1 and status.st_dev == destination.stat().st_dev
+
+    @contextmanager
+    def shared_with_bridge(self) -> Iterator[None]:
+        """Keep other processes from calling `clean_up` during the block."""
+        with open_fd(os.fsencode(self.root), OPEN_DIRECTORY_FLAGS, None) as root:
+            with suppress(OSError):  # the file system has no locks
+                fcntl.flock(root, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            yield
+
+    def clean_up(self, path: bytes) -> None:
+        """Remove what a killed process has left behind: a temporary file, or the write permission of a directory.
+
+        The path of a directory ends with a slash, or is empty.
+        """
+        with suppress(OSError), open_fd(os.fsencode(self.root), OPEN_DIRECTORY_FLAGS, None) as root:
+            try:
+                fcntl.flock(root, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            except OSError as error:
+                if error.errno == errno.EWOULDBLOCK:
+                    return
+            with self._open_writable_parent(path) as (parent, name):
+                if name:
+                    os.unlink(name, dir_fd=parent)
 
     def has_only(self, path: bytes, matches: Callable[[bytes, bool], bool]) -> bool:
         """Whether a directory is not empty, and `matches(path, is_directory)` is true of all its entries."""
@@ -147,12 +183,18 @@ class SyncedDirectory:
         return False
 
     def write(
-        self, path: bytes, body: PathState, before: PathState, staged: StagedFile | None = None
+        self,
+        path: bytes,
+        body: PathState,
+        before: PathState,
+        staged: StagedFile | None = None,
+        destination: Path | None = None,
     ) -> PathState:
         """Create, replace or delete `path` so that it matches `body`. Return a summary of the result.
 
         `before` is the `PathState.summary` that the path is expected to have. A file with other content is not
-        discarded. `staged` holds the content if `body` is a large file.
+        discarded. `staged` holds the content if `body` is a large file. The replaced file is moved to
+        `destination`, if that is given.
         """
         if body.kind == FILE:
             self.check_size(path, len(body.content))
@@ -163,7 +205,7 @@ class SyncedDirectory:
             )
         if body.kind == ABSENT == before.kind:
             return PathState()
-        with self._open_parent(path) as (parent, name):
+        with self._open_writable_parent(path) as (parent, name):
             self._unsynced.add(path)
             if before.kind == DIRECTORY != body.kind:
                 os.rmdir(name, dir_fd=parent)
@@ -182,7 +224,7 @@ class SyncedDirectory:
                 self._forget_if_changed(path)
                 os.rename(name, temp_name, src_dir_fd=parent, dst_dir_fd=parent)
             if exists:
-                self._discard_replaced(parent, temp_name, path, before)
+                self._discard_replaced(parent, temp_name, path, before, destination)
             if body.large_content and is_renamed(created, installed := self.signature(path)):
                 self.remember(path, installed, body.large_content)
             if body.kind == DIRECTORY:
@@ -192,14 +234,36 @@ class SyncedDirectory:
                     summary = set_owner_and_mode(directory, body)
         return PathState() if body.kind == ABSENT else summary
 
-    def sync(self) -> None:
-        """Fsync the parent directories of all written paths.
+    def set_time(self, path: bytes, signature: StatSignature, modified_ns: int) -> StatSignature:
+        """Set the modification time of a file, if it has `signature` and may be changed. Return what to record."""
+        with suppress(OSError), self.open_file(path) as file:
+            if signature_of(os.fstat(file)) == signature:
+                os.utime(file, ns=(os.fstat(file).st_atime_ns, modified_ns))
+                signature = signature_of(os.fstat(file))
+                if is_large_file(signature):
+                    self.remember(path, signature, self._large_contents[path][1])
+                sync_file(file)
+        return signature
 
-        Otherwise an old file could reappear after a power failure and be mistaken for a local edit.
+    def sync_change(self, path: bytes, kind: str) -> None:
+        """Sync what another program has written to `path`, which is now a `kind`. `sync` then covers its name."""
+        if kind in (FILE, DIRECTORY):
+            with self.open_file(path) as file:
+                sync_file(file)
+        self._unsynced.add(path)
+
+    def sync(self) -> None:
+        """Sync the directories above all changed paths. Call this before the changes are recorded.
+
+        Otherwise a power cut could undo a change, and the result would be mistaken for a local edit.
         """
-        for path in {it.rpartition(b"/")[0]: it for it in self._unsynced}.values():
-            with suppress(FileNotFoundError, NotADirectoryError), self._open_parent(path) as (parent, _):
-                os.fsync(parent)
+        for directory in sorted({it for path in self._unsynced for it in parents_of(path)}):
+            try:
+                with self._open_parent(directory and directory + b"/") as (parent, _):
+                    sync_file(parent)
+            except OSError as error:
+                if error.errno not in (*MISSING_PATH_ERRNOS, errno.EACCES):
+                    raise
         self._unsynced.clear()
 
     def _read_at(self, parent: int, name: bytes, path: bytes) -> PathState:
@@ -225,8 +289,10 @@ class SyncedDirectory:
         if path in self._large_contents and self._large_contents[path][0] != self.signature(path):
             del self._large_contents[path]
 
-    def _discard_replaced(self, parent: int, temp_name: bytes, path: bytes, expected: PathState) -> None:
-        """Delete a file that was just swapped out, unless it has changed or is open for writing.
+    def _discard_replaced(
+        self, parent: int, temp_name: bytes, path: bytes, expected: PathState, destination: Path | None
+    ) -> None:
+        """Delete or move away a file that was just swapped out, unless it has changed or is open for writing.
 
         Such a file gets its name back if that is free, and otherwise becomes a conflict copy.
         """
@@ -235,12 +301,21 @@ class SyncedDirectory:
             if not is_open_for_writing(parent, temp_name) and self._read_at(
                 parent, temp_name, path
             ).summary.has_same_content(expected):
+                if destination:
+                    with suppress(OSError):  # the history then lists the version without its content
+                        os.rename(temp_name, destination, src_dir_fd=parent)
+                        return
                 os.unlink(temp_name, dir_fd=parent)
                 return
         for candidate in chain([name], conflict_paths(name, self._node)):
             with suppress(FileExistsError):
                 rename_at(parent, temp_name, candidate, NO_REPLACE)
                 return
+
+    @contextmanager
+    def _open_writable_parent(self, path: bytes) -> Iterator[tuple[int, bytes]]:
+        with self._open_parent(path) as (parent, name), writable(parent):
+            yield parent, name
 
     @contextmanager
     def _open_parent(self, path: bytes) -> Iterator[tuple[int, bytes]]:
@@ -308,19 +383,28 @@ def finish_file(file: int, body: PathState) -> PathState:
     return summary
 
 
+def sync_file(file: int) -> None:
+    """Sync an open file or directory, unless its file system is read-only or has no such operation."""
+    try:
+        os.fsync(file)
+    except OSError as error:
+        if error.errno not in (errno.EINVAL, errno.EROFS):
+            raise
+
+
 def set_owner_and_mode(file: int, body: PathState) -> PathState:
     """Apply the owner and mode in `body` to an open file, where permitted. Return its new summary."""
     for owner in ((owner_id(body.user, is_user=True), -1), (-1, owner_id(body.group, is_user=False))):
         with suppress(OSError):
             os.fchown(file, *owner)
     with suppress(PermissionError):
-        os.fchmod(file, body.mode | os.fstat(file).st_mode & (stat.S_ISGID | stat.S_ISVTX))
+        os.fchmod(file, body.mode | real_mode(os.fstat(file).st_mode) & (stat.S_ISGID | stat.S_ISVTX))
     return state_from_stat(body.kind, body.content, os.fstat(file)).summary
 
 
 def state_from_stat(kind: str, content: bytes, status: os.stat_result) -> PathState:
     user, group = owner_name(status.st_uid, is_user=True), owner_name(status.st_gid, is_user=False)
-    return PathState(kind, content, status.st_mode & 0o777, user, group, status.st_mtime_ns)
+    return PathState(kind, content, real_mode(status.st_mode) & 0o777, user, group, status.st_mtime_ns)
 
 
 @lru_cache(256)

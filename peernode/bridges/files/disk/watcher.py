@@ -12,13 +12,13 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
-from pathlib import Path
 
 from inotify_simple import INotify, flags
 
 from ..ignore.rules import TEMP_PREFIX, IgnoreRules
 from ..path_versions import StatSignature
-from .directory_io import MISSING_PATH_ERRNOS, signature_of
+from .directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, signature_of
+from .read_only import real_mode
 from .staged_file import STAGED_PREFIX
 
 ENTRY_EVENTS = flags.CREATE | flags.DELETE | flags.MOVED_FROM | flags.MOVED_TO
@@ -37,8 +37,8 @@ class FileWatcher:
     report every change, `inotify_error` gives the reason.
     """
 
-    def __init__(self, root: Path, wake: Callable[[], None]) -> None:
-        self._root, self._wake = os.fsencode(root), wake
+    def __init__(self, directory: SyncedDirectory, wake: Callable[[], None]) -> None:
+        self._directory, self._root, self._wake = directory, os.fsencode(directory.root), wake
         self.changed_paths: set[bytes] = set()
         self.needs_full_scan, self.inotify_error = True, ""
         self.unreadable: dict[bytes, str] = {}
@@ -63,11 +63,13 @@ class FileWatcher:
             if name.startswith(STAGED_PREFIX):
                 continue
             if name.startswith(TEMP_PREFIX):
-                # A bridge was killed while it wrote this file.
-                with suppress(OSError):
-                    os.unlink(self._root + b"/" + path)  # noqa: PTH108
-            else:
-                yield path, signature
+                self._directory.clean_up(path)
+                continue
+            if real_mode(signature[0]) != signature[0]:
+                self._directory.clean_up(path + b"/")
+            yield path, signature
+        if real_mode(mode := self._directory.root.stat().st_mode) != mode:
+            self._directory.clean_up(b"")
         self.unreadable = unreadable
         for watch in self._directories.keys() - watched:
             del self._directories[watch]

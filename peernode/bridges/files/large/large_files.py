@@ -15,7 +15,7 @@ from functools import partial
 from typing import TypeVar
 
 from ....client import PeernodeError
-from ....client.blobs import Blobs
+from ....client.blobs import Blobs, BlobState
 from ....limits import BRIDGED_BYTES_MAX, SHORT_TRANSFER_BYTES_MAX
 from ...main_loop import Bridge
 from ..disk.directory_io import SyncedDirectory, UnsupportedPath, too_large_reason
@@ -26,6 +26,7 @@ from .transfers import (
     Arrival,
     DirectoryOpener,
     Download,
+    Hashing,
     LocalCopy,
     Superseded,
     Transfer,
@@ -79,6 +80,19 @@ class LargeFiles:
         transfer = self._transfers.get(path)
         return transfer is not None and transfer.bytes_done > 0 and transfer.error is None
 
+    def is_transferring(self, path: bytes) -> bool:
+        return path in self._transfers
+
+    def is_transferring_below(self, directory: bytes) -> bool:
+        return any(it.startswith(directory + b"/") for it in self._transfers)
+
+    def is_copying(self, path: bytes) -> bool:
+        return isinstance(self._transfers.get(path), LocalCopy)
+
+    def state(self, content: LargeContent) -> BlobState:
+        """Return how much of a file the daemon holds, and why it cannot fetch the rest."""
+        return Blobs(self._bridge.node, self._bridge.keyspace).state(content.reference)
+
     def take_done(self) -> Iterator[bytes]:
         """Yield the paths whose transfers have ended since the last call."""
         for pool in self._pools.values():
@@ -94,6 +108,12 @@ class LargeFiles:
         content = self._result(Upload(path, self._directory, signature, growth_bytes)).content
         self._directory.remember(path, signature, content)
         return content
+
+    def read(self, path: bytes, signature: StatSignature) -> None:
+        """Return once the directory knows the content of a local file. Nothing is uploaded."""
+        self._directory.remember(
+            path, signature, self._result(Hashing(path, self._directory, signature)).content
+        )
 
     def await_chunks(self, path: bytes, contents: list[LargeContent]) -> None:
         """Return once the daemon holds all of `contents`, which stored versions of `path` name."""
@@ -111,16 +131,19 @@ class LargeFiles:
     ) -> StagedFile | None:
         """Return a copy of `content` in another directory, or None if the pending merge has already been given one.
 
-        It is read from the local file if its signature is passed as `local`, and otherwise from the daemon.
+        It is read from the local file if its signature is passed as `local`, and otherwise from the daemon. A failure
+        is raised only once, so that a merge that can do without the copy is not sent back to it.
         """
         if self._saved.get(path) == content:
             return None
-        if local:
-            staged = self._result(LocalCopy(path, self._directory, local, open_directory)).staged
-        else:
-            staged = self._result(Download(path, content, open_directory, "saved")).staged
         self._saved[path] = content
-        return staged
+        try:
+            if local:
+                return self._result(LocalCopy(path, self._directory, local, open_directory)).staged
+            return self._result(Download(path, content, open_directory, "saved")).staged
+        except (TransferPending, PeernodeError):
+            del self._saved[path]
+            raise
 
     def release(self, path: bytes) -> None:
         """Cancel the transfer of `path`, or free its result."""

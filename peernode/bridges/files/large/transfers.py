@@ -14,9 +14,9 @@ from contextlib import AbstractContextManager, ExitStack, closing
 from queue import PriorityQueue
 
 from ....client import Client, PeernodeError
-from ....client.blobs import Blobs
+from ....client.blobs import Blobs, chunk_of, reference_of
 from ....limits import FILE_TRANSFERS_MAX
-from ..disk.directory_io import SyncedDirectory, signature_of
+from ..disk.directory_io import SyncedDirectory, signature_of, sync_file
 from ..disk.staged_file import StagedFile
 from ..path_versions import LargeContent, StatSignature, size_of, times_of
 from .large_format import read_chunks
@@ -66,6 +66,7 @@ class Transfer:
         if not fraction_ns:  # another write within the same tick would leave the signature unchanged
             self.released.wait(min(COARSE_TICK_S, changed_s + COARSE_TICK_S - time.time()))
         with directory.open_file(self.path) as file:
+            sync_file(file)  # the merge must sync it, and would wait too long
             for chunk in self._counted(read_chunks(file)):
                 if signature_of(os.fstat(file)) != signature:
                     break
@@ -93,6 +94,21 @@ class Upload(Transfer):
         for chunk in self._read_unchanged(self._directory, self._signature):
             upload.add(chunk)
         self.content = LargeContent(upload.finish().packed)
+        return True
+
+
+class Hashing(Transfer):
+    """Determines the `content` of a local file without giving it to the daemon."""
+
+    content: LargeContent
+
+    def __init__(self, path: bytes, directory: SyncedDirectory, signature: StatSignature) -> None:
+        super().__init__(path, size_of(signature), signature)
+        self._directory, self._signature = directory, signature
+
+    def run(self, blobs: Blobs, held: ExitStack, wait_s: float) -> bool:
+        chunks = list(map(chunk_of, self._read_unchanged(self._directory, self._signature)))
+        self.content = LargeContent(reference_of(chunks).packed)
         return True
 
 

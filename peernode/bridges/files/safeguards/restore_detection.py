@@ -10,7 +10,8 @@ cases:
    unchanged files were recreated.
 
 The paths in a restored directory are marked with a `Distrust` reason, on which `PathMerger` acts. A single outdated
-file is treated as a deliberate rollback.
+file is treated as a deliberate rollback. Large files are classified by their size and time, but case 3 depends on the
+absence of new content, so its verdict waits until they have been read.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from contextlib import suppress
 from enum import Enum, auto
 from typing import NamedTuple
 
+from ..comparison.verify import FileHasher
 from ..disk.directory_io import SyncedDirectory, UnreadContent, signature_of
 from ..path_versions import (
     ABSENT,
@@ -49,6 +51,8 @@ DIRECTORY_QUIET_S = 2.0
 """How long changes are delayed after a directory is removed, which often precedes the extraction of an archive."""
 EVIDENCE_S_MAX = 10.0
 """How long an observed change remains evidence of a restore while suspicious changes keep occurring."""
+READ_STEP_S = 0.2
+"""How long large files are read in one iteration of the main loop."""
 BACKDATED_NS = 10**8
 """A modification time that is this much earlier than the inode's change time was set explicitly."""
 
@@ -66,6 +70,8 @@ class PathChange(Enum):
     """The file has earlier content with a new modification time."""
     COPIED = auto()
     """The file has the same content and modification time, but its inode has changed."""
+    REWRITTEN = auto()
+    """A large file has a new modification time, and is not known to have new content."""
     METADATA = auto()
     """The path's mode or owner has changed, or a deleted directory has reappeared."""
 
@@ -75,6 +81,7 @@ class ObservedChange(NamedTuple):
     signature: StatSignature
     at_s: float
     before: PathRecord
+    is_guess: bool
 
 
 class RestoreDetector:
@@ -100,12 +107,17 @@ class RestoreDetector:
         """Directories that were replaced or recreated since their files were last seen, with the detection time."""
         self._directories: dict[bytes, tuple[StatSignature, int]] = {}
         """The stat signature and birth time of directories, cached for one iteration of the main loop."""
+        self.undecided: set[bytes] = set()
+        """Directories that are restored unless a large file in them is new. Their paths must not be merged yet."""
+        self._hasher: FileHasher | None = None
         self._busy_s = self._removed_s = self._appeared_s = -math.inf
         self._is_upgrading = bool(state_db.records) and "has_volumes" not in state_db.meta
 
     def begin_iteration(self, now_s: float) -> None:
         """Start an iteration of the main loop: clear the stat cache and discard expired evidence."""
         self._directories.clear()
+        if self.undecided:
+            return
         is_quiet = not self._waiting and now_s > self._busy_s + QUIET_S
         since_s = now_s - (QUIET_S if is_quiet else EVIDENCE_S_MAX)
         self._observed = {
@@ -119,21 +131,28 @@ class RestoreDetector:
         record = self._state_db.get(path)
         self._record_replaced(path, signature, record, now_s)
         self.release(path)
-        change = None
-        with suppress(OSError):  # the merge reports the error
+        change, is_guess = None, False
+        try:
             change = self._classify(path, signature, record)
+        except UnreadContent:
+            change, is_guess = (
+                None if record.incoming else self._classify_unread(path, signature, record),
+                True,
+            )
+        except OSError:
+            pass  # the merge reports the error
         if change is None:
             self._observed.pop(path, None)
             return
-        self._observed[path] = ObservedChange(change, signature, now_s, record)
+        self._observed[path] = ObservedChange(change, signature, now_s, record, is_guess)
         if change is not PathChange.MISSING:
             self._appeared_s = now_s
         elif record.local.kind == DIRECTORY:
             self._removed_s = now_s
-        if change is not PathChange.NEW_CONTENT:
+        if change not in (PathChange.NEW_CONTENT, PathChange.REWRITTEN):
             self._busy_s = now_s
-        if change not in (PathChange.NEW_CONTENT, PathChange.COPIED):
-            self._waiting.add(path)
+            if change is not PathChange.COPIED or record.is_touched(signature):
+                self._waiting.add(path)
 
     def release(self, path: bytes) -> None:
         """Record that the change of a path was merged, or no longer needs to be."""
@@ -163,8 +182,13 @@ class RestoreDetector:
         }
         outdated = self._outdated() if ready and self._waiting else set()
         evidence.update(self._evidence_from_outdated(outdated))
-        if not waiting.isdisjoint(ready):  # until then, new content may still appear
-            evidence.update(self._evidence_without_new_content())
+        if self.undecided or not waiting.isdisjoint(ready):  # until then, new content may still appear
+            self._read_guessed_files()
+            candidates = self._evidence_without_new_content()
+            self.undecided = directories_of(self._guessed()).intersection(
+                it for it in candidates if it is not None
+            )
+            evidence.update(candidates - self.undecided)
         restored: dict[bytes, None] = {}
         for directory in sorted(it for it in evidence if it is not None):
             if not is_within(directory, self._restored) and not is_within(directory, restored):
@@ -193,6 +217,26 @@ class RestoreDetector:
         self._restored |= dict.fromkeys(directories, (now_s, reason))
         self._recheck(paths)
 
+    def _guessed(self) -> set[bytes]:
+        return {path for path, it in self._observed.items() if it.is_guess}
+
+    def _read_guessed_files(self) -> None:
+        """Read the large files in undecided directories for a while, and correct the guesses about them."""
+        until_s = time.monotonic() + READ_STEP_S
+        for path in sorted(it for it in self._guessed() if is_within(it, self.undecided)):
+            observed, change = self._observed[path], None
+            if not self._hasher or (self._hasher.path, self._hasher.signature) != (path, observed.signature):
+                self._hasher = FileHasher(self._synced_dir, path, observed.signature)
+            with suppress(OSError):  # it has changed again, or the merge reports the error
+                while not self._hasher.step(1):
+                    if time.monotonic() > until_s:
+                        return
+                change = self._classify(path, observed.signature, observed.before)
+            self._observed[path] = observed._replace(change=change or PathChange.REWRITTEN, is_guess=False)
+            self._hasher = None
+            if time.monotonic() > until_s:
+                return
+
     def _mark(self, paths: Iterable[bytes], reason: Distrust) -> None:
         records = ((path, self._state_db.get(path)) for path in paths)
         self._state_db.update(
@@ -207,10 +251,7 @@ class RestoreDetector:
             return None if record.local.kind == ABSENT else PathChange.MISSING
         if record.version is None:
             return None if is_directory else PathChange.NEW_CONTENT
-        try:
-            summary = self._synced_dir.read(path).summary
-        except UnreadContent:
-            return None if record.incoming else self._classify_unread(path, signature, record)
+        summary = self._synced_dir.read(path).summary
         if record.incoming and summary.has_same_content(body_of(record.incoming)):
             return None
         if is_directory:
@@ -232,10 +273,8 @@ class RestoreDetector:
                 return PathChange.UNDELETED
         return PathChange.REVERTED if had_content else PathChange.NEW_CONTENT
 
-    def _classify_unread(
-        self, path: bytes, signature: StatSignature, record: PathRecord
-    ) -> PathChange | None:
-        """Classify a large file by its size and time, because the other evidence would expire while it is read.
+    def _classify_unread(self, path: bytes, signature: StatSignature, record: PathRecord) -> PathChange:
+        """Classify a large file by its size and time, because reading every changed file twice would take too long.
 
         The merge compares the actual content before it acts on a resulting `Distrust`.
         """
@@ -258,7 +297,7 @@ class RestoreDetector:
                 return PathChange.UNDELETED
         if had_size:
             return PathChange.REVERTED
-        return None if has_same_size else PathChange.NEW_CONTENT
+        return PathChange.REWRITTEN if has_same_size else PathChange.NEW_CONTENT
 
     def _record_replaced(
         self, path: bytes, signature: StatSignature, record: PathRecord, now_s: float

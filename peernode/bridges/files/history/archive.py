@@ -1,0 +1,266 @@
+"""Keeps replaced and deleted versions outside the synchronized directory, within an age and a size.
+
+The archive is a directory of two kinds of files, and has no index that could be lost or need space:
+
+- A segment, `TIME-LENGTH-CRC.versions`, describes the versions that were replaced together at TIME, in nanoseconds.
+  Its header, which has that length and checksum, is a MessagePack array of `KeptVersion`. The contents of the small
+  files and links follow.
+- `HASH.content` is the content of a large file, which was moved or copied there.
+
+To free space, a content file is deleted or a segment is cut after its header. Both work on a full disk. The header
+stays, so that `recover` can name what it cannot bring back.
+"""
+
+from __future__ import annotations
+
+import errno
+import math
+import os
+import re
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, suppress
+from enum import Enum, auto
+from hashlib import blake2b
+from pathlib import Path
+from typing import NamedTuple
+from zlib import crc32
+
+import msgpack
+
+from ....limits import FILE_HISTORY_BYTES_MAX, FILE_HISTORY_BYTES_MIN, FILE_HISTORY_FREE_BYTES
+from ....system import daemon_registry
+from ..disk.directory_io import OPEN_DIRECTORY_FLAGS, open_fd
+from ..disk.staged_file import StagedFile
+from ..path_versions import PathState, display_path
+
+SEGMENT_NAME = re.compile(r"(\d{20})-(\d+)-(\d+)\.versions")
+CONTENT_SUFFIX = ".content"
+HEADERS_SHARE = 1 / 16
+"""The part of the archive's size that the headers of dropped contents may take."""
+PRUNE_INTERVAL_S = 10.0
+REMEMBERED_PATHS_MAX = 10_000
+
+
+class KeptVersion(NamedTuple):
+    """A version that `path` had from `since_ms` until the member `node` replaced or deleted it.
+
+    `summary` is the version's `PathState.summary`, and `size` the length of its content. `is_undo` marks a version
+    that `files recover` replaced.
+    """
+
+    path: bytes
+    summary: PathState
+    size: int
+    since_ms: int
+    node: str
+    is_deleted: bool
+    is_undo: bool = False
+
+    @property
+    def inline_bytes(self) -> int:
+        return 0 if self.summary.large_size else self.size
+
+
+class ArchivedVersion(NamedTuple):
+    """A version that was replaced at `at_ms`. Its content is at `offset` in `file`, unless it has been dropped."""
+
+    version: KeptVersion
+    at_ms: int
+    file: Path
+    offset: int
+    has_content: bool
+
+
+class Usage(Enum):
+    """What a file of the archive holds."""
+
+    LARGE = auto()
+    SMALL = auto()
+    HEADER = auto()
+
+
+class ArchiveFile(NamedTuple):
+    created_s: float
+    disk_bytes: int
+
+
+def archive_path(root: Path) -> Path:
+    """Return where the history of the resolved directory `root` is kept."""
+    name = blake2b(os.fsencode(root), digest_size=8).hexdigest()
+    return daemon_registry.home().resolve() / ".files" / f"{name}.history"
+
+
+class Archive:
+    """Adds versions to the archive at `path`, and drops those that are older than `age_s` or do not fit.
+
+    Large files are dropped before small ones, so that one of them cannot displace thousands. `problem` describes an
+    error other than a lack of space, until a later version has been kept.
+    """
+
+    def __init__(self, path: Path, age_s: float, log: Callable[[str], None]) -> None:
+        self.path, self.age_s, self._log = path, age_s, log
+        self.problem = ""
+        self._files: dict[Usage, dict[str, ArchiveFile]] = {it: {} for it in Usage}
+        """The archive's files, oldest first."""
+        self._bytes = dict.fromkeys(Usage, 0)
+        self._listed_ns = -1
+        """The directory's modification time when `_files` was last up to date. Other processes may add files."""
+        self._next_prune_s = -math.inf
+        self._last_kept: dict[bytes, KeptVersion] = {}
+        """For recent paths, the last version that was added, because a replacement that fails is retried."""
+
+    def open_directory(self) -> AbstractContextManager[int]:
+        self.path.mkdir(0o700, parents=True, exist_ok=True)
+        return open_fd(os.fsencode(self.path), OPEN_DIRECTORY_FLAGS, None)
+
+    def has_room(self, size: int, *, leaving: int = 0) -> bool:
+        """Return whether a large file can be kept, with `leaving` further bytes free on the disk."""
+        return size <= self._bytes_max(leaving)
+
+    def add(self, versions: Sequence[tuple[KeptVersion, bytes]]) -> bool:
+        """Store versions durably, with the contents of those that are not large. Return whether that succeeded."""
+        versions = [it for it in versions if self._last_kept.get(it[0].path) != it[0]]
+        if not versions:
+            return True
+        header = msgpack.packb([version for version, _ in versions])
+        parts = [header, *(content for version, content in versions if version.inline_bytes)]
+        try:
+            self._refresh()
+            with self.open_directory() as directory, closing(StagedFile(directory)) as staged:
+                staged.fill(sum(map(len, parts)), [b"".join(parts)])
+                name = f"{time.time_ns():020d}-{len(header)}-{crc32(header)}.versions"
+                staged.link(directory, name.encode())
+            self._adopt(name)
+        except OSError as error:
+            self.report_failure(versions[0][0].path, error)
+            return False
+        if len(self._last_kept) > REMEMBERED_PATHS_MAX:
+            self._last_kept.clear()
+        self._last_kept |= {version.path: version for version, _ in versions}
+        self.problem = ""
+        return True
+
+    def content_path(self, summary: PathState) -> Path:
+        """Return where a large file's content belongs. Call `add_content` once it is there."""
+        return self.path / content_name(summary)
+
+    def add_content(self, summary: PathState, staged: StagedFile | None = None) -> None:
+        """Take over the content of a large file: the copy `staged`, or else the file at `content_path`."""
+        if staged:
+            self.content_path(summary).unlink(missing_ok=True)
+            with self.open_directory() as directory:
+                staged.link(directory, content_name(summary).encode())
+        self.content_path(summary).chmod(
+            0o600
+        )  # also sets the inode's change time, from which its age counts
+        self._adopt(content_name(summary))
+
+    def report_failure(self, path: bytes, error: OSError) -> None:
+        text = f"the previous version of {display_path(path)} cannot be kept in {self.path}"
+        text += f" ({error.strerror or error})"
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            self._log(text)
+        else:
+            self.problem = f"{text}; remove the cause, or pass --keep-deleted 0"
+
+    def step(self) -> None:
+        """Enforce the limits at intervals, because versions age, and other programs fill the disk."""
+        if time.monotonic() >= self._next_prune_s:
+            self._next_prune_s = time.monotonic() + PRUNE_INTERVAL_S
+            with suppress(OSError):  # `add` reports an archive that cannot be used
+                self._refresh()
+                self._prune()
+
+    def _adopt(self, name: str) -> None:
+        with self.open_directory() as directory:
+            os.fsync(directory)
+        self._register(*classified(name, (self.path / name).lstat()))
+        self._prune()
+
+    def _refresh(self) -> None:
+        with self.open_directory() as directory:
+            if (modified_ns := os.fstat(directory).st_mtime_ns) == self._listed_ns:
+                return
+            files = []
+            for entry in os.scandir(directory):
+                with suppress(FileNotFoundError):
+                    files.append(classified(entry.name, entry.stat(follow_symlinks=False)))
+        self._files, self._bytes = {it: {} for it in Usage}, dict.fromkeys(Usage, 0)
+        for file in sorted(files, key=lambda it: it[2]):
+            self._register(*file)
+        self._listed_ns = modified_ns
+
+    def _prune(self) -> None:
+        oldest_s, bytes_max = time.time() - self.age_s, self._bytes_max(0)
+        for usage, files in self._files.items():
+            while files and next(iter(files.values())).created_s <= oldest_s:
+                self._drop(usage, keeps_header=False)
+        while sum(self._bytes.values()) > bytes_max:
+            is_crowded = self._bytes[Usage.HEADER] > bytes_max * HEADERS_SHARE
+            usage = Usage.HEADER if is_crowded else next(it for it in Usage if self._files[it])
+            self._drop(usage, keeps_header=usage is Usage.SMALL)
+        self._listed_ns = self.path.stat().st_mtime_ns
+
+    def _drop(self, usage: Usage, *, keeps_header: bool) -> None:
+        name = next(iter(self._files[usage]))
+        self._bytes[usage] -= self._files[usage].pop(name).disk_bytes
+        with suppress(FileNotFoundError):
+            if keeps_header and (match := SEGMENT_NAME.fullmatch(name)):
+                os.truncate(self.path / name, int(match[2]))
+                self._register(*classified(name, (self.path / name).lstat()))
+            else:
+                (self.path / name).unlink()
+
+    def _register(self, name: str, usage: Usage, file: ArchiveFile) -> None:
+        replaced = self._files[usage].pop(name, ArchiveFile(0, 0))
+        self._files[usage][name] = file
+        self._bytes[usage] += file.disk_bytes - replaced.disk_bytes
+
+    def _bytes_max(self, leaving: int) -> int:
+        with self.open_directory() as directory:
+            disk = os.fstatvfs(directory)
+        if not disk.f_blocks:  # the file system does not report its size
+            return FILE_HISTORY_BYTES_MAX
+        reserve = min(disk.f_blocks * disk.f_frsize // 8, FILE_HISTORY_FREE_BYTES) + leaving
+        available = sum(self._bytes.values()) + disk.f_bavail * disk.f_frsize - reserve
+        return min(max(available, FILE_HISTORY_BYTES_MIN), FILE_HISTORY_BYTES_MAX)
+
+
+def classified(name: str, status: os.stat_result) -> tuple[str, Usage, ArchiveFile]:
+    """Describe a file of the archive. A temporary file that a crash has left behind counts as a large file."""
+    disk_bytes = max(status.st_blocks * 512, min(status.st_size, status.st_blksize))
+    if (match := SEGMENT_NAME.fullmatch(name)) is None:
+        return name, Usage.LARGE, ArchiveFile(status.st_ctime, disk_bytes)
+    usage = Usage.SMALL if status.st_size > int(match[2]) else Usage.HEADER
+    return name, usage, ArchiveFile(int(match[1]) / 1e9, disk_bytes)
+
+
+def content_name(summary: PathState) -> str:
+    return blake2b(summary.content, digest_size=16).hexdigest() + CONTENT_SUFFIX
+
+
+def read_archive(path: Path, damaged: list[Path]) -> Iterator[ArchivedVersion]:
+    """Yield the versions in an archive, oldest first, and add unreadable segments to `damaged`. Raises OSError."""
+    names = {it.name for it in path.iterdir()}
+    for match in filter(None, map(SEGMENT_NAME.fullmatch, sorted(names))):
+        segment, at_ms, offset = path / match[0], int(match[1]) // 10**6, int(match[2])
+        try:
+            with segment.open("rb") as file:
+                header, length = file.read(offset), os.fstat(file.fileno()).st_size
+        except FileNotFoundError:  # it has just expired
+            continue
+        except OSError:
+            header, length = b"", 0
+        if crc32(header) != int(match[3]):
+            damaged.append(segment)
+            continue
+        for kept_path, summary, *fields in msgpack.unpackb(header):
+            version = KeptVersion(kept_path, PathState(*summary), *fields)
+            if version.summary.large_size:
+                name = content_name(version.summary)
+                yield ArchivedVersion(version, at_ms, path / name, 0, name in names)
+            else:
+                has_content = not version.size or offset + version.size <= length
+                yield ArchivedVersion(version, at_ms, segment, offset, has_content)
+                offset += version.size

@@ -1,0 +1,116 @@
+"""Chooses versions from a directory's history, and writes them back as new edits: `peernode files recover`."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+
+from ....client.blobs import Chunk, chunk_of, reference_of
+from ..disk.directory_io import UnsupportedPath, open_fd
+from ..large.large_format import read_chunks
+from ..path_versions import DIRECTORY, LargeContent, PathState, is_safe_path, is_within, parents_of
+from .archive import ArchivedVersion
+from .replacer import Replacer
+
+DROPPED_REASON = "its content did not fit into the history"
+DAMAGED_REASON = "its content in the history is damaged"
+
+History = dict[bytes, list[ArchivedVersion]]
+"""The versions of each path, oldest first."""
+
+
+def by_path(versions: Iterable[ArchivedVersion]) -> History:
+    """Group versions by path. A version that was kept twice in a row, as after a crash, counts once."""
+    history: History = {}
+    for kept in versions:
+        if not is_safe_path(kept.version.path):
+            continue
+        earlier = history.setdefault(kept.version.path, [])
+        last = earlier[-1] if earlier else None
+        if (
+            last
+            and last.version.summary.has_same_content(kept.version.summary)
+            and (last.version.is_undo or last.version.since_ms == kept.version.since_ms)
+        ):
+            earlier[-1] = last if last.version.is_undo and last.has_content else kept
+        else:
+            earlier.append(kept)
+    return history
+
+
+def choose(history: History, scope: bytes, before_ms: int | None) -> dict[bytes, ArchivedVersion]:
+    """Return the version to bring back for each path in `scope`, parents first. An empty scope covers all paths.
+
+    With `before_ms`, that is the version that the path had just before then. A path that has not changed since is
+    left out, unless it is the file `scope` itself and was deleted earlier. Otherwise it is the newest version, not
+    counting those that a recovery has replaced, so that a second recovery does not undo the first.
+    """
+    chosen: dict[bytes, ArchivedVersion] = {}
+    for path in sorted(it for it in history if is_within(it, [scope])):
+        versions = history[path]
+        if before_ms is None:
+            kept = next((it for it in reversed(versions) if not it.version.is_undo), None)
+        elif kept := next((it for it in versions if it.at_ms >= before_ms), None):
+            kept = kept if kept.version.since_ms < before_ms else None
+        elif (
+            path == scope
+            and versions[-1].version.is_deleted
+            and versions[-1].version.summary.kind != DIRECTORY
+        ):
+            kept = versions[-1]
+        if kept and all(
+            chosen[it].version.summary.kind == DIRECTORY for it in parents_of(path) if it in chosen
+        ):
+            chosen[path] = kept
+    return chosen
+
+
+def bring_back(replacer: Replacer, history: History, kept: ArchivedVersion, *, dry_run: bool = False) -> bool:
+    """Write a version to its path, with the current time. Return False if the path has that content already.
+
+    Missing parents get the mode and owner with which they were deleted. Raises OSError.
+    """
+    path, summary = kept.version.path, kept.version.summary
+    current = replacer.read(path)
+    if current.summary.has_same_content(summary):
+        return False
+    with content_of(kept) as (content, chunks):
+        if dry_run:
+            return True
+        for parent in reversed(
+            [it for it in parents_of(path) if it and not replacer.directory.signature(it)]
+        ):
+            summaries = (it.version.summary for it in reversed(history.get(parent, ())))
+            known = next((it for it in summaries if it.kind == DIRECTORY), PathState(DIRECTORY, mode=0o755))
+            replacer.replace(parent, PathState(), known)
+        replacer.replace(path, current, summary._replace(content=content, modified_ns=time.time_ns()), chunks)
+    return True
+
+
+@contextmanager
+def content_of(kept: ArchivedVersion) -> Iterator[tuple[bytes, Iterable[bytes]]]:
+    """Yield the `PathState.content` of a version, and the chunks of a large file. Both are verified."""
+    summary = kept.version.summary
+    if not kept.has_content:
+        raise UnsupportedPath(DROPPED_REASON)
+    with open_fd(os.fsencode(kept.file), os.O_RDONLY, None) as file:
+        if summary.large_size:
+            yield LargeContent(summary.content), verified(read_chunks(file), summary.content)
+        elif (
+            summary._replace(content=(content := os.pread(file, kept.version.size, kept.offset))).summary
+            == summary
+        ):
+            yield content, ()
+        else:
+            raise UnsupportedPath(DAMAGED_REASON)
+
+
+def verified(chunks: Iterable[bytes], reference: bytes) -> Iterator[bytes]:
+    hashes: list[Chunk] = []
+    for chunk in chunks:
+        hashes.append(chunk_of(chunk))
+        yield chunk
+    if not hashes or reference_of(hashes).packed != reference:
+        raise UnsupportedPath(DAMAGED_REASON)

@@ -1,0 +1,68 @@
+"""Replaces paths for `files recover` and `files verify --repair`, which may run beside the directory's bridge."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+
+from ....text.progress import ProgressBar
+from ..comparison.verify import read_fully
+from ..disk.directory_io import SyncedDirectory, UnsupportedPath
+from ..disk.staged_file import StagedFile
+from ..large.large_format import read_chunks
+from ..path_versions import ABSENT, PathState
+from .archive import Archive, KeptVersion
+
+NO_ROOM_REASON = "the history has no room for the current content; move that out of the directory first"
+
+
+class Replacer:
+    """Writes to a directory after it has kept, in the name of `node`, the content that is there.
+
+    Content that cannot be kept is not replaced, because it may exist nowhere else. Methods raise OSError.
+    """
+
+    def __init__(
+        self, directory: SyncedDirectory, archive: Archive, node: str, bar: ProgressBar, *, is_undo: bool
+    ) -> None:
+        self.directory, self._archive, self._node, self._bar = directory, archive, node, bar
+        self._is_undo = is_undo
+
+    @contextmanager
+    def writing(self) -> Iterator[None]:
+        """Keep the bridge from removing this process's temporary files during the block, and sync the result."""
+        with self.directory.shared_with_bridge():
+            yield
+        self.directory.sync()
+
+    def read(self, path: bytes) -> PathState:
+        return read_fully(self.directory, path, self._bar)
+
+    def replace(self, path: bytes, current: PathState, body: PathState, chunks: Iterable[bytes] = ()) -> None:
+        """Make `path`, which `read` has found to be `current`, match `body`. `chunks` is a large file's content."""
+        with ExitStack() as held:
+            staged = None
+            if body.large_content:
+                with self.directory.open_nearest_parent(path) as parent:
+                    staged = held.enter_context(closing(StagedFile(parent)))
+                staged.fill(body.summary.large_size, chunks)
+            if self._archive.age_s and current.kind != ABSENT and not current.has_same_content(body):
+                self._keep(path, current, is_deleted=body.kind == ABSENT)
+            self.directory.write(path, body, current.summary, staged)
+
+    def _keep(self, path: bytes, current: PathState, *, is_deleted: bool) -> None:
+        summary, archive = current.summary, self._archive
+        if current.large_content:
+            if not archive.has_room(summary.large_size):
+                raise UnsupportedPath(NO_ROOM_REASON)
+            with (
+                archive.open_directory() as parent,
+                closing(StagedFile(parent)) as staged,
+                self.directory.open_file(path) as file,
+            ):
+                staged.fill(summary.large_size, read_chunks(file))
+                archive.add_content(summary, staged)
+        since_ms = current.modified_ns // 10**6
+        version = KeptVersion(path, summary, current.size, since_ms, self._node, is_deleted, self._is_undo)
+        if not archive.add([(version, current.content)]):
+            raise UnsupportedPath(archive.problem or NO_ROOM_REASON)

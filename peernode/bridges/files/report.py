@@ -1,0 +1,54 @@
+"""The parts of a directory's status report that describe its changes."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from typing import Any
+
+from ...limits import RECENT_CHANGES_MAX, REPORTED_NAMES_MAX
+from .ignore.rules import IgnoreRules
+from .path_versions import DIRECTORY, FILE, LINK, PathRecord, display_path
+from .state_db import StateDb
+
+
+class RecentChanges:
+    """The latest changes of files and links that a bridge has sent or applied, newest first."""
+
+    def __init__(self) -> None:
+        self.items: deque[dict[str, Any]] = deque(maxlen=RECENT_CHANGES_MAX)
+
+    def observe(self, path: bytes, before: PathRecord, after: PathRecord) -> None:
+        """Note the outcome of a path's merge."""
+        had_file, has_file = (it.local.kind in (FILE, LINK) for it in (before, after))
+        if after.version and before.seen_changes[:1] != after.seen_changes[:1] and (had_file or has_file):
+            change = "changed" if had_file and has_file else "added" if has_file else "deleted"
+            at_ms = round(time.time() * 1000)
+            self.items.appendleft(
+                {
+                    "path": display_path(path),
+                    "change": change,
+                    "node": after.version.node[:64],
+                    "at_ms": at_ms,
+                }
+            )
+
+
+def local_change_fields(
+    state_db: StateDb, ignore_rules: IgnoreRules, *, is_receive_only: bool
+) -> dict[str, Any]:
+    """Return the fields that list a receive-only directory's own changes.
+
+    They also alter the checksum `total`, because the `files status` of version 0.3 knows only that.
+    """
+    paths = sorted(
+        path
+        for path in (state_db.local_changes if is_receive_only else ())
+        if not ignore_rules.is_ignored(path, state_db.get(path).local.kind == DIRECTORY)
+    )
+    return {
+        "total": state_db.checksum + len(paths),
+        "receive_only": is_receive_only,
+        "local_change_count": len(paths),
+        "local_changes": [display_path(path) for path in paths[:REPORTED_NAMES_MAX]],
+    }

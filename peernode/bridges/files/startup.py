@@ -1,0 +1,85 @@
+"""Opens a synchronized directory with its state and its history, and runs its main loop."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+from ...system import daemon_registry
+from ...text.progress import ProgressBar
+from ..child_command import check_command
+from ..main_loop import Bridge, exclusive_lock, invalid_error
+from .disk.directory_io import SyncedDirectory
+from .history.archive import Archive, archive_path
+from .mirror import DirectoryMirror
+from .path_versions import (
+    Distrust,
+    PathRecord,
+    PathState,
+    body_of,
+)
+from .reload.command import Reloader
+from .safeguards.mount_monitor import VolumeMonitor
+from .safeguards.power_loss import checking_for_power_loss
+from .safeguards.saved_copies import SavedFiles
+from .state_db import StateDb
+
+
+def mirror(
+    bridge: Bridge,
+    command: list[str],
+    *,
+    has_explicit_keyspace: bool,
+    file_bytes_max: int,
+    history_s: float,
+    bar: ProgressBar,
+) -> int:
+    """Synchronize the directory until the bridge is stopped. Return the exit code.
+
+    If the user passed --keyspace (`has_explicit_keyspace`), another directory on this node may share the keyspace.
+    Files larger than `file_bytes_max` are skipped. Replaced versions are kept for `history_s`. `bar` shows the
+    progress of transfers. A read-only `bridge` sends nothing. Raises PeernodeError.
+    """
+    root, home = Path(bridge.location), daemon_registry.home().resolve()
+    check_command(command)
+    if home.is_relative_to(root):
+        raise invalid_error(f"{root} contains this node's secrets, in {home}", "choose another directory")
+    state_path = home / ".files" / bridge.id
+    state_path.parent.mkdir(0o700, parents=True, exist_ok=True)
+    if not has_explicit_keyspace:
+        bridge.claim_default_keyspace(f"the keyspace {bridge.keyspace!r}")
+    with exclusive_lock(state_path.with_suffix(".lock"), str(root)), closing(StateDb(state_path)) as state_db:
+        if "inode" not in state_db.meta:
+            root.mkdir(exist_ok=True)
+            state_db.set_meta("is_new", True)
+        directory = SyncedDirectory(root, bridge.name, file_bytes_max)
+        saved = SavedFiles(state_path.with_suffix(".saved"), bridge.log)
+        archive = Archive(archive_path(root), history_s, bridge.log)
+        if state_db.meta.get("is_receive_only") and not bridge.is_read_only:
+            distrust_local_changes(state_db)
+        state_db.set_meta("is_receive_only", bridge.is_read_only)
+        with (
+            checking_for_power_loss(directory, state_db),
+            closing(Reloader(command, state_db, bridge)) as reloader,
+            closing(VolumeMonitor(directory, state_db)) as volumes,
+        ):
+            DirectoryMirror(bridge, directory, state_db, reloader, volumes, saved, archive).run(bar)
+    return bridge.exit_code
+
+
+def distrust_local_changes(state_db: StateDb) -> None:
+    """Treat the changes that were made while the directory was receive-only like the files of a new machine."""
+    records = ((path, state_db.get(path)) for path in list(state_db.local_changes))
+    state_db.update(
+        (
+            path,
+            PathRecord(
+                it.version,
+                it.context,
+                body_of(it.version) if it.version else PathState(),
+                None,
+                distrust=Distrust.FOREIGN,
+            ),
+        )
+        for path, it in records
+    )
