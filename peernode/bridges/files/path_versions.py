@@ -164,7 +164,11 @@ class PathRecord(NamedTuple):
 
         A copy with an earlier time is not counted, because it comes from a backup.
         """
-        if not self.signature or self.distrust or self.local.kind != FILE:
+        if (
+            not self.signature
+            or self.distrust not in (Distrust.NONE, Distrust.ROLLBACK)
+            or self.local.kind != FILE
+        ):
             return False
         before_ns, after_ns = times_of(self.signature)[0], times_of(signature)[0]
         return after_ns > before_ns or (after_ns < before_ns and signature[1] == self.signature[1])

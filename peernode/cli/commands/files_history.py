@@ -7,7 +7,7 @@ import os
 import re
 import time
 from contextlib import ExitStack, suppress
-from datetime import date, datetime
+from datetime import datetime, timedelta
 from datetime import time as time_of_day
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -49,8 +49,8 @@ class PointInTime(NumberType):
         if re.match(r"\d\d?:", text):
             with suppress(ValueError):
                 clock = time_of_day.fromisoformat(re.sub(r"^\d:", r"0\g<0>", text))
-                at_s = datetime.combine(date.today(), clock).timestamp()  # noqa: DTZ011
-                return round(1000 * (at_s if at_s <= time.time() else at_s - 86400))
+                today = datetime.combine(datetime.now(clock.tzinfo).date(), clock)
+                return round(1000 * (today - timedelta(days=today.timestamp() > time.time())).timestamp())
         with suppress(ValueError, OverflowError):
             return round(datetime.fromisoformat(re.sub(r" (?=[+-]\d)", "", text)).timestamp() * 1000)
         if (age_ms := parse_ms(text.removesuffix("AGO").strip())) is None:

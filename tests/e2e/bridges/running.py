@@ -100,8 +100,8 @@ class Bridges:
         )
         return self.all[-1]
 
-    def command(self, *words: object) -> subprocess.CompletedProcess[str]:
-        line = [sys.executable, "-m", "peernode", "--node", "n1", *map(str, words)]
+    def command(self, *words: object, node: str = "n1") -> subprocess.CompletedProcess[str]:
+        line = [sys.executable, "-m", "peernode", "--node", node, *map(str, words)]
         return subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
     @contextmanager

@@ -146,6 +146,7 @@ class Machine:
         except Crash:
             has_crashed = True
         self._touched |= {path for path in paths if self._directory.signature(path) != timestamps[path]}
+        self._touched |= set(map(str.encode, self.files.keys() - before.keys()))
         contents = set(self.files.values())
         self.removed |= set(before.values()) - contents
         self._simulation.spread |= {it for it in contents if not it.startswith(self.name)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import os
 from pathlib import Path
 
 from ..disk.directory_io import SyncedDirectory, UnsupportedPath
@@ -52,7 +53,9 @@ class VersionKeeper:
                 if archive.content_path(summary).exists():
                     archive.add_content(summary)
                     return
-                if not archive.has_room(summary.large_size, leaving=incoming.summary.large_size):
+                with archive.open_directory() as directory:
+                    shares_disk = os.fstat(directory).st_dev == self._directory.root.stat().st_dev
+                if not archive.has_room(summary.large_size, leaving=incoming.size * shares_disk):
                     raise OSError(errno.ENOSPC, "it is larger than the space that the history may take")
                 if self._directory.can_move(path, archive.path):
                     self._moves[path] = summary
