@@ -94,6 +94,8 @@ class PostgresBackend(Backend):
         self._table_oids: dict[str, int] = {}
         """The oid of each table that the bridge reads, by its name in a statement. Transactions lock them first."""
         self._cascades: dict[str, PostgresCascades] = {}
+        self._has_rules = False
+        """Whether one of these tables has a rewrite rule (CREATE RULE)."""
         self._rows_read: dict[tuple[str, Key], Row | None] | None = None
         """The rows that the current transaction has read, if it is READ COMMITTED."""
 
@@ -123,7 +125,7 @@ class PostgresBackend(Backend):
 
     def schema_version(self) -> object:
         return self.run(
-            f"SELECT oid, oid::regclass::text, {OBSTACLES}, {COLUMN_VERSIONS}, {TRIGGER_VERSIONS},"
+            f"SELECT oid, oid::regclass::text, relhasrules, {OBSTACLES}, {COLUMN_VERSIONS}, {TRIGGER_VERSIONS},"
             " ARRAY(SELECT indexrelid FROM pg_index WHERE indrelid = pg_class.oid ORDER BY 1),"
             " ARRAY(SELECT oid FROM pg_constraint WHERE contype = 'f' AND conrelid = pg_class.oid ORDER BY 1),"
             " ARRAY(SELECT tgconstraint FROM pg_trigger WHERE tgrelid = pg_class.oid ORDER BY 1)"
@@ -183,6 +185,7 @@ class PostgresBackend(Backend):
         columns = {it[1].lower(): quoted(it[1]) for it in column_rows}
         types = {it[1].lower(): it[2] for it in column_rows}
         self._table_oids[sql] = oid
+        self._has_rules |= self.run("SELECT relhasrules FROM pg_class WHERE oid = ?", oid)[0][0]
         synced = [it for it in map(self._find, synced_names) if it] or [oid, *watched]
         self._cascades[sql] = PostgresCascades(self, oid, synced)
         return SyncedTable(name.lower(), sql, columns, tuple(it.lower() for it in key), defaults, types)
@@ -273,8 +276,9 @@ class PostgresBackend(Backend):
 
     def _key_of(self, oid: int, name: str, names: dict[int, str], not_null: set[str]) -> list[str]:
         key: list[str] = []
-        for numbers, is_plain in self.run(
-            "SELECT (indkey::int2[])[0:indnkeyatts - 1], indisunique AND indpred IS NULL FROM pg_index"
+        for numbers, is_plain, is_immediate, index in self.run(
+            "SELECT (indkey::int2[])[0:indnkeyatts - 1], indisunique AND indpred IS NULL, indimmediate,"
+            " (SELECT relname FROM pg_class WHERE oid = indexrelid) FROM pg_index"
             " WHERE indrelid = ? AND (indisunique OR indisexclusion) ORDER BY indisprimary DESC, indexrelid",
             oid,
         ):
@@ -283,6 +287,11 @@ class PostgresBackend(Backend):
                 key = columns
             if set(columns) != set(key):
                 raise unique_constraint_error(name, ", ".join(columns))
+            if not is_immediate:  # a trigger checks such a constraint, and the replica role disables it
+                raise invalid_error(
+                    f"{name}: its constraint {index} is DEFERRABLE, so it would not be checked for incoming rows",
+                    "drop the constraint, and add it again as NOT DEFERRABLE",
+                )
         if not key:
             raise no_key_error(name)
         return key
@@ -547,8 +556,9 @@ class PostgresBackend(Backend):
 
         Under REPEATABLE READ, ON CONFLICT DO NOTHING turns that unique violation into a serialization failure.
         """
-        # Under READ COMMITTED, the clause would hide the conflict.
-        clause = "ON CONFLICT DO NOTHING" if self._rows_read is None else ""
+        # Under READ COMMITTED, the clause would hide the conflict, and a table with rules refuses it. Without the
+        # clause, the row is held until its next retry.
+        clause = "ON CONFLICT DO NOTHING" if self._rows_read is None and not self._has_rules else ""
         self.run(f"INSERT INTO {into} {clause}", *arguments)
 
 
