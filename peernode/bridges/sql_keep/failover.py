@@ -30,13 +30,14 @@ from ..child_command import (
     shell_exit_code,
     watchdog_for,
 )
+from ..database_lock import lock_path, restore_lock_file
 from ..main_loop import REPORT_REFRESH_S, Bridge, exclusive_lock, invalid_error, read_reports
 from .checksum_query import SqlStatusResponder
 from .database import SqliteFile
 from .page_checksums import FileHead
 from .page_patch import incoming_path
 from .page_store import HEAD_KEY, PageStore
-from .standby import LocalCopy, lock_path, sidecar_path
+from .standby import LocalCopy, sidecar_path
 from .tamper_detection import FileTampered, QuietPeriod, lstat_or_none
 from .transfer import Transfer, show_progress
 from .writer import PageShipper
@@ -515,6 +516,7 @@ class SqliteFailover:
                 self._busy_since_s = time.monotonic() + REPORT_REFRESH_S
 
     def _respond(self, stored: Callable[[], dict[str, Any]], current: Callable[[], dict[str, Any]]) -> None:
+        restore_lock_file(self._file.path)
         self._responder = self._responder or SqlStatusResponder(self._node)
         self._bridge.report(stored)
         self._responder.respond(current)

@@ -34,10 +34,6 @@ def sidecar_path(path: Path) -> Path:
     return Path(f"{path}-peernode")
 
 
-def lock_path(path: Path) -> Path:
-    return Path(f"{path}-peernode.lock")
-
-
 def keyspace_of(path: Path, cluster_id: str) -> str | None:
     """Return the keyspace in which this cluster replicates the file, if it does."""
     with suppress(OSError, ValueError, TypeError, KeyError):

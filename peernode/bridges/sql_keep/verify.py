@@ -10,6 +10,7 @@ from itertools import islice
 from pathlib import Path
 
 from ...client import Client
+from ..database_lock import lock_path
 from ..main_loop import invalid_error
 from .database import SqliteFile
 from .page_checksums import FileHead
@@ -17,7 +18,7 @@ from .page_collections import PageSet
 from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
 from .page_store import PageStore
-from .standby import keyspace_of, lock_path
+from .standby import keyspace_of
 from .tamper_detection import FileTampered
 from .transfer import ProgressListener
 

@@ -10,6 +10,7 @@ from functools import cached_property
 from pathlib import Path
 from typing import Any
 
+from ..database_lock import lock_path, restore_lock_file
 from ..main_loop import exclusive_lock, invalid_error
 from . import primary_key_changes
 from .backend import (
@@ -99,10 +100,11 @@ class SqliteBackend(Backend):
         with suppress(sqlite3.OperationalError):
             # WAL mode is optional, but without it readers and the bridge block each other.
             self.run("PRAGMA journal_mode=WAL")
-        return exclusive_lock(Path(f"{self._path}-peernode.lock"), str(self._path))
+        return exclusive_lock(lock_path(self._path), str(self._path))
 
     def schema_version(self) -> object:
         self._check_file()
+        restore_lock_file(self._path)
         return self.run("PRAGMA schema_version")
 
     def on_idle(self) -> None:

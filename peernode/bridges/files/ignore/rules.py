@@ -1,4 +1,4 @@
-"""Decides which paths are neither sent nor written: temporary files, and what `.peernodeignore` matches."""
+"""Decides which paths are neither sent nor written: temporary files, managed databases, and ignore files' matches."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from pathspec import GitIgnoreSpec
 
 from ...main_loop import invalid_error
 from ..path_versions import CONFLICT_SUFFIX
+from .databases import Databases
 from .patterns import IgnorePattern, parse
 
 IGNORE_FILE = b".peernodeignore"
@@ -53,7 +54,8 @@ class IgnoreRules:
         """Parsed ignore files by path. A file that does not exist is cached as empty."""
         self._watched = {IGNORE_FILE}
         """The ignore files that `refresh` checks: those that exist, once existed, or are about to be written."""
-        self.is_ignored = lru_cache(CACHED_PATHS_MAX)(self._is_ignored)
+        self._is_excluded = lru_cache(CACHED_PATHS_MAX)(self._match)
+        self.databases = Databases(root)
         self._without = without
         if not without and (errors := self._file(IGNORE_FILE).errors):
             raise invalid_error(errors[0], SYNTAX_HINT)
@@ -66,23 +68,34 @@ class IgnoreRules:
         ]
         return f"{errors[0]}, so it ignores nothing; {SYNTAX_HINT}" if errors else ""
 
+    def is_ignored(self, path: bytes, is_directory: bool) -> bool:
+        """Return whether `path` is neither sent nor written. No pattern can include a managed database."""
+        if self.databases.is_managed(path) or self._is_excluded(path, is_directory):
+            return True
+        self.databases.observe(path)
+        return False
+
     def refresh(self, changed_paths: Iterable[bytes]) -> bool:
-        """Reread the known ignore files and any in `changed_paths`. Return whether one has changed."""
+        """Reread the known ignore files and any in `changed_paths`.
+
+        Return whether one has changed, or a database is no longer managed.
+        """
+        is_released = self.databases.refresh()
         self._watched.update(path for path in changed_paths if path.endswith(b"/" + IGNORE_FILE))
         paths = self._watched & self._files.keys()
         if all(read_ignore_file(self._root, path) == self._files[path].content for path in paths):
-            return False
+            return is_released
         self._files.clear()
-        self.is_ignored.cache_clear()
+        self._is_excluded.cache_clear()
         return True
 
-    def _is_ignored(self, path: bytes, is_directory: bool) -> bool:
-        """Return whether `path` is ignored. The last matching line of the nearest ignore file decides.
+    def _match(self, path: bytes, is_directory: bool) -> bool:
+        """Return whether the patterns exclude `path`. The last matching line of the nearest ignore file decides.
 
         A conflict copy is matched under the name of its original.
         """
         parent, _, name = path.rpartition(b"/")
-        if name == b".git" or name.startswith(TEMP_PREFIX) or (parent and self.is_ignored(parent, True)):
+        if name == b".git" or name.startswith(TEMP_PREFIX) or (parent and self._is_excluded(parent, True)):
             return True
         original = CONFLICT_SUFFIX.sub(b"", path)
         if original.rpartition(b"/")[2] == IGNORE_FILE:
@@ -101,7 +114,7 @@ class IgnoreRules:
         if path not in self._files:
             if len(self._files) >= CACHED_PATHS_MAX:
                 self._files = {it: self._files[it] for it in self._watched & self._files.keys()}
-                self.is_ignored.cache_clear()
+                self._is_excluded.cache_clear()
             self._files[path] = parse_file(
                 path, b"" if path == self._without else read_ignore_file(self._root, path)
             )

@@ -1,0 +1,111 @@
+"""Recognizes the SQLite databases in a synchronized directory.
+
+A database that `sql keep` or `sql sync` manages is skipped with its side files, because replacing any of them damages
+it. The evidence is its lock file. That exists before the database does and while its bridge is stopped, and does not
+depend on the user, the peernode home or the path by which the bridge has reached the database.
+
+Any other database is copied like an ordinary file, so one that is in use deserves a warning.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import time
+from contextlib import suppress
+from pathlib import Path
+
+from ....limits import REPORTED_NAMES_MAX
+from ...database_lock import LOCK_SUFFIX
+from ..path_versions import display_path
+
+LOCK = LOCK_SUFFIX.encode()
+LOGS = (b"-wal", b"-shm", b"-journal")
+SIDE_FILE = re.compile(
+    rb"(?:-wal|-shm|-journal|-mj[0-9A-F]{9}|-peernode|-peernode\.new|-incoming|-saving"
+    rb"|\.lost-\d{8}-\d{6}(?:-\d+)?(?:-wal|-shm|-journal)?)\Z"
+)
+"""Matches what SQLite and `sql keep` append to the name of a database."""
+HEADER = b"SQLite format 3\0"
+JOURNAL_MEMORY_S = 600.0
+"""A rollback journal exists only during a transaction, so its database counts as in use for this long afterwards."""
+
+
+class Databases:
+    """The databases among the paths that have been passed to `is_managed` and `observe`."""
+
+    def __init__(self, root: Path) -> None:
+        self._root = os.fsencode(root) + b"/"
+        self.skipped: set[bytes] = set()
+        """The paths for which `is_managed` is true, whether or not they exist."""
+        self._managed: set[bytes] = set()
+        self._logs: dict[bytes, float] = {}
+        """For the WAL or journal of each other database, the monotonic time until which it counts as existing."""
+
+    def is_managed(self, path: bytes) -> bool:
+        """Return whether `path` is a lock file, a managed database or one of its side files.
+
+        This is not cached, so that it is true as soon as a bridge has started, even without inotify.
+        """
+        side = SIDE_FILE.search(path)
+        names = (path.removesuffix(LOCK), path[: side.start()]) if side else (path.removesuffix(LOCK),)
+        managed = [it for it in names if self._exists(it + LOCK)]
+        if not managed and not path.endswith(LOCK):
+            return False
+        self._managed.update(managed)
+        self.skipped.add(path)
+        return True
+
+    def observe(self, path: bytes) -> None:
+        """Take note of a synchronized path, which may be the WAL or journal of a database in use."""
+        if path.endswith(LOGS) and (
+            path in self._logs
+            or (len(self._logs) < REPORTED_NAMES_MAX and self._is_sqlite(database_of(path)))
+        ):
+            self._logs[path] = time.monotonic() + JOURNAL_MEMORY_S * path.endswith(b"-journal")
+
+    def refresh(self) -> bool:
+        """Forget the databases whose lock files are gone. Return whether there were any."""
+        if all(self._exists(it + LOCK) for it in self._managed):
+            return False
+        paths, self.skipped, self._managed = self.skipped, set(), set()
+        for path in paths:
+            self.is_managed(path)
+        return True
+
+    def managed(self) -> list[str]:
+        """Return the first names of the managed databases."""
+        return [display_path(it) for it in sorted(self._managed)[:REPORTED_NAMES_MAX]]
+
+    def in_use(self) -> set[bytes]:
+        """Return the other databases that a program seems to be using."""
+        self._logs = {
+            log: until_s
+            for log, until_s in self._logs.items()
+            if (time.monotonic() < until_s or self._exists(log)) and self._exists(database_of(log))
+        }
+        return set(map(database_of, self._logs))
+
+    def _exists(self, path: bytes) -> bool:
+        return os.access(self._root + path, os.F_OK)
+
+    def _is_sqlite(self, path: bytes) -> bool:
+        """Read a file's header. Closing it releases no lock, because this process has none on the user's files."""
+        with suppress(OSError):
+            file = os.open(self._root + path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)
+            try:
+                return os.pread(file, len(HEADER), 0) == HEADER
+            finally:
+                os.close(file)
+        return False
+
+
+def database_of(log: bytes) -> bytes:
+    return log.rpartition(b"-")[0]
+
+
+def in_use_warning(name: str) -> str:
+    return (
+        f"{name} is a SQLite database in use, and copying it as a file can damage it; "
+        "replicate it with `peernode sql keep`, or list it and its -wal, -shm and -journal files in .peernodeignore"
+    )
