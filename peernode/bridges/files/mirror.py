@@ -24,6 +24,7 @@ from ...text.progress import ProgressBar
 from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge
 from ..replica_freshness import is_catching_up
 from .comparison.convergence_check import FilesStatusResponder, path_fields, skipped_problem
+from .comparison.database_report import DatabaseReport
 from .comparison.verify import FileScrubber
 from .disk.directory_io import SyncedDirectory
 from .disk.watcher import FileWatcher
@@ -106,6 +107,7 @@ class DirectoryMirror:
             bridge, directory, state_db, volumes, self._ignore_rules, self._distrust_root
         )
         self._recent = RecentChanges()
+        self._databases = DatabaseReport(self._ignore_rules, state_db, store, bridge.log)
         if "has_git_rules" not in state_db.meta:
             self._distrust_ignored(ignored_by_version_0_2(directory.root), state_db.records)
             state_db.set_meta("has_git_rules", True)
@@ -299,6 +301,7 @@ class DirectoryMirror:
         while self._remote_changes:
             path, version = self._remote_changes.popitem()
             self._stored_keys.add(path)
+            self._databases.invalidate(path)
             if version is None or version != self._state_db.get(path).context:
                 self._due[path] = now_s
         self._recheck(self._large.take_done())
@@ -491,10 +494,16 @@ class DirectoryMirror:
         pending = len(self._due.keys() - blocked.keys())
         return {
             "files": state_db.file_count,
-            **local_change_fields(state_db, self._ignore_rules, is_receive_only=self._bridge.is_read_only),
+            **local_change_fields(
+                state_db,
+                self._ignore_rules,
+                self._databases.checksum(self._stored_keys),
+                is_receive_only=self._bridge.is_read_only,
+            ),
             "recent": list(self._recent.items),
             "keep_deleted_s": self._archive.age_s,
             "is_emptied": self._root.is_emptied,
+            **self._databases.fields(),
             "pending": pending,
             "bytes_done": bytes_done,
             "bytes_remaining": bytes_remaining,

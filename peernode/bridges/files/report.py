@@ -35,7 +35,7 @@ class RecentChanges:
 
 
 def local_change_fields(
-    state_db: StateDb, ignore_rules: IgnoreRules, *, is_receive_only: bool
+    state_db: StateDb, ignore_rules: IgnoreRules, checksum: int, *, is_receive_only: bool
 ) -> dict[str, Any]:
     """Return the fields that list a receive-only directory's own changes.
 
@@ -47,7 +47,7 @@ def local_change_fields(
         if not ignore_rules.is_ignored(path, state_db.get(path).local.kind == DIRECTORY)
     )
     return {
-        "total": state_db.checksum + len(paths),
+        "total": checksum + len(paths),
         "receive_only": is_receive_only,
         "local_change_count": len(paths),
         "local_changes": [display_path(path) for path in paths[:REPORTED_NAMES_MAX]],

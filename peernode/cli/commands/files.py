@@ -14,6 +14,7 @@ from ...bridges.files.comparison.convergence_check import (
     NO_RESPONSE_MESSAGE,
     directory_statuses,
 )
+from ...bridges.files.comparison.database_report import database_notes
 from ...bridges.files.comparison.repair import repair
 from ...bridges.files.comparison.verify import compare
 from ...bridges.files.disk.directory_io import SyncedDirectory
@@ -264,6 +265,7 @@ def status_notes(directory: dict[str, Any]) -> list[str]:
         *([f"skipped on {node}: {more} more paths"] if more else []),
         *(f"changed only on {node}: {path}" for path in local_changes),
         *([f"changed only on {node}: {more_changes} more paths"] if more_changes else []),
+        *database_notes(directory),
         *([f"saved files on {node}: {directory['saved_in']}"] if directory["saved_in"] else []),
     ]
 

@@ -32,8 +32,8 @@ class DatabaseReport:
         """Take note that the cluster's version of `path` has changed."""
         self._checksums.pop(path, None)
 
-    def fields(self, stored_keys: set[bytes]) -> dict[str, Any]:
-        """Return the fields of the report, and log new warnings. Raises PeernodeError."""
+    def fields(self) -> dict[str, Any]:
+        """Return the fields of the report, and log new warnings."""
         databases = self._rules.databases
         in_use = sorted(
             display_path(it) for it in databases.in_use() if not self._rules.is_ignored(it, False)
@@ -42,21 +42,22 @@ class DatabaseReport:
             if name not in self._warned:
                 self._log(in_use_warning(name))
         self._warned = in_use
-        total = self._state_db.checksum + self._correction(databases.skipped & stored_keys)
-        return {"total": total, "databases": databases.managed(), "databases_in_use": in_use}
+        return {"databases": databases.managed(), "databases_in_use": in_use}
 
-    def _correction(self, paths: set[bytes]) -> int:
-        """Return what replaces the recorded versions of `paths` by the cluster's in `StateDb.checksum`."""
+    def checksum(self, stored_keys: set[bytes]) -> int:
+        """Return `StateDb.checksum`, but with the cluster's versions of the skipped paths. Raises PeernodeError."""
+        paths = self._rules.databases.skipped & stored_keys
         for path, stored in self._store.read(paths - self._checksums.keys()).items():
             winner = resolve_siblings(stored)[0] if stored.versions else None
             exists = winner and body_of(winner).kind != ABSENT
             self._checksums[path] = crc32(path + winner.change) if winner and exists else 0
         records = ((path, self._state_db.get(path)) for path in paths)
-        return sum(self._checksums[it] for it in paths) - sum(
+        recorded = sum(
             crc32(path + it.version.change)
             for path, it in records
             if it.version and it.local.kind != ABSENT and not it.is_leftover
         )
+        return self._state_db.checksum - recorded + sum(self._checksums[it] for it in paths)
 
 
 def database_notes(directory: dict[str, Any]) -> list[str]:
