@@ -95,6 +95,17 @@ def test_a_database_that_was_replicated_as_a_file_is_left_to_sql_sync(bridges):
     assert rows(one, ITEMS) == [("first",)]
 
 
+def test_recover_does_not_replace_a_managed_database(bridges):
+    """The history may have a version from before the database was managed."""
+    pair = DirectoryPair(bridges, {"app.db": "old", "upload": "1"})
+    (pair.two / "app.db").write_text("new")
+    await_text(pair.one / "app.db", "new")
+    (pair.one / "app.db-peernode.lock").touch()
+    result = bridges.command("files", "recover", pair.one)
+    assert (result.returncode, (pair.one / "app.db").read_text()) == (8, "new")
+    assert "`sql keep` or `sql sync` manages" in result.stdout + result.stderr
+
+
 def test_a_managed_database_does_not_hide_an_empty_directory(bridges):
     """`sql keep` also creates its files in the mount point of a missing volume, so they do not end the pause."""
     pair = DirectoryPair(bridges, {"a": "1", "b": "2"})

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from ....client.blobs import Chunk, chunk_of, reference_of
 from ..disk.directory_io import UnsupportedPath, open_fd
+from ..ignore.databases import Databases
 from ..large.large_format import read_chunks
 from ..path_versions import DIRECTORY, LargeContent, PathState, is_safe_path, is_within, parents_of
 from .archive import ArchivedVersion
@@ -76,6 +77,10 @@ def bring_back(replacer: Replacer, history: History, kept: ArchivedVersion, *, d
     current = replacer.read(path)
     if current.summary.has_same_content(summary):
         return False
+    if Databases(replacer.directory.root).is_managed(path):
+        raise UnsupportedPath(
+            "`sql keep` or `sql sync` manages this database; restore a backup of it with SQLite"
+        )
     with content_of(kept) as (content, chunks):
         if dry_run:
             return True
