@@ -87,6 +87,8 @@ def test_a_database_that_was_replicated_as_a_file_is_left_to_sql_sync(bridges):
     two.write_text("overwritten")
     round_trip(pair.one, pair.two, "overwritten")
     wait_for_equal(pair, [["db/app.db"], []])
+    assert stored_paths(pair) == {"upload", "sites.conf", "db", "db/app.db"}
+    assert (two.read_bytes(), rows(one, ITEMS)) == (b"overwritten", [("first",)])
     assert pair.verify(pair.one) == (0, {})
 
     pair.shell("rm -r sites/db")
