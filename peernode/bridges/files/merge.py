@@ -301,7 +301,7 @@ class PathMerger:
         """Plan to replace concurrent versions by their winner, and to store the losers as conflict copies.
 
         If one of them is this directory's, those whose chunks cannot be fetched are left out, and are not named as
-        obsolete. A bridge that has such a file sends it again, which starts the conflict anew. That is done once
+        obsolete. A bridge that has such a file sends it again, which starts the conflict again. That is done once
         for each change, so that two bridges cannot take turns for ever.
         """
         change = record.version.change if record.version else b""

@@ -33,7 +33,7 @@ from .doctor import EXIT_DEGRADED
 
 REFILL_WAIT_S = 15.0
 """How long `recover` waits for the bridges of emptied directories to resume."""
-FOLDER = click.argument("folder", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+LOCATION = click.argument("location", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
 PATH = click.argument("path", metavar="[PATH]", required=False)
 
 
@@ -72,9 +72,9 @@ class Selection(NamedTuple):
 
 
 @client_command("history")
-@FOLDER
+@LOCATION
 @PATH
-def history(context: Context, folder: Path, path: str | None) -> int:
+def history(context: Context, location: Path, path: str | None) -> int:
     """List the replaced and deleted versions that this machine has kept, oldest first.
 
     PATH is a file or subdirectory of DIR. Each line has the time of the change, and the member that made it.
@@ -82,7 +82,7 @@ def history(context: Context, folder: Path, path: str | None) -> int:
     \b
     peernode files history /etc/nginx/sites shop.conf
     """
-    selection = select(context, folder, path)
+    selection = select(context, location, path)
     paths = (it for it in selection.history if is_within(it, [selection.scope]))
     versions = sorted((kept for it in paths for kept in selection.history[it]), key=lambda it: it.at_ms)
     rows = list(map(describe, versions))
@@ -99,7 +99,7 @@ def history(context: Context, folder: Path, path: str | None) -> int:
 
 
 @client_command("recover")
-@FOLDER
+@LOCATION
 @PATH
 @click.option(
     "--before",
@@ -109,7 +109,7 @@ def history(context: Context, folder: Path, path: str | None) -> int:
     help="Undo the changes since this time, such as 10m, 14:05 or a time from `files history`.",
 )
 @click.option("--dry-run", is_flag=True, help="Only list what would be brought back.")
-def recover(context: Context, folder: Path, path: str | None, before_ms: int | None, dry_run: bool) -> int:
+def recover(context: Context, location: Path, path: str | None, before_ms: int | None, dry_run: bool) -> int:
     """Bring back earlier versions from this machine's history, as new edits that reach all machines.
 
     Each file in DIR, or in its file or subdirectory PATH, gets its newest kept version. With --before, it gets the
@@ -120,7 +120,7 @@ def recover(context: Context, folder: Path, path: str | None, before_ms: int | N
     peernode files recover /etc/nginx/sites shop.conf
     peernode files recover /etc/nginx/sites --before 10m
     """
-    root, kept_versions, scope, damaged = select(context, folder, path)
+    root, kept_versions, scope, damaged = select(context, location, path)
     if not root.is_dir():
         raise invalid_error(f"the directory {root} does not exist", "mount its volume, or create it")
     chosen, started_ms = choose(kept_versions, scope, before_ms), round(time.time() * 1000)
@@ -179,13 +179,13 @@ def recover(context: Context, folder: Path, path: str | None, before_ms: int | N
     return EXIT_DEGRADED if failures or damaged else 0
 
 
-def select(context: Context, folder: Path, path: str | None) -> Selection:
-    """Read the history of the synchronized directory that is or contains `folder`."""
-    folder = folder.resolve()
-    root = next((it for it in (folder, *folder.parents) if archive_path(it).is_dir()), None)
+def select(context: Context, location: Path, path: str | None) -> Selection:
+    """Read the history of the synchronized directory that is or contains `location`."""
+    location = location.resolve()
+    root = next((it for it in (location, *location.parents) if archive_path(it).is_dir()), None)
     if root is None:
         raise NotFound(
-            f"there is no history of {folder} in {archive_path(folder).parent}",
+            f"there is no history of {location} in {archive_path(location).parent}",
             hint="use the directory, the Unix user and the PEERNODE_HOME of `peernode files`",
         )
     damaged: list[Path] = []
@@ -194,7 +194,7 @@ def select(context: Context, folder: Path, path: str | None) -> Selection:
         context.note(f"some versions are not listed, because {segment} cannot be read")
     # A shell completes PATH relative to the current directory. A link is recovered itself, so it is not resolved.
     targets = [
-        Path(os.path.normpath(it / (path or ""))) for it in ([folder, Path.cwd()] if path else [folder])
+        Path(os.path.normpath(it / (path or ""))) for it in ([location, Path.cwd()] if path else [location])
     ]
     targets += [it.parent.resolve() / it.name for it in targets]
     scopes = [
