@@ -294,6 +294,10 @@ BRIDGE_BATCH_BYTES_MAX = 512 * 1024
 REPORTED_NAMES_MAX = 100
 """Files or rows that are named in each list of a bridge's status report, which is one value. The rest are only
 counted."""
+REPORT_VALUES_MAX = 20_000
+"""JSON values in a status report that is read. A bridge writes under 1,000, and one for each synchronized table."""
+REPORT_DEPTH_MAX = 16
+"""Levels of nesting in a status report that is read. A bridge writes four."""
 BRIDGE_PROBLEMS_MAX = 5
 """The problems of one bridge that `health` shows."""
 BRIDGE_PROBLEM_CHARS_MAX = 600

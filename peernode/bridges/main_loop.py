@@ -19,6 +19,7 @@ from hashlib import blake2b
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from ..bridge_reports import COMMANDS, Report, decode_replies, decode_report, unreadable_report_doubt
 from ..client import Client, NotAllowed, PeernodeError
 from ..limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_RETRY_S
 from ..system import daemon_registry
@@ -30,11 +31,12 @@ REPORT_INTERVAL_S = 0.25
 """The minimum interval between two status reports."""
 REPORT_REFRESH_S = 2.0
 """The interval between heartbeats, and between checks that restore a report lost with its connection."""
+RESPONSE_TIMEOUT_S = 3.0
+"""How long a status command waits for the bridges, and for the voters of each keyspace."""
 RETRY_DELAY_S = 0.2
 """The delay before retrying after a transient error."""
 RECOVERED_S = 3.0
 """A streak of errors is over once the bridge completes a loop iteration this long after the last error."""
-COMMANDS = {"files": "files", "keep": "sql keep", "sync": "sql sync"}
 TRANSIENT_CODES = (
     "no_daemon",
     "timeout",
@@ -302,16 +304,37 @@ class Bridge:
         self.wake()
 
 
-def read_reports(node: Client, kind: str) -> list[dict[str, Any]]:
+def read_reports(node: Client, kind: str) -> list[Report]:
     """Return the status reports of all running bridges of one kind, sorted by keyspace and node."""
-    valid_reports: list[dict[str, Any]] = []
+    return survey_reports(node, kind)[0]
+
+
+def survey_reports(node: Client, kind: str) -> tuple[list[Report], list[str]]:
+    """Return what `read_reports` does, and a sentence for each report that cannot be read."""
+    reports, doubts = [], []
     for item in node.scan(f"{kind}/", keyspace=REPORTS_KEYSPACE):
-        with suppress(ValueError):  # any client can write to this keyspace
-            if isinstance(report := json.loads(item.value), dict) and {"node", "place", "keyspace"} <= set(
-                report
-            ):
-                valid_reports.append(report)
-    return sorted(valid_reports, key=lambda it: (it["keyspace"], it["node"], it["place"]))
+        if report := decode_report(item.key, item.value):
+            reports.append(report)
+        elif doubt := unreadable_report_doubt(item.key):
+            doubts.append(doubt)
+    reports.sort(key=lambda it: (it["keyspace"], it["node"], it["place"]))
+    return reports, doubts[:BRIDGE_PROBLEMS_MAX]
+
+
+def request_reports(node: Client, kind: str, topic: str) -> list[Report]:
+    """Ask the bridges on a topic for their current state, and return the replies that arrive in time.
+
+    All replies are awaited, and not a number of them, because other programs may reply too.
+    """
+    timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
+    try:
+        return decode_replies(kind, ((it.origin, it.data) for it in node.request(topic)))
+    except PeernodeError as error:
+        if error.code not in ("timeout", "not_found"):
+            raise
+        return []
+    finally:
+        node.timeout_s = timeout_s
 
 
 @contextmanager

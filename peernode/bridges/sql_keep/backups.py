@@ -20,7 +20,7 @@ import msgpack
 
 from ...client import Changes, Client
 from ...limits import PAGES_COMMIT_KEYS_MAX
-from ..main_loop import read_reports
+from ..main_loop import survey_reports
 from .base_image import unpack_base, unpack_chunk
 from .page_checksums import FileHead, page_checksum
 from .page_store import (
@@ -147,7 +147,10 @@ def prepare_restore(node: Client, keyspace: str, saved: FileHead, *, overwrite: 
         if current.descends_from(saved.snapshot):
             return ""
         return "the cluster has another version of this database; use --overwrite to replace it"
-    if running := [it["node"] for it in read_reports(node, "keep") if it["keyspace"] == keyspace]:
+    reports, doubts = survey_reports(node, "keep")
+    if doubts:
+        return f"the database may be in use: {doubts[0]}"
+    if running := [it["node"] for it in reports if it["keyspace"] == keyspace]:
         return f"the database is in use; stop `sql keep` on {', '.join(running)}, and repeat the restore"
     page_store = PageStore(node, keyspace)
     if not saved.generation:

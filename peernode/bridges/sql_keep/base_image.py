@@ -40,7 +40,8 @@ def unpack_base(value: bytes) -> BaseImage | None:
     ref, payload = split_value(value)
     try:
         generation, totals = msgpack.unpackb(payload)
-        return BaseImage(ref, generation, list(totals)) if ref else None
+        are_numbers = all(isinstance(it, int) for it in (generation, *totals))
+        return BaseImage(ref, generation, list(totals)) if ref and are_numbers else None
     except (ValueError, TypeError):
         return None
 

@@ -8,19 +8,15 @@ import json
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
 
+from ...bridge_reports import Report, refreshed
 from ...client import Client, PeernodeError
-from ..main_loop import read_reports
+from ..main_loop import RESPONSE_TIMEOUT_S, request_reports, survey_reports
 from .page_checksums import FileHead
 from .page_store import PageStore
 from .transfer import Transfer
 
 TOPIC = "bridges.keep.status"
-RESPONSE_TIMEOUT_S = 3.0
-"""How long `sql status` waits for the bridges, and for the voters of each keyspace."""
-
-Report = dict[str, Any]
 
 
 class SqlStatusResponder:
@@ -43,16 +39,17 @@ def statuses(node: Client) -> list[Report]:
     """Return the status of each running `sql keep` bridge.
 
     `equal` is true if both that bridge's file and the writer's were just found to match the version held by a
-    majority of voters. `checked` is false if either bridge or the voters did not respond.
+    majority of voters. `checked` is false if either bridge or the voters did not respond, or if a report,
+    which may be the writer's, cannot be read.
     """
-    stored = read_reports(node, "keep")
+    stored, doubts = survey_reports(node, "keep")
     timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
     try:
         current = refresh_reports(node, stored)
-        heads = {keyspace: head_of(node, keyspace) for keyspace in {it["keyspace"] for it in current}}
+        heads = {} if doubts else {name: head_of(node, name) for name in {it["keyspace"] for it in current}}
     finally:
         node.timeout_s = timeout_s
-    return [status_of(it, heads[it["keyspace"]], current) for it in current]
+    return [status_of(it, heads.get(it["keyspace"]), current) for it in current]
 
 
 def refresh_reports(node: Client, stored: list[Report]) -> list[Report]:
@@ -60,16 +57,12 @@ def refresh_reports(node: Client, stored: list[Report]) -> list[Report]:
 
     Bridges of version 0.2 do not support the request, so their stored report is used.
     """
-    responses = {}
-    if expected := sum("answers" in it for it in stored):
+    replies = []
+    if any("answers" in it for it in stored):
         with suppress(PeernodeError):
-            for reply in node.request(TOPIC, want=expected):
-                with suppress(ValueError, TypeError, KeyError):  # any program may answer
-                    response = json.loads(reply.data or b"")
-                    responses[reply.origin, response["place"]] = response
+            replies = request_reports(node, "keep", TOPIC)
     return [
-        it | responses.get((it["node"], it["place"]), {"total": None} if "answers" in it else {})
-        for it in stored
+        refreshed("keep", it, replies) or it | {"total": None} if "answers" in it else it for it in stored
     ]
 
 

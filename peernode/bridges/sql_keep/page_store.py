@@ -15,7 +15,7 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 import msgpack
@@ -232,9 +232,12 @@ def unpack_head(value: bytes) -> FileHead | None:
     """Decode a head record, or return None if `value` is something else."""
     try:
         head = FileHead(**msgpack.unpackb(value))
-        return head._replace(reigns=tuple(FileSnapshot(*it) for it in head.reigns))
+        reigns = tuple(FileSnapshot(*it) for it in head.reigns)
     except (ValueError, TypeError):
         return None
+    numbers = chain((it for name, it in head._asdict().items() if name not in ("writer", "reigns")), *reigns)
+    is_valid = isinstance(head.writer, str) and all(isinstance(it, int) for it in numbers)
+    return head._replace(reigns=reigns) if is_valid else None
 
 
 def write_of(key: bytes, value: bytes | None) -> dict[str, Any]:

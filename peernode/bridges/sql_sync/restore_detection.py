@@ -7,12 +7,16 @@ sent, both in its database and in the cluster. A database that is behind the clu
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection
 from contextlib import suppress
 
 from ..main_loop import REPORTS_KEYSPACE, Bridge
 from .backend import Backend, IncompatibleRow, SyncedTable
 from .row_versions import UNKNOWN_MS, checksum, encode_store_key
+
+TIME_MS = re.compile(rb"\d{1,15}")
+"""A record of progress. Any client can write another value, which the database could not store as a time."""
 
 
 def publish_progress(bridge: Bridge, sent_ms: int) -> None:
@@ -26,7 +30,7 @@ def expire_sent_lines(bridge: Bridge, backend: Backend, tables: Collection[Synce
     sent_ms = int(state.get("sent_ms", 0))
     for bridge_id in {state.get("bridge", bridge.id), bridge.id}:
         record = bridge.node.get(f"sent/{bridge_id}", keyspace=REPORTS_KEYSPACE)
-        if record is not None and record.value.isdigit() and int(record.value) > sent_ms:
+        if record is not None and TIME_MS.fullmatch(record.value) and int(record.value) > sent_ms:
             sent_ms = int(record.value)
             if bridge_id == state.get("bridge") == bridge.id:
                 for table in tables:

@@ -220,7 +220,7 @@ def decode_store_key(store_key: bytes) -> tuple[str, Key] | None:
     """Split a keyspace key into table name and primary key. Return None if it is malformed."""
     try:
         table, *key = from_text(store_key)
-    except (ValueError, TypeError):
+    except (ValueError, TypeError, RecursionError):
         return None
     is_valid = isinstance(table, str) and all(isinstance(it, Value) for it in key)
     return (table, tuple(key)) if is_valid and encode_store_key(table, tuple(key)) == store_key else None

@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from ...bridges.main_loop import Bridge, read_reports
+from ...bridges.main_loop import Bridge, survey_reports
 from ...bridges.sql_keep.checksum_query import statuses
 from ...bridges.sql_keep.standby import sidecar_path
 from ...bridges.sql_sync import operator_commands
@@ -108,10 +108,11 @@ def status(context: Context, database: str | None, with_synced: bool) -> None:
         return
     with context.connect() as node:
         keep_reports = statuses(node)
-        sync_reports = [
-            report | {"incoming": verifying.count_incoming(node, report)}
-            for report in read_reports(node, "sync")
-        ]
+        stored, doubts = survey_reports(node, "sync")
+        sync_reports = [report | {"incoming": verifying.count_incoming(node, report)} for report in stored]
+        doubts += survey_reports(node, "keep")[1]
+    for doubt in doubts:
+        context.output.notice(doubt)
     if context.output.is_json:
         context.output.document({"keep": keep_reports, "sync": sync_reports})
         return
@@ -124,7 +125,7 @@ def status(context: Context, database: str | None, with_synced: bool) -> None:
     for report in sync_reports:
         for problem in report.get("problems", ()):
             context.output.notice(f"{report['place']} on {report['node']}: {problem}")
-    if not keep_reports and not sync_reports:
+    if not (keep_reports or sync_reports or doubts):
         context.output.notice("no `sql keep` or `sql sync` command is running in this cluster")
 
 

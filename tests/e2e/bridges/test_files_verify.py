@@ -170,7 +170,7 @@ def test_the_status_invariant_catches_a_status_that_ignores_skipped_files(bridge
     for node, root in schedule.roots.items():
         bridges.start(node, "files", root, "--max-file-size", "250KiB")
     schedule.settle()
-    monkeypatch.setattr("peernode.bridges.files.comparison.convergence_check.OUT_OF_SYNC_FIELDS", ())
+    monkeypatch.setattr("peernode.bridge_reports.OUT_OF_SYNC_FIELDS", ())
     (schedule.roots["n2"] / "large").write_bytes(bytes(300_000))
     with pytest.raises(AssertionError, match="the status says that"):
         wait_until(lambda: schedule.check_status() and False, TIMEOUT_S)

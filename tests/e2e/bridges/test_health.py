@@ -96,10 +96,13 @@ def test_reported_problems_are_bounded_and_end_with_the_connection(daemons, node
     """
     monkeypatch.setattr("peernode.bridges.main_loop.TERMINATION_SIGNALS", ())
     problems = [f"caf\udce9 {'x' * 2000}; rename it", *(f"problem {it}" for it in range(9))]
+    fields = {"role": "copy", "pages": 0, "total": 0, "at_ms": 0}
     with ExitStack() as clients:
         for number in range(5):
             client = clients.enter_context(daemons.all[0].connect())
-            Bridge(client, "keep", f"/{number}.db", "k", print).report(lambda: {"problems": problems})
+            Bridge(client, "keep", f"/{number}.db", "k", print).report(
+                lambda: fields | {"problems": problems}
+            )
         first, *_, last = reasons = [it for it in node.health()["reasons"] if "no progress" not in it]
         assert first.startswith("`sql keep /0.db`: caf\\udce9") and first.endswith("; rename it")
         assert len(first) < BRIDGE_PROBLEM_CHARS_MAX + 30

@@ -11,79 +11,54 @@ import threading
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
-from zlib import crc32
 
+from ....bridge_reports import (
+    NO_MAJORITY_MESSAGE,
+    OUT_OF_SYNC_FIELDS,
+    Report,
+    confirm_directories,
+    reports_agree,
+    topic_of,
+)
 from ....client import Client, PeernodeError
 from ....client.answers import Event
 from ....limits import REPORTED_NAMES_MAX
-from ...main_loop import Bridge, read_reports
+from ...main_loop import Bridge, request_reports, survey_reports
 from ...replica_freshness import reaches_majority
 from ..ignore.rules import IGNORE_FILE
 from ..path_versions import display_path
 
-OUT_OF_SYNC_FIELDS = ("pending", "scanning", "paused", "left_out_count", "problems")
-"""The fields of a report that show that its directory may differ from the versions that its bridge has recorded."""
 PROGRESS_FIELDS = ("bytes_done", "bytes_remaining")
-INTERNAL_FIELDS = ("place", "total", "scanning", "responds", "max_file_size")
-RESPONSE_TIMEOUT_S = 3.0
+INTERNAL_FIELDS = ("place", "total", "scanning", "responds", "max_file_size", "is_emptied")
 REQUESTS_MAX = 64
-NO_RESPONSE_MESSAGE = (
-    "`peernode files` does not respond: check whether the process is suspended, or its disk hangs"
-)
-NO_MAJORITY_MESSAGE = "most members are unreachable, and their files may differ: see peernode members"
-
-Report = dict[str, Any]
 
 
 def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
-    """Return the status of each directory that has a running bridge, optionally in one keyspace only."""
+    """Return the status of each directory that has a running bridge, optionally in one keyspace only.
+
+    `doubts` has the reasons why a directory may be missing from the comparison.
+    """
+    has_majority = reaches_majority(node)
+    reports, unreadable = survey_reports(node, "files")
     groups: dict[str, list[Report]] = {}
-    for report in read_reports(node, "files"):
+    for report in reports:
         if keyspace in (None, report["keyspace"]):
             groups.setdefault(report["keyspace"], []).append(report)
-    directories, has_majority = [], reaches_majority(node)
-    for name, group in groups.items():
-        is_equal = has_majority and reports_agree(group) and reports_agree(refresh_reports(node, name, group))
+    directories = []
+    for name, stored in groups.items():
+        group, doubts = stored, unreadable
+        if has_majority and not doubts and reports_agree(stored):
+            group, doubts = confirm_directories(stored, request_reports(node, "files", topic_of(name)))
+        verdict = {"equal": has_majority and not doubts and reports_agree(group), "doubts": doubts}
         for report in group:
             if not has_majority:
                 report["problems"] = [*report.get("problems", ()), NO_MAJORITY_MESSAGE]
             fields = {name: value for name, value in report.items() if name not in INTERNAL_FIELDS}
             fields |= {name: fields.get(name, 0) for name in PROGRESS_FIELDS}
             directories.append(
-                {"folder": report["place"], "saved_in": None, "problems": [], **fields, "equal": is_equal}
+                {"saved_in": None, "problems": [], **fields, "folder": report["place"], **verdict}
             )
     return directories
-
-
-def reports_agree(group: list[Report]) -> bool:
-    return len({it["total"] for it in group}) == 1 and not any(
-        it.get(name) for it in group for name in OUT_OF_SYNC_FIELDS
-    )
-
-
-def refresh_reports(node: Client, keyspace: str, group: list[Report]) -> list[Report]:
-    """Request the current status from each bridge in `group`, and return the updated reports.
-
-    Bridges of version 0.2 do not respond, so their reports are left unchanged.
-    """
-    silent = {(it["node"], it["place"]): it for it in group if it.get("responds")}
-    timeout_s, node.timeout_s = node.timeout_s, min(node.timeout_s, RESPONSE_TIMEOUT_S)
-    try:
-        replies = node.request(topic_of(keyspace), want=len(silent)) if silent else []
-    except PeernodeError as error:
-        if error.code not in ("timeout", "not_found"):
-            raise
-        replies = []
-    finally:
-        node.timeout_s = timeout_s
-    for reply in replies:
-        with suppress(ValueError, KeyError, TypeError):  # any program may respond
-            fields = json.loads(reply.data or b"")
-            silent.pop((fields["node"], fields["place"])).update(fields)
-    for report in silent.values():
-        report["problems"] = [NO_RESPONSE_MESSAGE]
-    return group
 
 
 def path_fields(conflicts: set[bytes], left_out: dict[bytes, str]) -> Report:
@@ -109,10 +84,6 @@ def skipped_problem(reasons: dict[bytes, str]) -> str:
         f"{display_path(first)} is not synchronized ({reasons[first]}){more}; "
         f"remove the cause, or list the path in {IGNORE_FILE.decode()}"
     )
-
-
-def topic_of(keyspace: str) -> str:
-    return f"bridges.files.{crc32(keyspace.encode()):08x}"
 
 
 class FilesStatusResponder:

@@ -1,0 +1,195 @@
+"""Decodes the status reports of bridges, and decides from them whether directories are equal.
+
+Any client can write to the keyspace `bridges` and reply on the bridges' topics, so each value is checked against the
+shape of its kind before it is used. Unknown fields are kept, because a newer bridge may have written them. Both the
+commands and the dashboard use this module, so it does no I/O and depends on neither.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import re
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+from zlib import crc32
+
+from .limits import REPORT_DEPTH_MAX, REPORT_VALUES_MAX
+
+Report = dict[str, Any]
+Shape = Callable[[object], bool]
+
+COMMANDS = {"files": "files", "keep": "sql keep", "sync": "sql sync"}
+"""The command of each kind of bridge."""
+REPORT_KEY = re.compile(rb"(files|keep|sync)/.+/[0-9a-f]{16}")
+"""The key under which a bridge stores its report: its kind, its node and its id."""
+OUT_OF_SYNC_FIELDS = ("pending", "scanning", "paused", "left_out_count", "local_change_count", "problems")
+"""The fields of a report that show that its directory may differ from the versions that its bridge has recorded."""
+NO_RESPONSE_MESSAGE = (
+    "`peernode files` does not respond: check whether the process is suspended, or its disk hangs"
+)
+NO_MAJORITY_MESSAGE = "most members are unreachable, and their files may differ: see peernode members"
+
+
+def _text(value: object) -> bool:
+    return isinstance(value, str)
+
+
+def _name(value: object) -> bool:
+    """Whether the value can be sent to the daemon. Other text, such as a path, may have lone surrogates."""
+    return isinstance(value, str) and not re.search("[\ud800-\udfff]", value)
+
+
+def _flag(value: object) -> bool:
+    return isinstance(value, bool)
+
+
+def _integer(value: object) -> bool:
+    return type(value) is int
+
+
+def _count(value: object) -> bool:
+    return type(value) is int and 0 <= value < 1 << 63
+
+
+def _nullable(shape: Shape) -> Shape:
+    return lambda value: value is None or shape(value)
+
+
+def _list(shape: Shape) -> Shape:
+    return lambda value: isinstance(value, list) and all(map(shape, value))
+
+
+def _object(required: Mapping[str, Shape], **optional: Shape) -> Shape:
+    shapes = {**required, **optional}
+    return lambda value: (
+        isinstance(value, dict)
+        and required.keys() <= value.keys()
+        and all(shape(value[name]) for name, shape in shapes.items() if name in value)
+    )
+
+
+_IDENTITY = {"node": _name, "place": _text, "keyspace": _name}
+_PROGRESS = {"bytes_done": _count, "bytes_remaining": _count}
+REPORT_SHAPES = {
+    "files": _object(
+        _IDENTITY
+        | dict.fromkeys(("files", "pending", "conflict_count", "left_out_count"), _count)
+        | {"total": _integer, "paused": _nullable(_text), "conflicts": _list(_text)}
+        | {"left_out": _list(_object({"path": _text, "why": _text}))},
+        **_PROGRESS,
+        problems=_list(_text),
+        max_file_size=_integer,
+        scanning=_flag,
+        responds=_flag,
+        saved_in=_nullable(_text),
+        receive_only=_flag,
+        local_change_count=_count,
+        local_changes=_list(_text),
+        recent=_list(_object({"path": _text, "change": _text, "node": _text, "at_ms": _integer})),
+    ),
+    "keep": _object(
+        _IDENTITY
+        | {"role": _text, "pages": _count, "total": _nullable(_integer), "at_ms": _nullable(_count)},
+        problems=_list(_text),
+        transfer=_nullable(_object({"activity": _text, **_PROGRESS})),
+    ),
+    "sync": _object(
+        _IDENTITY
+        | dict.fromkeys(("pending", "conflicts", "held"), _count)
+        | {"tables": _list(_text), "paused": _list(_text)},
+        problems=_list(_text),
+        token=_nullable(_name),
+    ),
+}
+"""The shape of each kind of report. The required fields are those that version 0.2 writes."""
+REPLY_SHAPES = {
+    "files": _object({"node": _name, "place": _text, "total": _integer, "pending": _count}),
+    "keep": _object({"place": _text, "total": _nullable(_integer), "role": _text}),
+}
+"""What a reply to a status request must have to count as a confirmation."""
+
+
+def decode_report(key: bytes, value: bytes | None) -> Report | None:
+    """Decode an entry of the keyspace `bridges`. Return None unless it is a report of the node that its key names."""
+    kind = key.partition(b"/")[0].decode(errors="replace")
+    report = _decode(value, REPORT_SHAPES[kind]) if kind in REPORT_SHAPES else None
+    return report if report and key.startswith(f"{kind}/{report['node']}/".encode()) else None
+
+
+def unreadable_report_doubt(key: bytes) -> str:
+    """Return why an entry that is no report prevents a claim of equality, or "" if no bridge would use its key."""
+    if not REPORT_KEY.fullmatch(key):
+        return ""
+    return (
+        f"the report {key.decode(errors='backslashreplace')} in the keyspace bridges cannot be read, "
+        "so the state of its bridge is unknown; delete that key"
+    )
+
+
+def decode_replies(kind: str, replies: Iterable[tuple[str, bytes | None]]) -> list[Report]:
+    """Decode the (origin, data) of the replies to a status request, and drop those that no bridge would send."""
+    decoded = ((origin, _decode(data, REPLY_SHAPES[kind])) for origin, data in replies)
+    return [{"node": origin} | reply for origin, reply in decoded if reply]
+
+
+def refreshed(kind: str, report: Report, replies: list[Report]) -> Report | None:
+    """Return a report with the current values from its bridge's reply, or None if there is no valid one."""
+    own = (it for it in replies if _bridge_of(it) == _bridge_of(report))
+    updated = (report | it | {"keyspace": report["keyspace"]} for it in own)
+    return next(filter(REPORT_SHAPES[kind], updated), None)
+
+
+def topic_of(keyspace: str) -> str:
+    """Return the topic on which the `files` bridges of a keyspace confirm their reports."""
+    return f"bridges.files.{crc32(keyspace.encode()):08x}"
+
+
+def reports_agree(group: list[Report]) -> bool:
+    """Whether the `files` reports of one keyspace have the same versions, and nothing that is left to do."""
+    return len({it["total"] for it in group}) == 1 and not any(
+        it.get(name) for it in group for name in OUT_OF_SYNC_FIELDS
+    )
+
+
+def confirm_directories(group: list[Report], replies: list[Report]) -> tuple[list[Report], list[str]]:
+    """Update the `files` reports of one keyspace from the replies. Return them, and a doubt for each unlisted bridge.
+
+    Bridges of version 0.2 do not respond, so their reports are left unchanged.
+    """
+    current = [
+        refreshed("files", it, replies) or it | {"problems": [NO_RESPONSE_MESSAGE]}
+        if it.get("responds")
+        else it
+        for it in group
+    ]
+    return current, [
+        f"{place} on {node} is not compared, because its report has not arrived: see peernode health"
+        for node, place in sorted({*map(_bridge_of, replies)} - {*map(_bridge_of, group)})
+    ]
+
+
+def _bridge_of(report: Report) -> tuple[str, str]:
+    return str(report["node"]), report["place"]
+
+
+def _decode(data: bytes | None, shape: Shape) -> Report | None:
+    try:
+        value: Report = json.loads(data or b"")
+    except (ValueError, RecursionError):
+        return None
+    return value if _is_bounded(value) and shape(value) else None
+
+
+def _is_bounded(document: object) -> bool:
+    """Whether a decoded document is small and flat enough to be printed as JSON again, and has no NaN or infinity."""
+    level, remaining = [document], REPORT_VALUES_MAX
+    for _ in range(REPORT_DEPTH_MAX):
+        remaining -= len(level)
+        if remaining < 0 or not all(math.isfinite(it) for it in level if isinstance(it, float)):
+            return False
+        containers = (
+            it.values() if isinstance(it, dict) else it for it in level if isinstance(it, dict | list)
+        )
+        level = [child for it in containers for child in it]
+    return not level
