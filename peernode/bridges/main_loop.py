@@ -293,7 +293,8 @@ class Bridge:
         if not (self._report and is_due):
             return
         self._reported_s = time.monotonic()
-        if value != self._reported or self.node.get(self._key, keyspace=REPORTS_KEYSPACE) is None:
+        stored = self.node.get(self._key, keyspace=REPORTS_KEYSPACE) if value == self._reported else None
+        if stored is None or stored.value != value:
             self.node.call(
                 "kv.put", key=self._key, value=value, keyspace=REPORTS_KEYSPACE, **{"while": "connection"}
             )

@@ -9,11 +9,8 @@ from typing import Any
 
 import click
 
-from ...bridges.files.comparison.convergence_check import (
-    NO_MAJORITY_MESSAGE,
-    NO_RESPONSE_MESSAGE,
-    directory_statuses,
-)
+from ...bridge_reports import NO_MAJORITY_MESSAGE, NO_RESPONSE_MESSAGE
+from ...bridges.files.comparison.convergence_check import directory_statuses
 from ...bridges.files.comparison.database_report import database_notes
 from ...bridges.files.comparison.repair import repair
 from ...bridges.files.comparison.verify import compare
@@ -21,7 +18,7 @@ from ...bridges.files.disk.directory_io import SyncedDirectory
 from ...bridges.files.history.archive import Archive, archive_path
 from ...bridges.files.history.replacer import Replacer
 from ...bridges.files.startup import mirror
-from ...bridges.main_loop import Bridge, invalid_error, own_name
+from ...bridges.main_loop import Bridge, invalid_error, own_name, survey_reports
 from ...bridges.replica_freshness import is_catching_up, staleness_reasons
 from ...client import Client, NotAllowed, PeernodeError
 from ...limits import FILE_HISTORY_DEFAULT_S, SYNCED_FILE_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
@@ -148,11 +145,14 @@ def status(context: Context, keyspace: str | None) -> None:
     """
     with context.connect() as node:
         directories = directory_statuses(node, keyspace)
+        doubts = [doubt for it in directories for doubt in it["doubts"]] or survey_reports(node, "files")[1]
+    for doubt in dict.fromkeys(doubts):
+        context.output.notice(doubt)
     if context.output.is_json:
         context.output.document(directories)
-    elif not directories:
+    elif not directories and not doubts:
         context.output.notice("no `peernode files` command is running in this cluster")
-    else:
+    elif directories:
         header = ("FOLDER", "NODE", "KEYSPACE", "FILES", "PENDING", "CONFLICTS", "EQUAL")
         fields = ("folder", "node", "keyspace", "files", "pending", "conflict_count")
         context.output.table(
