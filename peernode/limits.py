@@ -144,6 +144,8 @@ DASHBOARD_SCAN_BYTES_MAX = 4 * 1024 * 1024
 """Bytes of values after which the dashboard stops reading for one list."""
 DASHBOARD_EPHEMERAL_KEYS_MAX = 2000
 """Ephemeral keys among which the dashboard looks for registered services."""
+DASHBOARD_PATHS_MAX = 10
+"""Paths in each list that the dashboard shows for a synchronized directory, such as that of the skipped files."""
 DASHBOARD_PREVIEW_BYTES = 400
 """Bytes of a registered service's value that the dashboard receives."""
 

@@ -18,7 +18,7 @@ from ..admin.keyspace import KeyspaceCreate
 from ..api import Api
 from ..blobs.methods import BlobCheck, BlobPin
 from ..data.conflicts import KvConflicts, KvResolve
-from ..data.event import EventRequest, EventSubscribe
+from ..data.event import BRIDGE_TOPICS, EventRequest, EventSubscribe
 from ..data.kv import KvPut, MputItem
 from ..data.lock import LockAcquire, LockRelease
 from ..data.scan import KvScan
@@ -35,7 +35,7 @@ NeedsRule = Callable[[Api, Any], Needs]
 
 READ, WRITE, ADMIN = Level.READ, Level.WRITE, Level.ADMIN
 BRIDGES_KEYSPACE = "bridges"
-BRIDGE_TOPICS = (b"bridges.files.", b"bridges.keep.")
+BRIDGE_PREFIXES = tuple(it.encode() for it in BRIDGE_TOPICS)
 """The topics on which bridges give their current status. They count as part of the keyspace that stores it."""
 
 
@@ -107,7 +107,7 @@ def _lock(api: Api, params: LockAcquire | LockRelease) -> Needs:
 def _subscription(api: Api, params: EventSubscribe) -> Needs:
     """Require the literal beginning of the pattern. A wildcard never matches the beginning of a reserved topic."""
     level, prefix = WRITE if params.answers else READ, _literal_prefix(params.pattern)
-    if params.answers and prefix.startswith(BRIDGE_TOPICS):
+    if params.answers and prefix.startswith(BRIDGE_PREFIXES):
         return [Permission(WRITE, Scope.KEYS, BRIDGES_KEYSPACE)]
     return [Permission(level, Scope.TOPICS, prefix=prefix)]
 
@@ -117,7 +117,7 @@ def _literal_prefix(pattern: bytes | None) -> bytes:
 
 
 def _request(api: Api, params: EventRequest) -> Needs:
-    if params.topic.startswith(BRIDGE_TOPICS):
+    if params.topic.startswith(BRIDGE_PREFIXES):
         return [Permission(READ, Scope.KEYS, BRIDGES_KEYSPACE)]
     if params.topic != REPORT_TOPIC.encode():
         return [Permission(WRITE, Scope.TOPICS, prefix=params.topic)]

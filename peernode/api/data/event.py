@@ -34,6 +34,11 @@ INTERNAL_TOPIC_PREFIX = "peernode-"
 
 A subscriber receives these topics only if its pattern literally starts with this prefix.
 """
+BRIDGE_TOPICS = ("bridges.files.", "bridges.keep.")
+"""The prefixes of the topics on which bridges confirm their reports, as an open dashboard asks every few seconds.
+
+These too are received only with a pattern that literally starts with one of them.
+"""
 
 StreamCursor = tuple[str, int, int]
 """A position in one publisher's event stream: (node name, run, seq).
@@ -184,12 +189,12 @@ def create_reader(api: Api, params: EventSubscribe) -> EventCursor:
     glob = Glob(params.pattern)
     # Reserved topics require their literal prefix in the pattern, so that `*` does not match them.
     includes_node_events = glob.prefix.startswith(RESERVED_TOPIC_PREFIX.encode())
-    includes_internal = glob.prefix.startswith(INTERNAL_TOPIC_PREFIX.encode())
+    hidden = tuple(
+        it for it in (INTERNAL_TOPIC_PREFIX, *BRIDGE_TOPICS) if not glob.prefix.startswith(it.encode())
+    )
 
     def matches(event: BufferedEvent) -> bool:
-        is_visible = event.seq > 0 and (
-            includes_internal or not event.body.topic.startswith(INTERNAL_TOPIC_PREFIX)
-        )
+        is_visible = event.seq > 0 and not event.body.topic.startswith(hidden)
         return (is_visible or includes_node_events) and glob.matches(event.body.topic.encode())
 
     resume_seqs = None if params.resume is None else resolve_cursors(api, params.resume)

@@ -10,6 +10,7 @@ import pytest
 from peernode.limits import DASHBOARD_ROWS_MAX, DASHBOARD_SCANS_MAX
 
 from ...waiting import wait_until
+from ..bridges.test_malformed_values import OLD_REPORTS
 from ..harness.daemons import Daemons, cut, daemons_in
 from ..http.http_client import HttpClient
 from .users import add_user
@@ -32,7 +33,9 @@ def test_overviews_name_nothing_outside_the_grants(web: HttpClient) -> None:
         for name in ("app/one", "secret"):
             node.call("lock.acquire", name=name, ttl_ms=3_600_000)
             node.call("kv.put", key=name, value="v", **ephemeral)
-        report = json.dumps({"node": "a", "place": "/srv", "keyspace": "secret-files"})
+        report = json.dumps(
+            {"node": "a", "place": "/srv", "keyspace": "secret-files", **OLD_REPORTS["files"]}
+        )
         for key, value in {"files/a/1": report, "files/a/2": '{"node": 1}', "files/a/3": b"\xff"}.items():
             node.call("kv.put", key=key, value=value, keyspace="bridges", **ephemeral)
         node.call("bridge.heartbeat", name="files /srv", pid=1, problems=["cannot read secret.txt"])

@@ -10,10 +10,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NotRequired, TypedDict
 
-import msgspec
 import trio
 
-from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE
 
 from ....api.access.control import ACCESS, Login
@@ -32,10 +30,9 @@ from ....limits import (
 from ..api_adapter import call_for
 from ..lock_routes import holder_view
 from ..messages import HttpError, HttpRequest, HttpResponse, encode_json
+from .bridges import bridge_rows, stored_row
 from .grants import is_allowed, keyspace_names, may_read, readable_prefixes
 
-BRIDGE_COMMANDS = {b"files": "files", b"keep": "sql keep", b"sync": "sql sync"}
-"""The commands that store reports in the keyspace `bridges`, by the first part of their keys."""
 Row = dict[str, object]
 
 
@@ -47,26 +44,12 @@ class Listing(TypedDict):
     error: NotRequired[str]
 
 
-class BridgeReport(msgspec.Struct, frozen=True):
-    """The fields of a bridge's stored report that the dashboard shows."""
-
-    node: str
-    place: str
-    keyspace: str
-    role: str | None = None
-    files: int | None = None
-    tables: tuple[str, ...] = ()
-    pending: int = 0
-    paused: str | tuple[str, ...] | None = None
-    problems: tuple[str, ...] = ()
-
-
 async def clients(api: Api, request: HttpRequest) -> HttpResponse:
     """Return the held `locks`, registered `services`, running `bridges` and `keyspaces` within the caller's grants,
     and this node's `logins`. A list is null if no grant covers any of it."""
     document = {
         "locks": await _scan(api, request, LOCKS_KEYSPACE, partial(_lock_row, api)),
-        "bridges": await _scan(api, request, BRIDGES_KEYSPACE, _bridge_row),
+        "bridges": await _bridges(api, request),
         "services": _services(api, request.login),
         "logins": _logins(api, request.login),
         "keyspaces": keyspace_names(api, request.login),
@@ -102,12 +85,16 @@ def _lock_row(api: Api, name: bytes, value: bytes) -> Row | None:
     return holder_view(api, name) if lease is not None and lease.holder else None
 
 
-def _bridge_row(key: bytes, value: bytes) -> Row | None:
-    try:
-        command = BRIDGE_COMMANDS[key.partition(b"/")[0]]
-        return msgspec.structs.asdict(msgspec.json.decode(value, type=BridgeReport)) | {"command": command}
-    except (*DECODE_ERRORS, KeyError):  # the keyspace has other keys, and clients can write to it
-        return None
+async def _bridges(api: Api, request: HttpRequest) -> Listing | None:
+    if (listing := await _scan(api, request, BRIDGES_KEYSPACE, stored_row)) is not None:
+        is_complete = not listing["more"] and may_read(request.login, BRIDGES_KEYSPACE)
+        stored = listing["items"]
+        listing["items"] = await bridge_rows(api, request, stored, is_complete=is_complete)
+        if stored and not listing["items"]:
+            listing["error"] = (
+                "The bridges' reports cannot be read: see peernode files status, and sql status."
+            )
+    return listing
 
 
 def _services(api: Api, login: Login | None) -> Listing:

@@ -1,7 +1,7 @@
 // The dashboard's main loop. It polls the daemon once a second, and at once when a member changes.
 
 import { hasGrant, read, session, whoami } from "./modules/api.js";
-import { showClients } from "./modules/clients.js";
+import { showClients, withoutVerdicts } from "./modules/clients.js";
 import { showCluster, showTroubles } from "./modules/cluster.js";
 import { html, setText, setVisible, show } from "./modules/dom.js";
 import { closeStreams, followEvents } from "./modules/events.js";
@@ -17,6 +17,7 @@ let timer, debounceTimer, round = 0, isLoggedOut = false, others = NO_REPORTS, c
 async function refresh() {
   const thisRound = ++round;
   clearTimeout(timer);
+  if (document.hidden) dropVerdicts();
   if (document.hidden || isLoggedOut) return closeStreams();
   const identity = await whoami();
   if (thisRound !== round) return;
@@ -74,6 +75,11 @@ const pollClients = throttled(SLOW_POLL_MS, async () => {
   showClients(clients, others.reports);
 });
 
+function dropVerdicts() {
+  clients = withoutVerdicts(clients);
+  showClients(clients, others.reports);
+}
+
 function showHeader(overview) {
   document.body.className = "";
   setText("link", "live", "alive");
@@ -91,6 +97,7 @@ function showFailure({ status, detail }) {
   isLoggedOut = status === UNAUTHORIZED; // each retry would ask for the password again
   document.body.className = isLoggedOut ? "logged-out" : "stale";
   setVisible({ health: true });
+  dropVerdicts();
   setText("link", isLoggedOut ? "logged out" : "not connected", "dead");
   showTroubles(isLoggedOut ? "Reload the page to log in again" : "Cannot load data from the daemon", [detail]);
   timer = setTimeout(refresh, RETRY_MS);

@@ -2,7 +2,7 @@
 
 import { hasGrant, may } from "./api.js";
 import { byId, faint, html, line, note, show } from "./dom.js";
-import { bytesOf, counted, display, duration, preview } from "./format.js";
+import { bytesOf, counted, display, duration, number, preview, toBytes } from "./format.js";
 import { link } from "./keys.js";
 
 export function showClients({ locks, services, bridges, logins }, reports) {
@@ -33,7 +33,8 @@ function serviceRow(service) {
 }
 
 // A bridge that hangs cannot update its stored report. Only its node's health report shows that it is running.
-function bridgeRow({ command, place, node, keyspace, role, files, tables, pending, paused, problems }, reports) {
+function bridgeRow(bridge, reports) {
+  const { command, place, node, keyspace, role, files, tables, pending, paused, problems, equal, doubts = [] } = bridge;
   const report = reports.find((it) => it.name === node), subject = `\`${command} ${place}\`: `;
   const reported = report?.problems.filter((it) => it.startsWith(subject)).map((it) => it.slice(subject.length)) ?? [];
   const all = [...new Set([...problems, ...reported])];
@@ -42,13 +43,36 @@ function bridgeRow({ command, place, node, keyspace, role, files, tables, pendin
   const [, state, color] = [
     [paused?.length, "paused", "suspect"],
     [all.length, "needs attention", "dead"],
-    [isMonitored, "running", "alive"],
+    [equal, "up to date", "alive"],
+    [equal === false, "not in sync", "suspect"],
+    [isMonitored && command !== "files", "running", "alive"],
     [true, "unconfirmed", "left"],
   ].find(([applies]) => applies);
   return html("li", {}, line(html("code", {}, `${command} ${place}`), html("span", { class: color }, state)),
     faint(`on ${node}`, `keyspace ${keyspace}`, role, files !== null && counted(files, "file"),
-      tables.length && counted(tables.length, "table"), pending && `${pending} pending`),
-    all.map((it) => html("p", {}, it)));
+      tables.length && counted(tables.length, "table"), bridge.receive_only && "receive-only", pending && `${pending} pending`,
+      bridge.bytes_remaining && `${number(bridge.bytes_remaining / 1e6)} MB to transfer`),
+    [...all, ...doubts].map((it) => html("p", {}, it)), command === "files" && pathLists(bridge));
+}
+
+function pathLists({ left_out, left_out_count, conflicts, conflict_count, local_changes, local_change_count, recent }) {
+  const name = (path) => html("code", {}, display(toBytes(path)));
+  const list = (title, items, count, partsOf) =>
+    count > 0 && html("div", { class: "paths" }, faint(title), html("ul", { "aria-label": title },
+      items.map((it) => html("li", {}, ...partsOf(it))), count > items.length && note(`and ${count - items.length} more`)));
+  return [
+    list("Skipped", left_out, left_out_count, (it) => [name(it.path), `: ${it.why}`]),
+    list("Changed only here", local_changes, local_change_count, (it) => [name(it)]),
+    list("Conflict copies", conflicts, conflict_count, (it) => [name(it)]),
+    list("Latest changes", recent, recent.length, (it) =>
+      [name(it.path), " ", faint(`${it.change} on ${it.node}`, new Date(it.at_ms).toLocaleString())]),
+  ];
+}
+
+// "Up to date" is true of the moment at which the bridges confirmed it, so it must not outlast the polling.
+export function withoutVerdicts(clients) {
+  const { bridges } = clients;
+  return { ...clients, bridges: bridges && { ...bridges, items: bridges.items.map((it) => ({ ...it, equal: null })) } };
 }
 
 const loginRow = ({ user, frontend, address, connections }) =>
