@@ -11,7 +11,7 @@ import pytest
 from .rows import FAULTS
 from .testbed import Testbed, open_testbed
 
-SAMPLE_SIZE = 3
+SAMPLE_SIZES = {"fault": 3, "bridge_fault": 1}
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -20,9 +20,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    if "fault" in metafunc.fixturenames:
-        sample = Random(metafunc.config.getoption("--fault-seed")).sample(sorted(FAULTS), SAMPLE_SIZE)
-        metafunc.parametrize("fault", list(FAULTS) if metafunc.config.getoption("--all-faults") else sample)
+    for name in SAMPLE_SIZES.keys() & metafunc.fixturenames:
+        sample = Random(metafunc.config.getoption("--fault-seed")).sample(sorted(FAULTS), SAMPLE_SIZES[name])
+        metafunc.parametrize(name, list(FAULTS) if metafunc.config.getoption("--all-faults") else sample)
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""Every claim of columns.py under every fault of rows.py, through replicas and through a node without one.
+"""Every claim of columns.py and bridge_columns.py under every fault of rows.py, through each member.
 
 By default, a seeded sample of the faults runs. These commands run all of them, and one:
 
@@ -11,12 +11,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product
+from pathlib import Path
 
 import pytest
 
+from .bridge_columns import BRIDGE_CLAIMS
+from .bridged_testbed import BridgedTestbed
 from .columns import CLAIMS, Claim
 from .rows import FAULTS
-from .testbed import Testbed, await_none
+from .testbed import Testbed, await_none, open_testbed
 from .truth import Truth
 
 Judge = Callable[[Claim, Testbed, str], None]
@@ -32,13 +35,38 @@ def test_claims(bed: Testbed, fault: str) -> None:
         for name in names:
             ask(bed, moment, check, ("final",), [name])
 
+    truth = end_fault(bed)
+    ask(bed, "the fault has ended", await_claim, ("active", "passive"), sorted(truth.members))
+    for name in (min(truth.members - truth.replicas), min(truth.replicas)):
+        ask(bed, "the fault has ended", await_claim, ("final",), [name])
+
+
+@pytest.mark.timeout(600)
+def test_bridge_claims(tmp_path: Path, bridge_fault: str) -> None:
+    """No claim of a bridge is false during the fault, and after it all copies are complete and are called equal."""
+    with open_testbed(tmp_path, BridgedTestbed) as bed:
+        for moment in FAULTS[bridge_fault](bed):
+            bed.add_items()
+            ask(
+                bed,
+                moment,
+                check,
+                ("active", "passive"),
+                sorted(bed.truth.running - bed.unasked),
+                BRIDGE_CLAIMS,
+            )
+        names = sorted(end_fault(bed).members)
+        ask(bed, "the fault has ended", await_claim, ("passive",), names, BRIDGE_CLAIMS)
+        ask(bed, "the fault has ended", await_claim, ("active",), names, BRIDGE_CLAIMS)
+
+
+def end_fault(bed: Testbed) -> Truth:
+    """Forget the fault, of which nothing may remain but the writes."""
     truth = bed.truth
     assert not truth.down and not truth.cuts, "the fault has not ended"
     bed.truth = Truth(truth.members, truth.replicas, batches=truth.batches)
     bed.truth.spread()
-    ask(bed, "the fault has ended", await_claim, ("active", "passive"), sorted(truth.members))
-    for name in (min(truth.members - truth.replicas), min(truth.replicas)):
-        ask(bed, "the fault has ended", await_claim, ("final",), [name])
+    return truth
 
 
 def check(claim: Claim, bed: Testbed, name: str) -> None:
@@ -49,11 +77,18 @@ def await_claim(claim: Claim, bed: Testbed, name: str) -> None:
     await_none(lambda: claim.obstacle(bed, name), "the claim")
 
 
-def ask(bed: Testbed, moment: str, judge: Judge, kinds: Iterable[str], names: list[str]) -> None:
+def ask(
+    bed: Testbed,
+    moment: str,
+    judge: Judge,
+    kinds: Iterable[str],
+    names: list[str],
+    claims: dict[str, Claim] = CLAIMS,
+) -> None:
     """Judge the claims of these kinds on all named members at once, and fail with a line for each wrong cell."""
-    cells = list(product((title for title, it in CLAIMS.items() if it.kind in kinds), names))
+    cells = list(product((title for title, it in claims.items() if it.kind in kinds), names))
     with ThreadPoolExecutor(len(cells)) as pool:
-        results = {(title, name): pool.submit(judge, CLAIMS[title], bed, name) for title, name in cells}
+        results = {(title, name): pool.submit(judge, claims[title], bed, name) for title, name in cells}
     errors = {cell: error for cell, it in results.items() if (error := it.exception())}
     if errors:
         lines = (f"{title} through {name}: {error!r}" for (title, name), error in errors.items())

@@ -372,10 +372,10 @@ class Testbed:
 
 
 @contextmanager
-def open_testbed(home: Path) -> Iterator[Testbed]:
+def open_testbed(home: Path, kind: type[Testbed] = Testbed) -> Iterator[Testbed]:
     """Yield a testbed that has not been started. Its daemons are killed before its disks are unmounted."""
     with ExitStack() as mounts, daemons_in(home) as daemons, ExitStack() as resources:
-        yield Testbed(daemons, mounts, resources)
+        yield kind(daemons, mounts, resources)
 
 
 def await_none(obstacle: Callable[[], object], what: str) -> None:
