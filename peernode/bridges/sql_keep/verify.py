@@ -13,7 +13,7 @@ from ...client import Client
 from ..database_lock import lock_path
 from ..main_loop import invalid_error
 from .database import SqliteFile
-from .page_checksums import FileHead
+from .page_checksums import FileHead, FileSnapshot
 from .page_collections import PageSet
 from .page_fetcher import PageFetcher
 from .page_patch import PagePatch
@@ -71,7 +71,7 @@ def compare_open(page_store: PageStore, file: SqliteFile) -> list[str]:
     Both may be changing, so their checksums are sampled for a while. They are considered equal if any checksum
     occurs on both sides.
     """
-    local, remote, until_s = set[int](), set[int](), None
+    local, remote, until_s, oldest = set[int](), set[int](), None, None
     while True:
         head = page_store.head(quorum=True)
         if head is None or not head.is_whole:
@@ -81,11 +81,12 @@ def compare_open(page_store: PageStore, file: SqliteFile) -> list[str]:
             return ["the file is missing or empty"]
         local.add(file.checksums.total)
         remote.add(head.total)
+        oldest = oldest or head.snapshot
         until_s = until_s or time.monotonic() + CATCH_UP_S
         if local & remote or time.monotonic() > until_s:
             break
         time.sleep(POLL_S)
-    fetched = fetch(page_store, file)
+    fetched = fetch(page_store, file, oldest)
     if fetched is None:
         return [
             "the pages on this node do not match the checksum of the cluster's version; check `peernode sync`"
@@ -102,10 +103,11 @@ def compare_open(page_store: PageStore, file: SqliteFile) -> list[str]:
     ]
 
 
-def fetch(page_store: PageStore, file: SqliteFile) -> tuple[FileHead, PageSet] | None:
+def fetch(page_store: PageStore, file: SqliteFile, oldest: FileSnapshot) -> tuple[FileHead, PageSet] | None:
     """Read all pages from the keyspace. Return their head record and the page numbers that differ locally.
 
-    Returns None if the pages are incomplete or do not match the head record.
+    Returns None if the pages are incomplete or do not match the head record. The same holds if this node's replica,
+    from which they are read, is older than `oldest`, a version that the voters have confirmed.
     """
     until_s = None
     with (
@@ -113,7 +115,7 @@ def fetch(page_store: PageStore, file: SqliteFile) -> tuple[FileHead, PageSet] |
         PageFetcher(page_store, patch, file.on_progress) as fetcher,
     ):
         while until_s is None or time.monotonic() < until_s:
-            if (head := fetcher.fetch()) is not None and patch.has_all(head):
+            if (head := fetcher.fetch()) is not None and head.snapshot >= oldest and patch.has_all(head):
                 return head, PageSet(it for it in patch.checksums if it <= head.pages)
             until_s = until_s or time.monotonic() + CATCH_UP_S
             time.sleep(POLL_S)
