@@ -49,7 +49,7 @@ def comparison(place: str, command: tuple[str, ...], bed: BridgedTestbed, name: 
     result = answer(bed, name, *command, bed.path(name, place), *options)
     if result != [] and not (isinstance(result, dict) and result["equal"]):
         return result or "a refusal"
-    assert truth.expected <= truth.running, f"equal, but {truth.expected - truth.running} cannot be asked"
+    assert truth.down <= truth.left, f"equal, but {truth.down - truth.left} cannot be asked"
     assert not (lacking := expected - bed.items(name, place)), f"equal, but it lacks {lacking}"
     assert not (unsent := bed.written[name] - bed.stored(name, place)), f"equal, but {unsent} are not sent"
     return None
