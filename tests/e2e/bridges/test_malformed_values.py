@@ -29,7 +29,16 @@ OLD_REPORTS = {
     "sync": {"tables": ["t"], "paused": [], "pending": 0, "conflicts": 0, "held": 0},
 }
 """The fields that bridges of version 0.2 report."""
-NEWER_FIELDS = ("problems", "bytes_done", "bytes_remaining", "saved_in", "transfer", "token", "folder")
+NEWER_FIELDS = (
+    "problems",
+    "bytes_done",
+    "bytes_remaining",
+    "saved_in",
+    "transfer",
+    "token",
+    "folder",
+    "recent",
+)
 ODD_VALUES = (None, True, -1, 10**400, float("nan"), "", "\ud800\x1b[2J\n", [[]], [{}], {"a": 1})
 NOT_REPORTS = (b"", b"\xff", b"[]", b"9" * 5000, b"[" * 100_000, b'{"a":' * 900 + b"1" + b"}" * 900)
 

@@ -18,6 +18,7 @@ from .http_client import HttpClient
 
 NAME = '<img src=x onerror="alert(1)">&amp;\n.conf'
 SHOWN_NAME = NAME.replace("\n", "\\x0a")
+BATCH = 8
 POLL_OFTEN = """page.route("**/page.js", async (route) => {
   const response = await route.fetch();
   await route.fulfill({response, body: (await response.text()).replace(/POLL_MS = \\d+/g, "POLL_MS = 200")});
@@ -66,16 +67,20 @@ def test_a_directory_is_up_to_date_only_while_its_bridges_confirm_it(daemons: Da
 
 def test_the_list_of_bridges_survives_any_report(web: HttpClient) -> None:
     """Malformed reports are left out, one of a path that is not UTF-8 is listed, and none is said to be equal."""
+
+    def listed() -> list[dict[str, object]]:
+        return web.get("/v1/overview/clients").json["bridges"]["items"]
+
     with web.daemon.connect() as node, closing(node.subscribe("*")) as events:
         for kind in OLD_REPORTS:
             report = old_report(kind, "k") | {"responds": True}
-            for value in variants(report):
-                store(node, f"{kind}/n1/{'0' * 16}", value)
-                assert not any(
-                    it.get("equal") for it in web.get("/v1/overview/clients").json["bridges"]["items"]
-                )
+            for number, value in enumerate(variants(report)):
+                store(node, f"{kind}/n1/{number % BATCH:016x}", value)
+                if number % BATCH == BATCH - 1:
+                    assert not any(it.get("equal") for it in listed())
+            for number in range(BATCH):
+                node.delete(f"{kind}/n1/{number:016x}", keyspace="bridges")
             store(node, f"{kind}/n1/{'0' * 16}", json.dumps(report | {"place": "/caf\udce9"}))
-        rows = web.get("/v1/overview/clients").json["bridges"]["items"]
-        assert [it["place"] for it in rows] == ["/caf\\udce9"] * 3
+        assert [it["place"] for it in listed()] == ["/caf\\udce9"] * 3
         node.publish("last", "")
         assert next(iter(events)).topic == "last"
