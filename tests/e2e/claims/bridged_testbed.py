@@ -30,6 +30,7 @@ class BridgedTestbed(Testbed):
 
     def __init__(self, *arguments: Any) -> None:
         super().__init__(*arguments)
+        self.coordinated += ["locks", KEEP]
         self.written: dict[str, set[str]] = {host: set() for host in HOSTS}
         """The items that each host has added to its directory and its table."""
         self.settled: set[str] = set()

@@ -239,6 +239,7 @@ def old_copy_of_the_cluster(bed: Testbed) -> Moments:
     yield "the newest copy has not started"
     assert not any(bed.nodes[it].is_ready() for it in "ac")
     bed.start("b")
+    bed.force_voters()
 
 
 @fault
@@ -382,6 +383,7 @@ def rolling_replacement(bed: Testbed) -> Moments:
         await_none(partial(reports_of_anonymous_clients, bed, name), "the records of the new members")
     yield "each member was replaced as soon as the previous one was ready"
     bed.forget_former()
+    bed.force_voters()
 
 
 def reports_of_anonymous_clients(bed: Testbed, name: str) -> list[str]:

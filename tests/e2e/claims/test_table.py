@@ -57,7 +57,9 @@ def test_bridge_claims(tmp_path: Path, bridge_fault: str) -> None:
             )
         names = sorted(end_fault(bed).members)
         ask(bed, "the fault has ended", await_claim, ("passive",), names, BRIDGE_CLAIMS)
-        ask(bed, "the fault has ended", await_claim, ("active",), names, BRIDGE_CLAIMS)
+        bed.add_items()  # until the next change, INCOMING can count changes that a table has received
+        ask(bed, "writes go on", await_claim, ("passive",), names, BRIDGE_CLAIMS)
+        ask(bed, "writes go on", await_claim, ("active",), names, BRIDGE_CLAIMS)
 
 
 def end_fault(bed: Testbed) -> Truth:

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from http.client import HTTPConnection, HTTPSConnection
 from itertools import count, product
 from pathlib import Path
@@ -98,6 +99,8 @@ class Testbed:
         """The running members whose claims are not judged."""
         self.password_file = self.home / "password"
         """If this file exists, keys are read and saved as its user, and not as the owner of the socket."""
+        self.coordinated: list[str] = []
+        """The keyspaces with voters that are in use."""
         self._numbers = count(1)
         for name, zone in (("a", "eu"), ("b", "eu"), ("c", "us")):
             self.add(name, zone)
@@ -201,6 +204,16 @@ class Testbed:
         while self.truth.former:
             name = self.truth.former.pop()
             self.insist("c", lambda it, name=name: it.call("cluster.forget", name=name))
+
+    def force_voters(self) -> None:
+        """Appoint new voters, as the manual tells an operator to after a majority of them has lost its votes."""
+
+        def refusal(keyspace: str) -> object:
+            result = self.command("b", "keyspace", "voters", keyspace, "a,b,c", "--force")
+            return result.returncode and result.stderr
+
+        for keyspace in self.coordinated:
+            await_none(partial(refusal, keyspace), f"new voters of {keyspace}")
 
     def copy(self, name: str) -> Copy:
         """Copy the data directory of a member that is down."""
