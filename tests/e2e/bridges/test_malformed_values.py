@@ -39,6 +39,7 @@ NEWER_FIELDS = (
     "folder",
     "recent",
 )
+NEWER_FIELDS += ("local_changes", "local_change_count", "databases", "databases_in_use")
 ODD_VALUES = (None, True, -1, 10**400, float("nan"), "", "\ud800\x1b[2J\n", [[]], [{}], {"a": 1})
 NOT_REPORTS = (b"", b"\xff", b"[]", b"9" * 5000, b"[" * 100_000, b'{"a":' * 900 + b"1" + b"}" * 900)
 
