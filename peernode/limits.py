@@ -62,6 +62,13 @@ have abandoned its requests."""
 RESERVED_FDS = 256
 """File descriptors that clients cannot use, up to a quarter of the daemon's limit. A client that would need one gets
 `overloaded`, and `health` names the client with the most connections."""
+CLIENT_MEMORY_BYTES_MAX = 256 << 20
+"""What the clients of all ports hold together: requests, unread responses, transactions, subscriptions and uploads.
+Beyond this, the user, host or process that holds most loses its largest connections, and `health` names it."""
+CLIENT_MEMORY_STEP_BYTES = 4 << 20
+"""The growth after which the memory of all clients is added up again."""
+CLIENT_ITEM_BYTES = 4096
+"""What an unanswered request, a subscription, an upload or a pin counts towards that, besides its data."""
 ACCEPT_RETRY_S = 0.1
 """How long a listener waits after it has run out of file descriptors."""
 CLIENT_REFUSED_ALERT_S = 30.0
@@ -649,6 +656,10 @@ BLOB_RETRY_MAX_S = 5.0
 """The longest such delay, plus `BLOB_RETRY_MIN_S` for each other blob that waits, which bounds the total rate."""
 BLOB_STALLED_S = 3.0
 """A blob whose chunks no member has supplied for this long is reported as stuck."""
+BLOB_WAITS_MAX = 4096
+"""Requests that wait for blobs at a time. A further one is answered without waiting, and its client repeats it."""
+BLOB_RESUMABLE_CHUNKS_MAX = 100_000
+"""Chunks of a keyspace's interrupted uploads that stay, so that the uploads can be resumed."""
 BLOB_UPLOADS_MAX = 1024
 """Open uploads on one node."""
 BLOB_PROMISES_MAX = 16_384

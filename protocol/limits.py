@@ -512,6 +512,8 @@ BLOB_BATCH_MAX = 256
 """Chunks or blobs that one request to another member lists."""
 BLOB_COLLECT_DELAY_S = 5.0
 """How long a blob stays after its last entry is gone, so that renaming a file does not transfer it again."""
+UNKNOWN_BLOBS_MAX = 1024
+"""Blobs of a keyspace that are remembered only because a client has asked for them. Any bytes can be a reference."""
 BLOB_RESUME_S = 30.0
 """How long the chunks of an interrupted upload stay, so that another upload can resume it."""
 BLOB_LIST_WAIT_S = 120.0

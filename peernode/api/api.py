@@ -17,6 +17,7 @@ from peernode.protocol.wire.fields import Head
 from ..net.server_certificate import ServerCertificate
 from ..runtime.local_store import LocalStore
 from ..runtime.runtime import Runtime
+from .client_memory import ClientMemory
 from .connection_limit import ConnectionLimit
 from .data.local_memory_cache import TtlCache
 from .diagnostics.metrics import NodeMetrics, RedisCounts
@@ -41,6 +42,7 @@ class DaemonState:
         self.feature_states: dict[object, object] = {}
         """The value of each `FeatureState` that has been used."""
         self.connection_limit = ConnectionLimit(lambda: runtime.environment.now().mono_s)
+        self.client_memory = ClientMemory(runtime)
         self.on_read: Callable[[str, Entry, GetResponse], GetResponse] = lambda keyspace, entry, view: view
         """Hook that receives the result of a `kv.get` on the root store and returns the response to send.
 

@@ -81,6 +81,11 @@ def files_reserved() -> int:
     return min(RESERVED_FDS, files_max() // 4)
 
 
+def client_name(user: str | None, sock: socket.socket) -> str:
+    """Describe who is responsible for a connection: its user, or else its host or process."""
+    return _describe_client(sock) if user is None else f"the user {user}"
+
+
 def _describe_client(sock: socket.socket) -> str:
     """Describe the host or process at the other end of a socket; empty if it is listening or closed."""
     with suppress(OSError):

@@ -12,8 +12,12 @@ from typing import Any, Protocol
 
 from peernode.protocol.errors import RequestError
 
-from ..limits import CLIENT_SUBSCRIPTIONS_MAX, SMALL_MESSAGE_BYTES
+from ..limits import CLIENT_ITEM_BYTES, CLIENT_SUBSCRIPTIONS_MAX, SMALL_MESSAGE_BYTES
 from .access.control import ClientOrigin, Login
+from .client_memory import Account
+
+PARSED_BYTES_PER_BYTE = 32
+"""The memory that one byte of a subscription's pattern or resume token takes once it is parsed, at most."""
 
 SendNotification = Callable[[str, dict[str, object], bool], bool]
 """A function (method, params, always) that queues a notification for a client.
@@ -95,6 +99,13 @@ class NotificationSink:
         self._is_closed = False
         self.on_request: Callable[[], None] | None = None
         """Called before each method call on this connection."""
+        self.account: Account | None = None
+        """The memory of a connection that can hold more than one request or subscription."""
+
+    def pin(self, size: int) -> None:
+        """Count memory that stays until the connection closes, or until the negative size is pinned."""
+        if self.account is not None:
+            self.account.pin(size)
 
     @property
     def has_state(self) -> bool:
@@ -112,8 +123,8 @@ class NotificationSink:
         else:
             self._close_callbacks[key] = callback
 
-    def subscribe(self) -> Subscription | RequestError:
-        """Open a subscription with an id that is unique within this connection.
+    def subscribe(self, state_bytes: int = 0) -> Subscription | RequestError:
+        """Open a subscription with an id that is unique within this connection. It keeps about `state_bytes`.
 
         Return an error if the connection is closed or has too many subscriptions.
         """
@@ -122,6 +133,7 @@ class NotificationSink:
         if len(self._subscriptions) >= CLIENT_SUBSCRIPTIONS_MAX:
             text = f"this connection has reached the limit of {CLIENT_SUBSCRIPTIONS_MAX} subscriptions"
             return RequestError("overloaded", text, "open another connection for more")
+        self.pin(CLIENT_ITEM_BYTES + state_bytes)
         self._subscriptions.append(Subscription(len(self._subscriptions) + 1, self._send))
         return self._subscriptions[-1]
 

@@ -11,7 +11,7 @@ from math import inf
 
 import msgspec
 
-from ..limits import BLOB_COLLECT_DELAY_S, BLOB_LIST_WAIT_S, BLOB_RESUME_S
+from ..limits import BLOB_COLLECT_DELAY_S, BLOB_LIST_WAIT_S, BLOB_RESUME_S, UNKNOWN_BLOBS_MAX
 from .format import BlobRef, reference_in, unpack_reference
 
 
@@ -43,6 +43,10 @@ class Blob(msgspec.Struct, eq=False, gc=False):
         return bool(self.entries or self.pins)
 
     @property
+    def is_unknown(self) -> bool:
+        return not (self.is_needed or self.was_named or self.has_list)
+
+    @property
     def is_wanted(self) -> bool:
         return self.is_needed and not self.is_complete
 
@@ -66,6 +70,8 @@ class KeyspaceBlobs:
         self.unreadable_referrers: set[bytes] = set()
         self.leases: dict[bytes, ChunkLease] = {}
         self._unneeded_until_s: dict[Blob, float] = {}
+        self._unknown: dict[Blob, None] = {}
+        """Blobs that were unpinned before anything was known of them, oldest first."""
         self._collect_at_s = inf
 
     def set_referrer(self, referrer: bytes, refs: Iterable[BlobRef], now_s: float) -> tuple[Blob, ...]:
@@ -91,6 +97,12 @@ class KeyspaceBlobs:
         assert blob.pins > 0
         blob.pins -= 1
         self._update(blob, now_s)
+        if blob.is_unknown:
+            self._unknown[blob] = None
+        if len(self._unknown) > UNKNOWN_BLOBS_MAX:
+            del self._unknown[oldest := next(iter(self._unknown))]
+            if oldest.is_unknown and self._unneeded_until_s.pop(oldest, None) is not None:
+                del self.blobs[oldest.packed]
 
     def set_complete(self, blob: Blob) -> None:
         blob.is_complete = blob.has_list = True

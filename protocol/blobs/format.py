@@ -72,6 +72,17 @@ def pack_chunk_list(chunks: Iterable[Chunk]) -> bytes:
     return b"".join(_LIST_ITEM.pack(*chunk) for chunk in chunks)
 
 
+def split_chunk_list(data: bytes, count: int) -> list[bytes]:
+    """Divide an encoded chunk list into lists of up to `count` chunks. A malformed one stays malformed."""
+    step = count * _LIST_ITEM.size
+    return [data[at : at + step] for at in range(0, len(data), step)]
+
+
+def lists_chunk(data: bytes, chunk_hash: bytes) -> bool:
+    """Return whether an encoded chunk list has a chunk."""
+    return any(data.startswith(chunk_hash, at) for at in range(0, len(data), _LIST_ITEM.size))
+
+
 def unpack_chunk_list(data: bytes) -> list[Chunk]:
     """Decode a chunk list. Raises `ValueError` if it is malformed."""
     if len(data) % _LIST_ITEM.size or len(data) > CHUNK_BYTES_MAX:

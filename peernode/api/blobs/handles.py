@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+import trio
+
 from peernode.protocol.errors import RequestError
 
-from ...limits import CLIENT_BLOB_HANDLES_MAX
+from ...limits import CLIENT_BLOB_HANDLES_MAX, CLIENT_ITEM_BYTES
 from ...runtime.blobs.types import BlobError
 from ...runtime.blobs.uploads import Upload
 from ..api import Api, FeatureState
@@ -35,6 +37,14 @@ class Handle:
     def __init__(self, keyspace: int, release: Callable[[], object], upload: Upload | None = None) -> None:
         self.keyspace, self.upload, self._release = keyspace, upload, release
         self._holders = 1
+        self.pinned_bytes = 0
+        """What the connection's account counts for this handle."""
+
+    def count_in(self, sink: NotificationSink) -> None:
+        """Bring the connection's account up to date."""
+        size = CLIENT_ITEM_BYTES + (self.upload.memory_bytes if self.upload else 0) if self._holders else 0
+        sink.pin(size - self.pinned_bytes)
+        self.pinned_bytes = size
 
     def hold(self) -> None:
         self._holders += 1
@@ -50,6 +60,8 @@ class HandleTable:
 
     def __init__(self, api: Api) -> None:
         self._entropy = api.runtime.environment.entropy
+        self.long_lists = trio.Semaphore(1)
+        """Lets one request at a time decode a long chunk list, which takes several times its size."""
         self._handles: dict[NotificationSink, dict[int, Handle]] = {}
 
     def add(self, sink: NotificationSink, handle: Handle) -> int:
@@ -61,6 +73,7 @@ class HandleTable:
         while (handle_id := int.from_bytes(self._entropy(HANDLE_ID_BYTES), "big")) in handles:
             pass
         handles[handle_id] = handle
+        handle.count_in(sink)
         sink.call_on_close(self, lambda: self._close_all(sink))
         return handle_id
 
@@ -75,10 +88,12 @@ class HandleTable:
             yield handle.upload
         finally:
             handle.drop()
+            handle.count_in(sink)
 
     def close(self, sink: NotificationSink, handle_id: int) -> None:
         if (handle := self._handles.get(sink, {}).pop(handle_id, None)) is not None:
             handle.drop()
+            handle.count_in(sink)
 
     def _close_all(self, sink: NotificationSink) -> None:
         for handle in self._handles.pop(sink).values():

@@ -7,7 +7,7 @@ requests and bytes bound these tasks.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from typing import Annotated, TypedDict, TypeVar
 
 import msgspec
@@ -18,13 +18,14 @@ from peernode.protocol.blobs.format import (
     Chunk,
     pack_chunk_list,
     reference_in,
+    split_chunk_list,
     unpack_chunk_list,
 )
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
-from ...limits import BLOB_PACED_REST_MAX_S, BLOB_WAIT_MS_MAX
+from ...limits import BLOB_PACED_REST_MAX_S, BLOB_WAIT_MS_MAX, SMALL_MESSAGE_BYTES
 from ...runtime.blobs.types import BlobError
 from ...runtime.blobs.uploads import Upload
 from ..api import Api
@@ -35,6 +36,8 @@ from .handles import HANDLES, Handle
 from .keyspaces import keyspace_id
 
 T = TypeVar("T")
+CHUNKS_AT_ONCE_MAX = 256
+"""The chunks of an offer that are decoded and looked up in one step."""
 WaitMs = Annotated[int, msgspec.Meta(ge=0, le=BLOB_WAIT_MS_MAX)]
 
 
@@ -168,7 +171,10 @@ def offer(api: Api, params: BlobChunks, respond: Responder[OfferResponse], sink:
     """Add chunks to an upload by their hashes, and report those whose content the client has to send."""
 
     async def work(upload: Upload) -> OfferResponse:
-        return {"missing": pack_chunk_list(await upload.missing(_parse_chunks(params.chunks)))}
+        parts = split_chunk_list(params.chunks, CHUNKS_AT_ONCE_MAX) or [b""]
+        return {
+            "missing": b"".join([pack_chunk_list(await upload.missing(_parse_chunks(it))) for it in parts])
+        }
 
     _run_on_upload(api, sink, params, work, respond)
 
@@ -186,7 +192,9 @@ def seal(api: Api, params: BlobChunks, respond: Responder[SealResponse], sink: N
     """Store the chunk list of an upload, and respond when the whole blob is durable on this node."""
 
     async def work(upload: Upload) -> SealResponse:
-        return {"ref": (await upload.seal(_parse_chunks(params.chunks))).packed}
+        is_long = len(params.chunks) > SMALL_MESSAGE_BYTES
+        async with HANDLES.get(api).long_lists if is_long else nullcontext():
+            return {"ref": (await upload.seal(_parse_chunks(params.chunks))).packed}
 
     _run_on_upload(api, sink, params, work, respond)
 

@@ -27,7 +27,7 @@ from ...limits import EVENTS_AT_ONCE_MAX
 from ..api import Api, FeatureState
 from ..display_names import name_of
 from ..rpc_types import EmptyResponse, Params, Responder, SubscribeResponse
-from ..subscriptions import NotificationSink, Subscription
+from ..subscriptions import PARSED_BYTES_PER_BYTE, NotificationSink, Subscription
 
 INTERNAL_TOPIC_PREFIX = "peernode-"
 """The prefix of the topics that nodes use among themselves.
@@ -169,7 +169,9 @@ def subscribe(
     if not 0 < len(params.pattern) <= KEY_BYTES_MAX:
         respond(RequestError("invalid", f"a pattern must be 1 to {KEY_BYTES_MAX} bytes long"))
         return
-    subscription = sink.subscribe()
+    subscription = sink.subscribe(
+        PARSED_BYTES_PER_BYTE * (len(params.pattern) + 8 * len(params.resume or ()))
+    )
     if isinstance(subscription, RequestError):
         respond(subscription)
         return

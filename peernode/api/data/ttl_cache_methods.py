@@ -22,7 +22,7 @@ from ..access.control import Login
 from ..api import Api, FeatureState
 from ..display_names import name_of
 from ..rpc_types import EmptyResponse, NoParams, Params, Responder, SubscribeResponse
-from ..subscriptions import NotificationSink, Subscription
+from ..subscriptions import PARSED_BYTES_PER_BYTE, NotificationSink, Subscription
 from .local_memory_cache import TtlCacheEntry
 
 
@@ -166,7 +166,7 @@ def subscribe(
     if params.pattern is not None and (error := check_length("pattern", params.pattern)) is not None:
         respond(error)
         return
-    subscription = sink.subscribe()
+    subscription = sink.subscribe(PARSED_BYTES_PER_BYTE * len(params.pattern or b""))
     if isinstance(subscription, RequestError):
         respond(subscription)
         return

@@ -33,7 +33,7 @@ from peernode.protocol.wire.fields import Head, Heads
 from ..api import Api, FeatureState
 from ..display_names import version_of
 from ..rpc_types import Params, Responder
-from ..subscriptions import NotificationSink, Subscription
+from ..subscriptions import PARSED_BYTES_PER_BYTE, NotificationSink, Subscription
 
 WATCHES: FeatureState[dict[FeedReader, WatchSubscription]] = FeatureState(lambda _: {})
 """The active `kv.watch` subscriptions, keyed by the core's watcher for each."""
@@ -57,6 +57,10 @@ class KvWatch(Params, frozen=True, rename={"token": "from"}):
     token: str | None = None
     changes_only: bool = False
     after: str | None = None
+
+    @property
+    def state_bytes(self) -> int:
+        return len(self.prefix) + PARSED_BYTES_PER_BYTE * (len(self.token or "") + len(self.after or ""))
 
 
 class ResumeField(TypedDict, total=False):
@@ -222,7 +226,7 @@ def watch(api: Api, params: KvWatch, respond: Responder[WatchResponse], sink: No
     if corrupt_keys and cursor is None and not params.changes_only:
         respond(corrupt_row_error(min(corrupt_keys)))
         return
-    subscription = sink.subscribe()
+    subscription = sink.subscribe(params.state_bytes)
     if isinstance(subscription, RequestError):
         respond(subscription)
         return

@@ -15,7 +15,7 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.queries import ClockSkew
 from peernode.protocol.types import node_text
 
-from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, CLIENTS_MAX
+from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, CLIENT_MEMORY_BYTES_MAX, CLIENTS_MAX
 from ...responses import NodeFinding
 from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
 from ...runtime.outbound import OTHER_CLUSTER
@@ -117,6 +117,14 @@ def check_connection_limit(api: Api) -> Iterator[NodeFinding]:
     if reason := api.shared.connection_limit.recent_rejection:
         text = f"new client connections are being rejected: {reason}"
         yield problem("clients", api.node.config.name, text, connection_limit_remedy(api))
+
+
+def check_client_memory(api: Api) -> Iterator[NodeFinding]:
+    if client := api.shared.client_memory.recent_culprit:
+        limit = f"{CLIENT_MEMORY_BYTES_MAX >> 20} MiB"
+        text = f"clients held more than {limit}, so {client}, which held most, has lost connections"
+        remedy = "make that client read its responses, and close what it no longer needs"
+        yield problem("clients", f"{api.node.config.name} memory", text, remedy)
 
 
 def check_completeness(api: Api) -> Iterator[NodeFinding]:
@@ -293,6 +301,7 @@ CHECKS = (
     blobs.check_health,
     check_disk,
     check_connection_limit,
+    check_client_memory,
     access.check_health,
     check_certificate,
     check_bridges,

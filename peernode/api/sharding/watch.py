@@ -57,7 +57,7 @@ def watch(
         respond(state)
     elif sum(len(it.state.shards) for it in hub.watches) + len(state.shards) > SHARD_WATCHERS_MAX:
         respond(TOO_MANY_WATCHERS)
-    elif isinstance(subscription := sink.subscribe(), RequestError):
+    elif isinstance(subscription := sink.subscribe(params.state_bytes), RequestError):
         respond(subscription)
     else:
         ShardedSubscription(api, subscription, definition.id, state, params, respond, sink).start()

@@ -14,7 +14,15 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 
 from ...api.access.control import ACCESS, Login
 from ...api.api import Api
-from ...limits import HTTP_HEARTBEAT_S, HTTP_JSON_BYTES_MAX, HTTP_LARGE_RESPONSES_MAX, REPLY_BYTES_ALWAYS
+from ...api.client_memory import Account
+from ...limits import (
+    HTTP_HEARTBEAT_S,
+    HTTP_JSON_BYTES_MAX,
+    HTTP_LARGE_RESPONSES_MAX,
+    HTTP_STREAMS_BYTES_MAX,
+    HTTP_STREAMS_MAX,
+    REPLY_BYTES_ALWAYS,
+)
 from .authentication import HttpAuthenticator
 from .conditions import conditional_response, failed_precondition, precondition_error
 from .config import HttpConfig
@@ -36,6 +44,8 @@ TOO_MANY_LARGE_REQUESTS = RequestError(
     "try again later, or send smaller requests",
     retryable=True,
 )
+HTTP_STREAM_BYTES = HTTP_STREAMS_BYTES_MAX // HTTP_STREAMS_MAX
+"""What a stream counts towards the memory of all clients: its share of what the streams can leave unread."""
 VARIABLE_PATHS = {route.path.partition("{")[0]: route.path for route in ROUTES if "{" in route.path}
 """The paths that end in a variable, by their fixed beginning."""
 
@@ -56,6 +66,14 @@ class HttpSession:
             if api is None
             else HttpAuthenticator(api, config.token, connection.client_host, self._scope.cancel)
         )
+        self._client, self._held_bytes = f"the host {connection.client_host}", 0
+        self._account = (
+            None
+            if api is None
+            else Account(
+                api.shared.client_memory, lambda: self._client, self._scope.cancel, lambda: self._held_bytes
+            )
+        )
 
     async def serve(self) -> None:
         """Serve requests until the connection closes or its login ends, which also abandons the current request."""
@@ -63,7 +81,10 @@ class HttpSession:
             with self._scope, suppress(HttpDisconnected):
                 while await self._serve_request():
                     self._large.discard(self._connection)
+                    self._hold(0)
         finally:
+            if self._account is not None:
+                self._account.close()
             self._large.discard(self._connection)
             if self._authenticator is not None:
                 self._authenticator.log_out()
@@ -77,6 +98,7 @@ class HttpSession:
             response = problem.response()
         if self._authenticator is not None:
             response = self._authenticator.with_user_headers(response)
+        self._hold(HTTP_STREAM_BYTES if response.stream else len(response.body))
         try:
             return await self._connection.respond(response)
         finally:
@@ -89,6 +111,13 @@ class HttpSession:
         path, _, query = head.target.decode("ascii").partition("?")
         route, key = match_route(head.method.decode("ascii"), path)
         login = None if route.is_probe else self._admit(route, headers)
+        self._client = f"the user {login.user}" if login else f"the host {self._connection.client_host}"
+        self._hold(
+            min(
+                int(headers.get("content-length", VALUE_BYTES_MAX * ("transfer-encoding" in headers))),
+                HTTP_JSON_BYTES_MAX,
+            )
+        )
         body = await self._connection.read_body(
             int(headers.get("content-length", 0)),
             HTTP_JSON_BYTES_MAX if route.body_type == JSON else VALUE_BYTES_MAX,
@@ -136,6 +165,12 @@ class HttpSession:
                 response = problem.response()
             nursery.cancel_scope.cancel()
         return response
+
+    def _hold(self, size: int) -> None:
+        """Set the size of the request or response that is in progress."""
+        self._held_bytes = size
+        if self._account is not None:
+            self._account.update()
 
     def _reserve_large(self, refusal: RequestError) -> None:
         if self._connection not in self._large and len(self._large) >= HTTP_LARGE_RESPONSES_MAX:

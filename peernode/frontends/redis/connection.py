@@ -11,6 +11,8 @@ from collections.abc import Callable
 
 from peernode.protocol.inputs import Barrier, WaitUntilDurable
 
+from ...api.client_memory import Account
+from ...api.connection_limit import client_name
 from ...limits import CLIENT_BYTES_MAX, CLIENTS_BYTES_MAX, INCREMENTAL_STAGED_BYTES_MAX, RECEIVE_BYTES_MAX
 from ...system.epoll import HANG_UP, READ, WRITE
 from ..poll_loop import PollLoop
@@ -98,6 +100,12 @@ class RedisConnection:
         """
         self._is_closed = False
         self._poll_events = 0
+        self._account = Account(
+            self._context.api.shared.client_memory,
+            lambda: client_name(self.session.user if self.session.login else None, sock),
+            self.close,
+            lambda: self._unsent_bytes + self._request_bytes + self.session.state_bytes,
+        )
         self.session.sessions[self.session.client_id] = self.session
         self._update_poll_events()
 
@@ -110,6 +118,11 @@ class RedisConnection:
     def unsent_bytes(self) -> int:
         """The number of bytes queued for this client and not yet sent."""
         return self._unsent_bytes
+
+    def count_memory(self, pinned_bytes: int = 0) -> None:
+        """Bring the client's account up to date after it has set something up, or released it."""
+        self._account.pin(pinned_bytes)
+        self._account.update()
 
     def enqueue(self, message: bytes) -> None:
         """Queue a message for the client, after all output that is already queued."""
@@ -291,6 +304,7 @@ class RedisConnection:
         """
         self._buffers.pending_request_bytes += size - self._request_bytes
         self._request_bytes = size
+        self._account.update()
         if (
             self._buffers.pending_request_bytes > CLIENTS_BYTES_MAX
             and size > RECEIVE_BYTES_MAX
@@ -470,6 +484,7 @@ class RedisConnection:
             or self._is_throttled
         ):
             self._update_poll_events()
+            self._account.update()
 
     def close(self) -> None:
         if self._is_closed:
@@ -483,6 +498,7 @@ class RedisConnection:
         self._update_poll_events()
         del self.session.sessions[self.session.client_id]
         self.session.run_cleanups()
+        self._account.close()
         self._transport.close()
 
     def _update_poll_events(self) -> None:

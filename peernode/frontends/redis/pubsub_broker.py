@@ -38,6 +38,8 @@ from .topics import (
 
 SUBSCRIPTIONS_MAX = 100_000
 """The maximum total number of subscriptions of all clients of this node."""
+SUBSCRIPTION_BYTES = 500
+"""The memory of a subscription, besides its name."""
 TOPIC_PREFIXES = (*PREFIXES, SUBSCRIBERS_TOPIC)
 PENDING_BYTES_MAX = 16 << 20
 """The maximum total size of published messages that wait for a commit.
@@ -156,6 +158,7 @@ class PubSubBroker:
         session.subscriptions.add(channel)
         session.shard_subscriptions += channel[0] == SHARD
         self._subscription_count += 1
+        session.connection.count_memory(SUBSCRIPTION_BYTES + len(channel[1]))
         self.local.setdefault(channel, {})[session] = self._api.node.replay_buffer.end
         self.remote.mark_changed(channel)
 
@@ -163,6 +166,7 @@ class PubSubBroker:
         session.subscriptions.discard(channel)
         session.shard_subscriptions -= channel[0] == SHARD
         self._subscription_count -= 1
+        session.connection.count_memory(-SUBSCRIPTION_BYTES - len(channel[1]))
         del self.local[channel][session]
         if not self.local[channel]:
             del self.local[channel]

@@ -90,6 +90,11 @@ class RedisSession:
         self.database_number, self.database = number, self.frontend.database(number)
 
     @property
+    def state_bytes(self) -> int:
+        """The memory of the names that the client has given itself."""
+        return len(self.name) + sum(map(len, self.library.values()))
+
+    @property
     def mode(self) -> str:
         return "cluster" if self.is_cluster else "standalone"
 

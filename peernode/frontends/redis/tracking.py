@@ -18,7 +18,7 @@ from peernode.protocol.types import FullKey
 
 from .context import RequestContext
 from .database import RedisDatabase
-from .interfaces import CommandMetadata
+from .interfaces import ClientConnection, CommandMetadata
 from .resp.encoder import array, bulk, number
 from .resp.parser import try_parse_int
 from .topics import ChannelKey
@@ -29,6 +29,8 @@ KEYS_MAX = 200_000
 
 Beyond that, the oldest key is evicted and its readers get an invalidation.
 """
+READS_BYTES_MAX, ENTRY_BYTES = 96 << 20, 400
+"""The same happens when the tracked reads take this much memory. A read or prefix takes its key and an entry."""
 INVALIDATION_CHANNEL = b"__redis__:invalidate"
 """The pub/sub channel on which a RESP2 connection receives invalidations redirected from another connection."""
 
@@ -51,6 +53,10 @@ class TrackingMode:
     """Whether the connection to which this client's invalidations are redirected has closed."""
 
     @property
+    def size(self) -> int:
+        return sum(ENTRY_BYTES + len(it) for it in self.prefixes)
+
+    @property
     def tracks_reads(self) -> bool:
         """Whether the keys that the client's current command reads must be tracked for invalidation."""
         if self.is_broadcast or (self.opt == b"OPTIN" and not self.caches_next):
@@ -61,6 +67,7 @@ class TrackingMode:
 class TrackingClient(Protocol):
     """The interface that `ClientTracking` requires of a client. Implemented by `RedisSession`."""
 
+    connection: ClientConnection
     database: RedisDatabase
     protocol: int
     is_atomic: bool
@@ -95,6 +102,7 @@ class ClientTracking:
         self.clients: dict[TrackingClient, TrackingMode] = {}
         self._readers: OrderedDict[FullKey, dict[TrackingClient, str]] = OrderedDict()
         """The clients that have read each tracked key, and as which user, with the oldest key first."""
+        self._reads_bytes = 0
         self._noloop_writes: OrderedDict[FullKey, tuple[range, TrackingClient]] = OrderedDict()
         """For each key with an uncommitted write by a NOLOOP client: the write's sequence numbers, and that client,
         which must not get the invalidation.
@@ -106,6 +114,7 @@ class ClientTracking:
 
     def enable(self, session: TrackingClient, mode: TrackingMode) -> None:
         session.add_cleanup(self.disable)
+        session.connection.count_memory(mode.size - self.clients.get(session, TrackingMode()).size)
         self.clients[session] = mode
         for prefix in mode.prefixes:
             self._prefixes.add(prefix, (session, prefix))
@@ -116,9 +125,10 @@ class ClientTracking:
             for prefix in mode.prefixes:
                 self._prefixes.discard(prefix, (session, prefix))
             self._broadcasts.pop(session, None)
+            session.connection.count_memory(-mode.size)
             # Changes may no longer be followed, so nothing else would remove these entries.
             if not self.clients:
-                self._readers.clear()
+                self._readers, self._reads_bytes = OrderedDict(), 0
                 self._noloop_writes.clear()
             self._on_clients_changed()
 
@@ -130,7 +140,9 @@ class ClientTracking:
         if mode.tracks_reads:
             for key in keys:
                 if len(key) <= KEY_BYTES_MAX:  # a longer key can never be written
-                    self._readers.setdefault((session.database.id, key), {})[session] = session.user
+                    readers = self._readers.setdefault((session.database.id, key), {})
+                    self._reads_bytes += (ENTRY_BYTES + len(key)) * (session not in readers)
+                    readers[session] = session.user
             self.evict_excess()
         if session.queue is None and not session.is_atomic:
             mode.caches_next = None
@@ -139,9 +151,14 @@ class ClientTracking:
         """Evict the oldest tracked keys while there are too many, and send invalidations to their readers."""
         configured = try_parse_int(self._context.settings[SETTING].encode()) or 0
         keys_max = configured if 0 < configured < KEYS_MAX else KEYS_MAX
-        while len(self._readers) > keys_max:
-            (_, oldest), readers = self._readers.popitem(last=False)
-            self._invalidate(readers, oldest)
+        while len(self._readers) > keys_max or self._reads_bytes > READS_BYTES_MAX:
+            oldest = next(iter(self._readers))
+            self._invalidate(self._take_readers(oldest), oldest[1])
+
+    def _take_readers(self, full_key: FullKey) -> dict[TrackingClient, str]:
+        readers = self._readers.pop(full_key, {})
+        self._reads_bytes -= (ENTRY_BYTES + len(full_key[1])) * len(readers)
+        return readers
 
     def record_write(self, session: TrackingClient, full_key: FullKey, seqs: range) -> None:
         """Record a write by a NOLOOP client, so that the client gets no invalidation for its own write."""
@@ -156,7 +173,7 @@ class ClientTracking:
         full_key = entry.keyspace, entry.key
         seqs, writer = self._noloop_writes.pop(full_key, ((), None))
         excluded = writer if entry.seq in seqs and entry.node == self._context.api.node.node_id else None
-        readers = self._readers.pop(full_key, {})
+        readers = self._take_readers(full_key)
         self._invalidate({it: user for it, user in readers.items() if it is not excluded}, entry.key)
         for session, prefix in self._prefixes.matching(entry.key):
             if session is not excluded and session.may_read(database, entry.key):
@@ -176,7 +193,7 @@ class ClientTracking:
 
     def invalidate_all(self) -> None:
         """Forget all tracked reads, and invalidate the entire cache of every tracking client."""
-        self._readers.clear()
+        self._readers, self._reads_bytes = OrderedDict(), 0
         for session in list(self.clients):
             self._send(session, None)
 

@@ -23,9 +23,12 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ...api.access.control import ACCESS, LOGIN_FAILED, ClientOrigin, Login
+from ...api.client_memory import Account
+from ...api.connection_limit import client_name
 from ...api.subscriptions import NotificationSink, is_large
 from ...limits import (
     CLIENT_BYTES_MAX,
+    CLIENT_ITEM_BYTES,
     CLIENT_NOTIFICATION_BYTES_MAX,
     CLIENT_REQUESTS_MAX,
     CLIENTS_BYTES_MAX,
@@ -103,6 +106,9 @@ class SocketConnection:
         self._deferred: deque[tuple[int, int, str, Callable[[], object]]] = deque()
         """Responses to build once buffer space is available: (request id, request size, method, build function)."""
         self._sink = NotificationSink(self._notify, connection=self)
+        self._account = self._sink.account = Account(
+            self._loop.api.shared.client_memory, self._client_name, self.close, self._buffered_bytes
+        )
         self.origin = origin
         self._ticket_login = login
         self._is_admitted = is_owner or not self._loop.api.node.config.requires_user
@@ -233,6 +239,7 @@ class SocketConnection:
         for login in filter(None, (self._sink.login, self._ticket_login)):
             ACCESS.get(self._loop.api).untrack(login)
         self._sink.close()
+        self._account.close()
         self._held_bytes = 0
         self._report_held_bytes()
         self._update_poll_events()
@@ -295,6 +302,8 @@ class SocketConnection:
             self._loop.resume_later(self)
         finally:
             self._report_held_bytes()
+            if self._has_large_request:
+                self._account.update()
             if self._is_paused or not self._poll_events & READ:
                 self._update_poll_events()
 
@@ -394,6 +403,16 @@ class SocketConnection:
         if counted != self._counted_bytes or self._is_paused:
             self._server.adjust_held_bytes(counted - self._counted_bytes)
             self._counted_bytes = counted
+            self._account.update()
+
+    def _buffered_bytes(self) -> int:
+        return self._held_bytes + self._in_flight * CLIENT_ITEM_BYTES + self._parser.pending_bytes
+
+    def _client_name(self) -> str:
+        login = self._sink.login
+        if login is None and self.origin.frontend == "ticket":
+            return f"the host {self.origin.address}"
+        return client_name(login.user if login else None, self._sock)
 
     # Closing
 

@@ -12,7 +12,7 @@ import msgspec
 
 from peernode.protocol.errors import RequestError
 
-from ...limits import MESSAGE_BYTES_MAX, RECEIVE_BYTES_MAX
+from ...limits import MESSAGE_BYTES_MAX, RECEIVE_BYTES_MAX, SMALL_MESSAGE_BYTES
 from .unpacker import ESCAPES, new_unpacker, restore_bytes
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
@@ -37,7 +37,9 @@ class RpcProtocolError(Exception):
 class RpcMessageParser:
     """Incrementally parses one client's byte stream into MessagePack messages.
 
-    Raises `RpcProtocolError` if the input is not valid MessagePack or a message is too large.
+    Decoded objects can take a hundred times the size of their encoding. An incomplete message is therefore kept as
+    bytes, and decoded only when its end has arrived. Raises `RpcProtocolError` if the input is not valid MessagePack
+    or a message is too large.
     """
 
     def __init__(self) -> None:
@@ -49,8 +51,10 @@ class RpcMessageParser:
         """
         self._fed_bytes = self._parsed_bytes = 0
         """The number of bytes fed to the current unpacker, and the offset where its last complete message ends."""
-        self._has_grown = False
-        """Whether a large message has made the unpacker's buffer grow. It never shrinks."""
+        self._chunks: list[bytes] = []
+        """The input that ends with the bytes which are not parsed yet."""
+        self._is_skipping = False
+        """Whether the unpacker only looks for the end of the current message."""
 
     @property
     def pending_bytes(self) -> int:
@@ -63,6 +67,14 @@ class RpcMessageParser:
         return max(RECEIVE_BYTES_MAX, min(self.pending_bytes, MESSAGE_BYTES_MAX - self.pending_bytes))
 
     def feed(self, chunk: bytes) -> None:
+        if not chunk:
+            return
+        if self._fed_bytes == self._parsed_bytes:
+            self._chunks = [chunk]
+        elif len(self._chunks[-1]) < SMALL_MESSAGE_BYTES:
+            self._chunks[-1] += chunk
+        else:
+            self._chunks.append(chunk)
         self._fed_bytes += len(chunk)
         try:
             self._unpacker.feed(chunk)
@@ -72,30 +84,39 @@ class RpcMessageParser:
     def next(self) -> tuple[Any, int] | None:
         """Return the next complete message and its size in bytes, or None if more input is needed."""
         if self._parsed_bytes == self._fed_bytes:
-            if self._has_grown:
-                self._unpacker = new_unpacker()
-                self._fed_bytes = 0
-                self._parsed_bytes = 0
-                self._has_grown = False
+            if len(self._chunks) > 1 or (self._chunks and len(self._chunks[0]) > RECEIVE_BYTES_MAX):
+                self._restart(is_skipping=False)  # the unpacker's buffer has grown, and never shrinks
             return None  # avoid the unpacker's exception, which costs more than parsing a small message
         try:
+            if self._is_skipping:
+                self._unpacker.skip()
+                if self._unpacker.tell() > MESSAGE_BYTES_MAX:
+                    raise RpcProtocolError("too_large", TOO_LARGE)
+                self._restart(is_skipping=False)
             message = self._unpacker.unpack()
             if self._escape_count != ESCAPES.count:
                 self._escape_count, message = ESCAPES.count, restore_bytes(message)
         except msgpack.OutOfData:
-            if self._unpacker.tell() - self._parsed_bytes > MESSAGE_BYTES_MAX:
+            if self.pending_bytes > MESSAGE_BYTES_MAX:
                 raise RpcProtocolError("too_large", TOO_LARGE) from None
+            if not self._is_skipping:
+                self._restart(is_skipping=True)
             return None
         except PARSE_ERRORS as error:
             reason = str(error) or type(error).__name__
             raise RpcProtocolError("invalid", f"the message cannot be decoded: {reason}") from None
         end: int = self._unpacker.tell()
         size, self._parsed_bytes = end - self._parsed_bytes, end
-        if size > RECEIVE_BYTES_MAX:
-            self._has_grown = True
-            if size > MESSAGE_BYTES_MAX:  # the unpacker's own limit covers only unparsed bytes
-                raise RpcProtocolError("too_large", TOO_LARGE)
+        if size > MESSAGE_BYTES_MAX:
+            raise RpcProtocolError("too_large", TOO_LARGE)
         return message, size
+
+    def _restart(self, *, is_skipping: bool) -> None:
+        """Give the bytes that are not parsed yet to a new unpacker."""
+        pending = b"".join(self._chunks)[-self.pending_bytes :] if self.pending_bytes else b""
+        self._unpacker, self._is_skipping = new_unpacker(), is_skipping
+        self._fed_bytes, self._parsed_bytes, self._chunks = 0, 0, []
+        self.feed(pending)
 
 
 def response(request_id: int, outcome: object) -> Message:

@@ -43,7 +43,10 @@ def new_unpacker() -> msgpack.Unpacker:
         unicode_errors=ESCAPES.name,
         strict_map_key=True,  # other key types would allow hash collision attacks
         read_size=RECEIVE_BYTES_MAX,  # the initial buffer size; the default is 1 MiB per client
-        max_buffer_size=MESSAGE_BYTES_MAX,
+        max_buffer_size=2 * MESSAGE_BYTES_MAX,  # the read that completes a message also begins the next ones
+        max_str_len=MESSAGE_BYTES_MAX,
+        max_bin_len=MESSAGE_BYTES_MAX,
+        max_ext_len=MESSAGE_BYTES_MAX,
         max_array_len=4096,
         max_map_len=4096,
     )

@@ -8,14 +8,16 @@ from contextlib import ExitStack, contextmanager, suppress
 import trio
 
 from peernode.protocol.blobs.catalog import Blob
-from peernode.protocol.blobs.format import BLOB_BYTES_MAX, REF_MAGIC, BlobRef, Chunk
+from peernode.protocol.blobs.format import BLOB_BYTES_MAX, REF_MAGIC, BlobRef, Chunk, lists_chunk
 from peernode.protocol.blobs.references import references_of, referrer_of
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import DroppedRow, Entry, ShardRows, StoreRow
+from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.limits import BLOB_RESUME_S
 from peernode.protocol.types import FullKey
 
+from ...limits import BLOB_WAITS_MAX
 from ...store.blob_references import read_referrer, read_referrers
 from ...store.chunk_holds import HOLD_ALL
 from ...store.reader import StoreReader
@@ -28,6 +30,8 @@ from .handoff import Handoff
 from .promises import Promises
 from .types import BlobError, BlobProgress, BlobState, unavailable
 from .uploads import Uploads
+
+FOREIGN_CHUNK = RequestError("invalid", "the blob has no chunk with this hash", "blob.list gives its chunks")
 
 
 class BlobService:
@@ -49,6 +53,7 @@ class BlobService:
         self.collection_paused, self.on_entries_lost = self._collector.paused, self._collector.begin_recovery
         self.scrub = self._auditor.scrub
         self._knows_holds = False
+        self._waits = 0
         if not self._is_witness:
             self._load()
 
@@ -95,7 +100,8 @@ class BlobService:
     async def state(self, keyspace: int, ref: BlobRef, wait_s: float = 0.0) -> BlobState:
         """Return how much of a blob this node holds, after waiting up to `wait_s` for all of it."""
         with self._pinned(keyspace, ref, is_urgent=wait_s > 0) as blob:
-            await self._context.wait_until(lambda: blob.is_complete, wait_s)
+            with self._waiting(wait_s) as allowed_s:
+                await self._context.wait_until(lambda: blob.is_complete, allowed_s)
             return BlobState(ref.size, blob.bytes_held, blob.is_complete, blob.error)
 
     async def chunk_list(self, keyspace: int, ref: BlobRef, wait_s: float) -> list[Chunk]:
@@ -194,9 +200,18 @@ class BlobService:
         finally:
             space.unpin(blob, trio.current_time())
 
+    @contextmanager
+    def _waiting(self, wait_s: float) -> Iterator[float]:
+        """Yield how long a request may wait. It outlives its connection, so the limits of that do not bound these."""
+        self._waits += 1
+        try:
+            yield wait_s if self._waits <= BLOB_WAITS_MAX else 0.0
+        finally:
+            self._waits -= 1
+
     async def _read(self, keyspace: int, ref: BlobRef, chunk_hash: bytes, wait_s: float) -> bytes:
-        deadline_s, is_repairing = trio.current_time() + wait_s, False
-        with self._pinned(keyspace, ref, is_urgent=True) as blob:
+        with self._pinned(keyspace, ref, is_urgent=True) as blob, self._waiting(wait_s) as allowed_s:
+            deadline_s, is_repairing = trio.current_time() + allowed_s, False
             while True:
                 changed, was_complete = self._context.changed, blob.is_complete
                 may_exist = was_complete or self._disk.has_file(keyspace, chunk_hash)
@@ -204,6 +219,9 @@ class BlobService:
                     return data
                 if was_complete and not is_repairing:
                     is_repairing = True
+                    listed = None if chunk_hash == ref.hash else await self._disk.read(keyspace, ref.hash)
+                    if listed is not None and not lists_chunk(listed, chunk_hash):
+                        raise BlobError(FOREIGN_CHUNK)
                     self._fetcher.repair(blob)
                 if trio.current_time() >= deadline_s:
                     reason = blob.error or "its transfer has not finished"

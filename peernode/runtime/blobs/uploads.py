@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager
+from math import inf
 
 import msgspec
 import trio
@@ -25,13 +26,15 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.limits import BLOB_RESUME_S, CHUNK_BYTES_MAX
 from peernode.protocol.types import NodeId
 
-from ...limits import BLOB_SLOW_REQUESTS_MAX, BLOB_UPLOADS_MAX
+from ...limits import BLOB_RESUMABLE_CHUNKS_MAX, BLOB_SLOW_REQUESTS_MAX, BLOB_UPLOADS_MAX
 from ...net.bulk_connection import BulkError
 from .collector import Collector
 from .context import BlobContext
 from .replication import Replicator
 from .types import BlobError, Replication, unavailable
 
+CHUNK_MEMORY_BYTES = 400
+"""The memory that an upload takes for each of its chunks."""
 NOT_HELD = RequestError(
     "unavailable",
     "the value names a blob that this node does not hold completely",
@@ -137,13 +140,16 @@ class Upload:
         self.replicator = Replicator(context, keyspace, self._id, uploads.request_limits)
         self.blob: Blob | None = None
 
+    @property
+    def memory_bytes(self) -> int:
+        return len(self._lease.hashes) * CHUNK_MEMORY_BYTES
+
     async def missing(self, chunks: Sequence[Chunk]) -> list[Chunk]:
-        """Keep these chunks, and return those that the client has to send.
+        """Keep those of the chunks that are stored, and return those that the client has to send.
 
         Stored chunks are read, so that a corrupt one is replaced while the client still has its content.
         """
-        self._keep(chunks)
-        absent = set(await self._disk.missing(self.keyspace, chunks))
+        absent = await self._keep_stored(chunks)
         self._verified -= absent
         for chunk in chunks:
             is_unverified = chunk not in absent and chunk not in self._verified
@@ -164,8 +170,10 @@ class Upload:
         """Make the blob with these stored chunks durable on this node, and return its reference."""
         if len(chunks) > BLOB_CHUNKS_MAX:
             raise BlobError(TOO_LARGE)
-        self._keep(chunks)
-        if missing := await self._disk.missing(self.keyspace, chunks):
+        missing: Collection[Chunk] = await self._keep_stored(
+            [it for it in chunks if it.hash not in self._lease.hashes]
+        )
+        if missing := missing or await self._disk.missing(self.keyspace, chunks):
             raise unavailable(f"this node lacks {len(missing)} of the blob's chunks", "upload the blob again")
         ref = reference_of(chunks)
         self._lease.hashes.add(ref.hash)
@@ -198,12 +206,23 @@ class Upload:
         self.replicator.close()
         now_s = trio.current_time()
         self._lease.expires_s = now_s + self._resume_s
+        leases = self._space.leases
+        resumable = sum(len(it.hashes) for it in leases.values() if it.expires_s < inf)
         if not self._lease.hashes:
-            del self._space.leases[self._id]
-        elif len(self._space.leases) > BLOB_UPLOADS_MAX:
-            self._lease.expires_s = now_s
+            del leases[self._id]
+        elif len(leases) > BLOB_UPLOADS_MAX or resumable > BLOB_RESUMABLE_CHUNKS_MAX:
+            del leases[self._id]
+            self._space.schedule_collection(now_s)
         if self.blob is not None:
             self._space.unpin(self.blob, now_s)
+
+    async def _keep_stored(self, chunks: Sequence[Chunk]) -> set[Chunk]:
+        """Keep the chunks that have a file, and return the others. Those take no memory, however many are named."""
+        self._check_unsealed()
+        absent = set(await self._disk.missing(self.keyspace, chunks))
+        self._keep(stored := [it for it in chunks if it not in absent])
+        await self._disk.claim(it.hash for it in stored)  # a collection may have begun meanwhile
+        return absent
 
     def _keep(self, chunks: Sequence[Chunk]) -> None:
         self._check_unsealed()

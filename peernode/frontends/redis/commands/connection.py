@@ -85,6 +85,7 @@ def hello(session: RedisSession, arguments: list[bytes]) -> bytes:
     session.protocol = protocol
     if name is not None:
         session.name = name
+        session.connection.count_memory()
     return session.encode_map(
         {
             bulk(b"server"): bulk(b"redis"),
@@ -143,6 +144,7 @@ def client_getname(session: RedisSession, _: list[bytes]) -> bytes:
 
 def client_setname(session: RedisSession, arguments: list[bytes]) -> bytes:
     session.name = validate_name(arguments[2])
+    session.connection.count_memory()
     return OK
 
 
@@ -152,6 +154,7 @@ def client_setinfo(session: RedisSession, arguments: list[bytes]) -> bytes:
         raise CommandError(f"ERR Unrecognized option '{excerpt(arguments[2])}'")
     text = f"ERR {attribute.decode()} cannot contain spaces, newlines or special characters."
     session.library[attribute] = validate_name(arguments[3], text)
+    session.connection.count_memory()
     return OK
 
 
