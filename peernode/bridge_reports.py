@@ -52,10 +52,6 @@ def _count(value: object) -> bool:
     return type(value) is int and 0 <= value < 1 << 63
 
 
-def _seconds(value: object) -> bool:
-    return isinstance(value, int | float) and 0 <= value < 1 << 63
-
-
 def _nullable(shape: Shape) -> Shape:
     return lambda value: value is None or shape(value)
 
@@ -90,7 +86,6 @@ REPORT_SHAPES = {
         databases=_list(_text),
         databases_in_use=_list(_text),
         receive_only=_flag,
-        keep_deleted_s=_seconds,
         local_change_count=_count,
         local_changes=_list(_text),
         recent=_list(_object({"path": _text, "change": _text, "node": _text, "at_ms": _integer})),

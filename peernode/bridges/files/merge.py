@@ -357,14 +357,14 @@ class PathMerger:
     def _keep_overwritten(
         self, path: bytes, record: PathRecord, on_disk: PathState, stored: StoredVersions
     ) -> None:
-        """Keep the version that a local change replaces, unless it is large, while the daemon still has it.
+        """Keep the version that a local change replaces, while the daemon still has it. A large one is only listed.
 
         If the users of all machines replace a version at the same time, no bridge removes it from a directory.
         """
         for version in stored.versions:
             body = body_of(version)
             is_replaced = record.version and version.change == record.version.change and body.kind != ABSENT
-            if is_replaced and not body.large_content and not body.has_same_content(on_disk):
+            if is_replaced and not body.has_same_content(on_disk):
                 self._keeper.keep(kept_version(path, record, body, self._node, on_disk), body.content)
 
     def _classify(

@@ -501,7 +501,6 @@ class DirectoryMirror:
                 is_receive_only=self._bridge.is_read_only,
             ),
             "recent": list(self._recent.items),
-            "keep_deleted_s": self._archive.age_s,
             "is_emptied": self._root.is_emptied,
             **self._databases.fields(),
             "pending": pending,

@@ -22,6 +22,7 @@ from .reload.command import Reloader
 from .safeguards.mount_monitor import VolumeMonitor
 from .safeguards.power_loss import checking_for_power_loss
 from .safeguards.saved_copies import SavedFiles
+from .settings import DirectorySettings, save_settings
 from .state_db import StateDb
 
 
@@ -54,6 +55,9 @@ def mirror(
             state_db.set_meta("is_new", True)
         directory = SyncedDirectory(root, bridge.name, file_bytes_max)
         saved = SavedFiles(state_path.with_suffix(".saved"), bridge.log)
+        save_settings(
+            root, DirectorySettings(bridge.keyspace, file_bytes_max, history_s, bridge.is_read_only)
+        )
         archive = Archive(archive_path(root), history_s, bridge.log)
         if state_db.meta.get("is_receive_only") and not bridge.is_read_only:
             distrust_local_changes(state_db)

@@ -17,6 +17,7 @@ from ...bridges.files.comparison.verify import compare
 from ...bridges.files.disk.directory_io import SyncedDirectory
 from ...bridges.files.history.archive import Archive, archive_path
 from ...bridges.files.history.replacer import Replacer
+from ...bridges.files.settings import DirectorySettings, read_settings
 from ...bridges.files.startup import mirror
 from ...bridges.main_loop import Bridge, invalid_error, own_name, survey_reports
 from ...bridges.replica_freshness import is_catching_up, staleness_reasons
@@ -168,7 +169,7 @@ def status(context: Context, keyspace: str | None) -> None:
     "-k",
     "--keyspace",
     metavar="NAME",
-    help="Keyspace to compare with. Default: that of the running `peernode files DIR`, otherwise files.",
+    help="Keyspace to compare with. Default: the one that `peernode files DIR` last used, otherwise files.",
 )
 @click.option(
     "--repair",
@@ -193,20 +194,28 @@ def verify(context: Context, folder: Path, keyspace: str | None, repairs: bool) 
         )
     with context.connect() as node:
         name = own_name(node)
-        report = own_report(node, root)
-        keyspace = keyspace or report.get("keyspace", KEYSPACE)
+        report = own_report(node, root)  # a bridge of version 0.3 saves no settings
+        settings = read_settings(root) or DirectorySettings(
+            report.get("keyspace", ""), report.get("max_file_size", SYNCED_FILE_BYTES_MAX), math.inf, False
+        )
+        if repairs and not (keyspace or settings.keyspace):
+            raise invalid_error(
+                f"nothing was repaired, because `peernode files` has not synchronized {root} for this user",
+                "check the path, or name the directory's keyspace with --keyspace",
+            )
+        keyspace = keyspace or settings.keyspace or KEYSPACE
         if node.keyspace(keyspace)["policy"] != "manual":
             raise invalid_error(
                 f"no directory is synchronized through the keyspace {keyspace!r}",
                 "pass the directory's keyspace with --keyspace",
             )
         caveats = doubts(node, repairs=repairs)
-        directory = SyncedDirectory(root, name, report.get("max_file_size", SYNCED_FILE_BYTES_MAX))
+        directory = SyncedDirectory(root, name, settings.file_bytes_max)
         bar = ProgressBar(quiet=context.output.is_json or context.output.quiet)
         compared, reasons = compare(node, keyspace, directory, bar)
         repaired: list[bytes] = []
         if repairs and reasons:
-            archive = Archive(archive_path(root), report.get("keep_deleted_s", math.inf), context.note)
+            archive = Archive(archive_path(root), settings.history_s, context.note)
             replacer = Replacer(directory, archive, name, bar, is_undo=False)
             repaired, failures = repair(node, keyspace, replacer, reasons)
             compared, reasons = compare(node, keyspace, directory, bar)
@@ -225,7 +234,7 @@ def verify(context: Context, folder: Path, keyspace: str | None, repairs: bool) 
         context.output.document(document | {"compared": compared, "differences": differences})
     else:
         for path in repaired:
-            print(f"{printable(path)}: reverted to the cluster's version")
+            print(f"{printable(path)}: repaired")
         for it in differences:
             print(one_line(f"{it['path']}: {it['why']}"))
         for caveat in caveats:
@@ -240,8 +249,8 @@ def doubts(node: Client, *, repairs: bool) -> list[str]:
         reasons = staleness_reasons(node)
     except NotAllowed:
         return ["it is unknown whether this daemon has all changes, because the user lacks `read --status`"]
-    if repairs and reasons and is_catching_up(node):
-        text = "nothing was repaired, because this node is still catching up with the cluster"
+    if repairs and (node.status().get("completeness", "current") != "current" or is_catching_up(node)):
+        text = "nothing was repaired, because this node may lack changes of the cluster"
         raise PeernodeError(text, code="unavailable", hint="try again when `peernode sync status` is in sync")
     return reasons
 

@@ -16,10 +16,13 @@ import click
 
 from ...bridges.files.disk.directory_io import SyncedDirectory
 from ...bridges.files.history.archive import Archive, ArchivedVersion, archive_path, read_archive
-from ...bridges.files.history.recovery import History, bring_back, by_path, choose
+from ...bridges.files.history.recovery import History, bring_back, by_path, choose, is_part_of_accident
 from ...bridges.files.history.replacer import Replacer
+from ...bridges.files.ignore.rules import IgnoreRules
 from ...bridges.files.path_versions import DIRECTORY, is_within
+from ...bridges.files.safeguards.missing_files import has_files
 from ...bridges.files.safeguards.root_monitor import refill_key
+from ...bridges.files.settings import read_settings
 from ...bridges.main_loop import REPORTS_KEYSPACE, invalid_error, own_name, read_reports
 from ...bridges.replica_freshness import POLL_S
 from ...client import Client, NoDaemon, NotAllowed, NotFound
@@ -59,7 +62,7 @@ class PointInTime(NumberType):
                 param,
                 context,
             )
-        return round(time.time() * 1000) - age_ms
+        return max(0, round(time.time() * 1000) - age_ms)
 
 
 class Selection(NamedTuple):
@@ -112,8 +115,9 @@ def history(context: Context, location: Path, path: str | None) -> int:
 def recover(context: Context, location: Path, path: str | None, before_ms: int | None, dry_run: bool) -> int:
     """Bring back earlier versions from this machine's history, as new edits that reach all machines.
 
-    Each file in DIR, or in its file or subdirectory PATH, gets its newest kept version. With --before, it gets the
-    version that it had at that time. Nothing is deleted, and the content that is replaced is kept in the history.
+    The file PATH gets its newest kept version. In DIR or its subdirectory PATH, so does each file that is missing, or
+    was replaced within ten minutes of the last change. With --before, each file gets the version that it had at that
+    time. Nothing is deleted, and the content that is replaced is kept in the history.
     Exit 3 if there is nothing to bring back, and 8 if something could not be.
 
     \b
@@ -124,17 +128,19 @@ def recover(context: Context, location: Path, path: str | None, before_ms: int |
     if not root.is_dir():
         raise invalid_error(f"the directory {root} does not exist", "mount its volume, or create it")
     chosen, started_ms = choose(kept_versions, scope, before_ms), round(time.time() * 1000)
-    name, report, emptied, failures = "", {}, [], {}
+    name, report, emptied, failures = "", dict[str, Any](), list[str](), dict[str, str]()
     with suppress(NoDaemon), context.connect() as node:
         name, report = own_name(node), own_report(node, root)
-        if (
-            report
-            and not scope
-            and (emptied := emptied_directories(node, report["keyspace"]))
-            and not dry_run
-        ):
-            failures = dict.fromkeys(refill(node, report["keyspace"]), "its `peernode files` has not resumed")
-    if not chosen and not emptied:
+        if report and not scope:
+            emptied, failures = refill(node, report["keyspace"], dry_run=dry_run)
+    is_receive_only = bool((settings := read_settings(root)) and settings.is_receive_only)
+    is_noticed = bool(report) and (report["files"] == 0 or bool(report["paused"]))
+    if not (is_noticed or is_receive_only or has_files(root, IgnoreRules(root))):
+        raise invalid_error(
+            f"{root} is empty, and a partial recovery would make `peernode files` delete the other files everywhere",
+            f"start `peernode files {root}`, wait until `peernode files status` lists it, and try again",
+        )
+    if not (chosen or emptied or failures):
         raise NotFound(
             f"this machine has kept no version of {root / os.fsdecode(scope)}"
             + (
@@ -148,11 +154,15 @@ def recover(context: Context, location: Path, path: str | None, before_ms: int |
     archive = Archive(archive_path(root), math.inf, context.note)
     bar = ProgressBar(quiet=context.output.is_json or context.output.quiet)
     replacer, recovered = Replacer(directory, archive, name, bar, is_undo=True), []
-    is_refilled = bool(emptied and before_ms is None)  # the accident has not replaced any file
+    is_refilled = bool((emptied or failures) and before_ms is None)  # the accident has not replaced any file
+    last_ms = max((it.at_ms for it in chosen.values()), default=0)
     with ExitStack() if dry_run else replacer.writing():
         for target, kept in chosen.items():
             try:
                 if is_refilled and (directory.signature(target) or not kept.version.is_deleted):
+                    continue
+                is_implied = before_ms is None and target != scope
+                if is_implied and not is_part_of_accident(replacer, kept_versions, kept, last_ms):
                     continue
                 if bring_back(replacer, kept_versions, kept, dry_run=dry_run):
                     recovered.append(describe(kept))
@@ -173,7 +183,13 @@ def recover(context: Context, location: Path, path: str | None, before_ms: int |
         for line in (
             *(f"{it} was emptied, and is filled from the cluster" for it in emptied if it not in failures),
             *(f"not recovered: {name}: {why}" for name, why in failures.items()),
-            summary(len(recovered), report, started_ms, dry_run=dry_run),
+            summary(
+                len(recovered),
+                started_ms,
+                is_running=bool(report),
+                is_receive_only=is_receive_only,
+                dry_run=dry_run,
+            ),
         ):
             context.output.notice(line)
     return EXIT_DEGRADED if failures or damaged else 0
@@ -214,24 +230,29 @@ def own_report(node: Client, root: Path) -> dict[str, Any]:
     return {}
 
 
-def emptied_directories(node: Client, keyspace: str) -> list[str]:
-    reports = read_reports(node, "files")
-    return [
-        f"{it['place']} on {it['node']}"
-        for it in reports
-        if it["keyspace"] == keyspace and it.get("is_emptied")
-    ]
+def refill(node: Client, keyspace: str, *, dry_run: bool) -> tuple[list[str], dict[str, str]]:
+    """Have the bridges that have paused in an emptied directory fill it again.
 
+    Returns those directories, and the reason for each directory that stays paused.
+    """
 
-def refill(node: Client, keyspace: str) -> list[str]:
-    """Ask the bridges that have paused in an emptied directory to fill it again. Return those that have not."""
-    node.call(
-        "kv.put", key=refill_key(keyspace), value=b"", keyspace=REPORTS_KEYSPACE, **{"while": "connection"}
-    )
-    until_s = time.monotonic() + REFILL_WAIT_S
-    while (paused := emptied_directories(node, keyspace)) and time.monotonic() < until_s:
-        time.sleep(POLL_S)
-    return paused
+    def paused() -> dict[str, dict[str, Any]]:
+        reports = (it for it in read_reports(node, "files") if it["keyspace"] == keyspace and it["paused"])
+        return {f"{it['place']} on {it['node']}": it for it in reports}
+
+    emptied = [name for name, it in paused().items() if it.get("is_emptied")]
+    if emptied and not dry_run:
+        node.call(
+            "kv.put",
+            key=refill_key(keyspace),
+            value=b"",
+            keyspace=REPORTS_KEYSPACE,
+            **{"while": "connection"},
+        )
+        until_s = time.monotonic() + REFILL_WAIT_S
+        while paused().keys() & emptied and time.monotonic() < until_s:
+            time.sleep(POLL_S)
+    return emptied, {name: it["paused"] for name, it in paused().items() if not (dry_run and name in emptied)}
 
 
 def describe(kept: ArchivedVersion) -> dict[str, Any]:
@@ -254,14 +275,14 @@ def size_cell(row: dict[str, Any]) -> str:
     )
 
 
-def summary(count: int, report: dict[str, Any], started_ms: int, *, dry_run: bool) -> str:
+def summary(count: int, started_ms: int, *, is_running: bool, is_receive_only: bool, dry_run: bool) -> str:
     paths = f"{count} path{'s' * (count != 1)}"
     if dry_run or not count:
         return f"{paths} would be brought back" if dry_run else "no path was changed here"
-    if report.get("receive_only"):
+    if is_receive_only:
         reach = ", on this machine only, because the directory is receive-only"
     else:
-        reach = "" if report else "; the other machines get them once `peernode files` runs here"
+        reach = "" if is_running else "; the other machines get them once `peernode files` runs here"
     return (
         f"{paths} brought back{reach}. To get the replaced content again, use --before {iso_time(started_ms)}"
     )

@@ -19,9 +19,9 @@ from .test_large_files import A, B, C, LargePair
 FILES = {"a": "a", "b": "b", "sub/c": "c", "sub/deep/d": "d"}
 
 
-def on_n2(pair, command, *words, code=0):
+def on_n2(pair, command, *words, code=0, root=None):
     """Run a `files` command for the second directory, and return its JSON output."""
-    result = pair.bridges.command("files", command, pair.two, *words, "--json", node="n2")
+    result = pair.bridges.command("files", command, root or pair.two, *words, "--json", node="n2")
     assert result.returncode == code, result
     return json.loads(result.stdout or result.stderr)
 
@@ -85,8 +85,36 @@ def test_recover_goes_back_to_a_time_and_can_be_undone(bridges):
     wait_for_value(lambda: [texts(pair.one)[it] for it in "ab"], ["good", "good"])
     on_n2(pair, "recover", "a", "--before", on_n2(pair, "history", "a")[3]["time"])
     wait_for_value(lambda: texts(pair.one)["a"], "worse")
+    on_n2(pair, "recover", "b", "--before", "99999999d", code=3)
     assert on_n2(pair, "recover", "missing", code=3)["error"]["code"] == "not_found"
     on_n2(pair, "recover", "../outside", code=2)
+
+
+def test_recovery_on_a_second_machine_adds_only_what_the_first_lacks(bridges):
+    """The author of a mistake names the large file that it has not kept. The other machine keeps the first repair."""
+    pair = LargePair(bridges)
+    for name, content in (good := {"x": b"good", "big": A}).items():
+        (pair.one / name).write_bytes(content)
+    pair.wait_for(good)
+    pair.shell("cd ../n1/sites; echo bad >x; rm big")
+    pair.wait_for({"x": b"bad\n"})
+    assert [it["path"] for it in on_n2(pair, "recover", root=pair.one, code=8)["failed"]] == ["big"]
+    pair.wait_for({"x": b"good"})
+    assert [it["path"] for it in on_n2(pair, "recover")["recovered"]] == ["big"]
+    pair.wait_for(good)
+
+
+def test_commands_do_not_guess_while_the_bridge_is_stopped(bridges):
+    """A repair uses the directory's own keyspace or none, and `recover` leaves an emptied directory to its bridge."""
+    pair = DirectoryPair(bridges, FILES)
+    write(pair.one, {"a": "newer"})
+    pair.wait_for_files(FILES | {"a": "newer"})
+    pair.bridge.stop()
+    wait_until(lambda: len(pair.status()) == 1, TIMEOUT_S)
+    assert on_n2(pair, "verify", "--repair")["keyspace"] == bridges.keyspace
+    assert "has not synchronized" in str(on_n2(pair, "verify", "--repair", root=pair.two.parent, code=2))
+    pair.shell("rm -r sites/*")
+    assert "is empty" in str(on_n2(pair, "recover", code=2)) and not texts(pair.two)
 
 
 def test_damaged_and_dropped_versions_are_not_recovered(bridges):
@@ -104,7 +132,7 @@ def test_damaged_and_dropped_versions_are_not_recovered(bridges):
         else:
             file.write_bytes(content.replace(b"small file", b"SMALL FILE").replace(A[-20:], B[-20:]))
     failed = {it["path"]: it["why"].split()[-1] for it in on_n2(pair, "recover", code=8)["failed"]}
-    assert failed == {"a": "damaged", "b": "history", "c": "damaged"}
+    assert failed == {"a": "damaged", "b": "one", "c": "damaged"}
     pair.wait_for({})
 
 

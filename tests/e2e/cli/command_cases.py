@@ -102,6 +102,8 @@ CASES: dict[str, CommandCase] = {
     "files verify": CommandCase(
         "{empty_directory} --keyspace {files_keyspace}", None, "{empty_directory} --keyspace bank"
     ),
+    "files history": CommandCase(None, "{empty_directory}", "{file}"),
+    "files recover": CommandCase(None, "{empty_directory}", "{empty_directory} --before soon"),
     "sql keep": CommandCase(None, None, "{new_file} -- nosuch"),
     "sql sync": CommandCase(None, None, "{database} --table nosuch"),
     "sql status": CommandCase("", "{database}", "{file}"),

@@ -2,17 +2,21 @@
 
 import os
 import time
+from contextlib import nullcontext
 from datetime import UTC, datetime
 
 import click
 import pytest
 
+from peernode.bridges.files.disk.directory_io import SyncedDirectory
 from peernode.bridges.files.history import archive as archive_module
 from peernode.bridges.files.history.archive import Archive, ArchivedVersion, KeptVersion, read_archive
-from peernode.bridges.files.history.recovery import by_path, choose
+from peernode.bridges.files.history.recovery import by_path, choose, is_part_of_accident
+from peernode.bridges.files.history.replacer import Replacer
 from peernode.bridges.files.path_versions import DIRECTORY, FILE, LargeContent, PathState
 from peernode.cli.commands.files_history import PointInTime
 from peernode.client.blobs import chunk_of, reference_of
+from peernode.text.progress import ProgressBar
 
 from ...e2e.harness.full_disk import fill_up, small_disk
 
@@ -76,6 +80,29 @@ def test_history_gives_way_on_a_full_disk(tmp_path):
         assert disk_bytes(archive) <= 48 << 20 and listed(archive)["69"]
         fill_up(disk / "ballast")
         assert not add(archive, "last", 10) and "No space left" in log[0] and not archive.problem
+
+
+def test_a_command_does_not_displace_what_it_has_just_kept(tmp_path, monkeypatch):
+    """A repair leaves the file in place that would push another only copy out of the history."""
+    monkeypatch.setattr(archive_module, "FILE_HISTORY_BYTES_MAX", 1 << 20)
+    (root := tmp_path / "root").mkdir()
+    archive = Archive(tmp_path / "history", 3600, print)
+    replacer = Replacer(SyncedDirectory(root, "n1"), archive, "n1", ProgressBar(quiet=True), is_undo=False)
+    for name in "abc":
+        (root / name).write_bytes(os.urandom(400_000))
+        with pytest.raises(OSError, match="no room") if name == "c" else nullcontext():
+            replacer.replace(name.encode(), replacer.read(name.encode()), PathState())
+    assert (listed(archive), [it.name for it in root.iterdir()]) == ({"a": True, "b": True}, ["c"])
+
+
+@pytest.mark.parametrize(("age_ms", "is_included"), [(0, True), (3_600_000, False)])
+def test_subtree_keeps_files_that_were_replaced_before_the_accident(tmp_path, age_ms, is_included):
+    """A deliberate edit from an hour before the last change is not rolled back, unless the file is missing."""
+    replacer = Replacer(SyncedDirectory(tmp_path, "n1"), None, "n1", ProgressBar(quiet=True), is_undo=True)
+    kept = version(b"a", 1, 10)
+    assert is_part_of_accident(replacer, {b"a": [kept]}, kept, 10 + age_ms)
+    (tmp_path / "a").touch()
+    assert is_part_of_accident(replacer, {b"a": [kept]}, kept, 10 + age_ms) == is_included
 
 
 def test_unreadable_segment_is_reported(tmp_path):

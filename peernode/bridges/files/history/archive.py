@@ -100,7 +100,7 @@ class Archive:
 
     def __init__(self, path: Path, age_s: float, log: Callable[[str], None]) -> None:
         self.path, self.age_s, self._log = path, age_s, log
-        self.problem = ""
+        self.problem = self._last_logged = ""
         self._files: dict[Usage, dict[str, ArchiveFile]] = {it: {} for it in Usage}
         """The archive's files, oldest first."""
         self._bytes = dict.fromkeys(Usage, 0)
@@ -159,10 +159,11 @@ class Archive:
     def report_failure(self, path: bytes, error: OSError) -> None:
         text = f"the previous version of {display_path(path)} cannot be kept in {self.path}"
         text += f" ({error.strerror or error})"
-        if error.errno in (errno.ENOSPC, errno.EDQUOT):
-            self._log(text)
-        else:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT):
             self.problem = f"{text}; remove the cause, or pass --keep-deleted 0"
+        elif text != self._last_logged:
+            self._last_logged = text
+            self._log(text)
 
     def step(self) -> None:
         """Enforce the limits at intervals, because versions age, and other programs fill the disk."""

@@ -28,6 +28,8 @@ class VersionKeeper:
         self._versions: dict[bytes, tuple[KeptVersion, bytes]] = {}
         self._moves: dict[bytes, PathState] = {}
         self._only_copies: set[bytes] = set()
+        self._copied: dict[bytes, bytes] = {}
+        """The content that was copied for each path whose replacement has yet to succeed."""
 
     def begin_batch(self) -> None:
         self._versions, self._moves, self._only_copies = {}, {}, set()
@@ -50,7 +52,7 @@ class VersionKeeper:
         summary, archive = on_disk.summary, self._archive
         try:
             if not self._large.is_copying(path):
-                if archive.content_path(summary).exists():
+                if self._copied.get(path) == content and archive.content_path(summary).exists():
                     archive.add_content(summary)
                     return
                 with archive.open_directory() as directory:
@@ -62,6 +64,7 @@ class VersionKeeper:
                     return
             if staged := self._large.copy_to_save(path, content, archive.open_directory, signature):
                 archive.add_content(summary, staged)
+                self._copied[path] = content
         except UnsupportedPath:
             raise
         except OSError as error:
@@ -91,6 +94,7 @@ class VersionKeeper:
         return self._archive.content_path(self._moves[path]) if path in self._moves else None
 
     def finish(self, path: bytes) -> None:
+        self._copied.pop(path, None)
         if path in self._moves:
             try:
                 self._archive.add_content(self._moves[path])

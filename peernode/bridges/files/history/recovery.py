@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 
@@ -15,8 +16,11 @@ from ..path_versions import DIRECTORY, LargeContent, PathState, is_safe_path, is
 from .archive import ArchivedVersion
 from .replacer import Replacer
 
-DROPPED_REASON = "its content did not fit into the history"
+DROPPED_REASON = "this machine has not kept its content; try another one"
 DAMAGED_REASON = "its content in the history is damaged"
+
+ACCIDENT_MS = 600_000
+"""Changes this close to the last one in a subtree count as the same accident."""
 
 History = dict[bytes, list[ArchivedVersion]]
 """The versions of each path, oldest first."""
@@ -68,6 +72,19 @@ def choose(history: History, scope: bytes, before_ms: int | None) -> dict[bytes,
     return chosen
 
 
+def is_part_of_accident(replacer: Replacer, history: History, kept: ArchivedVersion, last_ms: int) -> bool:
+    """Return whether the recovery of a whole subtree, whose last change was at `last_ms`, includes a version.
+
+    A file that exists is rolled back only if it changed at about that time, and has not been rolled back already.
+    """
+    path = kept.version.path
+    if not replacer.directory.signature(path):
+        return True
+    earlier = [it for it in history[path] if it.at_ms < kept.at_ms][-1:]
+    is_undone = any(it.version.summary.has_same_content(replacer.read(path).summary) for it in earlier)
+    return kept.at_ms >= last_ms - ACCIDENT_MS and not is_undone
+
+
 def bring_back(replacer: Replacer, history: History, kept: ArchivedVersion, *, dry_run: bool = False) -> bool:
     """Write a version to its path, with the current time. Return False if the path has that content already.
 
@@ -83,6 +100,7 @@ def bring_back(replacer: Replacer, history: History, kept: ArchivedVersion, *, d
         )
     with content_of(kept) as (content, chunks):
         if dry_run:
+            deque(chunks, maxlen=0)
             return True
         for parent in reversed(
             [it for it in parents_of(path) if it and not replacer.directory.signature(it)]

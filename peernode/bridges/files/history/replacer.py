@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 
@@ -13,6 +14,8 @@ from ..large.large_format import read_chunks
 from ..path_versions import ABSENT, PathState
 from .archive import Archive, KeptVersion
 
+SEGMENT_BYTES = 8192
+"""What a kept version may take on the disk besides its content."""
 NO_ROOM_REASON = "the history has no room for the current content; move that out of the directory first"
 
 
@@ -27,6 +30,8 @@ class Replacer:
     ) -> None:
         self.directory, self._archive, self._node, self._bar = directory, archive, node, bar
         self._is_undo = is_undo
+        self._kept_bytes = 0
+        """What this command has kept. It must not displace that with what it keeps next."""
 
     @contextmanager
     def writing(self) -> Iterator[None]:
@@ -52,9 +57,11 @@ class Replacer:
 
     def _keep(self, path: bytes, current: PathState, *, is_deleted: bool) -> None:
         summary, archive = current.summary, self._archive
+        size = current.size + SEGMENT_BYTES
+        if not archive.has_room(self._kept_bytes + size):
+            raise UnsupportedPath(NO_ROOM_REASON)
+        self._kept_bytes += size
         if current.large_content:
-            if not archive.has_room(summary.large_size):
-                raise UnsupportedPath(NO_ROOM_REASON)
             with (
                 archive.open_directory() as parent,
                 closing(StagedFile(parent)) as staged,
@@ -62,7 +69,9 @@ class Replacer:
             ):
                 staged.fill(summary.large_size, read_chunks(file))
                 archive.add_content(summary, staged)
-        since_ms = current.modified_ns // 10**6
+        since_ms = (
+            min(current.modified_ns, os.lstat(self.directory.root / os.fsdecode(path)).st_ctime_ns) // 10**6
+        )
         version = KeptVersion(path, summary, current.size, since_ms, self._node, is_deleted, self._is_undo)
         if not archive.add([(version, current.content)]):
             raise UnsupportedPath(archive.problem or NO_ROOM_REASON)

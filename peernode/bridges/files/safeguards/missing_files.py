@@ -45,11 +45,7 @@ def has_lost_all_files(
     if state_db.file_count < at_least:
         return False
     unreadable: dict[bytes, str] = {}
-    entries = walk(os.fsencode(synced.root), ignore_rules, unreadable)
-    if any(
-        signature and not stat.S_ISDIR(signature[0]) and not is_ignore_file(path)
-        for path, signature in entries
-    ):
+    if has_files(synced.root, ignore_rules, unreadable):
         return False
     recorded_files = (
         path for path, it in state_db.records.items() if it.local.kind not in (ABSENT, DIRECTORY)
@@ -60,6 +56,15 @@ def has_lost_all_files(
         if not is_ignore_file(path) and not ignore_rules.is_ignored(path, False)
     )
     return not unreadable and len(list(islice(lost, at_least))) == at_least
+
+
+def has_files(root: Path, ignore_rules: IgnoreRules, unreadable: dict[bytes, str] | None = None) -> bool:
+    """Return whether a directory has a file other than ignore files. Errors are added to `unreadable`."""
+    entries = walk(os.fsencode(root), ignore_rules, {} if unreadable is None else unreadable)
+    return any(
+        signature and not stat.S_ISDIR(signature[0]) and not is_ignore_file(path)
+        for path, signature in entries
+    )
 
 
 def is_ignore_file(path: bytes) -> bool:
