@@ -193,6 +193,8 @@ tolerates one or two lost packets."""
 
 AUDIT_INTERVAL_S = 1.0
 """The interval within which repetitions of an audit event are counted instead of logged."""
+AUDIT_READS_INTERVAL_S = 600.0
+"""The same interval for administrative calls that only read, which `logs --follow` and others repeat all the time."""
 AUDIT_LINES_MAX = 50
 """Different lines of one audit event in each interval. Further ones are only counted."""
 USER_CHANGE_WAIT_MS = 4000

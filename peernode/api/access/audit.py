@@ -1,4 +1,4 @@
-"""The audit log: logins, denials, closed connections and changes of users. It never holds a value or password."""
+"""The audit log: logins, denials, closed connections and administration. It never holds a value or password."""
 
 from __future__ import annotations
 
@@ -14,10 +14,15 @@ OVERFLOW: Fields = (("why", "too many different events to list them"),)
 
 
 class AuditLog:
-    """Writes the first occurrence of each event at once, and the number of its repetitions after an interval."""
+    """Writes the first occurrence of each event at once, and the number of its repetitions after an interval.
 
-    def __init__(self, runtime: Runtime) -> None:
-        self._runtime = runtime
+    Beyond `lines_max` different lines of one event in an interval, further ones are only counted.
+    """
+
+    def __init__(
+        self, runtime: Runtime, interval_s: float = AUDIT_INTERVAL_S, lines_max: float = AUDIT_LINES_MAX
+    ) -> None:
+        self._runtime, self._interval_s, self._lines_max = runtime, interval_s, lines_max
         self._repetitions: dict[str, Counter[Fields]] = {}
 
     def audit(self, event: str, **fields: str) -> None:
@@ -26,7 +31,7 @@ class AuditLog:
             self._runtime.start_task(self._end_interval)
         counts = self._repetitions.setdefault(event, Counter())
         line = tuple((name, text) for name, text in fields.items() if text)
-        if line in counts or len(counts) >= AUDIT_LINES_MAX:
+        if line in counts or len(counts) >= self._lines_max:
             counts[line if line in counts else OVERFLOW] += 1
         else:
             counts[line] = 0
@@ -34,7 +39,7 @@ class AuditLog:
 
     async def _end_interval(self) -> None:
         try:
-            await trio.sleep(AUDIT_INTERVAL_S)
+            await trio.sleep(self._interval_s)
         finally:
             repetitions, self._repetitions = self._repetitions, {}
             for event, counts in repetitions.items():
