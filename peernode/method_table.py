@@ -67,6 +67,7 @@ NODE_QUERY = QUERY._replace(is_node_local=True)
 BLOB_ACTION = NODE_LOCAL._replace(needs_keys=True, http_alternative=USE_SOCKET)
 BLOB_QUERY = BLOB_ACTION._replace(is_read_only=True)
 ADMIN = MethodSpec()
+ADMIN_QUERY = ADMIN._replace(is_read_only=True)
 
 METHOD_TABLE = {
     "api.info": QUERY.handled_by("admin.status.info", is_anonymous=True),
@@ -155,7 +156,7 @@ METHOD_TABLE = {
         "admin.bridge_heartbeat.heartbeat", http_alternative=USE_SOCKET
     ),
     "ticket.create": ADMIN.handled_by("admin.ticket.create"),
-    "ticket.list": ADMIN.handled_by("admin.ticket.list_all"),
+    "ticket.list": ADMIN_QUERY.handled_by("admin.ticket.list_all"),
     "ticket.revoke": ADMIN.handled_by("admin.ticket.revoke"),
     "secret.retire": ADMIN.handled_by("admin.secret.retire"),
     "user.add": ADMIN.handled_by("access.user.add"),
@@ -164,8 +165,8 @@ METHOD_TABLE = {
     "user.ungrant": ADMIN.handled_by("access.user.ungrant"),
     "user.password": ADMIN.handled_by("access.user.password"),
     "user.revoke": ADMIN.handled_by("access.user.revoke"),
-    "user.list": ADMIN.handled_by("access.user.list_all"),
-    "user.log": ADMIN.handled_by("access.user.log"),
+    "user.list": ADMIN_QUERY.handled_by("access.user.list_all"),
+    "user.log": ADMIN_QUERY.handled_by("access.user.log"),
     "cluster.join": ADMIN.handled_by("admin.membership_changes.join"),
     "cluster.leave": ADMIN.handled_by("admin.membership_changes.leave"),
     "cluster.forget": ADMIN.handled_by("admin.membership_changes.forget"),

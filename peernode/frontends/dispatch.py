@@ -11,6 +11,7 @@ import msgspec
 
 from peernode.protocol.errors import RequestError
 
+from ..api.access.admin_calls import audited, is_administrative
 from ..api.access.control import ACCESS
 from ..api.access.method_needs import METHOD_NEEDS, needs_of
 from ..api.access.user_requests import responder_for, with_private_request_id
@@ -73,6 +74,9 @@ METHODS = {name: method for name, method in METHODS_WITH_FAULTS.items() if name 
 
 ANONYMOUS_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_anonymous)
 
+DATA_METHODS = frozenset(name for name, spec in METHOD_TABLE.items() if spec.is_shared and spec.needs_keys)
+"""The methods that use keys. None needs `admin`, so their needs are computed only for users."""
+
 WITNESS_ERROR = RequestError(
     "unavailable",
     "this node is a witness: it only votes, and serves no keys",
@@ -119,14 +123,17 @@ def call(
         text = str(error).replace("Expected `bytes`", "Expected `bytes` or text")
         respond(RequestError("invalid", f"{name}: {text}"))
         return
+    needs = None if login is None and name in DATA_METHODS else needs_of(api, name, checked)
     if login is not None:
-        if (refusal := ACCESS.get(api).check(login, name, needs_of(api, name, checked))) is not None:
+        if (refusal := ACCESS.get(api).check(login, name, needs)) is not None:
             respond(refusal)
             return
         checked, respond = (
             with_private_request_id(login, checked),
             responder_for(login, name, checked, respond),
         )
+    if name not in DATA_METHODS and is_administrative(name, needs):
+        respond = audited(api, name, checked, sink, respond, is_owner=is_owner)
     if api.node.disk.is_full:
         api.runtime.report_disk()  # space may have been freed since the last periodic check
     if type(checked) is KvPut and puts.add(checked, respond):

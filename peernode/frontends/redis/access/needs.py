@@ -220,8 +220,15 @@ UNRESTRICTED = """
 """
 """The commands that concern only the user's own connections, or that clients need in order to connect."""
 
+ADMIN_NEEDS: dict[str, Callable[[CommandRequest], Needs]] = {
+    "config|set": lambda it: [it.database.need(ADMIN)],
+    "config|resetstat": lambda _: [Permission(ADMIN, Scope.STATUS)],
+}
+"""The commands that need the level `admin`. audit.py logs each successful call."""
+
 _NEEDS_BY_NAMES: dict[str, Callable[[CommandRequest], Needs]] = {
     UNRESTRICTED: lambda _: (),
+    **ADMIN_NEEDS,
     "sunionstore sinterstore sdiffstore zunionstore zinterstore zdiffstore zrangestore": _store,
     "copy": _copy,
     "move": _move,
@@ -233,8 +240,6 @@ _NEEDS_BY_NAMES: dict[str, Callable[[CommandRequest], Needs]] = {
     "cluster|countkeysinslot cluster|getkeysinslot shard|slot": lambda it: [it.database.need(READ)],
     "flushdb shard|flush": lambda it: [it.database.need(WRITE)],
     "flushall": lambda it: [database.need(WRITE) for database in it.session.frontend.databases],
-    "config|set": lambda it: [it.database.need(ADMIN)],
-    "config|resetstat": lambda _: [Permission(ADMIN, Scope.STATUS)],
     "client|tracking": _tracking,
     "peernode|fence": lambda it: [_lock(it.session, READ, it.arguments[2])],
     "eval evalsha eval_ro evalsha_ro": _script,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from ..access.audit import with_audit
 from ..session import Command, command_group
 from . import (
     bits,
@@ -53,4 +54,4 @@ for _command in (
     command_group("client", *connection.CLIENT_SUBCOMMANDS, *tracking.CLIENT_SUBCOMMANDS),
     *(command for file in MODULES for command in file.COMMANDS),
 ):
-    COMMANDS[_command.name.encode()] = COMMANDS[_command.name.upper().encode()] = _command
+    COMMANDS[_command.name.encode()] = COMMANDS[_command.name.upper().encode()] = with_audit(_command)
