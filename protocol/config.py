@@ -24,6 +24,7 @@ class Config(msgspec.Struct, frozen=True):
     redis_cluster: str = ""  # the advertised address of the Redis Cluster port, if there is one
     expected_members: int = 0  # how many new nodes form a cluster from a secret; with 0, this node only joins
     secret_id: bytes = b""  # the id of the cluster secret that this node was started with
+    secret_created_ms: int = 0  # when that secret was created, or 0 if it does not say
     requires_user: bool = False  # whether all clients but the owner of the socket must log in
 
     heartbeat_s: float = 0.25

@@ -24,9 +24,10 @@ from .keyspaces.definitions import (
 from .keyspaces.epochs import NextVoters
 from .keyspaces.voter_identity import VoterId
 from .lifecycle.removal import PreparedRevocation
+from .membership.admission.revocation import REVOCATION_RECORD
 from .membership.detector.evidence import TcpAckState
 from .membership.record import MemberRecord
-from .membership.table import Member
+from .membership.table import Member, MemberState
 from .primary.lease_view import FencedLease
 from .sharding.placement.move_monitor import MoveMonitor
 from .sharding.replicas.queries import ShardQueries
@@ -72,7 +73,7 @@ class NodeQueries:
         self.close_counts = components.close_counts
         """The number of links closed for each reason. Code outside the core adds the peers that it rejects."""
         self.label_of, self.is_replaced = components.cluster.label_of, components.cluster.is_replaced
-        self.users = components.keyspaces.users
+        self.users, self.bans = components.keyspaces.users, components.bans
         self.claims, self.stop_check = components.claims, components.stop_check
         self.own_reports = components.surveyor.own_reports
         self.survey_without_peers = components.surveyor.without_peers
@@ -211,9 +212,15 @@ class NodeQueries:
         """Why this node's list of users may lack a removal, or None if logins can rely on it."""
         return self._components.login_gate.error
 
-    def known_secrets(self) -> list[NodeId]:
-        """Return the ids of the cluster secrets that this node has seen in use, and that still admit new nodes."""
-        return self._components.removal.known_secrets(self.config.secret_id)
+    def stored_revocations(self) -> Iterable[bytes]:
+        """Return the signatures of the revocations that are durable on this node."""
+        return self._components.store.records(REVOCATION_RECORD)
+
+    def may_serve(self, member: Member) -> bool:
+        """Return whether a member is running or expected back, as it is after a mere stop."""
+        return member.state is not MemberState.LEFT or not (
+            member.record.departed or self.bans.is_banned(member.node) or self.is_replaced(member.node)
+        )
 
     def is_known_member(self, node: NodeId) -> bool:
         """Return whether `node` is this node, a listed member or a forgotten one."""

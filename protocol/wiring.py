@@ -36,6 +36,7 @@ from .keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition, Keyspace
 from .keyspaces.voter_identity import VoterId
 from .kv.keyspace_admin import KeyspaceAdmin
 from .kv.write_validation import Write
+from .lifecycle.bans import Bans
 from .lifecycle.client_tickets import ClientTickets
 from .lifecycle.drain import Drain
 from .lifecycle.formation import ClusterFormation
@@ -212,11 +213,13 @@ class Components(StoreComponents):
         self.formation = ClusterFormation(
             self.config, self.membership, self.known_peers, self.first_sync, self.sync_receiver, self.links
         )
+        self.bans = Bans(self.config, self.keys, self.membership, revocations)
         self.removal = MemberRemoval(
             self.keys,
             self.identity.run,
             membership=self.membership,
             revocations=revocations,
+            bans=self.bans,
             invitations=self.invitations,
             keyspaces=self.keyspaces,
             time=self.time,

@@ -191,6 +191,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             local_path=str(local_path),
             seeds=seeds,
             secret_id=secret.id if secret is not None else b"",
+            secret_created_ms=secret.created_ms if secret is not None else 0,
             expected_members=options.expect or 0,
             requires_user=options.require_user,
             certificate=certificate,

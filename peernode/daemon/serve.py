@@ -76,6 +76,7 @@ class DaemonSetup:
     local_path: str = ""
     seeds: tuple[str, ...] = ()
     secret_id: bytes = b""
+    secret_created_ms: int = 0
     expected_members: int = 0
     requires_user: bool = False
     has_lost_store: bool = False
@@ -350,6 +351,7 @@ def config_of(setup: DaemonSetup) -> Config:
         redis_cluster=redis_cluster,
         expected_members=setup.expected_members,
         secret_id=setup.secret_id,
+        secret_created_ms=setup.secret_created_ms,
         requires_user=setup.requires_user,
     )
     return (

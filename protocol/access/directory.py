@@ -68,7 +68,10 @@ class UserDirectory:
         """For each removed credential, the id of a row that removed it."""
         self.ticket_rows: dict[bytes, bytes] = {}
         """For each ticket, whether valid or not, the id of the row that added it."""
+        self.added_repeatedly: set[str] = set()
+        """The names for which `creators_of` may list several nodes."""
         self.change_count = 0
+        self._creators: defaultdict[tuple[str, RowIds], list[str]] = defaultdict(list)
         self._removals: defaultdict[tuple[str, Permission | None], RemovalHistory] = defaultdict(
             RemovalHistory
         )
@@ -94,6 +97,11 @@ class UserDirectory:
                 self._owners[row.credential.id].add(row.user)
                 if row.credential.kind is CredentialKind.TICKET:
                     self.ticket_rows[row.credential.id] = row_id
+            elif row.grant is None:
+                creators = self._creators[row.user, row.user_removals]
+                creators.append(row.author.node)
+                if len(creators) > 1:
+                    self.added_repeatedly.add(row.user)
         elif row.credential is not None:
             self.revoked.setdefault(row.credential.id, row_id)
             for name in self._owners.get(row.credential.id, ()):
@@ -127,6 +135,19 @@ class UserDirectory:
         """Return the credentials that a user has received since it was added, including revoked ones."""
         return [it.credential for it in self._current_additions(name).values() if it.credential]
 
+    def creators_of(self, name: str) -> list[str]:
+        """Name the nodes that added a user. There are several if they did so without knowing of each other."""
+        return sorted(self._creators.get((name, self.latest_removals(name)), ()))
+
+    def effective_additions(self, name: str) -> dict[bytes, AccessRow]:
+        """Return the rows, by id, that give a user its existence, its current grants and its current credentials."""
+        return {
+            row_id: it
+            for row_id, it in self._current_additions(name).items()
+            if (it.grant is None or it.grant_removals == self.latest_removals(name, it.grant))
+            and (it.credential is None or it.credential.id not in self.revoked)
+        }
+
     def find_addition(self, row: AccessRow) -> RowIds:
         """Return the id of a row that adds the same as `row` and follows all known removals, if there is one."""
         wanted = row.grant, row.credential, self.with_known_removals(row).grant_removals
@@ -157,12 +178,10 @@ class UserDirectory:
         return self._additions.get((name, self.latest_removals(name)), {})
 
     def _derive(self, name: str) -> User | None:
-        rows = self._current_additions(name).values()
+        rows = self.effective_additions(name).values()
         if not any(row.grant is None and row.credential is None for row in rows):
             return None
-        grants = (
-            it.grant for it in rows if it.grant and it.grant_removals == self.latest_removals(name, it.grant)
-        )
-        credentials = [it.credential for it in rows if it.credential and it.credential.id not in self.revoked]
+        grants = (it.grant for it in rows if it.grant)
+        credentials = [it.credential for it in rows if it.credential]
         credentials.sort(key=lambda it: (it.expires_ms or inf, it.ticket))  # the longest validity wins
         return User(name, Rights(grants), {it.id: it for it in credentials})

@@ -61,6 +61,7 @@ class RowAuthor(msgspec.Struct, frozen=True, array_like=True):
     node: str = ""
     uid: int = 0
     at_ms: int = 0
+    node_id: bytes = b""
 
 
 class AccessRow(msgspec.Struct, frozen=True, array_like=True):
@@ -87,7 +88,11 @@ def is_access_key(key: bytes) -> bool:
 
 
 def encode_row(row: AccessRow) -> bytes:
-    return msgspec.msgpack.encode(row)
+    """Encode a row. An author without a node id keeps the three fields of version 0.3."""
+    author = msgspec.structs.astuple(row.author)
+    return msgspec.msgpack.encode(
+        msgspec.structs.replace(row, author=author if row.author.node_id else author[:-1])
+    )
 
 
 def decode_row(value: bytes | None) -> AccessRow | None:

@@ -45,6 +45,8 @@ NOT_AFTER = datetime(9999, 12, 31, 23, 59, 59, tzinfo=UTC)
 
 EARLIER_EDGES_OID = x509.ObjectIdentifier("2.25.308666192068834798291235234665781017629")
 """The OID of peernode's X.509 extension for earlier issuer edges. The number after 2.25 is a random UUID."""
+CREATED_OID = x509.ObjectIdentifier(f"{EARLIER_EDGES_OID.dotted_string}.1")
+"""The OID of the extension that tells when a cluster secret was created: wall time in ms, as 8 big-endian bytes."""
 EncodedEdges = tuple[
     list[Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]], list[tuple[int, int]]
 ]
@@ -82,17 +84,26 @@ def issue_first_grant(cluster_key: Ed25519PrivateKey, first_member: NodeId) -> G
     return issue(cluster_key, (_build_root(cluster_key),), first_member)
 
 
-def issue_secret(cluster_key: Ed25519PrivateKey, secret: NodeId) -> tuple[bytes, bytes]:
+def issue_secret(cluster_key: Ed25519PrivateKey, secret: NodeId, created_ms: int) -> tuple[bytes, bytes]:
     """Return the issuing certificate of a cluster secret, and the root certificate."""
     root = _build_root(cluster_key)
     root_name = x509.load_der_x509_certificate(root).subject
-    return _build_issuing(cluster_key, root_name, _secret_name(secret), secret, PATH_LENGTH_MAX - 1), root
+    name, path_length = _secret_name(secret), PATH_LENGTH_MAX - 1
+    return _build_issuing(cluster_key, root_name, name, secret, path_length, created_ms=created_ms), root
 
 
 def secret_of(der: bytes) -> NodeId | None:
     """Return the id of the cluster secret that owns a certificate, or None if the owner is not a secret."""
     owner = inviter_of(der)
     return owner if owner and x509.load_der_x509_certificate(der).subject == _secret_name(owner) else None
+
+
+def created_ms_of(der: bytes) -> int:
+    """Return when the secret that owns a verified certificate was created, or 0 if that is not recorded."""
+    extensions = x509.load_der_x509_certificate(der).extensions
+    return next(
+        (int.from_bytes(it.value.public_bytes(), "big") for it in extensions if it.oid == CREATED_OID), 0
+    )
 
 
 def issue(
@@ -293,10 +304,14 @@ def _build_issuing(
     public: bytes,
     path_length: int,
     earlier: Iterable[IssuerEdge] = (),
+    created_ms: int = 0,
 ) -> bytes:
+    builder = _builder(issuer, issuer_name, name, public, earlier)
+    if created_ms:
+        created = x509.UnrecognizedExtension(CREATED_OID, created_ms.to_bytes(8, "big"))
+        builder = builder.add_extension(created, critical=False)
     return (
-        _builder(issuer, issuer_name, name, public, earlier)
-        .add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
+        builder.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
         .add_extension(_key_usage(signs_certificates=True), critical=True)
         .sign(issuer, None)
         .public_bytes(Encoding.DER)

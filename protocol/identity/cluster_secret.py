@@ -29,10 +29,11 @@ class ClusterSecret(msgspec.Struct, frozen=True, array_like=True):
     chain: tuple[bytes, bytes]
 
     @classmethod
-    def create(cls, cluster_key: NodeKey, entropy: bytes) -> ClusterSecret:
+    def create(cls, cluster_key: NodeKey, entropy: bytes, created_ms: int = 0) -> ClusterSecret:
         """Create a secret for the cluster that `cluster_key` identifies, from 32 random bytes."""
         return cls(
-            entropy, certificates.issue_secret(cluster_key.private, NodeKey.from_seed(entropy).node_id)
+            entropy,
+            certificates.issue_secret(cluster_key.private, NodeKey.from_seed(entropy).node_id, created_ms),
         )
 
     @classmethod
@@ -59,6 +60,10 @@ class ClusterSecret(msgspec.Struct, frozen=True, array_like=True):
     @property
     def cluster_id(self) -> ClusterId:
         return certificates.cluster_of(self.chain)
+
+    @property
+    def created_ms(self) -> int:
+        return certificates.created_ms_of(self.chain[0])
 
     def text(self) -> str:
         """Return the secret as one line: a prefix, then lowercase base32 with a checksum."""

@@ -19,11 +19,12 @@ from ..replica.replica import Replica
 
 class Leave(Input, frozen=True):
     """A request to leave gracefully: wait until peers have this node's writes, announce the leave, then emit
-    `Shutdown`.
+    `Shutdown`. `departs` is false if the node is only being stopped.
     """
 
     drain_timeout_s: float
     ack_timeout_s: float
+    departs: bool = False
 
 
 class DrainParticipant(Protocol):
@@ -77,4 +78,4 @@ class Drain(Component):
         if written != self._written_at_start and not is_replicated and self._membership.table.members:
             note = "no other member is known to have all of this node's writes: keep this data directory"
             turn.log("handover.incomplete", note=note)
-        self._membership.leave(turn, self._leave.ack_timeout_s)
+        self._membership.leave(turn, self._leave.ack_timeout_s, departs=self._leave.departs)

@@ -32,19 +32,19 @@ from ..core.component import Component, InputHandler, MessageHandler
 from ..core.effects import Halt
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
-from ..identity.certificates import secret_of
 from ..inputs import Input
 from ..keyspaces.definitions import Keyspaces
 from ..kv.keyspace_admin import ID_CHARS_MIN, find_members
 from ..limits import DEPARTED_KEPT_MS, DEPARTED_MAX, MEMBERS_MAX
 from ..links.peer import PeerLink
 from ..membership.admission.invitations import Invitations
-from ..membership.admission.revocation import Revocation, Revocations, RevocationStatement, Revoked
+from ..membership.admission.revocation import BanStatement, Revocation, Revocations, Revoked
 from ..membership.forget_messages import Forgotten, ForgottenBefore
 from ..membership.membership import Membership
 from ..membership.table import GONE_STATES, Member, MemberState, voter_candidate
 from ..outcomes import Done, MemberForgotten
-from ..types import IssuerEdge, Keys, LinkId, NodeId, Payload, node_text, parse_node_id
+from ..types import Keys, LinkId, NodeId, Payload, node_text, parse_node_id
+from .bans import Bans, admitted_by
 
 REFUTE_INTERVAL_S = 0.1
 """The minimum interval at which this node republishes its record after peers have forgotten it.
@@ -94,10 +94,6 @@ class PreparedRevocation(NamedTuple):
     invited: list[str]
 
 
-EdgesByNode = dict[NodeId, list[IssuerEdge]]
-"""For each member, the (member, inviter) pairs that its certificates record."""
-
-
 class MemberRemoval(Component):
     """Forgets and revokes members, and closes the links of revoked ones. `links` holds this node's links by id."""
 
@@ -108,6 +104,7 @@ class MemberRemoval(Component):
         *,
         membership: Membership,
         revocations: Revocations,
+        bans: Bans,
         invitations: Invitations,
         keyspaces: Keyspaces,
         time: ClusterTime,
@@ -117,7 +114,7 @@ class MemberRemoval(Component):
     ) -> None:
         self._keys, self._run, self._links, self._close_counts = keys, run, links, close_counts
         self._membership, self._revocations, self._invitations = membership, revocations, invitations
-        self._keyspaces, self._time, self._sync = keyspaces, time, sync
+        self._bans, self._keyspaces, self._time, self._sync = bans, keyspaces, time, sync
         self._last_scan_s = self._last_refute_s = -inf
         self._forgotten_incarnation = -1
         """The incarnation of this node's record that peers have dropped from their member lists, or -1 if no
@@ -152,8 +149,8 @@ class MemberRemoval(Component):
         target = self._resolve_target(text)
         if isinstance(target, RequestError):
             return target
-        keys, edges_by_node = self._keys, self._issuer_edges()
-        invited = _admitted_by(target, edges_by_node)
+        keys, edges_by_node = self._keys, self._bans.issuer_edges()
+        invited = admitted_by(target, edges_by_node)
         needed = {keys.node_id, *chain.from_iterable(edges_by_node[keys.node_id])}
         exempt = invited & needed if with_invited else invited
         if len(exempt) > MEMBERS_MAX:
@@ -171,26 +168,24 @@ class MemberRemoval(Component):
                 node for node in invited & edges_by_node.keys() if (node, target) not in edges_by_node[node]
             }
             to_revoke = {
-                node: _admitted_by(node, edges_by_node) & needed
+                node: admitted_by(node, edges_by_node) & needed
                 for node in sorted(invited - exempt - indirectly_claimed)
             }
+        known: list[bytes] = [*self._bans.secrets_and_their_nodes(edges_by_node)]
         statements = [
             msgspec.msgpack.encode(
-                RevocationStatement(
-                    keys.cluster_id, node, label or self._name(node), wall_ms, sorted(exempt_nodes)
+                BanStatement(
+                    keys.cluster_id,
+                    node,
+                    label or self._name(node),
+                    wall_ms,
+                    sorted(exempt_nodes),
+                    known[: MEMBERS_MAX - len(exempt_nodes)] if self._membership.table.find(node) else None,
                 )
             )
             for node, exempt_nodes in to_revoke.items()
         ]
         return PreparedRevocation(target, self._name(target), statements, sorted(map(self._name, exempt)))
-
-    def known_secrets(self, own_secret: bytes) -> list[NodeId]:
-        """Return the unretired cluster secrets among `own_secret` and those in the members' certificates."""
-        table = self._membership.table
-        records = [self._membership.record, *(it.record for it in (table.members | table.forgotten).values())]
-        below_root = {der for record in records for der in record.credential[-2:-1]}
-        secrets = {NodeId(own_secret), *map(secret_of, below_root)}
-        return sorted(it for it in secrets if it and self._revocations.find(it) is None)
 
     def _resolve_target(self, text: str) -> NodeId | RequestError:
         """Resolve a name or id to the node to revoke.
@@ -402,20 +397,8 @@ class MemberRemoval(Component):
             link.id, CloseReason.REVOKED, reason, proof if proof is not None and supports_revocations else b""
         )
 
-    def _issuer_edges(self) -> EdgesByNode:
-        keys, membership = self._keys, self._membership
-        credentials = {keys.node_id: keys.credential}
-        for member in (*membership.table.members.values(), *membership.table.forgotten.values()):
-            if member.node not in membership.dialer.banned:
-                credentials[member.node] = tuple(member.record.credential)
-        return {node: keys.issuer_edges(node, credential) for node, credential in credentials.items()}
-
     def _name(self, node: NodeId) -> str:
         if node == self._keys.node_id:
             return self._membership.record.name
         member = self._membership.table.find(node)
         return member.record.name if member is not None else node_text(node)[:ID_CHARS_MIN]
-
-
-def _admitted_by(node: NodeId, edges_by_node: EdgesByNode) -> set[NodeId]:
-    return {child for edges in edges_by_node.values() for child, parent in edges if parent == node}

@@ -403,14 +403,14 @@ class Membership(Component):
         if self._observer.has_urgent_reports(now_s, self._detector.is_reported_failed):
             self._heartbeat_timer.expedite(now_s)
 
-    def leave(self, turn: Turn, timeout_s: float) -> None:
+    def leave(self, turn: Turn, timeout_s: float, *, departs: bool = False) -> None:
         """Announce that this node is leaving the cluster.
 
         `Shutdown` is emitted once all reachable members have acknowledged, or after `timeout_s`.
         """
         if self._pending_leave is not None:
             return
-        self.publish_record(turn, left=True)
+        self.publish_record(turn, left=True, departed=departs)
         waiting = reachable_members(self.table, self.dialer)
         self._pending_leave = PendingLeave(waiting, turn.now.mono_s + timeout_s, self.incarnation)
         self._pending_leave.shut_down_if_done(turn, self.table, self.dialer)

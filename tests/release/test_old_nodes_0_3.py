@@ -7,7 +7,7 @@ from random import Random
 
 import pytest
 
-from peernode.client import Client
+from peernode.client import Client, PeernodeError
 from peernode.client.blobs import CHUNK_BYTES_MAX, Blobs, split_value
 
 from ..e2e.access.users import PATIENT, add_user, settled_login_outcome
@@ -68,6 +68,38 @@ def test_killed_data_dir_is_opened_without_loss(
     assert [settled_login_outcome(a, it) for it in passwords.values()] == list(passwords)
     assert settled_login_outcome(a, removed) == "not_allowed"
     assert "store.loss" not in a.log.read_text()
+
+
+def test_old_member_enforces_a_ban_but_does_not_confirm_it(
+    daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """It is named as unconfirmed, accepts today's secrets, and its own bans and users are understood here."""
+    new, secret = daemons("new").start(), str(daemons.home / "secret")
+    key = new.directory / "cluster.key"
+    assert daemons.command("secret", "create", secret, "--key", str(key)).returncode == 0
+    options = ("--secret-file", secret, "--seed", new.address)
+    with released(released_code(SCHEMA_6, tmp_path_factory)):
+        old = daemons("old").start(*options)
+    x, y = daemons("x").start(*options), daemons("y").start(*options)
+    daemons.await_links()
+    wait_until(lambda: all(it.state_of(name) == "alive" for it in (old, new) for name in "xy"))
+
+    revoked = daemons.command("--node", "old", "revoke", "y", "--key", str(key))
+    assert revoked.returncode == 0 and "does not check that the other members" in revoked.stderr
+    assert y.wait() == 7
+    with new.connect() as node:
+        wait_until(lambda: "is older than the revocation of y" in str(node.health()["reasons"]))
+        with pytest.raises(PeernodeError, match=r"not confirmed .* by: old\n") as raised:
+            node.call("cluster.revoke", name="x", wait_ms=500)
+        assert "upgrade old" in raised.value.hint and x.wait() == 7
+        wait_until(lambda: old.state_of("x") == "left")
+
+        with old.connect() as there:
+            wait_until(lambda: settled_login_outcome(old, "pnp1"))
+            add_user(there, "app")
+        wait_until(lambda: node.call("user.list"))
+        node.call("cluster.revoke", name="old")
+        assert node.call("user.list")[0]["from_revoked"]
 
 
 def test_old_and_new_nodes_share_shards_users_and_blobs(

@@ -1,13 +1,15 @@
-"""Stores a change of a user, and waits until the other members hold it.
+"""Stores a change of a user, and waits until the other members hold it or a revocation.
 
-A linked member acknowledges rows in its version vector. Witnesses announce no such vector, and beyond a full mesh
-most members are not linked, so those are asked with a request on an internal topic.
+A linked member acknowledges rows in its version vector. Witnesses announce no such vector, beyond a full mesh most
+members are not linked, and revocations are no rows. In these cases members are asked with a request on an internal
+topic.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from enum import Enum, auto
 from typing import Any
 
 import trio
@@ -20,6 +22,7 @@ from peernode.protocol.events.request_reply import PublishRequest
 from peernode.protocol.inputs import WaitUntilWritable
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.lifecycle.users import AccessChanged, ChangeAccess
+from peernode.protocol.membership.admission.revocation import Revocation
 from peernode.protocol.membership.table import Member, MemberState
 from peernode.protocol.outcomes import CollectedReplies
 from peernode.protocol.types import NodeId
@@ -30,7 +33,12 @@ from ..data import event
 from ..subscriptions import NotificationSink
 
 CONFIRMATION_TOPIC = "peernode-access"
-"""A request on this topic consists of row ids. A member replies `HELD` if it holds all of them durably."""
+"""A request on this topic consists of ids. A member replies `HELD` if it holds all of them durably.
+
+A revocation's id is the beginning of its signature. A member of 0.3 takes it for a row that it lacks.
+"""
+CONFIRMS_REVOCATIONS_SINCE = 7
+"""The first protocol version whose members can tell that they hold a revocation."""
 HELD = b"\1"
 POLL_S_MIN, POLL_S_MAX = 0.004, 0.05
 ASK_INTERVAL_S_MIN, ASK_INTERVAL_S_MAX = 0.05, 0.8
@@ -49,14 +57,20 @@ def store_change(
         if not (isinstance(outcome, AccessChanged) and wait_ms):
             on_outcome(outcome)
             return
-        confirmations = Confirmations(api, outcome.row_ids, is_removal=row.is_removal)
+        confirmations = Confirmations(
+            api, outcome.row_ids, Change.REMOVAL if row.is_removal else Change.ADDITION
+        )
 
         async def wait() -> None:
-            on_outcome(await confirmations.wait(wait_ms) or outcome)
+            missing = await confirmations.wait(wait_ms)
+            if missing and row.is_removal:
+                on_outcome(not_confirmed(api, missing, "removal", wait_ms, "serve the user"))
+            else:
+                on_outcome(outcome)
 
         api.runtime.start_task(wait)
 
-    author = RowAuthor(api.node.config.name, uid, api.node.time_ms(api.now()))
+    author = RowAuthor(api.node.config.name, uid, api.node.time_ms(api.now()), api.node.node_id)
     request = ChangeAccess(
         on_stored, api.runtime.environment.entropy(ROW_ID_BYTES), replace(row, author=author)
     )
@@ -69,16 +83,60 @@ def caller_uid(sink: NotificationSink) -> int:
     return int(uid) if uid.isdecimal() else os.getuid()
 
 
-class Confirmations:
-    """Tracks which members hold the rows of one change."""
+def not_confirmed(api: Api, missing: list[Member], change: str, wait_ms: int, risk: str) -> RequestError:
+    """Describe a change that some members have not confirmed. `risk` is what they may do until they have it."""
+    names = sorted(api.node.label_of(it.node) for it in missing)
+    hint = (
+        f"those members may {risk} until it reaches them; repeat the command to wait again, "
+        "or remove a lost member with: peernode forget NAME"
+    )
+    if stopped := sorted(api.node.label_of(it.node) for it in missing if it.state is MemberState.LEFT):
+        hint = f"start the stopped members ({', '.join(stopped)}); {hint}"
+    return RequestError(
+        "timeout",
+        f"the {change} is stored and keeps spreading, but was not confirmed within {wait_ms / 1000:g} s "
+        f"by: {', '.join(names)}",
+        hint,
+        details=(("members", names),),
+    )
 
-    def __init__(self, api: Api, row_ids: RowIds, *, is_removal: bool) -> None:
-        self._api, self._row_ids, self._is_removal = api, row_ids, is_removal
-        self._entries = [api.store.queries.newest(SYSTEM_KEYSPACE, KEY_PREFIX + it) for it in row_ids]
+
+async def confirm_revocations(
+    api: Api, revocations: Iterable[Revocation], wait_ms: int, risk: str
+) -> RequestError | None:
+    """Wait until all members hold the revocations. Return `timeout` with the names of those that may not."""
+    ids = tuple(it.signature[:ROW_ID_BYTES] for it in revocations)
+    if not (wait_ms and (missing := await Confirmations(api, ids, Change.REVOCATION).wait(wait_ms))):
+        return None
+    error = not_confirmed(api, missing, "revocation", wait_ms, risk)
+    if old := sorted(api.node.label_of(it.node) for it in missing if not _confirms_revocations(it)):
+        advice = f"versions before 0.4 enforce a revocation, but cannot confirm it: upgrade {', '.join(old)}"
+        return replace(error, hint=f"{advice}; {error.hint}")
+    return error
+
+
+def _confirms_revocations(member: Member) -> bool:
+    return member.record.protocol_max >= CONFIRMS_REVOCATIONS_SINCE
+
+
+class Change(Enum):
+    """What the members are to confirm. It decides which of them are awaited."""
+
+    ADDITION = auto()
+    REMOVAL = auto()
+    REVOCATION = auto()
+
+
+class Confirmations:
+    """Tracks which members hold the rows or revocations of one change."""
+
+    def __init__(self, api: Api, ids: RowIds, change: Change) -> None:
+        self._api, self._ids, self._change = api, ids, change
+        self._entries = [api.store.queries.newest(SYSTEM_KEYSPACE, KEY_PREFIX + it) for it in ids]
         self._confirmed: set[NodeId] = set()
 
-    async def wait(self, wait_ms: int) -> RequestError | None:
-        """Wait for the members. Return `timeout` if a full member has not confirmed a removal in time."""
+    async def wait(self, wait_ms: int) -> list[Member]:
+        """Wait for the members, and return those that have not confirmed. Witnesses count only for revocations."""
         poll_s, ask_interval_s, next_ask_s = POLL_S_MIN, ASK_INTERVAL_S_MIN, trio.current_time()
         with trio.move_on_after(wait_ms / 1000):
             while pending := self._pending():
@@ -88,17 +146,7 @@ class Confirmations:
                     ask_interval_s = min(2 * ask_interval_s, ASK_INTERVAL_S_MAX)
                 await trio.sleep(poll_s)
                 poll_s = min(1.5 * poll_s, POLL_S_MAX)
-        names = sorted(self._api.node.label_of(it.node) for it in self._pending() if not it.record.witness)
-        if not (names and self._is_removal):
-            return None
-        return RequestError(
-            "timeout",
-            f"the removal is stored and keeps spreading, but was not confirmed within {wait_ms / 1000:g} s "
-            f"by: {', '.join(names)}",
-            "those members may serve the user until it reaches them; repeat the command to wait again, "
-            "or remove a lost member with: peernode forget NAME",
-            details=(("members", names),),
-        )
+        return [it for it in self._pending() if self._change is Change.REVOCATION or not it.record.witness]
 
     def _pending(self) -> list[Member]:
         node, store = self._api.node, self._api.store.queries
@@ -109,35 +157,40 @@ class Confirmations:
         return [it for it in members if it.node not in self._confirmed]
 
     def _awaits(self, member: Member) -> bool:
-        if member.state is MemberState.LEFT:
+        if not self._api.node.may_serve(member):
             return False
+        if self._change is Change.REVOCATION:
+            return True
         if member.state is MemberState.ALIVE and self._must_ask(member) and not member.record.knows_users:
             return False  # an older version cannot be asked, and logs no user in
-        if not self._is_removal:
+        if self._change is Change.ADDITION:
             return member.state is MemberState.ALIVE and self._api.node.is_linked(member.node)
         return member.state is MemberState.ALIVE or not member.record.witness
 
     def _must_ask(self, member: Member) -> bool:
         if member.state is not MemberState.ALIVE:
             return member.state is MemberState.SUSPECT  # other members may still reach it
-        return member.record.witness or not self._api.node.is_linked(member.node)
+        is_unlinked = not self._api.node.is_linked(member.node)
+        return self._change is Change.REVOCATION or member.record.witness or is_unlinked
 
     def _ask(self, timeout_s: float) -> None:
         def on_outcome(outcome: Outcome) -> None:
             if isinstance(outcome, CollectedReplies):
                 self._confirmed.update(it.node for it in outcome.replies if it.data == HELD)
 
-        data = b"".join(self._row_ids)
+        data = b"".join(self._ids)
         self._api.dispatch(PublishRequest(on_outcome, CONFIRMATION_TOPIC, data, round(timeout_s * 1000)))
 
 
 def answer_confirmation_requests(api: Api) -> None:
-    """Tell members that ask whether this node holds their rows."""
+    """Tell members that ask whether this node holds their rows or revocations."""
 
     def on_notification(method: str, params: dict[str, Any], always: bool) -> bool:
         if method == "event":
             data, rows = params["data"], api.node.users.rows
-            is_held = all(data[at : at + ROW_ID_BYTES] in rows for at in range(0, len(data), ROW_ID_BYTES))
+            ids = (data[at : at + ROW_ID_BYTES] for at in range(0, len(data), ROW_ID_BYTES))
+            others = {it for it in ids if it not in rows}
+            is_held = not others or others <= {it[:ROW_ID_BYTES] for it in api.node.stored_revocations()}
             event.reply(
                 api, event.EventReplyParams(params["request"], HELD if is_held else b""), lambda _: None, sink
             )

@@ -193,9 +193,9 @@ def list_all(api: Api, params: UserList, respond: Responder[list[UserView]]) -> 
 
 def log(api: Api, params: UserLog, respond: Responder[list[UserChangeView]]) -> None:
     """List the changes that this node holds, oldest first by the clocks of their authors."""
-    rows = [it for it in api.node.users.rows.values() if params.name in (None, it.user)]
-    rows.sort(key=lambda it: it.author.at_ms)
-    respond(api.node.users_error or [change_view(it) for it in rows[params.skip :][: params.limit]])
+    rows = [(row_id, it) for row_id, it in api.node.users.rows.items() if params.name in (None, it.user)]
+    rows.sort(key=lambda it: it[1].author.at_ms)
+    respond(api.node.users_error or [change_view(api, *it) for it in rows[params.skip :][: params.limit]])
 
 
 def check_user_name(name: str) -> RequestError | None:

@@ -8,12 +8,14 @@ cluster key passed to `revoke` is not stored.
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import NotRequired, TypedDict
 
 import trio
 from cryptography.exceptions import UnsupportedAlgorithm
+from msgspec.structs import replace
 
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.identity.certificates import cluster_id_of
@@ -22,20 +24,22 @@ from peernode.protocol.identity.tickets import parse
 from peernode.protocol.inputs import SetVoters
 from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.lifecycle.known_peers import Join
-from peernode.protocol.lifecycle.removal import ForgetMember, Revoke
+from peernode.protocol.lifecycle.removal import ForgetMember, PreparedRevocation, Revoke
 from peernode.protocol.limits import SEEDS_MAX
-from peernode.protocol.membership.admission.revocation import DOMAIN
+from peernode.protocol.membership.admission.revocation import DOMAIN, Revocation
 from peernode.protocol.outcomes import Done, MemberForgotten
 from peernode.protocol.sharding.placement.departure import CancelHandoff, HandOffShards
 from peernode.protocol.types import node_text
 
-from ...limits import CLOSE_WAIT_S, LEAVE_DRAIN_S, SEED_PROBE_S
+from ...limits import CLOSE_WAIT_S, LEAVE_DRAIN_S, SEED_PROBE_S, USER_CHANGE_WAIT_MS
 from ...net.address import STREAM_ERRORS, DialError, connect, join_address, split_address
 from ...net.tls_stream import TlsStream
 from ...runtime.data_dir import DataDirError, read_key
 from ...runtime.outbound import OTHER_CLUSTER, identify_foreign_listener
+from ..access.replication import confirm_revocations
+from ..access.user import WaitMs
 from ..api import Api
-from ..rpc_types import EmptyResponse, Params, Responder, T
+from ..rpc_types import EmptyResponse, Params, Responder
 from .claims import settled_survey
 from .keyspace import replace_voters
 
@@ -66,6 +70,7 @@ class ClusterRevoke(Params, frozen=True):
     name: str
     key: bytes | None = None
     with_invited: bool = False
+    wait_ms: WaitMs = USER_CHANGE_WAIT_MS
 
 
 class ClusterJoin(Params, frozen=True):
@@ -239,7 +244,7 @@ def transfer_votes_and_leave(api: Api) -> None:
         """Mark a keyspace's voter change as finished, even if it failed, and leave after the last one."""
         pending.discard(name)
         if not pending:
-            api.dispatch(Leave(LEAVE_DRAIN_S, CLOSE_WAIT_S))
+            api.dispatch(Leave(LEAVE_DRAIN_S, CLOSE_WAIT_S, departs=True))
 
     for name, nodes in replacements.items():
         request = SetVoters(None, name, tuple(map(node_text, nodes)), is_automatic=True)
@@ -265,7 +270,7 @@ def forget(api: Api, params: ClusterForget, respond: Responder[ForgetResponse]) 
 
 
 def revoke(api: Api, params: ClusterRevoke, respond: Responder[RevokeResponse]) -> None:
-    """Remove a member permanently, by signing revocation statements with the cluster key."""
+    """Remove a member permanently, and wait until all other members have stored that."""
     revocation = api.node.prepare_revocation(params.name, api.now(), with_invited=params.with_invited)
     if isinstance(revocation, RequestError):
         respond(revocation)
@@ -277,31 +282,57 @@ def revoke(api: Api, params: ClusterRevoke, respond: Responder[RevokeResponse]) 
     }
     if copies := api.node.claims.only_copies(revocation.node):
         response["only_copies"] = copies
-    if secrets := api.node.known_secrets():
+    if secrets := api.node.bans.live_secrets():
         response["secrets"] = list(map(node_text, secrets))
-    if not revocation.statements:  # nothing is left to revoke
-        respond(response)
+    signed = sign(api, revocation, params.key)
+    if isinstance(signed, RequestError):
+        respond(signed)
         return
-    key = load_cluster_key(api, params.key)
-    if isinstance(key, RequestError):
-        respond(key)
-    else:
-        sign_and_apply(api, key, revocation.statements, response, respond)
+
+    def on_confirmed(error: RequestError | None) -> None:
+        respond(
+            response if error is None else replace(error, details=(*error.details, ("revoked", response)))
+        )
+
+    apply_revocations(api, signed, params.wait_ms, f"trust {revocation.name}", respond, on_confirmed)
 
 
-def sign_and_apply(
-    api: Api, key: NodeKey, statements: list[bytes], response: T, respond: Responder[T]
+def sign(api: Api, revocation: PreparedRevocation, pem: bytes | None) -> list[Revocation] | RequestError:
+    """Return the target's earlier revocations and its new ones. Only new ones need the cluster key."""
+    earlier: list[Revocation] = [*api.node.bans.revocations_of(revocation.node)]
+    if not revocation.statements:
+        return earlier
+    if isinstance(key := load_cluster_key(api, pem), RequestError):
+        return key
+    return [*earlier, *(Revocation(it, key.sign(DOMAIN + it)) for it in revocation.statements)]
+
+
+def apply_revocations(
+    api: Api,
+    revocations: list[Revocation],
+    wait_ms: int,
+    risk: str,
+    on_failure: Callable[[Outcome], None],
+    on_confirmed: Callable[[RequestError | None], None],
 ) -> None:
-    """Sign revocation statements with the cluster key, and send `response` once all of them are stored."""
+    """Store and gossip revocations, including known ones, and then run `confirm_revocations`."""
     outcomes: list[Outcome] = []
+
+    async def confirm() -> None:
+        on_confirmed(await confirm_revocations(api, revocations, wait_ms, risk))
+        api.runtime.flush_clients()
 
     def on_outcome(outcome: Outcome) -> None:
         outcomes.append(outcome)
-        if len(outcomes) == len(statements):
-            respond(next((it for it in outcomes if not isinstance(it, Done)), response))
+        if len(outcomes) < len(revocations):
+            return
+        if (failure := next((it for it in outcomes if not isinstance(it, Done)), None)) is not None:
+            on_failure(failure)
+        else:
+            api.runtime.start_task(confirm)
 
-    for statement in statements:
-        api.dispatch(Revoke(on_outcome, statement, key.sign(DOMAIN + statement)))
+    for revocation in revocations:
+        api.dispatch(Revoke(on_outcome, revocation.statement, revocation.signature))
 
 
 def load_cluster_key(api: Api, pem: bytes | None) -> NodeKey | RequestError:

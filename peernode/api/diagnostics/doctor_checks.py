@@ -34,6 +34,7 @@ from ...net.address import is_own_machine, join_address, resolve_address
 from ...net.local_addresses import external_hosts, reaches_listener
 from ...responses import NodeFinding, ProbeReport
 from ...runtime.data_dir import DataDirError
+from ..access.health import check_merged_users
 from ..admin.keyspace import voter_view
 from ..api import Api
 from ..sharding.local_shards import LagTotals
@@ -86,6 +87,7 @@ class ProbeRunner:
             *check_placement(api),
             *check_replication(api),
             *check_free_space(api),
+            *check_merged_users(api),
             *advisory_findings(api),
         ]
         return report

@@ -17,6 +17,7 @@ from ...system import daemon_registry
 from ...text.pasted_input import as_utf8
 from .. import argument_parsers
 from ..completion import MEMBERS
+from ..confirmations import call_confirmed
 from ..global_options import Context, client_command, client_group
 from ..output import format_age, one_line
 from ..waiting import NOTICE_AFTER_S
@@ -178,23 +179,36 @@ def revoke(context: Context, name: str, key_file: Path | None, with_invited: boo
     This command requires the cluster key. The first node generated that key and printed its path when it created
     the cluster.
 
+    Exit code 5 means that some members have not confirmed the ban yet. Repeat the command to wait again.
+
     \b
     peernode revoke b
     peernode revoke b --key /media/stick/cluster.key
     """
     key = read_key_file(key_file) if key_file is not None else None
     with context.connect() as node:
-        revoked = node.call("cluster.revoke", name=name, key=key, with_invited=with_invited or None)
+        try:
+            revoked = call_confirmed(
+                context, node, "cluster.revoke", name=name, key=key, with_invited=with_invited or None
+            )
+        except TimedOut as error:
+            if "revoked" in error.details and not context.output.is_json:
+                warn_of_remains(context, error.details["revoked"])
+            raise
     if context.output.is_json:
         context.output.document(revoked)
         return
     suffix = ", along with all members that it admitted" if with_invited else ""
     context.output.notice(f"revoked {revoked['name']} ({revoked['id'][:8]}) permanently{suffix}")
+    warn_of_remains(context, revoked)
+
+
+def warn_of_remains(context: Context, revoked: dict[str, Any]) -> None:
     warn_of_only_copies(context, revoked, "restore a backup")
     for secret in revoked.get("secrets", ()):
         context.output.notice(
             f"warning: {revoked['name']} may know the secret {secret[:8]}, which still admits new nodes; "
-            f"replace it on all machines, then run: peernode secret retire {secret[:8]} --key FILE"
+            f"run `peernode secret retire {secret[:8]} --key FILE`, and then create a new secret"
         )
     if revoked["invited"]:
         context.output.notice(

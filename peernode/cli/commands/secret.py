@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from contextlib import ExitStack
 from pathlib import Path
 from shlex import quote
@@ -12,6 +13,7 @@ import click
 
 from ...client import PeernodeError
 from ...text.pasted_input import normalize_pasted
+from ..confirmations import call_confirmed
 from ..global_options import Context, client_command, plain_group
 from .members import read_key_file
 
@@ -62,7 +64,7 @@ def create(context: Context, file: Path, new_key: Path | None, key_file: Path | 
     except (ValueError, TypeError, UnsupportedAlgorithm):
         hint = "use the file that --new-key wrote, or cluster.key from the data directory of the first node"
         raise PeernodeError(f"{key_file} is not a cluster key", code="invalid", hint=hint) from None
-    created = ClusterSecret.create(key, os.urandom(32))
+    created = ClusterSecret.create(key, os.urandom(32), int(time.time() * 1000))
     write_private_files(
         {**({new_key: key.to_pem()} if new_key else {}), file: f"{created.text()}\n".encode()}
     )
@@ -108,12 +110,18 @@ def write_private_files(contents: dict[Path, bytes]) -> None:
     metavar="FILE",
     help="Cluster key file. Default: cluster.key in the data directory of the node that handles the command.",
 )
-@click.option("--force", is_flag=True, help="Retire the secret even if some members are unreachable.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Retire the secret even if members are unreachable, or joined with it after a member was revoked.",
+)
 def retire(context: Context, file_or_id: str, key_file: Path | None, force: bool) -> None:
     """Stop a secret from admitting new nodes, permanently.
 
-    The nodes that joined with the secret remain members, and their names are printed. Create a new secret and give it
-    to all machines first.
+    The nodes that joined with the secret remain members, and their names are printed. The command refuses to
+    keep a node that joined after a member was revoked, because it may be that member's machine.
+
+    Exit code 5 means that some members have not confirmed the retirement yet. Repeat the command to wait again.
 
     \b
     peernode secret retire cluster.secret --key cluster.key
@@ -124,7 +132,7 @@ def retire(context: Context, file_or_id: str, key_file: Path | None, force: bool
         if cluster_id not in (None, node.status()["cluster_id"]):
             hint = "select a node of that cluster with --node or --socket"
             raise PeernodeError(f"{file_or_id} is a secret of another cluster", code="invalid", hint=hint)
-        retired = node.call("secret.retire", id=secret_id, key=key, force=force or None)
+        retired = call_confirmed(context, node, "secret.retire", id=secret_id, key=key, force=force or None)
     if context.output.is_json:
         context.output.document(retired)
         return
@@ -134,6 +142,15 @@ def retire(context: Context, file_or_id: str, key_file: Path | None, force: bool
         else "no member has joined with it"
     )
     context.output.notice(f"retired the secret {retired['id'][:8]}; {members}")
+    for it in retired.get("kept", ()):
+        late = f"; warning: it joined after {it['after_ban']} was revoked" if it["after_ban"] else ""
+        context.output.notice(
+            f"{it['name']} has the id {it['id']} and the address {it['address'] or '?'}{late}"
+        )
+    if names := retired.get("unconfirmed"):
+        context.note(
+            f"warning: these members have not confirmed it, and may accept the secret: {', '.join(names)}"
+        )
     for name in retired["members"]:
         print(name)
 

@@ -7,6 +7,7 @@ from typing import Any
 import click
 
 from .. import argument_parsers
+from ..confirmations import call_confirmed
 from ..global_options import Context, Duration, client_command, plain_group
 from ..output import iso_time
 
@@ -127,7 +128,7 @@ def revoke(context: Context, ticket_id: str) -> None:
     command prints how to remove them.
     """
     with context.connect() as node:
-        response = node.call("ticket.revoke", id=ticket_id)
+        response = call_confirmed(context, node, "ticket.revoke", id=ticket_id)
     if context.output.is_json:
         context.output.document(response)
     elif "user" in response:

@@ -10,13 +10,13 @@ import click
 from ...text.json_bytes import jsonable
 from ...text.pasted_input import as_utf8, normalize_pasted
 from .. import argument_parsers
+from ..confirmations import confirmation_wait_ms
 from ..global_options import Context, Duration, client_command, plain_group
 from ..output import iso_time
 
 PAGE_ROWS = 1000
 PASSWORD_FILE_BYTES_MAX = 16 << 10
-WAIT_SHARE = 0.8
-"""The part of `--timeout` that the node spends waiting for other members. The rest is left for its response."""
+FROM_REVOKED = "from a revoked member"
 
 NAME = click.argument("name", callback=lambda _context, _parameter, value: value and normalize_pasted(value))
 GRANT_PARAMETERS = (
@@ -177,7 +177,15 @@ def list_users(context: Context) -> None:
         )
         for it in users
     ]
-    print_list(context, [jsonable(it) for it in users], ("NAME", "CREDENTIALS", "GRANTS"), rows)
+    header = ("NAME", "CREDENTIALS", "GRANTS")
+    print_list(context, [jsonable(it) for it in users], header, rows, [*map(user_note, users)])
+
+
+def user_note(found: dict[str, Any]) -> str:
+    notes = [f"has changes {FROM_REVOKED}"] if found.get("from_revoked") else []
+    if nodes := found.get("added_on"):
+        notes.append(f"added separately on {', '.join(nodes)}")
+    return "; ".join(notes)
 
 
 @client_command("show")
@@ -189,12 +197,18 @@ def show(context: Context, name: str) -> None:
     if context.output.is_json:
         context.output.document(jsonable(found))
         return
-    rows = [("grant", it["text"]) for it in found["grants"]]
+    rows = [("grant", it["text"] + mark(it)) for it in found["grants"]]
     for it in found["credentials"]:
         expiry = f"  {'expired' if it['expired'] else 'expires'} at {iso_time(it['expires_ms'])}"
         ticket = f"  from the ticket {it['ticket']}" if it["ticket"] else ""
-        rows.append((it["kind"], it["id"] + (expiry if it["expires_ms"] else "") + ticket))
+        rows.append((it["kind"], it["id"] + (expiry if it["expires_ms"] else "") + ticket + mark(it)))
+    if note := user_note(found):
+        rows.append(("note", note))
     context.output.table(("user", name), rows)
+
+
+def mark(item: dict[str, Any]) -> str:
+    return f"  ({FROM_REVOKED})" if item.get("from_revoked") else ""
 
 
 @client_command("log")
@@ -213,7 +227,8 @@ def log(context: Context, name: str | None) -> None:
         )
         for it in changes
     ]
-    print_list(context, changes, ("TIME", "NODE", "UID", "USER", "CHANGE", "SUBJECT"), rows)
+    notes = [FROM_REVOKED if it.get("from_revoked") else "" for it in changes]
+    print_list(context, changes, ("TIME", "NODE", "UID", "USER", "CHANGE", "SUBJECT"), rows, notes)
 
 
 def parse_scope(
@@ -249,7 +264,7 @@ def parse_scope(
 
 def change(context: Context, method: str, **params: object) -> dict[str, Any]:
     with context.connect() as node:
-        return dict(node.call(method, **params, wait_ms=max(1, round(context.timeout_s * 1000 * WAIT_SHARE))))
+        return dict(node.call(method, **params, wait_ms=confirmation_wait_ms(context)))
 
 
 def report(context: Context, response: dict[str, Any], if_changed: str, if_unchanged: str) -> None:
@@ -260,12 +275,19 @@ def report(context: Context, response: dict[str, Any], if_changed: str, if_uncha
 
 
 def print_list(
-    context: Context, items: list[dict[str, Any]], header: Sequence[str], rows: Sequence[Sequence[object]]
+    context: Context,
+    items: list[dict[str, Any]],
+    header: Sequence[str],
+    rows: Sequence[Sequence[object]],
+    notes: list[str],
 ) -> None:
+    """Print items as JSON, or their rows as a table. It has a column of notes only if there are any."""
     if context.output.form == "json":
         context.output.document(items)
     elif context.output.form == "jsonl":
         context.output.lines(items)
+    elif any(notes):
+        context.output.table((*header, "NOTE"), [(*row, note) for row, note in zip(rows, notes, strict=True)])
     else:
         context.output.table(header, rows)
 

@@ -44,6 +44,16 @@ class RevocationStatement(msgspec.Struct, frozen=True, array_like=True):
     exempt: Annotated[list[Id32], msgspec.Meta(max_length=MEMBERS_MAX)]
 
 
+class BanStatement(RevocationStatement, frozen=True):
+    """A statement with the field that 0.4 appends, and that earlier versions ignore.
+
+    `known` lists the cluster secrets that were in use, and the nodes that they had admitted. It is None if `node`
+    was no member, or if an earlier version wrote the statement.
+    """
+
+    known: list[Id32] | None = None
+
+
 class Revocation(Payload, frozen=True):
     """A gossip message that revokes a member: an encoded `RevocationStatement` and the cluster key's signature."""
 
@@ -68,8 +78,8 @@ class Revocations(Component):
 
     def __init__(self, config: Config, keys: Keys, stored: dict[bytes, bytes]) -> None:
         self._keys = keys
-        self._statements: dict[bytes, tuple[RevocationStatement, Revoked]] = {}
-        self._by_node: dict[bytes, list[tuple[RevocationStatement, Revoked]]] = {}
+        self._statements: dict[bytes, tuple[BanStatement, Revoked]] = {}
+        self._by_node: dict[bytes, list[tuple[BanStatement, Revoked]]] = {}
         self._dirty: DirtySet[bytes] = DirtySet(config.redial_max_s)
         for row in stored.values():
             self._index(msgspec.msgpack.decode(row, type=Revoked))
@@ -81,6 +91,10 @@ class Revocations(Component):
     @property
     def all(self) -> list[Revoked]:
         return [revoked for _, revoked in self._statements.values()]
+
+    @property
+    def statements(self) -> list[tuple[BanStatement, Revoked]]:
+        return list(self._statements.values())
 
     def find(self, node: NodeId) -> Revoked | None:
         """Return a revocation that names `node` itself, or None. Revoked inviters are not considered."""
@@ -135,7 +149,7 @@ class Revocations(Component):
 
     def _index(self, revoked: Revoked) -> None:
         try:
-            statement = msgspec.msgpack.decode(revoked.statement, type=RevocationStatement)
+            statement = msgspec.msgpack.decode(revoked.statement, type=BanStatement)
         except DECODE_ERRORS as error:
             raise ProtocolViolation(CloseReason.MALFORMED, f"malformed revocation: {error}") from None
         if statement.cluster_id != self._keys.cluster_id:

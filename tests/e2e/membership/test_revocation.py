@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import pytest
 
+from peernode.client.errors import TimedOut
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.identity.keys import Ed25519Keys, NodeKey
 from peernode.runtime.data_dir import DataDir
@@ -39,8 +40,8 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         c.kill()
         with x.connect() as client:
             client.put("by-x", "stays", acks=2)
-        revoked = daemons.command("revoke", "x", "--node", "a")
-        assert (revoked.returncode, revoked.stderr[:9]) == (0, "revoked x")
+        with a.connect() as client, pytest.raises(TimedOut, match=r"not confirmed .* by: (b, )?c\n"):
+            client.call("cluster.revoke", name="x", wait_ms=50)
         wait_until(lambda: b.state_of("x") == "left")
         assert x.wait() == 7, "it is told, and ends"
         a.kill()
