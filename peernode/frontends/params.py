@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache, partial
 from types import UnionType
-from typing import Annotated, Any, TypeVar, get_args, get_origin
+from typing import Annotated, Any, TypeVar, Union, get_args, get_origin
 
 import msgspec
 
@@ -31,7 +31,9 @@ def parse_params(params_type: type[P], params: object) -> P:
     try:
         return msgspec.convert(values, params_type, builtin_types=_PASSTHROUGH_TYPES)
     except msgspec.ValidationError:
-        return msgspec.convert(coerce_params(params_type, values), params_type)
+        return msgspec.convert(
+            coerce_params(params_type, values), params_type, builtin_types=_PASSTHROUGH_TYPES
+        )
 
 
 def coerce_params(params_type: type[Params], values: dict[str, Any]) -> dict[str, Any]:
@@ -53,7 +55,7 @@ def coerce_params(params_type: type[Params], values: dict[str, Any]) -> dict[str
 def encode_text(params_type: type[Params], values: dict[str, Any]) -> dict[str, Any]:
     """Return the parameters with the strings in bytes fields encoded as UTF-8."""
     for name in bytes_fields(params_type):
-        if isinstance(values.get(name), str):  # msgspec would decode the string as base64
+        if isinstance(values.get(name), str):
             values = {**values, name: as_bytes(values[name])}
     return values
 
@@ -107,9 +109,16 @@ def scalar_type(annotation: Any) -> type | None:
 @cache
 def bytes_fields(params_type: type[Params]) -> tuple[str, ...]:
     """Return the names of a parameter class's bytes fields, for which clients may also send strings."""
-    return tuple(
-        f.encode_name for f in msgspec.structs.fields(params_type) if f.type in (bytes, bytes | None)
-    )
+    return tuple(f.encode_name for f in msgspec.structs.fields(params_type) if bytes in plain_types(f.type))
+
+
+def plain_types(annotation: Any) -> list[Any]:
+    """Return the alternatives of an annotation, without any `Annotated` around or inside its union."""
+    if get_origin(annotation) is Annotated:
+        return plain_types(get_args(annotation)[0])
+    if get_origin(annotation) in (Union, UnionType):
+        return [plain for alternative in get_args(annotation) for plain in plain_types(alternative)]
+    return [annotation]
 
 
 @cache
@@ -124,17 +133,12 @@ def list_converters(params_type: type[Params]) -> tuple[tuple[str, Conversion], 
 
 def element_type(annotation: Any) -> Any:
     """Return the element type of a list or tuple annotation, or None for any other annotation."""
-    inner = get_args(annotation)
-    if get_origin(annotation) is Annotated:
-        return element_type(inner[0])
-    if get_origin(annotation) is UnionType:
-        return next(filter(None, map(element_type, inner)), None)
-    return inner[0] if get_origin(annotation) in (list, tuple) else None
+    return next((get_args(it)[0] for it in plain_types(annotation) if get_origin(it) in (list, tuple)), None)
 
 
 def converter_for(annotation: Any) -> Conversion | None:
     """Return the function that converts a list element to the given type, or None if none is needed."""
-    if annotation is bytes:
+    if bytes in plain_types(annotation):
         return as_bytes
     if isinstance(annotation, type) and issubclass(annotation, Params):
         return partial(parse_params, annotation)

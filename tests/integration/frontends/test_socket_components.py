@@ -9,7 +9,7 @@ import tracemalloc
 from collections.abc import AsyncIterator, Iterator
 from contextlib import nullcontext
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Annotated, Any, cast
 
 import msgpack
 import msgspec
@@ -19,13 +19,14 @@ import trio.testing
 
 from peernode.api.admin.members import change_view
 from peernode.api.api import Api, DaemonState
+from peernode.api.blobs.methods import BlobPut
 from peernode.api.data.event import EventSubscribe, resolve_cursors
 from peernode.api.data.kv import KvGet, KvMget, KvMput, KvPut, MputItem
 from peernode.api.data.lock import LockAcquire, decode_lock, ensure_keyspace
 from peernode.api.data.ttl_cache_methods import CACHE_SUBSCRIBERS
 from peernode.api.diagnostics.lost_voters import find_voter_losses
 from peernode.api.display_names import name_of
-from peernode.api.rpc_types import NoParams
+from peernode.api.rpc_types import NoParams, Params
 from peernode.api.subscriptions import Subscription
 from peernode.frontends.dispatch import METHODS, MethodHandler, Responder
 from peernode.frontends.params import parse_params
@@ -361,3 +362,20 @@ def test_lost_voter_is_a_health_finding(change: dict[str, object]) -> None:
     rig.drop_link(c)
     rig.receive(b, b.envelope(Forgotten([(c.node_id, c.run, 1)])))
     assert [it.message for it in find_voter_losses(api)] == ["c cannot vote on the keyspace bank"]
+
+
+ShortBytes = Annotated[bytes, msgspec.Meta(max_length=8)]
+
+
+class WrappedBytes(Params, frozen=True):
+    optional: ShortBytes | None = None
+    listed: Annotated[list[ShortBytes], msgspec.Meta(max_length=8)] | None = None
+    nested: tuple[BlobPut, ...] = ()
+
+
+def test_text_is_never_decoded_as_base64() -> None:
+    """Text in a bytes field is UTF-8, also if the field is annotated, optional or nested."""
+    put = {"handle": 1, "data": "abcd"}
+    assert parse_params(BlobPut, put).data == b"abcd"
+    parsed = parse_params(WrappedBytes, {"optional": "abcd", "listed": ["abcd"], "nested": [put]})
+    assert parsed == WrappedBytes(b"abcd", [b"abcd"], (BlobPut(1, b"abcd"),))
