@@ -18,7 +18,7 @@ from ..admin.keyspace import KeyspaceCreate
 from ..api import Api
 from ..blobs.methods import BlobCheck, BlobPin
 from ..data.conflicts import KvConflicts, KvResolve
-from ..data.event import BRIDGE_TOPICS, EventRequest, EventSubscribe
+from ..data.event import EventRequest, EventSubscribe
 from ..data.kv import KvPut, MputItem
 from ..data.lock import LockAcquire, LockRelease
 from ..data.scan import KvScan
@@ -27,6 +27,7 @@ from ..data.txn import TxnCommit, WriteParams
 from ..diagnostics.report_responder import decode_request
 from ..rpc_types import KeyParams
 from .needs import ADMIN_STATUS, READ_ALL_KEYS, READ_STATUS, key_need
+from .reserved_topics import BRIDGE_TOPICS, publish_needs
 
 Needs = Sequence[Permission] | None
 """The permissions that a request needs, or None if no grant allows it."""
@@ -35,8 +36,6 @@ NeedsRule = Callable[[Api, Any], Needs]
 
 READ, WRITE, ADMIN = Level.READ, Level.WRITE, Level.ADMIN
 BRIDGES_KEYSPACE = "bridges"
-BRIDGE_PREFIXES = tuple(it.encode() for it in BRIDGE_TOPICS)
-"""The topics on which bridges give their current status. They count as part of the keyspace that stores it."""
 
 
 def needs_of(api: Api, method: str, params: object) -> Needs:
@@ -107,7 +106,7 @@ def _lock(api: Api, params: LockAcquire | LockRelease) -> Needs:
 def _subscription(api: Api, params: EventSubscribe) -> Needs:
     """Require the literal beginning of the pattern. A wildcard never matches the beginning of a reserved topic."""
     level, prefix = WRITE if params.answers else READ, _literal_prefix(params.pattern)
-    if params.answers and prefix.startswith(BRIDGE_PREFIXES):
+    if params.answers and prefix.startswith(BRIDGE_TOPICS):
         return [Permission(WRITE, Scope.KEYS, BRIDGES_KEYSPACE)]
     return [Permission(level, Scope.TOPICS, prefix=prefix)]
 
@@ -117,10 +116,10 @@ def _literal_prefix(pattern: bytes | None) -> bytes:
 
 
 def _request(api: Api, params: EventRequest) -> Needs:
-    if params.topic.startswith(BRIDGE_PREFIXES):
+    if params.topic.startswith(BRIDGE_TOPICS):
         return [Permission(READ, Scope.KEYS, BRIDGES_KEYSPACE)]
     if params.topic != REPORT_TOPIC.encode():
-        return [Permission(WRITE, Scope.TOPICS, prefix=params.topic)]
+        return publish_needs(params.topic)
     request = decode_request(params.data)
     return {
         "figures": [READ_STATUS],
@@ -193,7 +192,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "sync.wait": _always(READ_ALL_KEYS),
     "store.info": _always(READ_ALL_KEYS),
     "store.check": _always(READ_ALL_KEYS),
-    "event.publish": lambda api, params: [Permission(WRITE, Scope.TOPICS, prefix=params.topic)],
+    "event.publish": lambda api, params: publish_needs(params.topic),
     "event.subscribe": _subscription,
     "event.request": _request,
     "event.reply": _always(),  # it works only for a request that a checked subscription has received

@@ -31,15 +31,15 @@ from ...limits import USER_CHANGE_WAIT_MS
 from ..api import Api
 from ..data import event
 from ..subscriptions import NotificationSink
+from .reserved_topics import CONFIRMATION_TOPIC
 
-CONFIRMATION_TOPIC = "peernode-access"
-"""A request on this topic consists of ids. A member replies `HELD` if it holds all of them durably.
-
-A revocation's id is the beginning of its signature. A member of 0.3 takes it for a row that it lacks.
-"""
 CONFIRMS_REVOCATIONS_SINCE = 7
 """The first protocol version whose members can tell that they hold a revocation."""
 HELD = b"\1"
+"""A request on `CONFIRMATION_TOPIC` consists of ids. A member replies `HELD` if it holds all of them durably.
+
+A revocation's id is the beginning of its signature. A member of 0.3 takes it for a row that it lacks.
+"""
 POLL_S_MIN, POLL_S_MAX = 0.004, 0.05
 ASK_INTERVAL_S_MIN, ASK_INTERVAL_S_MAX = 0.05, 0.8
 
@@ -197,6 +197,4 @@ def answer_confirmation_requests(api: Api) -> None:
         return True
 
     sink = NotificationSink(on_notification)
-    event.subscribe(
-        api, event.EventSubscribe(CONFIRMATION_TOPIC.encode(), answers=True), lambda _: None, sink
-    )
+    event.answer_requests(api, CONFIRMATION_TOPIC, sink)

@@ -24,6 +24,8 @@ from peernode.protocol.outcomes import CollectedReplies, Done, Published, Subscr
 from peernode.protocol.types import NodeId, node_text, parse_node_id
 
 from ...limits import EVENTS_AT_ONCE_MAX
+from ...method_table import REPORT_TOPIC
+from ..access.reserved_topics import BRIDGE_TOPICS, DAEMON_TOPIC_ERROR, DAEMON_TOPICS
 from ..api import Api, FeatureState
 from ..display_names import name_of
 from ..rpc_types import EmptyResponse, Params, Responder, SubscribeResponse
@@ -33,11 +35,6 @@ INTERNAL_TOPIC_PREFIX = "peernode-"
 """The prefix of the topics that nodes use among themselves.
 
 A subscriber receives these topics only if its pattern literally starts with this prefix.
-"""
-BRIDGE_TOPICS = ("bridges.files.", "bridges.keep.")
-"""The prefixes of the topics on which bridges confirm their reports, as an open dashboard asks every few seconds.
-
-These too are received only with a pattern that literally starts with one of them.
 """
 
 StreamCursor = tuple[str, int, int]
@@ -122,6 +119,9 @@ class EventSubscribeResponse(SubscribeResponse):
 
 def publish(api: Api, params: EventPublish, respond: Responder[PublishResponse]) -> None:
     """Publish an event and respond with its id, `ORIGIN-RUN-SEQ`."""
+    if params.topic in DAEMON_TOPICS:
+        respond(DAEMON_TOPIC_ERROR)
+        return
 
     def on_outcome(outcome: Outcome) -> None:
         if isinstance(outcome, Published):
@@ -134,6 +134,9 @@ def publish(api: Api, params: EventPublish, respond: Responder[PublishResponse])
 
 def request(api: Api, params: EventRequest, respond: Responder[EventRequestResponse]) -> None:
     """Publish a request event, and respond with the replies collected from its subscribers."""
+    if params.topic in DAEMON_TOPICS and params.topic != REPORT_TOPIC.encode():
+        respond(DAEMON_TOPIC_ERROR)
+        return
 
     def on_outcome(outcome: Outcome) -> None:
         if isinstance(outcome, CollectedReplies):
@@ -168,7 +171,24 @@ def subscribe(
     """
     if not 0 < len(params.pattern) <= KEY_BYTES_MAX:
         respond(RequestError("invalid", f"a pattern must be 1 to {KEY_BYTES_MAX} bytes long"))
-        return
+    elif params.answers and names_daemon_topic(Glob(params.pattern)):
+        respond(DAEMON_TOPIC_ERROR)
+    else:
+        start_subscription(api, params, respond, sink)
+
+
+def names_daemon_topic(glob: Glob) -> bool:
+    return glob.prefix.startswith(INTERNAL_TOPIC_PREFIX.encode()) and any(map(glob.matches, DAEMON_TOPICS))
+
+
+def answer_requests(api: Api, topic: str, sink: NotificationSink) -> None:
+    """Subscribe the daemon itself to the requests on one of its own topics."""
+    start_subscription(api, EventSubscribe(topic.encode(), answers=True), lambda _: None, sink)
+
+
+def start_subscription(
+    api: Api, params: EventSubscribe, respond: Responder[EventSubscribeResponse], sink: NotificationSink
+) -> None:
     subscription = sink.subscribe(
         PARSED_BYTES_PER_BYTE * (len(params.pattern) + 8 * len(params.resume or ()))
     )
@@ -191,13 +211,14 @@ def create_reader(api: Api, params: EventSubscribe) -> EventCursor:
     glob = Glob(params.pattern)
     # Reserved topics require their literal prefix in the pattern, so that `*` does not match them.
     includes_node_events = glob.prefix.startswith(RESERVED_TOPIC_PREFIX.encode())
-    hidden = tuple(
-        it for it in (INTERNAL_TOPIC_PREFIX, *BRIDGE_TOPICS) if not glob.prefix.startswith(it.encode())
-    )
+    reserved = (INTERNAL_TOPIC_PREFIX.encode(), *BRIDGE_TOPICS)
+    hidden = tuple(it for it in reserved if not glob.prefix.startswith(it))
 
     def matches(event: BufferedEvent) -> bool:
-        is_visible = event.seq > 0 and not event.body.topic.startswith(hidden)
-        return (is_visible or includes_node_events) and glob.matches(event.body.topic.encode())
+        topic = event.body.topic.encode()
+        return (
+            (event.seq > 0 or includes_node_events) and not topic.startswith(hidden) and glob.matches(topic)
+        )
 
     resume_seqs = None if params.resume is None else resolve_cursors(api, params.resume)
     replay_buffer = api.node.replay_buffer

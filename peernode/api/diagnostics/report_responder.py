@@ -79,8 +79,7 @@ def start(api: Api) -> None:
         return True
 
     sink = NotificationSink(on_notification)
-    subscribe = event.EventSubscribe(REPORT_TOPIC.encode(), answers=True)
-    event.subscribe(api, subscribe, lambda _: None, sink)
+    event.answer_requests(api, REPORT_TOPIC, sink)
 
 
 def decode_request(data: bytes) -> ReportRequest:

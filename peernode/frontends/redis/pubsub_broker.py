@@ -17,6 +17,7 @@ from peernode.protocol.inputs import WaitUntilDurable
 from peernode.protocol.limits import EVENT_OVERHEAD_BYTES, KEY_BYTES_MAX
 from peernode.protocol.types import NodeId
 
+from ...api.access.reserved_topics import SUBSCRIBERS_TOPIC
 from ...limits import CLIENTS_BYTES_MAX, SUBSCRIBED_PATTERNS_BYTES_MAX
 from .context import RequestContext
 from .globs import PatternTable, RedisGlob, compile_glob
@@ -29,7 +30,6 @@ from .topics import (
     PATTERN,
     PREFIXES,
     SHARD,
-    SUBSCRIBERS_TOPIC,
     ChannelKey,
     channel_of,
     check_message,

@@ -18,9 +18,10 @@ from peernode.protocol.events.replay_buffer import BufferedEvent
 from peernode.protocol.membership.table import GONE_STATES, MemberState
 from peernode.protocol.types import NodeId
 
+from ...api.access.reserved_topics import SUBSCRIBERS_TOPIC
 from ...api.api import Api
 from .globs import PatternTable, compile_glob
-from .topics import PATTERN, SUBSCRIBERS_TOPIC, ChannelKey
+from .topics import PATTERN, ChannelKey
 
 ANNOUNCED_CHANNELS_MAX = 50_000
 """The maximum number of channels per node whose subscriber counts are shared.
@@ -102,7 +103,7 @@ class RemoteSubscribers:
         try:
             announcement = _decoder.decode(event.body.data)
         except DECODE_ERRORS:
-            return  # any client can publish to this topic
+            return  # older members let any client publish to this topic
         if announcement.is_snapshot or self._runs.get(event.node) != event.run:
             self._forget(event.node)
         self._runs[event.node] = event.run

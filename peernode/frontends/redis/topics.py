@@ -10,16 +10,14 @@ from urllib.parse import quote, unquote_to_bytes
 
 from peernode.protocol.limits import TOPIC_CHARS_MAX, VALUE_BYTES_MAX
 
-from ...api.data.event import INTERNAL_TOPIC_PREFIX
+from ...api.access.reserved_topics import REDIS_TOPIC_PREFIX
 from .resp.encoder import CommandError
 
 CHANNEL, PATTERN, SHARD = "channel", "pattern", "shard"
 ChannelKey = tuple[str, bytes]
 """The target of a subscription as (kind, name), where the kind is `CHANNEL`, `PATTERN` or `SHARD`."""
 
-PREFIXES = {"redis/": CHANNEL, "redis-shard/": SHARD}
-SUBSCRIBERS_TOPIC = f"{INTERNAL_TOPIC_PREFIX}redis-subscribers"
-"""The topic on which each node announces its subscriber count per channel."""
+PREFIXES = {REDIS_TOPIC_PREFIX.decode(): CHANNEL, "redis-shard/": SHARD}
 UNESCAPED_CHARS = " /:#@!$&'()*+,;=?[]{}"
 
 

@@ -9,6 +9,7 @@ before the command is routed or queued, so a refusal inside MULTI discards the w
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import NamedTuple
@@ -17,6 +18,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.access.rights import Level, Permission, Scope
 
+from ....api.access.reserved_topics import KEYSPACE_EVENTS, NOTIFICATIONS, notification_needs
 from ....api.data import lock
 from ..database import RedisDatabase
 from ..globs import literal_prefix
@@ -31,11 +33,13 @@ Needs = Iterable[Permission]
 READ, WRITE, ADMIN = Level.READ, Level.WRITE, Level.ADMIN
 SCRIPTS = Permission(WRITE, Scope.SCRIPTS)
 TOPIC_PREFIXES = {kind: prefix.encode() for prefix, kind in PREFIXES.items()}
-KEYSPACE_EVENTS, KEY_EVENTS = NOTIFICATIONS = b"__keyspace@", b"__keyevent@"
 NOTIFICATION_PREFIXES = {
     b"%b%d__:" % (kind, number): number for kind in NOTIFICATIONS for number in range(DATABASE_COUNT)
 }
 """The database number for each prefix of the channels that carry keyspace notifications."""
+
+SCRIPT_CALL = re.compile(rb"redis\.p?call\b(?: ?\(\s*[\"'](\w+)[\"'])?")
+"""Matches a script's call of a command, and captures the command's name if it is a literal."""
 
 MANY_ARGUMENTS = 1000
 """While it checks a command with more arguments than this, the node sends keepalives to its peers."""
@@ -156,9 +160,28 @@ def _tracking(request: CommandRequest) -> Needs:
 
 
 def _script(request: CommandRequest) -> Needs:
-    """Each command that the script calls is checked as well."""
+    """Each command that the script calls is checked as well.
+
+    Reading the declared keys is enough to start. A user who lacks even that is told the level that the script uses.
+    """
     yield SCRIPTS
-    yield from _keys(request, READ)
+    login = request.session.login
+    for need in _keys(request, READ):
+        is_missing = login is not None and not login.rights.allows(need)
+        yield replace(need, level=WRITE) if is_missing and not _only_reads(request) else need
+
+
+def _only_reads(request: CommandRequest) -> bool:
+    """Return whether a script evidently writes nothing."""
+    session, name, text = request.session, request.command.name, request.arguments[1]
+    if name.endswith("_ro"):
+        return True
+    if name == "evalsha":
+        if (script := session.frontend.scripts.find(session.user, text)) is None:
+            return False
+        text = script.text
+    called = [session.commands.get(it.lower()) for it in set(SCRIPT_CALL.findall(text))]
+    return all(it is not None and not it.writes for it in called)
 
 
 # Channels
@@ -203,9 +226,11 @@ def _shard_patterns(request: CommandRequest) -> Needs:
 
 
 def _publish(request: CommandRequest) -> Needs:
-    """Only a user who may change a key can publish a message that looks like its keyspace notification."""
     channel = request.arguments[1]
-    return filter(None, (_topic(WRITE, CHANNEL, channel), _notified_keys(request, WRITE, channel)))
+    return [
+        _topic(WRITE, CHANNEL, channel),
+        *notification_needs(channel, partial(_notified_keys, request, WRITE)),
+    ]
 
 
 UNRESTRICTED = """
