@@ -27,6 +27,7 @@ from peernode.protocol.types import NodeId, node_text
 from ...limits import PASSWORD_CHARS_MAX, PASSWORD_EXPIRY_CHECK_S
 from ..api import Api, FeatureState
 from .audit import AuditLog
+from .needs import suggested_grant
 
 WRONG_CREDENTIAL = RequestError(
     "not_allowed",
@@ -158,7 +159,7 @@ class AccessControl:
         logged = self.redact(missing)
         key = logged.prefix.decode(errors="backslashreplace")
         self.log.audit("audit.denied", **_describe(login), method=method, needs=logged.arguments(), key=key)
-        grant = missing.arguments()
+        grant = suggested_grant(missing).arguments()
         return RequestError(
             "not_allowed", f"{text} without the grant: {grant}", f"peernode user grant {login.user} {grant}"
         )

@@ -149,7 +149,7 @@ def test_status_token_scrapes_but_cannot_write(web: HttpClient, owner: Client) -
         assert web.ask("DELETE", target, authorization=token).status == 403
     refused = web.ask("PUT", "/v1/kv/k", b"v", authorization=token)
     assert (refused.status, owner.get("k")) == (403, None)
-    assert refused.json["hint"] == "peernode user grant prometheus write --keyspace default --prefix k"
+    assert refused.json["hint"] == "peernode user grant prometheus write --keyspace default --prefix PREFIX"
     assert "insufficient_scope" in refused.headers["www-authenticate"]
     await_log_line(web, "audit.denied", "prometheus", "http", "kv.put")
 
