@@ -117,6 +117,8 @@ def call(
     if api.node.config.is_witness and METHOD_TABLE[name].needs_keys:
         respond(WITNESS_ERROR)
         return
+    if name == "auth.login" and sink.connection is not None:
+        sink.connection.begin_login()  # a login also fails if its parameters are invalid
     try:
         checked = parse_params(method.params, params)
     except (msgspec.ValidationError, TypeError) as error:

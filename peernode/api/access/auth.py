@@ -40,7 +40,6 @@ def login(api: Api, params: AuthLogin, respond: Responder[Identity], sink: Notif
     if connection is None:
         respond(NO_CONNECTION)
         return
-    connection.begin_login()
     origin, name = connection.origin, connection.ticket_user
     new = access.authenticate(params.password, origin, name) or access.refuse_login(origin, "wrong_password")
     if isinstance(new, RequestError):

@@ -121,7 +121,8 @@ def test_admin_methods_are_owner_only(daemon: Daemon) -> None:
 
     def refused() -> object:
         with connect() as node:
-            return {name for name in METHODS if code_of(node, name) == "not_allowed"}
+            names = sorted(METHODS, key="auth.login".__eq__)  # after a failed login, every method is refused
+            return {name for name in names if code_of(node, name) == "not_allowed"}
 
     assert as_user(GROUP, refused) == OWNER_ONLY_METHODS
     with Client(DIRECTORY / f"{CLUSTER}.a.sock") as node:

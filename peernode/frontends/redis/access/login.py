@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from hmac import compare_digest
 
-from peernode.protocol.access.rows import DEFAULT_USER, PASSWORD_PREFIX, UserCredential
+from peernode.protocol.access.rows import DEFAULT_USER
 from peernode.protocol.errors import RequestError
 
 from ....api.access.control import ClientOrigin, Login
@@ -28,8 +28,8 @@ def authenticate(session: RedisSession, user: bytes | None, password: bytes) -> 
     name = (user or b"").decode(errors="replace")
     login = session.frontend.access.authenticate(password, _origin(session), name)
     if isinstance(login, RequestError):
-        if session.login is None and _is_user_password(session, password):
-            # Otherwise, the commands that a revoked user has pipelined after AUTH would run as `default`.
+        if session.login is None:
+            # Otherwise, a client that pipelines its commands or ignores the error would continue as `default`.
             session.is_authenticated = False
         raise to_command_error(login) if login.code == "unavailable" else CommandError(WRONG_PASSWORD)
     if login is None:
@@ -63,13 +63,6 @@ def _check_shared_password(session: RedisSession, user: bytes | None, password: 
     if is_unexpected or user == b"" or (expected is not None and not compare_digest(expected, password)):
         session.frontend.access.refuse_login(_origin(session), "wrong_password", DEFAULT_USER)
         raise CommandError(NO_PASSWORD if is_unexpected else WRONG_PASSWORD)
-
-
-def _is_user_password(session: RedisSession, password: bytes) -> bool:
-    users = session.context.api.node.users
-    return password.startswith(PASSWORD_PREFIX) or users.has_seen_credential(
-        UserCredential.of_password(password).id
-    )
 
 
 def _is_in_use(session: RedisSession) -> bool:
