@@ -49,8 +49,6 @@ FORMATS = PLAIN, WITH_COLLECTIONS, WITH_BLOBS = 1, 2, 3
 GZIP_MAGIC = b"\x1f\x8b"
 GZIP_ERRORS = (EOFError, zlib.error, gzip.BadGzipFile)
 READ_ERRORS = (*GZIP_ERRORS, UnicodeError)
-OWNER_ONLY = 0o600
-"""The file mode of a backup. It is private because a backup contains all of the cluster's data."""
 
 
 # Writing
@@ -72,7 +70,7 @@ def open_target(name: str) -> Iterator[BinaryIO]:
         with path.open("wb") as file:
             yield file
     else:
-        with atomic_write(path.resolve(), OWNER_ONLY) as file:
+        with atomic_write(path.resolve()) as file:
             if path.suffix.lower() == ".gz":
                 with BufferedWriter(gzip.GzipFile("", "wb", fileobj=file)) as compressed:
                     yield compressed

@@ -128,7 +128,7 @@ def reason_of(error: OSError) -> str:
 
 
 class DirectoryWriter:
-    """Writes keys as files under a directory. The keys must arrive in sorted order.
+    """Writes keys as private files under a directory. The keys must arrive in sorted order.
 
     In that order, `a` comes before `a/b`. `_prefix_keys` holds the written keys that are prefixes of the latest
     key, with their sizes, to detect a path that would be both a file and a directory. `files` and `bytes` count
@@ -136,7 +136,7 @@ class DirectoryWriter:
     """
 
     def __init__(self, root: Path, *, replace: bool = False) -> None:
-        root.mkdir(parents=True, exist_ok=True)
+        root.mkdir(0o700, parents=True, exist_ok=True)
         self._replace = replace
         self._root_fd = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._directory: tuple[bytes, ...] = ()
@@ -215,7 +215,7 @@ class DirectoryWriter:
 
     def _write_atomically(self, name: bytes, content: bytes) -> None:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
-        handle = os.open(self._temporary, flags, 0o666, dir_fd=self._directory_fd)
+        handle = os.open(self._temporary, flags, 0o600, dir_fd=self._directory_fd)
         try:
             with os.fdopen(handle, "wb") as file:
                 file.write(content)
@@ -246,7 +246,7 @@ def exists(name: bytes, directory: int) -> bool:
 def descend(directory: int, name: bytes) -> int:
     """Open the subdirectory `name`, creating it if needed. Close the parent and return the new fd."""
     try:
-        os.mkdir(name, dir_fd=directory)
+        os.mkdir(name, 0o700, dir_fd=directory)
     except FileExistsError:
         pass
     child = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)

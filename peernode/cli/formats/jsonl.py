@@ -424,8 +424,8 @@ def member_json(member: ExportedMember) -> dict[str, object]:
 
 
 @contextmanager
-def atomic_write(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
-    """Write a file atomically: it appears under `path` only once it is complete and synced to disk.
+def atomic_write(path: Path) -> Iterator[BinaryIO]:
+    """Write a private file atomically: it appears under `path` only once it is complete and synced to disk.
 
     During the write, SIGTERM and SIGHUP raise KeyboardInterrupt like Ctrl-C, so that the temporary file is removed.
     """
@@ -435,7 +435,7 @@ def atomic_write(path: Path, mode: int = 0o666) -> Iterator[BinaryIO]:
         if handler is signal.SIG_DFL:  # ignored signals stay ignored (nohup)
             signal.signal(signum, signal.default_int_handler)
     try:
-        temporary.touch(mode, exist_ok=False)
+        temporary.touch(0o600, exist_ok=False)
         with temporary.open("wb") as file:
             yield file
             file.flush()
