@@ -5,13 +5,16 @@ Functions with the parameters (context, parameter, value) are click callbacks.
 
 from __future__ import annotations
 
+import os
 import re
 import sys
 from contextlib import suppress
+from typing import Any
 from unicodedata import normalize
 
 import click
 
+from ..text.file_names import find_mistake, shown_name
 from ..text.pasted_input import SURROUNDING_CHARS, normalize_pasted
 
 TICKET_CHARS_MIN = 63
@@ -20,6 +23,35 @@ VERSION_PREFIX = re.compile(r"^(?:ok\s+|.*\bversion\b[\"'\s:=]+)", re.DOTALL)
 """Matches the text that commands print before a version, which users may paste along with the version."""
 REDIS_DATABASES = tuple(map(str, range(16)))
 """The database numbers that Redis clients may select."""
+
+
+class FileName(click.Path):
+    """The click type of a file or directory. It refuses a name that was mangled on its way, or is a secret."""
+
+    def convert(self, value: Any, param: click.Parameter | None, context: click.Context | None) -> Any:
+        file_name(context, param, os.fspath(value))
+        return super().convert(value, param, context)
+
+
+class SecretFileName(FileName):
+    """The click type of an existing file that holds a secret. The name of a missing file is not printed."""
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(exists=True, dir_okay=False, **settings)
+
+    def convert(self, value: Any, param: click.Parameter | None, context: click.Context | None) -> Any:
+        if not (os.path.lexists(value) or (self.allow_dash and value == "-")):
+            self.fail(find_mistake(value) or f"the file {shown_name(value)} does not exist", param, context)
+        return super().convert(value, param, context)
+
+
+def file_name(
+    context: click.Context | None, parameter: click.Parameter | None, value: str | None
+) -> str | None:
+    """Refuse the same mistakes as `FileName`, in an argument that need not be a file."""
+    if value is not None and (mistake := find_mistake(value)):
+        raise click.BadParameter(mistake, context, parameter)
+    return value
 
 
 def encoded(text: str, encoding: str = sys.getfilesystemencoding()) -> bytes:

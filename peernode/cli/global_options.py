@@ -156,7 +156,7 @@ def global_option(*names: str, help_text: str, **settings: Any) -> click.Option:
 SOCKET = global_option(
     "--socket",
     metavar="PATH",
-    type=click.Path(),
+    type=argument_parsers.FileName(),
     help_text="Connect to the node at this Unix socket.",
 )
 NODE = global_option(

@@ -20,12 +20,14 @@ from ..net.local_addresses import WILDCARD_HOSTS
 from ..net.server_certificate import ServerCertificate
 from ..run_options import RunOptions
 from ..runtime.time_and_random import Environment, RealEnvironment
+from ..text.file_names import shown_name
 from ..text.pasted_input import as_utf8
-from .console import print_notice
+from .console import print_notice, warn_if_public
 from .fatal_errors import StartError, caused_by_option
 
 PASSWORD_BYTES_MAX = 1024
 PASSWORD_FILE_BYTES_MAX = 16 * PASSWORD_BYTES_MAX
+COMMENT_MARKS = (b"#", b"; ", b"// ")
 
 
 class PortOptions(NamedTuple):
@@ -67,9 +69,13 @@ def load_tls(options: RunOptions, log: Log, environment: Environment) -> ServerC
             code=2,
         )
     try:
-        return ServerCertificate(options.tls_cert, options.tls_key, log, lambda: environment.now().wall_ms)
+        certificate = ServerCertificate(
+            options.tls_cert, options.tls_key, log, lambda: environment.now().wall_ms
+        )
     except CertificateFileError as error:
         raise StartError(str(error), error.hint, code=2) from None
+    warn_if_public(options.tls_key, "TLS key", "impersonate this node")
+    return certificate
 
 
 @caused_by_option("redis", "redis_password_file", "redis_databases", "redis_locks")
@@ -169,6 +175,7 @@ def open_port(
     if secret_file is not None:
         with caused_by_option(file_option.removeprefix("--").replace("-", "_")):
             secret = read_password(secret_file, file_option)
+        warn_if_public(secret_file, f"{port.secret} file", "log in")
     elif not is_own_machine(host):
         check_exposed_port(port, address, options)
     try:
@@ -228,11 +235,16 @@ def read_password(path: Path, option: str = "--redis-password-file") -> bytes:
         with path.open("rb") as file:
             password, *_ = as_utf8(file.read(PASSWORD_FILE_BYTES_MAX)).splitlines() or [b""]
     except OSError as error:
-        raise StartError(f"{option} {path}: {error.strerror}", code=2) from None
+        raise StartError(f"{option} {shown_name(path)}: {error.strerror}", code=2) from None
     if not 0 < len(password) <= PASSWORD_BYTES_MAX:
         raise StartError(
             f"{path} has no password in its first line, or the password is longer than {PASSWORD_BYTES_MAX} bytes",
             code=2,
+        )
+    if password.lstrip().startswith(COMMENT_MARKS):
+        print_notice(
+            f"warning: the first line of {option} {path} looks like a comment, but clients can log in with it; "
+            "put the secret on the first line"
         )
     if password != password.strip():
         print_notice(

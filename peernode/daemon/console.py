@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import stat
 import sys
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from pathlib import Path
+from shlex import quote
 from typing import TextIO
 
 from ..limits import NOT_READY_S
@@ -17,6 +20,16 @@ def print_notice(*lines: str) -> None:
     for line in lines:
         if line:
             print_line(sys.stderr, f"peernode: {one_line(line)}")
+
+
+def warn_if_public(path: Path, what: str, consequence: str) -> None:
+    """Print a warning if all users may read a file that holds a secret."""
+    with suppress(OSError):  # an orchestrator may be replacing the file
+        if path.stat().st_mode & stat.S_IROTH:
+            print_notice(
+                f"warning: the {what} {path} is readable by all users, and lets them {consequence}; "
+                f"fix it with: chmod 600 {quote(str(path))}"
+            )
 
 
 @contextmanager

@@ -39,6 +39,7 @@ from ..runtime.time_and_random import Environment, MachineClock, RealEnvironment
 from ..system import daemon_registry
 from ..system.resource_limits import raise_file_limit, share_arena_if_limited
 from ..system.socket_group import group_id, shared_path
+from ..text.file_names import path_variable
 from .advertise import LOOPBACK, own_host
 from .bootstrap import JoinRefused, change_cluster, create_cluster, join_cluster, read_ticket, ticket_for
 from .client_ports import check_no_shared_passwords, load_tls, open_http, open_redis, reopened_http
@@ -430,7 +431,7 @@ def shared_group(options: RunOptions) -> int | None:
 
 def open_faults() -> FaultInjector | None:
     """Return the network fault injector for tests, or None unless its environment variable is set."""
-    file = os.environ.get(FAULTS_VARIABLE)
+    file = path_variable(FAULTS_VARIABLE)
     try:
         return FaultInjector(Path(file)) if file else None
     except FaultInjectionError as error:

@@ -5,9 +5,7 @@ protocol/lifecycle/formation.py decides when such nodes have become a cluster.
 
 from __future__ import annotations
 
-import stat
 from contextlib import suppress
-from shlex import quote
 
 import trio
 
@@ -24,7 +22,7 @@ from ..runtime.data_dir import DataDir
 from ..runtime.runtime import Runtime
 from ..runtime.secret_file import SecretFileError, read_secret
 from ..runtime.time_and_random import Environment
-from .console import print_notice
+from .console import print_notice, warn_if_public
 from .fatal_errors import StartError, caused_by_option
 
 
@@ -44,12 +42,7 @@ def load_secret(options: RunOptions) -> ClusterSecret | None:
         secret = read_secret(path)
     except SecretFileError as error:
         raise StartError(str(error), error.hint, code=2) from None
-    with suppress(OSError):  # an orchestrator may be replacing the file
-        if path.stat().st_mode & stat.S_IROTH:
-            print_notice(
-                f"warning: the secret file {path} is readable by all users, and lets them join the cluster; "
-                f"fix it with: chmod 600 {quote(str(path))}"
-            )
+    warn_if_public(path, "secret file", "join the cluster")
     return secret
 
 

@@ -21,6 +21,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from ..limits import TLS_FILE_BYTES_MAX
+from ..text.file_names import shown_name
 from ..text.pasted_input import as_utf8
 
 PEM_BLOCK = re.compile(rb"-----BEGIN ([A-Z0-9 ]+)-----([^-]*)-----END \1-----")
@@ -94,7 +95,7 @@ def read_file(option: str, path: Path) -> bytes:
             if stat.S_ISREG(status.st_mode) and status.st_size <= TLS_FILE_BYTES_MAX:
                 return as_utf8(file.read(TLS_FILE_BYTES_MAX))
     except OSError as error:
-        shown = "(PEM text instead of a file name)" if "-----BEGIN" in str(path) else path
+        shown = shown_name(path)
         raise CertificateFileError(
             f"cannot read {option} {shown}: {error.strerror}",
             "specify a PEM file that the daemon's user can read",

@@ -9,6 +9,7 @@ from peernode.protocol.identity import tickets
 from peernode.protocol.identity.cluster_secret import PREFIX, ClusterSecret
 
 from ..limits import SECRET_FILE_BYTES_MAX
+from ..text.file_names import find_mistake, shown_name
 from ..text.pasted_input import as_utf8, normalize_pasted
 
 COPY_HINT = "use an unchanged copy of the file that `peernode secret create` wrote"
@@ -42,7 +43,10 @@ def read_secret(path: Path) -> ClusterSecret:
                 "save it in a file, and pass the path of that file",
             ) from None
         hint = "check the path, and that this user may read the file; `peernode secret create` writes one"
-        raise SecretFileError(f"cannot read the secret file {path}: {error.strerror}", hint) from None
+        hint = find_mistake(str(path)) or hint
+        raise SecretFileError(
+            f"cannot read the secret file {shown_name(path)}: {error.strerror}", hint
+        ) from None
     text = as_utf8(content).decode(errors="replace")
     if (secret := parse_secret(text)) is not None:
         return secret

@@ -18,6 +18,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from shlex import quote
 
+from ..text.file_names import path_variable
+
 SOCKET_PATH_BYTES_MAX = 100
 """The longest Unix socket path that is used. The system's limit is 108 bytes, or 104 on some systems."""
 
@@ -48,7 +50,7 @@ def home() -> Path:
 
     Service users often have no home directory. The fallbacks are systemd's `StateDirectory=`, then `SYSTEM_HOME`.
     """
-    if configured := os.environ.get("PEERNODE_HOME"):
+    if configured := path_variable("PEERNODE_HOME"):
         return Path(configured).absolute()
     systemd_dir, _, _ = os.environ.get("STATE_DIRECTORY", "").partition(":")
     choices = [*_state_directory(), *([Path(systemd_dir)] if systemd_dir else []), SYSTEM_HOME]
@@ -231,7 +233,7 @@ def _link_to_home() -> Path | None:
 
     Return None if PEERNODE_HOME is absolute or unset.
     """
-    configured = os.environ.get("PEERNODE_HOME") or "/"
+    configured = path_variable("PEERNODE_HOME") or "/"
     return (
         None if Path(configured).is_absolute() else _short_directory() / f"{_as_file_name(configured)}.home"
     )
@@ -259,7 +261,7 @@ def starting_nodes() -> list[str]:
 
 def has_nodes(name: str | None = None) -> bool:
     """Return whether a daemon has ever run for this user or as the system service, optionally with `name`."""
-    homes = [home(), *([] if os.environ.get("PEERNODE_HOME") else [SYSTEM_HOME])]
+    homes = [home(), *([] if path_variable("PEERNODE_HOME") else [SYSTEM_HOME])]
     with suppress(OSError):
         return any(name in (None, lock.parent.name) for it in homes for lock in it.glob("*/*/lock"))
     return False
@@ -289,7 +291,7 @@ def reachable_daemons() -> list[Registration]:
     if link is not None and link.is_symlink():
         make_private(link.parent)
         return _running_in(link / "run")
-    return [] if os.environ.get("PEERNODE_HOME") else _running_in(SYSTEM_HOME / "run")
+    return [] if path_variable("PEERNODE_HOME") else _running_in(SYSTEM_HOME / "run")
 
 
 def _running_in(*directories: Path) -> list[Registration]:

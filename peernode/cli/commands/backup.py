@@ -21,6 +21,7 @@ from ...client.calls.requests import RpcRequest
 from ...client.errors import PeernodeError
 from ...client.transport.channel import Channel
 from ...responses import CaughtUp
+from .. import argument_parsers
 from ..blob_transfer import KeyspaceSaver
 from ..catch_up import catch_up, report_gaps, require_all
 from ..formats.backup_file import BackupWriter, has_valid_checksum, open_backup, open_target, read_backup
@@ -58,7 +59,7 @@ USERS_LEFT_OUT = "users and their grants are not part of a backup; a new cluster
 
 
 @client_command("backup")
-@click.argument("target", metavar="FILE|-")
+@click.argument("target", metavar="FILE|-", callback=argument_parsers.file_name)
 @click.option(
     "--partial",
     "is_partial",
@@ -215,7 +216,7 @@ def cluster_clock(node: Client) -> Callable[[], float]:
 
 
 @client_command("restore")
-@click.argument("source", metavar="FILE|-")
+@click.argument("source", metavar="FILE|-", callback=argument_parsers.file_name)
 @click.option("--overwrite", is_flag=True, help="Also replace existing keys with their values from FILE.")
 def restore(context: Context, source: str, overwrite: bool) -> int:
     """Restore a backup into an empty or a running cluster.

@@ -24,6 +24,7 @@ from ...bridges.replica_freshness import is_catching_up, staleness_reasons
 from ...client import Client, NotAllowed, PeernodeError
 from ...limits import FILE_HISTORY_DEFAULT_S, SYNCED_FILE_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
 from ...text.progress import ProgressBar, progress_text
+from .. import argument_parsers
 from ..global_options import (
     GLOBAL_OPTIONS,
     CommandGroup,
@@ -61,7 +62,9 @@ class FileSize(NumberType):
 
 
 @client_command("keep", WrapperCommand)
-@click.argument("folder", metavar="DIR [-- CMD...]", type=click.Path(file_okay=False, path_type=Path))
+@click.argument(
+    "folder", metavar="DIR [-- CMD...]", type=argument_parsers.FileName(file_okay=False, path_type=Path)
+)
 @click.option(
     "-k",
     "--keyspace",
@@ -164,7 +167,7 @@ def status(context: Context, keyspace: str | None) -> None:
 
 
 @client_command("verify")
-@click.argument("folder", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+@click.argument("folder", metavar="DIR", type=argument_parsers.FileName(file_okay=False, path_type=Path))
 @click.option(
     "-k",
     "--keyspace",

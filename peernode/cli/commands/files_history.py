@@ -30,13 +30,16 @@ from ...limits import SYNCED_FILE_BYTES_MAX
 from ...text.duration import parse_ms
 from ...text.pasted_input import normalize_pasted
 from ...text.progress import ProgressBar, size_text
+from .. import argument_parsers
 from ..global_options import Context, NumberType, client_command
 from ..output import iso_time, printable
 from .doctor import EXIT_DEGRADED
 
 REFILL_WAIT_S = 15.0
 """How long `recover` waits for the bridges of emptied directories to resume."""
-LOCATION = click.argument("location", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+LOCATION = click.argument(
+    "location", metavar="DIR", type=argument_parsers.FileName(file_okay=False, path_type=Path)
+)
 PATH = click.argument("path", metavar="[PATH]", required=False)
 
 

@@ -20,6 +20,7 @@ from ...client.bulk import limit_error, put_batches
 from ...client.calls.requests import RpcRequest
 from ...client.transport.channel import Channel
 from ...responses import StoreInfo
+from .. import argument_parsers
 from ..argument_parsers import encoded
 from ..blob_transfer import BlobLoader, KeyspaceSaver
 from ..catch_up import catch_up, report_gaps, require_all
@@ -58,7 +59,7 @@ STRICT = click.option("--strict", is_flag=True, help="Exit with code 1 if anythi
 
 
 @client_command("import")
-@click.argument("source", metavar="DIR|FILE|-")
+@click.argument("source", metavar="DIR|FILE|-", callback=argument_parsers.file_name)
 @click.option(
     "--format",
     "form",
@@ -238,7 +239,7 @@ def importable_items(
 
 
 @client_command("export")
-@click.argument("target", metavar="DIR|FILE.jsonl|-")
+@click.argument("target", metavar="DIR|FILE.jsonl|-", callback=argument_parsers.file_name)
 @click.option("--prefix", default="", metavar="TEXT", help="Export only keys that start with this prefix.")
 @click.option("--force", is_flag=True, help="Allow a non-empty DIR, and replace files of the same name.")
 @click.option(

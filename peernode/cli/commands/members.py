@@ -163,7 +163,7 @@ def warn_of_only_copies(context: Context, removed: dict[str, Any], remedy: str) 
 @click.option(
     "--key",
     "key_file",
-    type=click.Path(path_type=Path, exists=True, dir_okay=False),
+    type=argument_parsers.SecretFileName(path_type=Path),
     metavar="FILE",
     help="Cluster key file. Default: cluster.key in the data directory of the node that handles the command.",
 )

@@ -17,7 +17,7 @@ from ..output import print_error
 @click.command("run", cls=daemon_environment.EnvironmentCommand, params=[OUTPUT, JSON])
 @click.option(
     "--config",
-    type=click.Path(path_type=Path),
+    type=argument_parsers.FileName(path_type=Path),
     metavar="FILE",
     is_eager=True,
     expose_value=False,
@@ -45,7 +45,7 @@ from ..output import print_error
 )
 @click.option(
     "--secret-file",
-    type=click.Path(path_type=Path),
+    type=argument_parsers.FileName(path_type=Path),
     metavar="FILE",
     help="Join or form a cluster with the secret in this file, from `peernode secret create`.",
 )
@@ -69,13 +69,13 @@ from ..output import print_error
 )
 @click.option(
     "--data-dir",
-    type=click.Path(path_type=Path),
+    type=argument_parsers.FileName(path_type=Path),
     metavar="DIR",
     help="Directory for the node's identity and database. Default: $PEERNODE_HOME/CLUSTER/NAME.",
 )
 @click.option(
     "--socket",
-    type=click.Path(path_type=Path),
+    type=argument_parsers.FileName(path_type=Path),
     metavar="PATH",
     help="Path of the Unix socket for local clients. Default: normally `sock` in the data directory.",
 )
@@ -112,7 +112,7 @@ from ..output import print_error
 )
 @click.option(
     "--redis-password-file",
-    type=click.Path(path_type=Path),
+    type=argument_parsers.FileName(path_type=Path),
     metavar="FILE",
     help="Require Redis clients to authenticate with the password on the first line of this file.",
 )
@@ -140,7 +140,7 @@ from ..output import print_error
 )
 @click.option(
     "--http-token-file",
-    type=click.Path(path_type=Path),
+    type=argument_parsers.FileName(path_type=Path),
     metavar="FILE",
     help="Require HTTP clients to authenticate with the bearer token in this file.",
 )
@@ -153,14 +153,14 @@ from ..output import print_error
 )
 @click.option(
     "--tls-cert",
-    type=click.Path(path_type=Path),
+    type=argument_parsers.FileName(path_type=Path),
     metavar="FILE",
     help="Serve Redis and HTTP clients only over TLS, with the certificate chain in this PEM file. "
     "It is reloaded when it changes.",
 )
 @click.option(
     "--tls-key",
-    type=click.Path(path_type=Path),
+    type=argument_parsers.FileName(path_type=Path),
     metavar="FILE",
     help="The unencrypted private key of --tls-cert, as a PEM file.",
 )
@@ -234,7 +234,7 @@ def run(output: str | None, no_voter: bool, **given: Any) -> int:
 )
 @click.option(
     "--data-dir",
-    type=click.Path(path_type=Path),
+    type=argument_parsers.FileName(path_type=Path),
     metavar="DIR",
     help="Directory for the node's identity and database. Default: $PEERNODE_HOME/CLUSTER/NAME.",
 )

@@ -14,10 +14,11 @@ import click
 from ...client import PeernodeError
 from ...text.pasted_input import normalize_pasted
 from ..confirmations import call_confirmed
+from .. import argument_parsers
 from ..global_options import Context, client_command, plain_group
 from .members import read_key_file
 
-EXISTING_FILE = click.Path(path_type=Path, exists=True, dir_okay=False)
+EXISTING_FILE = argument_parsers.SecretFileName(path_type=Path)
 SECRET_ID = re.compile("[a-z2-7]{8,52}")
 
 
@@ -27,10 +28,10 @@ def secret() -> None:
 
 
 @client_command("create")
-@click.argument("file", type=click.Path(path_type=Path))
+@click.argument("file", type=argument_parsers.FileName(path_type=Path))
 @click.option(
     "--new-key",
-    type=click.Path(path_type=Path),
+    type=argument_parsers.FileName(path_type=Path),
     metavar="FILE",
     help="Define a new cluster, and write its cluster key to this file.",
 )

@@ -15,6 +15,7 @@ from ...bridges.sql_sync import operator_commands
 from ...bridges.sql_sync import verify as verifying
 from ...bridges.sql_sync.row_versions import LAST, POLICIES, as_text
 from ...bridges.sql_sync.syncer import sync as sync_tables
+from .. import argument_parsers
 from ..global_options import Context, client_command, plain_group
 from ..log_timestamps import with_timestamps
 from ..output import iso_time, one_line
@@ -34,7 +35,7 @@ def sql() -> None:
 
 
 @client_command("sync")
-@click.argument("database", metavar=DATABASE)
+@click.argument("database", metavar=DATABASE, callback=argument_parsers.file_name)
 @click.option(
     "--table",
     "tables",
@@ -84,7 +85,7 @@ def sync(context: Context, database: str, tables: tuple[str, ...], policy: str, 
 
 
 @client_command("status")
-@click.argument("database", metavar=f"[{DATABASE}]", required=False)
+@click.argument("database", metavar=f"[{DATABASE}]", required=False, callback=argument_parsers.file_name)
 @click.option(
     "--all", "with_synced", is_flag=True, help="If a database is given, also list the rows that are in sync."
 )
@@ -144,7 +145,7 @@ def sync_status_row(report: dict[str, Any]) -> tuple[object, ...]:
 
 
 @client_command("verify")
-@click.argument("database", metavar=DATABASE)
+@click.argument("database", metavar=DATABASE, callback=argument_parsers.file_name)
 @click.option("--repair", is_flag=True, help="Correct the differences first, and list those that remain.")
 def verify(context: Context, database: str, repair: bool) -> int:
     """Compare a synced database, or a file of `sql keep`, with the cluster's, and list the differences.
@@ -172,7 +173,7 @@ def verify(context: Context, database: str, repair: bool) -> int:
 
 
 @client_command("conflicts")
-@click.argument("database", metavar=DATABASE)
+@click.argument("database", metavar=DATABASE, callback=argument_parsers.file_name)
 def conflicts(context: Context, database: str) -> None:
     """List the conflicts of a synchronized database, with both versions of each row.
 
@@ -201,7 +202,7 @@ def conflicts(context: Context, database: str) -> None:
 
 
 @client_command("resolve")
-@click.argument("database", metavar=DATABASE)
+@click.argument("database", metavar=DATABASE, callback=argument_parsers.file_name)
 @click.argument("conflict_id", metavar="ID")
 @click.option(
     "--take",
@@ -223,7 +224,7 @@ def resolve(context: Context, database: str, conflict_id: str, take: str) -> Non
 
 
 @client_command("unsync")
-@click.argument("database", metavar=DATABASE)
+@click.argument("database", metavar=DATABASE, callback=argument_parsers.file_name)
 def unsync(context: Context, database: str) -> None:
     """Remove everything that `sql sync` has added to a database.
 

@@ -14,6 +14,7 @@ from ...bridges.sql_keep.failover import keep as keep_file
 from ...bridges.sql_keep.transfer import show_progress
 from ...bridges.sql_keep.verify import differences
 from ...text.progress import ProgressBar, progress_text
+from .. import argument_parsers
 from ..global_options import Context, Duration, WrapperCommand, client_command
 from ..log_timestamps import with_timestamps
 from .doctor import EXIT_DEGRADED
@@ -27,7 +28,9 @@ A copy is seldom equal while the file is being written, so a small lag is normal
 
 
 @client_command("keep", WrapperCommand)
-@click.argument("file", metavar="FILE [-- CMD...]", type=click.Path(dir_okay=False, path_type=Path))
+@click.argument(
+    "file", metavar="FILE [-- CMD...]", type=argument_parsers.FileName(dir_okay=False, path_type=Path)
+)
 @click.option(
     "-k",
     "--keyspace",

@@ -15,6 +15,7 @@ import click
 from click.core import ParameterSource
 
 from ...bridges.sql_sync import operator_commands
+from ...client.transport.login import PASSWORD_FILE_VARIABLE, password_file
 from ...system import daemon_registry
 from ..formats.daemon_environment import variables_in_use
 from ..global_options import JSON, OUTPUT, InheritingCommand
@@ -44,6 +45,7 @@ STOP_MARGIN_S = 60
 """The time that `sql keep` gets, beyond --stop-timeout, to send the last writes and release its lock."""
 CLIENT_VARIABLES = ("PEERNODE_NODE", "PEERNODE_SOCKET", "PEERNODE_PASSWORD_FILE")
 """The environment variables that select the daemon that a client command connects to, and its user."""
+SECRET_FILE_PARAMETERS = ("secret_file", "redis_password_file", "http_token_file", "tls_key")
 UNIT_TEMPLATE = """\
 # Save as /etc/systemd/system/{name}.service, then: systemctl enable --now {name}
 # The unit has only the options given to `peernode service`. If you started the command manually, stop it first.
@@ -107,12 +109,28 @@ def service(context: click.Context, words: tuple[str, ...], output: str | None) 
 
 def unit_environment(parsed: click.Context) -> dict[str, object]:
     """Return the variables that the command needs. A ticket is left out, because all users can read a unit file."""
+    check_secret_files(parsed)
     options = [variable for name, variable in variables_in_use(parsed).items() if name != "ticket"]
     names = ("PATH", *(options if parsed.info_name == "run" else CLIENT_VARIABLES))
     return {
         "PEERNODE_HOME": daemon_registry.home(),
         **{it: os.environ[it] for it in names if os.environ.get(it)},
     }
+
+
+def check_secret_files(parsed: click.Context) -> None:
+    """Refuse a secret in place of its file, which the unit would publish, and a login that the unit would omit."""
+    files = (
+        {f"--{it.replace('_', '-')}": parsed.params[it] for it in SECRET_FILE_PARAMETERS}
+        if parsed.info_name == "run"
+        else {PASSWORD_FILE_VARIABLE: password_file()}
+    )
+    for name, file in files.items():
+        if file is not None and not (os.path.lexists(file) or str(file).startswith(("/", "~/"))):
+            raise click.UsageError(
+                f"{name} names no file, so it may be the secret itself, and all users can read a unit file; "
+                "create the file first, or give its absolute path"
+            )
 
 
 def client_settings(words: tuple[str, ...], options: dict[str, Any]) -> str:

@@ -8,6 +8,7 @@ from shlex import quote
 
 import click
 
+from .. import argument_parsers
 from ..global_options import Context, client_command
 from ..log_timestamps import with_timestamps
 
@@ -20,7 +21,9 @@ from ..log_timestamps import with_timestamps
     envvar="PEERNODE_TICKET",
     help="Client ticket, created by `peernode invite --client`.",
 )
-@click.argument("path", type=click.Path(path_type=Path, dir_okay=False), default="peernode.sock")
+@click.argument(
+    "path", type=argument_parsers.FileName(path_type=Path, dir_okay=False), default="peernode.sock"
+)
 def tunnel(context: Context, ticket: str, path: Path) -> None:
     """Open a local socket that forwards requests to a remote cluster.
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, BinaryIO
+from typing import Any
 
 import click
 
@@ -96,12 +96,18 @@ def grant(context: Context, name: str, level: str, **options: Any) -> None:
     peernode user grant shop write --topics orders/
     peernode user grant prometheus read --status
     """
+    from peernode.protocol.access.rights import Level, Permission, Scope
+
     scope = parse_scope(**options)
     response = change(context, "user.grant", name=name, level=level, **scope)
-    report(context, response, f"added the grant to {name}", f"{name} has this grant already")
-    if scope.get("prefix", b"").endswith(b"*"):
+    keyspace, prefix = scope.get("keyspace", "").strip(), scope.get("prefix", b"")
+    text = Permission(Level[level.upper()], Scope(scope["scope"]), keyspace, prefix).arguments()
+    report(context, response, f"added the grant to {name}: {text}", f"{name} has this grant already: {text}")
+    if options["prefix"] and not prefix:
+        context.note("warning: --prefix is empty, so the grant covers the whole keyspace")
+    if prefix.endswith(b"*"):
         context.note("warning: a prefix is not a pattern, so its * matches only a literal *")
-    if scope.get("keyspace", "").endswith("*"):
+    if keyspace.endswith("*"):
         context.note("warning: a keyspace name is not a pattern; to cover all keyspaces, use --all-keyspaces")
     if scope["scope"] == "scripts" and level == "read":
         context.note("warning: this grant allows nothing, because scripts need the level write")
@@ -128,11 +134,11 @@ def ungrant(context: Context, name: str, level: str, **options: Any) -> None:
 )
 @click.option(
     "--from-file",
-    type=click.File("rb"),
+    type=argument_parsers.SecretFileName(allow_dash=True),
     metavar="FILE",
     help="Use the password in FILE, which needs at least 32 random characters. - is standard input.",
 )
-def password(context: Context, name: str, ttl: int | None, from_file: BinaryIO | None) -> None:
+def password(context: Context, name: str, ttl: int | None, from_file: str | None) -> None:
     """Create a password for a user, and print it.
 
     Only its hash is stored, so it cannot be shown again. The user's other passwords stay valid until you revoke
@@ -140,7 +146,14 @@ def password(context: Context, name: str, ttl: int | None, from_file: BinaryIO |
     """
     if ttl == 0:
         raise click.BadParameter("it must be longer than 0", param_hint="--ttl")
-    given = None if from_file is None else as_utf8(from_file.read(PASSWORD_FILE_BYTES_MAX)).strip()
+    given = None
+    if from_file is not None:
+        with click.open_file(from_file, "rb") as file:
+            given = as_utf8(file.read(PASSWORD_FILE_BYTES_MAX)).strip()
+        if given.startswith(b"#") and len(given.split()) > 1:
+            context.note(
+                "warning: the file begins with what looks like a comment, but all of it is the password"
+            )
     response = change(context, "user.password", name=name, ttl_ms=ttl, password=given)
     expiry = f"expires at {iso_time(response['expires_ms'])}" if response["expires_ms"] else "does not expire"
     text = f"the password with the id {response['id']}, which {expiry}"

@@ -16,6 +16,7 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
+from ...text.file_names import read_variable
 from ..aliases import suggest_option
 from ..global_options import GLOBAL_OPTIONS, JSON, OUTPUT, InheritingCommand, parent_options
 
@@ -29,7 +30,6 @@ SERVICE_LINK = re.compile(r"\w+_(SERVICE_HOST=|SERVICE_PORT|PORT_\d+_|PORT=(tcp|
 TYPO_SIMILARITY = 0.8
 """How similar an unknown variable name must be to a known one, from 0 to 1, to be reported as a typo."""
 BOOLEANS = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
-QUOTED = re.compile(r"\"[^\"]*\"|'[^']*'")
 
 
 class EnvironmentCommand(InheritingCommand):
@@ -95,15 +95,6 @@ class EnvironmentOption(click.Option):
 def variable_name(option: str) -> str:
     """Return the variable of an option: `PEERNODE_DATA_DIR` for `--data-dir`."""
     return RENAMED.get(option, PREFIX + option.removeprefix("--").replace("-", "_").upper())
-
-
-def read_variable(name: str) -> str | None:
-    """Return a variable without surrounding whitespace and quotes, or None if it is unset or empty.
-
-    `docker run --env-file` keeps quotes, and a shell keeps the carriage returns of a file with Windows line endings.
-    """
-    text = os.environ.get(name, "").strip()
-    return (text[1:-1].strip() if QUOTED.fullmatch(text) else text) or None
 
 
 def split_values(text: str) -> list[str]:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 from ...system import daemon_registry
 from ...system.socket_group import ACCESS_HINT, foreign_owner, shared_daemons
+from ...text.file_names import path_variable, read_variable
 from ..errors import NoDaemon
 
 
@@ -25,11 +26,11 @@ def find_socket(
     """
     if socket is not None:
         return Path(socket)
-    if node is None and cluster is None and (from_env := os.environ.get("PEERNODE_SOCKET")):
+    if node is None and cluster is None and (from_env := path_variable("PEERNODE_SOCKET")):
         return Path(from_env)
     name_source = ""
-    if node is None and (from_env := os.environ.get("PEERNODE_NODE")):
-        node, name_source = from_env.strip().lower(), " (the name comes from PEERNODE_NODE)"
+    if node is None and (from_env := read_variable("PEERNODE_NODE")):
+        node, name_source = from_env.lower(), " (the name comes from PEERNODE_NODE)"
     daemons = [daemon for daemon in daemon_registry.reachable_daemons() if cluster in (None, daemon.cluster)]
     if not any(node in (None, daemon.name) for daemon in daemons):
         daemons += [daemon for daemon in shared_daemons() if cluster in (None, daemon.cluster)]

@@ -7,15 +7,21 @@ the rights that the connection had before, which may be those of the socket's ow
 from __future__ import annotations
 
 import os
+import re
 from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from pathlib import Path
 from typing import Literal
 
+from ...text.file_names import find_mistake, path_variable
 from ..errors import NotAllowed, PeernodeError, TimedOut
 from ..limits import PASSWORD_FILE_BYTES_MAX
 
 LOGIN_METHOD = "auth.login"
 PASSWORD_FILE_VARIABLE = "PEERNODE_PASSWORD_FILE"
+MISTAKEN_VARIABLE = re.compile(
+    r"\W*PEERNODE[_-]*(PASS|PASSWD|PASSWORD|PWD)[_-]*(FILE|PATH)?\s*", re.IGNORECASE
+)
+FILE_HINT = "the path of a file that holds only a password from: peernode user password NAME"
 
 Password = str | Literal[False] | None
 """A user's password. None reads it from the file in PEERNODE_PASSWORD_FILE, if that is set. False never logs in."""
@@ -27,9 +33,29 @@ def login_params(password: Password) -> dict[str, bytes] | None:
     The file is read at each call, so that a running client picks up a rotated password.
     """
     if password is None:
-        path = os.environ.get(PASSWORD_FILE_VARIABLE)
-        return {"password": _read_password(path)} if path else None
+        path = password_file()
+        return None if path is None else {"password": _read_password(path)}
     return None if password is False else {"password": os.fsencode(password).strip()}
+
+
+def password_file() -> str | None:
+    """Return the path in PEERNODE_PASSWORD_FILE, or None if the environment asks for no login.
+
+    Raises `PeernodeError` if it asks for one in a wrong way, because the client would get the owner's rights.
+    """
+    if text := os.environ.get(PASSWORD_FILE_VARIABLE):
+        path = path_variable(PASSWORD_FILE_VARIABLE) or text
+        if mistake := find_mistake(path):
+            raise PeernodeError(f"{PASSWORD_FILE_VARIABLE}: {mistake}", code="invalid")
+        return path
+    for name in filter(MISTAKEN_VARIABLE.fullmatch, os.environ):
+        if os.environ[name]:
+            raise PeernodeError(
+                f"the environment variable {name!r} is set, but clients log in only with {PASSWORD_FILE_VARIABLE}",
+                code="invalid",
+                hint=f"unset it, or set {PASSWORD_FILE_VARIABLE} to {FILE_HINT}",
+            )
+    return None
 
 
 def check_login(response: object) -> None:
@@ -51,7 +77,7 @@ def login_timeout_error(path: Path, timeout_s: float) -> TimedOut:
 
 def _read_password(path: str) -> bytes:
     """Read a password file. Errors leave out the path, because the variable may hold a password by mistake."""
-    hint = "set it to the path of a file that holds only a password from: peernode user password NAME"
+    hint = f"set it to {FILE_HINT}"
     try:
         with Path(os.path.expanduser(path)).open("rb") as file:  # noqa: PTH111 (`Path` raises for an unknown user)
             content = file.read(PASSWORD_FILE_BYTES_MAX + 1)
@@ -66,6 +92,8 @@ def _read_password(path: str) -> bytes:
     lines = content.removeprefix(BOM_UTF8).strip().splitlines()
     if len(lines) != 1 or b"\0" in content or is_too_long:
         problem = "is not one short line of UTF-8 text" if lines else "is empty"
+        if len(lines) > 1 and lines[0].startswith(b"#"):
+            problem += ": it begins with a comment"
         raise PeernodeError(
             f"the file that {PASSWORD_FILE_VARIABLE} names {problem}", code="invalid", hint=hint
         )
