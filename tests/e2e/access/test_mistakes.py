@@ -251,7 +251,7 @@ def test_exports_are_private(owner, cli, tmp_path):
     owner.put("sessions/1", "secret")
     previous = os.umask(0)
     try:
-        for line in "kv export all.jsonl", "kv export folder", "backup backup.jsonl":
+        for line in "kv export all.jsonl", "kv export directory", "backup backup.jsonl":
             cli(line)
     finally:
         os.umask(previous)
