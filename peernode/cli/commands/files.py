@@ -81,9 +81,8 @@ class FileSize(NumberType):
     "--keep-deleted",
     type=Duration(),
     metavar="T",
-    default=FILE_HISTORY_DEFAULT_S * 1000,
-    show_default=False,
-    help="Keep replaced and deleted versions for this long, for `files recover`. 0 keeps none. Default: 7d.",
+    default=f"{FILE_HISTORY_DEFAULT_S // 86400}d",
+    help="Keep replaced and deleted versions for this long, for `files recover`. 0 keeps none.",
 )
 @click.option("--receive-only", is_flag=True, help="Apply the cluster's changes, and send none.")
 def keep(

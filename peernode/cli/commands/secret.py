@@ -13,8 +13,8 @@ import click
 
 from ...client import PeernodeError
 from ...text.pasted_input import normalize_pasted
-from ..confirmations import call_confirmed
 from .. import argument_parsers
+from ..confirmations import call_confirmed
 from ..global_options import Context, client_command, plain_group
 from .members import read_key_file
 
