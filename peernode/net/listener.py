@@ -1,14 +1,15 @@
 """Accepts connections on the peer port. The first byte distinguishes links, bulk connections and joiners.
 
 A connection is unauthenticated until its handshake completes, which must happen within `HANDSHAKE_S`. At most
-`UNAUTHENTICATED_MAX` such connections are open: a new one evicts the oldest, preferably one that has sent nothing.
-A flood of silent connections therefore neither exhausts memory nor locks members out.
+`UNAUTHENTICATED_MAX` such connections are open: a new one evicts the oldest from the host that has the most. Those
+that have sent nothing are counted apart from those that have begun, so a flood of either kind evicts only its own.
 """
 
 from __future__ import annotations
 
 import socket
 import ssl
+from collections import Counter
 from collections.abc import Awaitable, Callable
 
 import trio
@@ -67,7 +68,8 @@ async def accept(
 class PendingHandshake:
     """An accepted connection whose handshake has not completed."""
 
-    def __init__(self) -> None:
+    def __init__(self, host: str) -> None:
+        self.host = host
         self.scope = trio.CancelScope(deadline=trio.current_time() + HANDSHAKE_S)
         self.has_sent_data = False
 
@@ -108,13 +110,13 @@ class PeerListener:
 
     def _evict_pending(self) -> None:
         while len(self._pending) >= self._pending_max:
-            silent = next((pending for pending in self._pending if not pending.has_sent_data), None)
-            oldest = silent or next(iter(self._pending))
+            counts = Counter((it.host, it.has_sent_data) for it in self._pending)
+            oldest = max(self._pending, key=lambda it: counts[it.host, it.has_sent_data])
             oldest.scope.cancel()
             del self._pending[oldest]
 
     async def _serve_one(self, accepted: trio.socket.SocketType, address: str) -> None:
-        pending = PendingHandshake()
+        pending = PendingHandshake(address.rpartition(":")[0])
         self._pending[pending] = None
         serve: ServeConnection | None = None
         try:

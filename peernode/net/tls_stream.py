@@ -28,6 +28,8 @@ UNSENT_BYTES_MAX = 16 * 1024
 TCP_NOTSENT_LOWAT = {"linux": 25, "darwin": 0x201}.get(sys.platform)
 """A socket option from tcp(7). Python defines it only if the system that Python was built on did."""
 
+_HANDSHAKE_TURN = trio.lowlevel.RunVar[trio.Lock | None]("handshake_turn", None)
+
 
 class TlsStream:
     """A TLS connection. At most one task may read, and one may write, at a time.
@@ -54,6 +56,8 @@ class TlsStream:
     async def do_handshake(self) -> None:
         is_done = False
         while not is_done:
+            if self.tls.server_side and self._is_os_socket and self._incoming.pending:
+                await _wait_for_handshake_turn()
             try:
                 self.tls.do_handshake()
                 is_done = True
@@ -198,6 +202,14 @@ class TlsStream:
         False in a simulation, at the end of the input, and when fault injection delays the socket.
         """
         return self._is_os_socket and not self._at_eof and "recv" not in vars(self.socket)
+
+
+async def _wait_for_handshake_turn() -> None:
+    """Let one incoming handshake continue at a time, so that links and timers are served between them."""
+    if (turn := _HANDSHAKE_TURN.get()) is None:
+        _HANDSHAKE_TURN.set(turn := trio.Lock())
+    await turn.acquire()
+    turn.release()
 
 
 def is_os_socket(sock: trio.socket.SocketType) -> bool:
