@@ -6,7 +6,18 @@
 # Clients of the local socket
 
 CLIENTS_MAX = 1024
-"""Simultaneous clients of the local socket. A further one gets `overloaded` and is disconnected."""
+"""Simultaneous connections to the local socket, including remote clients, and likewise to the Redis ports. A further
+one replaces a connection of the client that has the most, or gets `overloaded` if that is its own client."""
+CLIENT_CONNECTIONS_KEPT = 8
+"""A client with at most this many connections loses none to another client, except for idle HTTP connections."""
+OWNER_RESERVED = 16
+"""Connections and file descriptors beyond the limits that only root and the daemon's user can use, up to an eighth of
+`RESERVED_FDS`."""
+ANONYMOUS_RESERVED = 32
+"""Connections beyond the limits that have not logged in yet, up to a quarter of `RESERVED_FDS`. A further one closes
+the oldest from the host that has the most."""
+LOGIN_S = 30.0
+"""How long a connection has to log in where that is required. It allows for a full port's TLS handshakes."""
 MESSAGE_BYTES_MAX = 1 << 20
 """The size of one client request. A larger one fails with `too_large`, and its connection is closed."""
 CLIENT_REQUESTS_MAX = 1024
@@ -33,7 +44,8 @@ refused and large notifications wait. Not reading requests is not enough: those 
 SMALL_MESSAGE_BYTES = 16 * 1024
 """A request, response or notification up to this size is never delayed because of other clients."""
 LARGE_REQUESTS_MAX = 128
-"""Clients of the local socket that are in the middle of sending a large request. Others wait with theirs."""
+"""Clients of the local socket that are in the middle of sending a large request. Others wait with theirs. A
+quarter as many again are kept for users that send few."""
 CLIENT_BLOB_HANDLES_MAX = 1024
 """Uploads and pins of blobs that one connection holds open."""
 BLOB_WAIT_MS_MAX = 10_000
@@ -60,8 +72,8 @@ PAUSE_THRESHOLD_S = 0.5
 """A daemon that has read no request for this long was paused. A client that disconnected in that time is assumed to
 have abandoned its requests."""
 RESERVED_FDS = 256
-"""File descriptors that clients cannot use, up to a quarter of the daemon's limit. A client that would need one gets
-`overloaded`, and `health` names the client with the most connections."""
+"""File descriptors that are kept for the daemon, its owner and logins, up to a quarter of the daemon's limit. When
+clients have used up the others, the same rules apply as at `CLIENTS_MAX`."""
 CLIENT_MEMORY_BYTES_MAX = 256 << 20
 """What the clients of all ports hold together: requests, unread responses, transactions, subscriptions and uploads.
 Beyond this, the user, host or process that holds most loses its largest connections, and `health` names it."""
@@ -105,17 +117,14 @@ SUBSCRIBED_PATTERNS_BYTES_MAX = 1 << 20
 # HTTP clients
 
 HTTP_CLIENTS_MAX = 512
-"""Simultaneous HTTP connections. A further connection closes the oldest idle one, or is closed itself if none is
-idle."""
-HTTP_CLIENTS_RESERVED = 12
-"""HTTP connections that may use the reserved file descriptors, so that the dashboard can show why other clients are
-refused."""
+"""Simultaneous HTTP connections. The rules of `CLIENTS_MAX` apply, but connections that keep the daemon waiting are
+closed first."""
 HTTP_STREAMS_MAX = 256
 """HTTP connections that are streams. Streams never end, so the remaining connections are kept for probes and
-requests."""
+requests. A quarter as many again are kept for users that have few."""
 HTTP_LARGE_RESPONSES_MAX = 32
 """Responses above REPLY_BYTES_ALWAYS, and requests that are larger than one value, that are in progress at a time. A
-page of keys can be 3 MiB as JSON."""
+page of keys can be 3 MiB as JSON. A quarter as many again are kept for users that have few."""
 HTTP_JSON_BYTES_MAX = 2 << 20
 """The size of a JSON request body. It fits the largest socket message in base64."""
 HTTP_STREAMS_BYTES_MAX = 32 << 20
@@ -169,8 +178,6 @@ TLS_EXPIRY_WARNING_FRACTION = 1 / 6
 when a third is left."""
 TLS_HANDSHAKE_BYTES_MAX = 32 * 1024
 """A client that has sent this much without finishing its handshake is disconnected."""
-TLS_DEADLINE_CHECK_S = 0.5
-"""How often the daemon checks whether a client has kept its handshake waiting for HANDSHAKE_S."""
 TLS_SEND_BYTES_MAX = 32 * 1024
 """The output for one client that is encrypted before the kernel accepts it."""
 
@@ -185,6 +192,8 @@ REACH_S = 4.0
 report the cause."""
 MEMBERS_RETRY_S = 1.0
 """How long a remote client waits before it requests the member list from another member."""
+REMOTE_REFUSALS_MAX = 8
+"""Refused remote clients whose connections stay open for CLOSE_S, so that the reason is certain to arrive."""
 REMOTE_CLIENT_SILENCE_S = 4.0
 """How long the machine of a remote client, or of its member, may leave sent data or probes unacknowledged. This
 tolerates one or two lost packets."""
@@ -476,8 +485,8 @@ messages."""
 RECEIVE_BYTES_MAX = 64 * 1024
 """One read from a link or a client."""
 UNAUTHENTICATED_MAX = 64
-"""Unauthenticated connections, up to a quarter of `RESERVED_FDS`. A further one closes the oldest that has sent
-nothing."""
+"""Unauthenticated connections, up to a quarter of `RESERVED_FDS`. A further one closes the oldest from the host
+that has the most."""
 BACKLOG_MAX = 4096
 """Connections that wait to be accepted, unless `net.core.somaxconn` is lower.
 

@@ -81,7 +81,7 @@ class LoginConnection(Protocol):
     def begin_login(self) -> None:
         """Withdraw the rights of `default`, so that requests behind a rejected password are refused."""
 
-    def log_in(self, login: Login) -> None:
+    def log_in(self, login: Login) -> RequestError | None:
         """Serve all further requests as `login`, and close the connection when that ends."""
 
 

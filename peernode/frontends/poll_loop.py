@@ -112,9 +112,6 @@ class PollLoop(ABC, Generic[C]):
         self.api.runtime.after_turn.append(self.flush)
         # Bound once, because it is called after every request.
         self._now = trio.lowlevel.current_clock().current_time
-        self.api.shared.connection_limit.socket_providers.append(
-            lambda: (sock for sock, _ in self._handlers.values())
-        )
         if self._listener is not None:
             self.listen(self._listener, self.on_accept)
         fd = self._readiness.fileno()

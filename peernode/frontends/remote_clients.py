@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import trio
 
@@ -17,6 +17,7 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.types import NodeId, node_text
 
+from ..limits import CLOSE_S, REMOTE_REFUSALS_MAX
 from ..net.lingering_close import lingering_close
 from ..net.tls import credential_of
 from ..net.tls_stream import TlsStream
@@ -24,25 +25,54 @@ from ..net.tunnel_relay import relay
 from ..runtime.runtime import Runtime
 from .socket.rpc import connection_error, encode
 
+_LINGERING = trio.lowlevel.RunVar[int]("lingering_refusals", 0)
+
 
 async def serve_remote_client(runtime: Runtime, stream: TlsStream, client: ClientIdentity) -> None:
     """Relay a remote client's TLS connection to the socket frontend until it closes or access is revoked."""
     access = RemoteClientAccess(runtime, client.id, credential_of(stream))
     error = None
     if not access.rejection_reason and runtime.attach_remote_client is not None:
-        relay_end, server_end = socket.socketpair()
+        try:
+            relay_end, server_end = socket.socketpair()
+        except OSError as failure:
+            runtime.log.repeated("client.not_accepted", why=str(failure))
+            stream.socket.close()
+            return
+        scope = trio.CancelScope()
+
+        def end_relay() -> None:
+            """Limit the time for the last output, or a client that does not read would keep its descriptors."""
+            scope.relative_deadline = CLOSE_S
+
         with trio.socket.from_stdlib_socket(relay_end) as local:
-            error = runtime.attach_remote_client(server_end, client, _peer_host(stream))
+            fds = stream.socket.fileno(), local.fileno()
+            error = runtime.attach_remote_client(server_end, fds, client, _peer_host(stream), end_relay)
             if error is None:
                 runtime.log.event("program.connected", id=access.name)
-                with access.until_revoked():
+                with scope, access.until_revoked():
                     await relay(stream, local)
                 runtime.log.event("program.disconnected", id=access.name, why=access.rejection_reason)
     if access.rejection_reason:
         error = RequestError(
             "not_allowed", f"this client no longer has access to the cluster: {access.rejection_reason}"
         )
-    await lingering_close(stream, encode(connection_error(error)) if error is not None else b"")
+    with stream.socket:
+        if error is not None:
+            await _refuse(stream, encode(connection_error(error)))
+
+
+async def _refuse(stream: TlsStream, reason: bytes) -> None:
+    """Send the reason of a refusal. Only a few connections wait for it to arrive, because they count in no limit."""
+    if _LINGERING.get() >= REMOTE_REFUSALS_MAX:
+        with suppress(trio.BrokenResourceError):
+            stream.send_now(reason)
+        return
+    _LINGERING.set(_LINGERING.get() + 1)
+    try:
+        await lingering_close(stream, reason)
+    finally:
+        _LINGERING.set(_LINGERING.get() - 1)
 
 
 def _peer_host(stream: TlsStream) -> str:

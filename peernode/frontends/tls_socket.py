@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import suppress
 
 import trio
+from trio.lowlevel import wait_readable, wait_writable
 
 from ..limits import HANDSHAKE_S, TLS_HANDSHAKE_BYTES_MAX, TLS_SEND_BYTES_MAX
 from ..net.certificate_files import describe_tls_error
@@ -48,11 +49,26 @@ class TlsSocket:
         self._unreported_bytes = 0
         """The size of the plaintext that `send` has encrypted, but not yet reported as sent."""
 
-    def continue_handshake(self) -> int:
-        """Advance the handshake. Return the poll event to wait for, or 0 once it is complete.
+    async def handshake(self, turn: trio.Lock) -> bool:
+        """Run the handshake, and return whether it succeeded in time. Call `recv` next, without waiting.
 
-        After that, call `recv` without waiting: a request may have arrived with the end of the handshake.
+        The handshakes of a port share `turn`, so that all other tasks run between two signatures.
         """
+        event = READ
+        try:
+            while event:
+                with trio.move_on_at(self._deadline_s):
+                    await trio.lowlevel.checkpoint_if_cancelled()  # the socket may have been closed
+                    await (wait_readable if event == READ else wait_writable)(self.socket)
+                async with turn:
+                    self.check_deadline()
+                    event = self.continue_handshake()
+        except OSError:
+            return False
+        return True
+
+    def continue_handshake(self) -> int:
+        """Advance the handshake. Return the poll event to wait for, or 0 once it is complete."""
         try:
             self.flush()
             while not self._is_established:

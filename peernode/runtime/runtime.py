@@ -166,7 +166,10 @@ class Runtime:
         self.after_turn: list[Callable[[], None]] = []
         """Callbacks for the end of each turn. The socket frontend uses one to flush its buffered responses."""
         self.attach_remote_client: (
-            Callable[[socket.socket, ClientIdentity, str], RequestError | None] | None
+            Callable[
+                [socket.socket, tuple[int, ...], ClientIdentity, str, Callable[[], None]], RequestError | None
+            ]
+            | None
         ) = None
         """Passes a remote client's connection to the local socket frontend. None if that frontend is not running."""
         self.on_durable: list[Callable[[tuple[Stage, ...]], None]] = []

@@ -50,7 +50,9 @@ def login(api: Api, params: AuthLogin, respond: Responder[Identity], sink: Notif
     if connection.has_other_requests or (sink.has_state and not is_same_user):
         respond(CONNECTION_IN_USE)
         return
-    connection.log_in(new)
+    if (refusal := connection.log_in(new)) is not None:
+        respond(refusal)
+        return
     whoami(api, NoParams(), respond, sink)
 
 

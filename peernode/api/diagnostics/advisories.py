@@ -15,9 +15,9 @@ from peernode.protocol.types import NodeId
 from ...limits import CLIENTS_MAX, RESTART_LOOP_MIN, RESTARTS_APART_S
 from ...responses import NodeFinding
 from ..api import Api, FeatureState
-from ..connection_limit import files_for_clients
+from ..connection_limit import RAISE_FILE_LIMIT_HINT, files_for_clients
 from .findings import warning
-from .health import connection_limit_remedy, network_remedy
+from .health import network_remedy
 
 CLIENTS_WARNING_FRACTION = 0.75
 
@@ -54,15 +54,14 @@ def advisory_findings(api: Api) -> Iterator[NodeFinding]:
         yield warning(
             "network", name, f"the network connection to {name} is poor: {reason}", network_remedy(name)
         )
-    *_, total = api.shared.connection_limit.busiest_client()
-    if (
-        not api.shared.connection_limit.recent_rejection
-        and total > (capacity := min(CLIENTS_MAX, files_for_clients())) * CLIENTS_WARNING_FRACTION
-    ):
+    limit, capacity = api.shared.connection_limit, min(CLIENTS_MAX, files_for_clients())
+    total = sum(not slot.is_idle for group in limit.all.known.groups.values() for slot in group)
+    if limit.recent_shortage is None and total > capacity * CLIENTS_WARNING_FRACTION:
         text = (
             f"{total} clients are connected, which is close to the limit (fewer than {capacity} can connect)"
         )
-        yield warning("clients", api.node.config.name, text, connection_limit_remedy(api))
+        more = f"; if that many are needed, {RAISE_FILE_LIMIT_HINT}" if capacity < CLIENTS_MAX else ""
+        yield warning("clients", api.node.config.name, text, f"check why {limit.all.busiest_client()}{more}")
 
 
 def check_restarts(api: Api) -> Iterator[NodeFinding]:

@@ -15,7 +15,7 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.queries import ClockSkew
 from peernode.protocol.types import node_text
 
-from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, CLIENT_MEMORY_BYTES_MAX, CLIENTS_MAX
+from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, CLIENT_MEMORY_BYTES_MAX
 from ...responses import NodeFinding
 from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
 from ...runtime.outbound import OTHER_CLUSTER
@@ -26,7 +26,6 @@ from ..admin.members import live_names
 from ..admin.store_check import store_problems
 from ..api import Api, escape_non_utf8
 from ..blobs import health as blobs
-from ..connection_limit import RAISE_FILE_LIMIT_HINT
 from ..sharding import health as sharding
 from ..sharding.local_shards import divergent_peers
 from .findings import problem
@@ -114,9 +113,9 @@ def check_divergence(api: Api) -> Iterator[NodeFinding]:
 
 
 def check_connection_limit(api: Api) -> Iterator[NodeFinding]:
-    if reason := api.shared.connection_limit.recent_rejection:
-        text = f"new client connections are being rejected: {reason}"
-        yield problem("clients", api.node.config.name, text, connection_limit_remedy(api))
+    if (shortage := api.shared.connection_limit.recent_shortage) is not None:
+        text = f"client connections are being rejected or closed: {shortage.message}"
+        yield problem("clients", api.node.config.name, text, shortage.hint)
 
 
 def check_client_memory(api: Api) -> Iterator[NodeFinding]:
@@ -176,13 +175,6 @@ def check_bridges(api: Api) -> Iterator[NodeFinding]:
         ]
     for text in texts:
         yield problem("bridges", text, text)
-
-
-def connection_limit_remedy(api: Api) -> str:
-    """Return advice that names the process or host with the most client connections."""
-    client, count, total = api.shared.connection_limit.busiest_client()
-    more = f"; if that many connections are needed, {RAISE_FILE_LIMIT_HINT}" if count < CLIENTS_MAX else ""
-    return f"check {client}, which has {count} of {total} connections{more}"
 
 
 def network_remedy(name: str) -> str:

@@ -50,11 +50,6 @@ class HttpConnection:
         self._is_head = False
 
     @property
-    def is_idle(self) -> bool:
-        """Whether the connection is still waiting for the complete headers of its next request."""
-        return self._h11.their_state is h11.IDLE
-
-    @property
     def client_host(self) -> str:
         """The client's IP address, or an empty string if it has already disconnected."""
         try:

@@ -12,8 +12,6 @@ from typing import TypeVar
 import trio
 from trio.lowlevel import checkpoint, notify_closing, wait_readable, wait_writable
 
-from ...limits import TLS_DEADLINE_CHECK_S
-from ...system.epoll import READ
 from ..tls_socket import TlsSocket
 
 T = TypeVar("T")
@@ -27,17 +25,6 @@ class HttpsStream:
 
     def __init__(self, tls: TlsSocket) -> None:
         self._tls, self.socket = tls, tls.socket
-
-    async def handshake(self) -> bool:
-        """Run the TLS handshake, and return whether it succeeded in time."""
-        try:
-            while event := self._tls.continue_handshake():
-                self._tls.check_deadline()
-                with trio.move_on_after(TLS_DEADLINE_CHECK_S):
-                    await (wait_readable if event == READ else wait_writable)(self.socket)
-        except OSError:
-            return False
-        return True
 
     async def receive_some(self, max_bytes: int) -> bytes:
         return await self._retry(lambda: self._tls.recv(max_bytes), wait_readable)

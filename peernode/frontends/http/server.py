@@ -8,12 +8,8 @@ from contextlib import closing
 import trio
 
 from ...api.api import Api
-from ...api.connection_limit import files_for_clients
-from ...limits import (
-    HTTP_CLIENTS_MAX,
-    HTTP_CLIENTS_RESERVED,
-    HTTP_SEND_BUFFER_BYTES,
-)
+from ...api.connection_limit import ClientPort, ConnectionLimit, Permits, Slot, host_client
+from ...limits import HTTP_CLIENTS_MAX, HTTP_LARGE_RESPONSES_MAX, HTTP_SEND_BUFFER_BYTES
 from ...net.listener import accept
 from ..tls_socket import TlsSocket
 from .config import HttpConfig
@@ -24,34 +20,30 @@ from .session import HttpSession
 
 async def serve(config: HttpConfig, api: Api | None) -> None:
     """Serve HTTP until cancelled. `api` is None while the node starts or stops, when only the probes work."""
-    scopes: dict[HttpConnection, trio.CancelScope] = {}
-    sending_large: set[HttpConnection] = set()
-
-    async def admit(stream: trio.SocketStream | HttpsStream) -> None:
-        is_short_of_fds = (
-            len(scopes) >= HTTP_CLIENTS_RESERVED and stream.socket.fileno() >= files_for_clients()
-        )
-        if is_short_of_fds or len(scopes) >= HTTP_CLIENTS_MAX:  # idle connections must not lock out a probe
-            if (idle := next((it for it in scopes if it.is_idle), None)) is None:
-                return
-            scopes.pop(idle).cancel()
-        stream.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, HTTP_SEND_BUFFER_BYTES)
-        connection = HttpConnection(stream)
-        with scopes.setdefault(connection, trio.CancelScope()):
-            if not isinstance(stream, HttpsStream) or await stream.handshake():
-                await HttpSession(config, api, connection, sending_large).serve()
-        scopes.pop(connection, None)
+    limit = ConnectionLimit(trio.current_time) if api is None else api.shared.connection_limit
+    port = ClientPort(limit, "the HTTP port", HTTP_CLIENTS_MAX)
+    large, handshake_turn = Permits(HTTP_LARGE_RESPONSES_MAX), trio.Lock()
 
     async def serve_one(sock: trio.socket.SocketType, address: str) -> None:
-        with sock:
-            stream = trio.SocketStream(sock)  # also sets TCP_NODELAY
-            if config.certificate is None:
-                await admit(stream)
-                return
-            detached = socket.socket(fileno=sock.detach())
-            detached.setblocking(False)
-            with closing(HttpsStream(TlsSocket(detached, config.certificate, "http", address))) as encrypted:
-                await admit(encrypted)
+        with sock, trio.CancelScope() as scope:
+            client = host_client(address.rpartition(":")[0].strip("[]"))
+            slot = port.admit(Slot(client, (sock.fileno(),), scope.cancel))
+            try:
+                await serve_stream(trio.SocketStream(sock), slot, address)  # also sets TCP_NODELAY
+            finally:
+                slot.release()
+
+    async def serve_stream(stream: trio.SocketStream, slot: Slot, address: str) -> None:
+        stream.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, HTTP_SEND_BUFFER_BYTES)
+        if config.certificate is None:
+            await HttpSession(config, api, HttpConnection(stream), slot, large).serve()
+            return
+        detached = socket.socket(fileno=stream.socket.detach())
+        detached.setblocking(False)
+        tls = TlsSocket(detached, config.certificate, "http", address)
+        with closing(HttpsStream(tls)) as encrypted:
+            if await tls.handshake(handshake_turn):
+                await HttpSession(config, api, HttpConnection(encrypted), slot, large).serve()
 
     def on_accept_error(error: OSError) -> None:
         if api is not None:
@@ -59,5 +51,7 @@ async def serve(config: HttpConfig, api: Api | None) -> None:
 
     with trio.socket.from_stdlib_socket(config.listener.dup()) as listener:
         async with trio.open_nursery() as nursery:
+            if config.token is not None or (api is not None and api.node.config.requires_user):
+                nursery.start_soon(port.enforce_login_deadline)
             while True:
                 nursery.start_soon(serve_one, *await accept(listener, on_accept_error))

@@ -15,6 +15,7 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 from ...api.access.control import ACCESS, Login
 from ...api.api import Api
 from ...api.client_memory import Account
+from ...api.connection_limit import Permits, Slot, host_client, user_client
 from ...limits import (
     HTTP_HEARTBEAT_S,
     HTTP_JSON_BYTES_MAX,
@@ -53,25 +54,24 @@ VARIABLE_PATHS = {route.path.partition("{")[0]: route.path for route in ROUTES i
 class HttpSession:
     """The request loop of one connection. `api` is None while the node starts or stops, when only the probes work.
 
-    `large` is the shared set of connections that currently hold a large request or response.
+    `large` has the permits to hold a large request or response.
     """
 
     def __init__(
-        self, config: HttpConfig, api: Api | None, connection: HttpConnection, large: set[HttpConnection]
+        self, config: HttpConfig, api: Api | None, connection: HttpConnection, slot: Slot, large: Permits
     ) -> None:
         self._config, self._api, self._connection, self._large = config, api, connection, large
+        self._slot, self._host = slot, connection.client_host
         self._scope = trio.CancelScope()
         self._authenticator = (
-            None
-            if api is None
-            else HttpAuthenticator(api, config.token, connection.client_host, self._scope.cancel)
+            None if api is None else HttpAuthenticator(api, config.token, self._host, self._scope.cancel)
         )
-        self._client, self._held_bytes = f"the host {connection.client_host}", 0
+        self._held_bytes = 0
         self._account = (
             None
             if api is None
             else Account(
-                api.shared.client_memory, lambda: self._client, self._scope.cancel, lambda: self._held_bytes
+                api.shared.client_memory, lambda: slot.client, self._scope.cancel, lambda: self._held_bytes
             )
         )
 
@@ -80,12 +80,12 @@ class HttpSession:
         try:
             with self._scope, suppress(HttpDisconnected):
                 while await self._serve_request():
-                    self._large.discard(self._connection)
+                    self._large.release(self._connection)
                     self._hold(0)
         finally:
             if self._account is not None:
                 self._account.close()
-            self._large.discard(self._connection)
+            self._large.release(self._connection)
             if self._authenticator is not None:
                 self._authenticator.log_out()
 
@@ -99,6 +99,7 @@ class HttpSession:
         if self._authenticator is not None:
             response = self._authenticator.with_user_headers(response)
         self._hold(HTTP_STREAM_BYTES if response.stream else len(response.body))
+        self._slot.is_idle = response.stream is None
         try:
             return await self._connection.respond(response)
         finally:
@@ -111,7 +112,6 @@ class HttpSession:
         path, _, query = head.target.decode("ascii").partition("?")
         route, key = match_route(head.method.decode("ascii"), path)
         login = None if route.is_probe else self._admit(route, headers)
-        self._client = f"the user {login.user}" if login else f"the host {self._connection.client_host}"
         self._hold(
             min(
                 int(headers.get("content-length", VALUE_BYTES_MAX * ("transfer-encoding" in headers))),
@@ -123,6 +123,9 @@ class HttpSession:
             HTTP_JSON_BYTES_MAX if route.body_type == JSON else VALUE_BYTES_MAX,
             lambda: self._reserve_large(TOO_MANY_LARGE_REQUESTS),
         )
+        self._slot.is_idle = False
+        if route.is_probe:
+            self._slot.login_checks = 0  # a load balancer keeps its connection, and never logs in
         if api is None:
             return response_without_node(route.path, self._config.activity)
         request = HttpRequest(key, parse_query(route, query), headers, body, login)
@@ -147,7 +150,11 @@ class HttpSession:
                 "audit.denied", frontend="http", address=address, method=route.name, why="cross_origin"
             )
             raise HttpError(CROSS_ORIGIN)
-        return self._authenticator.authenticate(headers.get("authorization", ""))
+        login = self._authenticator.authenticate(headers.get("authorization", ""))
+        if refusal := self._slot.log_in(user_client(login.user) if login else host_client(self._host)):
+            raise HttpError(refusal)
+        self._slot.is_idle = True  # until the body has arrived
+        return login
 
     async def _run_while_connected(self, api: Api, route: HttpRoute, request: HttpRequest) -> HttpResponse:
         """Run a handler that can wait for hours, such as `event.request`, and stop if its client has left."""
@@ -173,9 +180,8 @@ class HttpSession:
             self._account.update()
 
     def _reserve_large(self, refusal: RequestError) -> None:
-        if self._connection not in self._large and len(self._large) >= HTTP_LARGE_RESPONSES_MAX:
+        if not self._large.take(self._connection, self._slot.sharer):
             raise HttpError(refusal)
-        self._large.add(self._connection)
 
 
 def check_needs(api: Api, route: HttpRoute, request: HttpRequest) -> None:

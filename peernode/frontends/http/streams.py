@@ -20,6 +20,7 @@ from peernode.protocol.sharding.watch.tokens import RESYNC_TOKEN, is_sharded_tok
 
 from ...api.access.control import Login
 from ...api.api import Api, FeatureState
+from ...api.connection_limit import Permits
 from ...api.data.event import StreamCursor
 from ...api.subscriptions import NotificationSink, is_large
 from ...limits import (
@@ -41,8 +42,7 @@ class OpenStreams:
     """The open HTTP streaming responses, and their combined memory use."""
 
     def __init__(self) -> None:
-        self.streams: set[NotificationSink] = set()
-        """The notification sinks of the open HTTP streaming responses."""
+        self.permits = Permits(HTTP_STREAMS_MAX)
         self.stream_bytes = 0
         """The total number of unsent bytes queued in HTTP streaming responses."""
         self.starved_streams: set[Callable[[], None]] = set()
@@ -169,7 +169,7 @@ class SseStream:
 
     async def subscribe(self, method: str, params: dict[str, Any]) -> Any:
         """Call the API method that opens the subscription, and return its response. Raises `HttpError`."""
-        if len(self._shared.streams) >= HTTP_STREAMS_MAX:
+        if not self._shared.permits.take(self, self._sink.login.user if self._sink.login else ""):
             raise HttpError(
                 RequestError(
                     "overloaded",
@@ -177,7 +177,6 @@ class SseStream:
                     retryable=True,
                 )
             )
-        self._shared.streams.add(self._sink)
         try:
             return await call_method(self._api, method, params, self._sink)
         except BaseException:
@@ -234,5 +233,5 @@ class SseStream:
     def _close(self) -> None:
         self._shared.starved_streams.discard(self._wake)
         self._set_unsent(0)
-        self._shared.streams.discard(self._sink)
+        self._shared.permits.release(self)
         self._sink.close()

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from peernode.protocol.inputs import Barrier, WaitUntilDurable
 
 from ...api.client_memory import Account
-from ...api.connection_limit import client_name
 from ...limits import CLIENT_BYTES_MAX, CLIENTS_BYTES_MAX, INCREMENTAL_STAGED_BYTES_MAX, RECEIVE_BYTES_MAX
 from ...system.epoll import HANG_UP, READ, WRITE
 from ..poll_loop import PollLoop
@@ -102,7 +101,7 @@ class RedisConnection:
         self._poll_events = 0
         self._account = Account(
             self._context.api.shared.client_memory,
-            lambda: client_name(self.session.user if self.session.login else None, sock),
+            lambda: self.session.slot.client,
             self.close,
             lambda: self._unsent_bytes + self._request_bytes + self.session.state_bytes,
         )
@@ -499,6 +498,7 @@ class RedisConnection:
         del self.session.sessions[self.session.client_id]
         self.session.run_cleanups()
         self._account.close()
+        self.session.slot.release()
         self._transport.close()
 
     def _update_poll_events(self) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 
 import trio
@@ -17,11 +17,14 @@ import trio
 from peernode.protocol.inputs import WaitUntilDurable, WaitUntilWritable
 
 from ...api.api import Api, FeatureState
+from ...api.connection_limit import ClientPort, Slot, host_client
+from ...limits import CLIENTS_MAX
 from ...log import Log
 from ...net.tcp_info import enable_keepalive
-from ..poll_loop import PollLoop, ReadyCallback
-from ..tls_handshakes import TlsHandshakes
+from ...system.epoll import READ
+from ..poll_loop import PollLoop
 from ..tls_socket import TlsSocket
+from .access.login import TOO_MANY_CLIENTS
 from .cluster.batch_runner import BatchRunner
 from .cluster.client_maps import GIVEN_MAPS, count_connections
 from .cluster.commands import CLUSTER_COMMANDS
@@ -60,7 +63,8 @@ class RedisFrontend(PollLoop[PolledClient]):
         self.state = FrontendState(config, self.context, self.sessions, self.locks, nursery)
         self.shards = ShardServices(LocalPrimaries(self.state), Forwarder(api, nursery), nursery)
         self._cluster_listener = config.cluster_listener
-        self._handshakes = TlsHandshakes(self.watch)
+        self._port = ClientPort(api.shared.connection_limit, "the Redis port", CLIENTS_MAX)
+        self._handshake_turn = trio.Lock()
 
     async def serve(self) -> None:
         if (reason := self.state.scripts.no_lua_reason) is not None:
@@ -74,11 +78,10 @@ class RedisFrontend(PollLoop[PolledClient]):
 
     def start_tasks(self, tasks: trio.Nursery) -> None:
         super().start_tasks(tasks)
-        if self.api.shared.certificate is not None:
-            tasks.start_soon(self._handshakes.enforce_deadlines)
+        if not self.state.is_open:
+            tasks.start_soon(self._port.enforce_login_deadline)
 
     def close(self) -> None:
-        self._handshakes.close()
         for session in list(self.sessions.values()):
             session.connection.close()
         self.shards.primaries.close()
@@ -101,38 +104,58 @@ class RedisFrontend(PollLoop[PolledClient]):
         self, accepted: socket.socket, address: tuple[str, int], *, is_cluster: bool = False
     ) -> None:
         accepted.setblocking(False)
-        if self.api.shared.connection_limit.rejection_reason(
-            accepted, len(self.sessions) + len(self._handshakes)
-        ):
-            with accepted:
-                if not self._handshakes:
-                    self._reject(accepted)
-                    return
-                self._handshakes.evict_one()
-                accepted = accepted.dup()  # takes the freed file descriptor instead of a reserved one
         accepted.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         enable_keepalive(accepted, KEEPALIVE_S)
         client = f"{address[0]}:{address[1]}"
+        slot = self._port.admit(Slot(host_client(address[0]), (accepted.fileno(),)))
         if self.api.shared.certificate is None:
-            self._open_connection(accepted, client, is_cluster, None)
-        else:
-            tls = TlsSocket(accepted, self.api.shared.certificate, self.name, client)
-            self._handshakes.start(tls, partial(self._open_connection, accepted, client, is_cluster, tls))
+            self._open_connection(accepted, slot, client, is_cluster, None)
+            return
+        tls, scope = TlsSocket(accepted, self.api.shared.certificate, self.name, client), trio.CancelScope()
 
-    def _reject(self, accepted: socket.socket) -> None:
-        """Tell a client that there are too many, unless that would take a TLS handshake."""
-        if self.api.shared.certificate is None:
-            with suppress(OSError):
-                accepted.send(error("ERR max number of clients reached"))
+        def abort() -> None:
+            scope.cancel()
+            slot.release()
+            tls.close()  # at once, because many more connections can be accepted before the task runs
+
+        async def shake_hands() -> None:
+            is_established = False
+            try:
+                with scope:
+                    is_established = await tls.handshake(self._handshake_turn) and not scope.cancel_called
+            finally:
+                if not is_established:
+                    abort()
+            if is_established and (
+                connection := self._open_connection(accepted, slot, client, is_cluster, tls)
+            ):
+                with self.api.runtime.batch:
+                    self.begin_iteration()
+                    connection.on_ready(READ)
+                    self.end_iteration()
+                self.flush()
+
+        slot.close = abort
+        self._tasks.start_soon(shake_hands)
 
     def _open_connection(
-        self, sock: socket.socket, address: str, is_cluster: bool, tls: TlsSocket | None
-    ) -> ReadyCallback:
+        self, sock: socket.socket, slot: Slot, address: str, is_cluster: bool, tls: TlsSocket | None
+    ) -> RedisConnection | None:
+        """Start serving a client. If it need not log in and there is no room, tell it so and close it."""
+        if self.state.is_open and slot.log_in(slot.client) is not None:
+            slot.release()
+            with closing(tls or sock) as transport, suppress(OSError):
+                transport.send(bytearray(error(TOO_MANY_CLIENTS)))
+            return None
         self.state.connection_count += 1
-        open_session = partial(self._open_session, address, is_cluster)
-        return RedisConnection(sock, self, open_session, self.shards, tls).on_ready
+        open_session = partial(self._open_session, address, is_cluster, slot)
+        connection = RedisConnection(sock, self, open_session, self.shards, tls)
+        slot.close = connection.close
+        return connection
 
-    def _open_session(self, address: str, is_cluster: bool, connection: RedisConnection) -> RedisSession:
+    def _open_session(
+        self, address: str, is_cluster: bool, slot: Slot, connection: RedisConnection
+    ) -> RedisSession:
         return RedisSession(
             self.state,
             connection,
@@ -142,6 +165,7 @@ class RedisFrontend(PollLoop[PolledClient]):
             commands=CLUSTER_COMMANDS if is_cluster else COMMANDS,
             is_cluster=is_cluster,
             locks=self.locks,
+            slot=slot,
         )
 
 

@@ -15,6 +15,7 @@ from peernode.protocol.access.rights import Level, Permission
 from peernode.protocol.access.rows import DEFAULT_USER
 
 from ...api.access.control import Login
+from ...api.connection_limit import Slot
 from ...limits import TRANSACTION_BYTES_MAX
 from .database import RedisDatabase
 from .interfaces import ClientConnection, DeferredReply, IncrementalWork
@@ -42,11 +43,13 @@ class RedisSession:
         commands: Mapping[bytes, Command],
         locks: CommandRouter | None,
         is_cluster: bool = False,
+        slot: Slot | None = None,
     ) -> None:
         self.frontend = frontend
         self.connection = connection
         self.client_id = client_id
         self.address = address
+        self.slot = slot or Slot()
         self.context = frontend.context
         self.sessions = sessions
         """The sessions of all connected clients, by client ID."""

@@ -24,7 +24,7 @@ from peernode.protocol.limits import CHUNK_BYTES_MAX
 
 from ...api.access.control import ACCESS, LOGIN_FAILED, ClientOrigin, Login
 from ...api.client_memory import Account
-from ...api.connection_limit import client_name
+from ...api.connection_limit import Slot, user_client
 from ...api.subscriptions import NotificationSink, is_large
 from ...limits import (
     CLIENT_BYTES_MAX,
@@ -32,7 +32,6 @@ from ...limits import (
     CLIENT_NOTIFICATION_BYTES_MAX,
     CLIENT_REQUESTS_MAX,
     CLIENTS_BYTES_MAX,
-    LARGE_REQUESTS_MAX,
     RECEIVE_BYTES_MAX,
     SMALL_MESSAGE_BYTES,
     UNREAD_BYTES_MAX,
@@ -97,9 +96,13 @@ class SocketConnection:
         is_owner: bool = True,
         origin: ClientOrigin = LOCAL_ORIGIN,
         login: Login | None = None,
+        slot: Slot | None = None,
+        on_close: Callable[[], None] = lambda: None,
     ) -> None:
         sock.setblocking(False)
         self._sock, self._server, self._is_owner = sock, server, is_owner
+        self._slot, self._on_close = slot or Slot(), on_close
+        self._slot.close = self.close
         self._loop = server.loop
         self._parser = RpcMessageParser()
         self._send_buffer = bytearray()
@@ -107,7 +110,7 @@ class SocketConnection:
         """Responses to build once buffer space is available: (request id, request size, method, build function)."""
         self._sink = NotificationSink(self._notify, connection=self)
         self._account = self._sink.account = Account(
-            self._loop.api.shared.client_memory, self._client_name, self.close, self._buffered_bytes
+            self._loop.api.shared.client_memory, lambda: self._slot.client, self.close, self._buffered_bytes
         )
         self.origin = origin
         self._ticket_login = login
@@ -159,13 +162,19 @@ class SocketConnection:
         if self._sink.login is None:
             self._is_admitted, self._has_failed_login = False, True
 
-    def log_in(self, login: Login) -> None:
-        """Serve all further requests as `login`. The end of that login, or of the ticket's, closes the connection."""
+    def log_in(self, login: Login) -> RequestError | None:
+        """Serve all further requests as `login`, or return why there is no room for another of its connections.
+
+        The end of that login, or of the ticket's, closes the connection.
+        """
+        if (refusal := self._slot.log_in(user_client(login.user))) is not None:
+            return refusal
         access, previous = ACCESS.get(self._loop.api), self._sink.login
         if previous is not None and previous is not self._ticket_login:
             access.untrack(previous)
         self._sink.login, self._is_admitted, self._has_failed_login = login, True, False
         access.track(login, partial(self._end_login, login))
+        return None
 
     def on_ready(self, events: int) -> None:
         """Handle the poll events of this socket. A socket error surfaces in the resulting read or write."""
@@ -200,11 +209,9 @@ class SocketConnection:
         return within_own_limits and self._server.held_bytes < CLIENTS_BYTES_MAX
 
     def can_resume(self) -> bool:
-        return self.has_capacity() and (not self._has_large_request or self._may_send_large())
-
-    def _may_send_large(self) -> bool:
-        sending = self._server.sending_large
-        return len(sending) < LARGE_REQUESTS_MAX or self in sending
+        return self.has_capacity() and (
+            not self._has_large_request or self._server.sending_large.is_available(self, self._slot.sharer)
+        )
 
     def flush(self) -> None:
         """Write as much of the buffered output as the socket accepts without blocking."""
@@ -244,7 +251,9 @@ class SocketConnection:
         self._report_held_bytes()
         self._update_poll_events()
         self._server.remove_connection(self)
+        self._slot.release()
         self._sock.close()
+        self._on_close()
 
     # Requests
 
@@ -310,9 +319,7 @@ class SocketConnection:
     def _begin_large_request(self) -> bool:
         """Return whether the rest of a large request may be read now."""
         self._has_large_request = True
-        if may_send := self._may_send_large():
-            self._server.sending_large.add(self)
-        return may_send
+        return self._server.sending_large.take(self, self._slot.sharer)
 
     def _handle(self, message: Any, size: int) -> None:
         if type(message) is list and len(message) == 4:
@@ -407,12 +414,6 @@ class SocketConnection:
 
     def _buffered_bytes(self) -> int:
         return self._held_bytes + self._in_flight * CLIENT_ITEM_BYTES + self._parser.pending_bytes
-
-    def _client_name(self) -> str:
-        login = self._sink.login
-        if login is None and self.origin.frontend == "ticket":
-            return f"the host {self.origin.address}"
-        return client_name(login.user if login else None, self._sock)
 
     # Closing
 

@@ -6,8 +6,9 @@ from typing import Generic, Protocol, TypeVar
 
 import trio
 
+from ...api.connection_limit import Permits
 from ...api.data.put_buffer import PutBuffer
-from ...limits import CLOSE_S, UNREAD_BYTES_MAX
+from ...limits import CLOSE_S, LARGE_REQUESTS_MAX, UNREAD_BYTES_MAX
 from ..poll_loop import PolledConnection, PollLoop
 from .fast_get import FastGetHandler
 
@@ -33,7 +34,7 @@ class ClientRegistry(Generic[C]):
         self.puts = PutBuffer(loop.api)
         self.fast_get = FastGetHandler(loop.api, self.puts)
         self.held_bytes = 0
-        self.sending_large: set[C] = set()
+        self.sending_large = Permits(LARGE_REQUESTS_MAX)
         """The clients that may send the rest of a large request."""
         self.starved: dict[C, None] = {}
         """The clients for which a large notification waits until `held_bytes` has fallen."""
@@ -51,7 +52,7 @@ class ClientRegistry(Generic[C]):
 
     def end_large_request(self, client: C) -> None:
         """Release a connection's permit to send a large request, so that another connection can use it."""
-        self.sending_large.discard(client)
+        self.sending_large.release(client)
         self.loop.wake_paused()
 
     def close_soon(self, client: C) -> None:

@@ -13,18 +13,19 @@ import trio
 
 from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.certificates import ClientIdentity
+from peernode.protocol.types import node_text
 
 from ...api.access.client_login import log_in_client
 from ...api.access.control import ClientOrigin, Login
 from ...api.api import Api
-from ...api.diagnostics.health import connection_limit_remedy
+from ...api.connection_limit import ClientPort, Slot, user_client
 from ...limits import CLIENTS_MAX
 from ...log import Log
 from ...runtime.time_and_random import sleep_aligned
-from ...system.daemon_registry import peer_uid
+from ...system.daemon_registry import peer_credentials, peer_uid
 from ...system.peer_groups import is_peer_in_group
 from ..poll_loop import PollLoop
-from .connection import LOCAL_ORIGIN, SocketConnection
+from .connection import SocketConnection
 from .connection_registry import ClientRegistry
 from .rpc import connection_error, encode
 
@@ -86,6 +87,7 @@ class SocketServer(PollLoop[SocketConnection]):
         super().__init__(listener, api, log)
         self._group, self._restore = group, restore
         self.registry = ClientRegistry(self, nursery)
+        self._port = ClientPort(api.shared.connection_limit, "the local socket", CLIENTS_MAX)
 
     async def serve(self) -> None:
         self.api.runtime.attach_remote_client = self.admit_remote
@@ -93,6 +95,8 @@ class SocketServer(PollLoop[SocketConnection]):
 
     def start_tasks(self, tasks: trio.Nursery) -> None:
         super().start_tasks(tasks)
+        if self.api.node.config.requires_user:
+            tasks.start_soon(self._port.enforce_login_deadline)
         if self._restore is not None:
             tasks.start_soon(self.maintain_socket_file, self._restore)
 
@@ -127,9 +131,14 @@ class SocketServer(PollLoop[SocketConnection]):
         uid = peer_uid(accepted)
         is_owner = uid in (None, 0, os.getuid())
         if is_owner or (self._group is not None and is_peer_in_group(accepted, self._group)):
-            self.admit(
-                accepted, ClientOrigin("socket", "" if uid is None else f"uid {uid}"), is_owner=is_owner
+            process = peer_credentials(accepted)
+            owner = f"process {process[0]}" if process else "the daemon's user"
+            slot = Slot(
+                owner if is_owner else f"the Unix user {uid}", (accepted.fileno(),), is_owner=is_owner
             )
+            origin = ClientOrigin("socket", "" if uid is None else f"uid {uid}")
+            if (refusal := self._admit(accepted, slot, origin)) is not None:
+                _refuse(accepted, refusal)
         elif self._group is None:
             self.log.warning("client.refused", why="the client process belongs to another user")
             accepted.close()
@@ -140,31 +149,44 @@ class SocketServer(PollLoop[SocketConnection]):
                 accepted, RequestError("not_allowed", why, "add its user to that group, and log in again")
             )
 
-    def admit_remote(self, relayed: socket.socket, client: ClientIdentity, host: str) -> RequestError | None:
+    def admit_remote(
+        self,
+        relayed: socket.socket,
+        relay_fds: tuple[int, ...],
+        client: ClientIdentity,
+        host: str,
+        on_close: Callable[[], None],
+    ) -> RequestError | None:
         """Serve a remote client, as the user of its ticket if it has one. If that fails, close it and return why."""
         origin = ClientOrigin("ticket", host)
+        slot = Slot(f"the remote client {node_text(client.id)[:8]}", (relayed.fileno(), *relay_fds))
         login = log_in_client(self.api, client, origin)
-        if isinstance(login, RequestError):
+        refusal = (
+            login if isinstance(login, RequestError) else self._admit(relayed, slot, origin, login, on_close)
+        )
+        if refusal is not None:
             relayed.close()
-            return login
-        self.admit(relayed, origin, login)
-        return None
+        return refusal
 
-    def admit(
+    def _admit(
         self,
         accepted: socket.socket,
-        origin: ClientOrigin = LOCAL_ORIGIN,
+        slot: Slot,
+        origin: ClientOrigin,
         login: Login | None = None,
-        *,
-        is_owner: bool = False,
-    ) -> None:
-        """Start serving a new connection, or send `overloaded` and close it if the limit has been reached."""
+        on_close: Callable[[], None] = lambda: None,
+    ) -> RequestError | None:
+        """Start serving a new connection, or return why there is no room for it."""
         accepted.setblocking(False)
-        if reason := self.api.shared.connection_limit.rejection_reason(accepted, len(self.registry.open)):
-            error = RequestError("overloaded", reason, connection_limit_remedy(self.api), retryable=True)
-            _refuse(accepted, error)
-        else:
-            self.registry.open.add(SocketConnection(accepted, self.registry, is_owner, origin, login))
+        self._port.admit(slot)
+        is_known = login is not None or slot.is_owner or not self.api.node.config.requires_user
+        if is_known and (refusal := slot.log_in(user_client(login.user) if login else slot.client)):
+            slot.release()
+            return refusal
+        self.registry.open.add(
+            SocketConnection(accepted, self.registry, slot.is_owner, origin, login, slot, on_close)
+        )
+        return None
 
 
 def _refuse(accepted: socket.socket, error: RequestError) -> None:

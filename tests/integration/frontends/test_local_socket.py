@@ -388,8 +388,9 @@ def test_writes_on_a_slow_disk_cost_bounded_memory(daemons: Daemons) -> None:
 
 
 ONE_CLIENT_LIMIT = """
-import peernode.api.connection_limit
-peernode.api.connection_limit.CLIENTS_MAX = 1
+from peernode import limits
+limits.CLIENTS_MAX = 1
+limits.OWNER_RESERVED = 0
 """
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -26,7 +25,6 @@ async def test_client_that_is_woken_at_the_stop_does_not_use_the_closed_loop() -
     for _ in range(STOPS):
         api = idle_api()
         vars(api.runtime).update(after_turn=[], poller_fds=[])
-        api.shared.connection_limit = SimpleNamespace(socket_providers=[])
         ours, theirs = socket.socketpair()
         with theirs:
             async with trio.open_nursery() as nursery:

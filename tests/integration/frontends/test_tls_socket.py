@@ -10,8 +10,6 @@ from io import StringIO
 import pytest
 import trio
 
-from peernode.frontends.http.https_stream import HttpsStream
-from peernode.frontends.tls_handshakes import TlsHandshakes
 from peernode.frontends.tls_socket import TlsSocket
 from peernode.limits import HANDSHAKE_S, RECEIVE_BYTES_MAX, TLS_HANDSHAKE_BYTES_MAX
 from peernode.log import Log
@@ -168,29 +166,9 @@ def test_only_the_delays_of_the_client_count(connect):
 
 
 @pytest.mark.trio
-async def test_unfinished_handshakes_are_closed(connect, nursery, autojump_clock):
-    """A silent client is evicted before an older one that has begun. Each handshake has its own deadline."""
-    handshakes, pairs = TlsHandshakes(lambda *_: None), []
-    nursery.start_soon(handshakes.enforce_deadlines)
-    for _ in range(3):
-        pairs.append(connect(trio.current_time))
-        handshakes.start(pairs[-1].server, pytest.fail)
-        await trio.sleep(1)
-    pairs[0].wire.send(b"\x16")
-    pairs[0].server.continue_handshake()
-
-    handshakes.evict_one()
-    assert [it.is_closed for it in pairs] == [False, True, False]
-    await trio.sleep_until(HANDSHAKE_S + 1)
-    assert [it.is_closed for it in pairs] == [True, True, False]
-    await trio.sleep(2)
-    assert pairs[2].is_closed
-
-
-@pytest.mark.trio
-async def test_https_handshake_times_out(connect, autojump_clock):
-    """A silent HTTP client is logged and refused."""
+async def test_handshake_times_out(connect, autojump_clock):
+    """A silent client is logged and refused."""
     pair = connect(trio.current_time)
 
-    assert not await HttpsStream(pair.server).handshake()
+    assert not await pair.server.handshake(trio.Lock())
     assert "did not finish" in pair.log.recent[-1].fields["why"]

@@ -8,11 +8,13 @@ from peernode.protocol.access.rows import DEFAULT_USER
 from peernode.protocol.errors import RequestError
 
 from ....api.access.control import ClientOrigin, Login
+from ....api.connection_limit import host_client, user_client
 from ..database import to_command_error
 from ..resp.encoder import CommandError, error
 from ..session import RedisSession
 
 WRONG_PASSWORD = "WRONGPASS invalid username-password pair or user is disabled."
+TOO_MANY_CLIENTS = "ERR max number of clients reached"
 NO_PASSWORD = (
     "ERR AUTH <password> called without any password configured for the default user. "
     "Are you sure your configuration is correct?"
@@ -36,12 +38,16 @@ def authenticate(session: RedisSession, user: bytes | None, password: bytes) -> 
         _check_shared_password(session, user, password)
     if (login.user if login else DEFAULT_USER) != session.user and _is_in_use(session):
         raise CommandError(SESSION_IN_USE)
+    if session.slot.log_in(user_client(login.user) if login else host_client(_origin(session).address)):
+        raise CommandError(TOO_MANY_CLIENTS)
     _set_login(session, login, is_authenticated=True)
 
 
 def log_out(session: RedisSession) -> None:
     """Return the session to the rights of a new connection."""
     _set_login(session, None, is_authenticated=session.frontend.is_open)
+    if not session.frontend.is_open:
+        session.slot.log_out(host_client(_origin(session).address))
 
 
 def audit_missing_login(session: RedisSession) -> None:
