@@ -65,12 +65,17 @@ async def connect_any_member(credential: Credential) -> TlsStream:
             failures[address] = str(error.__cause__ or error)
             has_failed.set()
 
-    with trio.move_on_after(REACH_S):
-        async with trio.open_nursery() as nursery:
-            for address in credential.addresses:
-                nursery.start_soon(attempt, address, has_failed := trio.Event())
-                with trio.move_on_after(NEXT_MEMBER_S):
-                    await has_failed.wait()
+    try:
+        with trio.move_on_after(REACH_S):
+            async with trio.open_nursery() as nursery:
+                for address in credential.addresses:
+                    nursery.start_soon(attempt, address, has_failed := trio.Event())
+                    with trio.move_on_after(NEXT_MEMBER_S):
+                        await has_failed.wait()
+    except BaseException:
+        for _, stream in connections:
+            stream.socket.close()
+        raise
     if refusals and not connections:
         raise refusals[0]
     if not connections:
