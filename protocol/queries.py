@@ -261,6 +261,10 @@ class NodeQueries:
         """Return the name of the keyspace that a request for `text`, a name or an id, would access."""
         return self._components.keyspaces.canonical_name(text)
 
+    def is_keyspace_used(self, name: str) -> bool:
+        """Return whether a keyspace was created or written to, as far as this node knows."""
+        return self._components.keyspaces.is_used(name)
+
     def keyspace(self, keyspace: int) -> KeyspaceDefinition | None:
         """Return the keyspace with this id, or None if it was not explicitly created."""
         return self._components.keyspaces.by_id(keyspace)

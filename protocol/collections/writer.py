@@ -35,7 +35,13 @@ from ..inputs import ExpireCollection, WriteMembers
 from ..keyspaces.definitions import MEMBERS_KEYSPACE, Keyspaces
 from ..keyspaces.policies import LWW
 from ..kv.counters.reset import CounterReset
-from ..kv.write_validation import DISK_BACKLOGGED, check_item, outdated_members_error, record_keyspace_name
+from ..kv.write_validation import (
+    DISK_BACKLOGGED,
+    check_item,
+    outdated_members_error,
+    record_keyspace_name,
+    resolve_for_write,
+)
 from ..limits import COMMAND_ROWS_MAX, VALUE_BYTES_MAX
 from ..outcomes import Done
 from ..replica.replica import Replica
@@ -112,7 +118,7 @@ class CollectionWriter(Component):
 
     def check_write(self, write: CollectionWrite, time_ms: int) -> RequestError | None:
         """Return the error with which a write would be rejected now, or None if it is allowed."""
-        keyspace = self._keyspaces.resolve(write.keyspace)
+        keyspace = resolve_for_write(self._keyspaces, write.keyspace)
         if isinstance(keyspace, RequestError):
             return keyspace
         if keyspace.policy != LWW:
@@ -217,7 +223,7 @@ class CollectionWriter(Component):
         """Validate and stage a write. Return the response to send once its commit is durable."""
         if (error := self.check_write(write, self._clock.time.time_ms(turn.now))) is not None:
             return error
-        keyspace = self._keyspaces.resolve(write.keyspace)
+        keyspace = resolve_for_write(self._keyspaces, write.keyspace)
         assert not isinstance(keyspace, RequestError)
         full_key = (keyspace.id, write.key)
         record_keyspace_name(turn, self._replica, self._keyspaces, keyspace)

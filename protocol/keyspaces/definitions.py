@@ -323,7 +323,7 @@ class Keyspaces:
         All nodes compare names in NFC, but macOS can produce another form. A name is returned unchanged if a
         definition or keys already exist under that exact spelling.
         """
-        normalized = normalize("NFC", name).strip()
+        normalized = normal_form(name)
         if normalized == name:
             return name
         as_typed = implicit_definition(name)
@@ -342,11 +342,20 @@ class Keyspaces:
         if (cached := self._resolve_cache.get(name)) is not None:
             return cached
         resolved = self._resolve(self.normalize_name(name))
-        if isinstance(resolved, KeyspaceDefinition) and name == normalize("NFC", name).strip():
+        if isinstance(resolved, KeyspaceDefinition) and name == normal_form(name):
             if len(self._resolve_cache) >= KEYSPACE_IDS_CACHED_MAX:
                 self._resolve_cache.clear()
             self._resolve_cache[name] = resolved
         return resolved
+
+    def is_used(self, name: str) -> bool:
+        """Return whether a keyspace was created, or was written to without being created."""
+        if name in self._by_name:
+            return True
+        implicit = implicit_definition(name)
+        return isinstance(implicit, KeyspaceDefinition) and (
+            implicit.id in self._implicit_names or self._holds_keys(implicit.id)
+        )
 
     def _resolve(self, name: str) -> KeyspaceDefinition | RequestError:
         if name in self._reserved:
@@ -498,10 +507,21 @@ def define_sharded(name: str, placement: Placement) -> KeyspaceDefinition:
     return msgspec.structs.replace(definition, id=_hash(encode(definition)))
 
 
-@lru_cache(KEYSPACE_IDS_CACHED_MAX)
+def normal_form(name: str) -> str:
+    """Return a name stripped and in NFC. One that would be too long anyway is left for `check_name` to reject.
+
+    Normalizing takes quadratic time, and NFC composes at most four characters into one.
+    """
+    stripped = name.strip()
+    return normalize("NFC", stripped) if len(stripped) <= 4 * KEYSPACE_CHARS_MAX else name
+
+
 def implicit_definition(name: str) -> KeyspaceDefinition | RequestError:
     """Return the `lww` definition used for a name that was never created, or an error if it is invalid."""
-    return check_name(name) or define(name)
+    return check_name(name) or _define_cached(name)
+
+
+_define_cached = lru_cache(KEYSPACE_IDS_CACHED_MAX)(define)
 
 
 def encode(definition: KeyspaceDefinition) -> bytes:

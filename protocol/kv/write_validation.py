@@ -11,6 +11,7 @@ from ..core.turn import Turn
 from ..errors import RequestError
 from ..inputs import Delete, Put, PutMany
 from ..keyspaces.definitions import (
+    BUILTIN_NAMES,
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
     Keyspaces,
@@ -40,6 +41,22 @@ Write = Put | PutMany | Delete
 
 PreparedWrite = RequestError | KeyAbsent | Callable[[Turn], list[Entry]]
 """The result of validating a write: an error, `KeyAbsent` for a no-op, or a function that stages the write."""
+
+
+def resolve_for_write(keyspaces: Keyspaces, name: str) -> KeyspaceDefinition | RequestError:
+    """Resolve a keyspace name, but refuse the write that would make a built-in keyspace an `lww` one."""
+    resolved = keyspaces.resolve(name)
+    if (
+        isinstance(resolved, RequestError)
+        or resolved.name not in BUILTIN_NAMES
+        or keyspaces.is_used(resolved.name)
+    ):
+        return resolved
+    return RequestError(
+        "invalid",
+        f"the keyspace {resolved.name!r} does not exist yet, and a plain write would make it unfit for locks",
+        "use another keyspace, or acquire a lock first: peernode lock NAME -- true",
+    )
 
 
 def record_keyspace_name(

@@ -55,6 +55,7 @@ from .write_validation import (
     keys_of,
     outdated_members_error,
     record_keyspace_name,
+    resolve_for_write,
     too_few_acks,
     too_few_members,
 )
@@ -147,7 +148,7 @@ class KeyWriter(Component):
 
     def write_keys(self, turn: Turn, write: WriteKeys) -> None:
         """Validate and stage a batch of unconditional writes to an `lww` keyspace."""
-        keyspace = self._keyspaces.resolve(write.keyspace)
+        keyspace = resolve_for_write(self._keyspaces, write.keyspace)
         if isinstance(keyspace, RequestError):
             turn.reply_after_commit(write.ref, keyspace)
         elif keyspace.policy != LWW:
@@ -165,7 +166,7 @@ class KeyWriter(Component):
     def write(self, turn: Turn, write: Write) -> None:
         """Validate a write and apply it locally, or pass it to the coordinator if its keyspace has voters."""
         error = check_write(write)
-        keyspace = self._keyspaces.resolve(write.keyspace)
+        keyspace = resolve_for_write(self._keyspaces, write.keyspace)
         if error is not None:
             turn.reply_after_commit(write.ref, error)
         elif isinstance(keyspace, RequestError):
@@ -209,7 +210,7 @@ class KeyWriter(Component):
 
     def set_expiry(self, turn: Turn, write: SetExpiry) -> None:
         """Change only the expiry of a key, so that no concurrent write is undone."""
-        keyspace = self._keyspaces.resolve(write.keyspace)
+        keyspace = resolve_for_write(self._keyspaces, write.keyspace)
         if isinstance(keyspace, RequestError):
             turn.reply_after_commit(write.ref, keyspace)
             return

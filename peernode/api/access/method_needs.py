@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
-from unicodedata import normalize
 
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.blobs.format import REF_MAGIC
 from peernode.protocol.invalidation import Glob
-from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE
+from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, normal_form
 from peernode.protocol.limits import KEY_BYTES_MAX
 
 from ...method_table import REPORT_TOPIC
@@ -52,8 +51,8 @@ def _key(level: Level, api: Api, params: KeyParams) -> Needs:
 
 
 def _keys(level: Level, api: Api, keyspace: str, keys: list[bytes]) -> Needs:
-    name = key_need(api, level, keyspace).keyspace
-    return [Permission(level, Scope.KEYS, name, key) for key in keys]
+    need = key_need(api, level, keyspace, b"key")
+    return [Permission(level, Scope.KEYS, need.keyspace, key) for key in keys] if need.prefix else [need]
 
 
 def _value(api: Api, params: KvPut | KvResolve) -> Needs:
@@ -89,7 +88,7 @@ def _keyspace(level: Level) -> NeedsRule:
 def _new_keyspace(api: Api, params: KeyspaceCreate) -> Needs:
     """Require the name itself, too: here the id of another keyspace would become a new name."""
     return [
-        Permission(ADMIN, Scope.KEYS, normalize("NFC", params.name).strip()),
+        Permission(ADMIN, Scope.KEYS, normal_form(params.name)),
         key_need(api, ADMIN, params.name),
     ]
 

@@ -13,14 +13,24 @@ from ..api import Api
 READ_STATUS = Permission(Level.READ, Scope.STATUS)
 ADMIN_STATUS = Permission(Level.ADMIN, Scope.STATUS)
 READ_ALL_KEYS = Permission(Level.READ, Scope.ALL_KEYS)
+BRIDGE_DEFAULTS = ("files", "sql")
+"""The keyspaces that bridges create by default, besides those of `sql keep`, which begin with `sql/`."""
 
 NAME_GROUP = re.compile(rb"(redis/|redis-shard/)?+([/:.]*+[^/:.]++[/:.])?")
 """Matches the first part of a name, such as `shop/` or Django's `:1:`, after the topic prefix of a Redis channel."""
 
 
 def key_need(api: Api, level: Level, keyspace_text: str, prefix: bytes = b"") -> Permission:
-    """Return the need for a key or prefix. `keyspace_text` is a name or id, as the client sent it."""
-    return Permission(level, Scope.KEYS, api.node.canonical_keyspace_name(keyspace_text), prefix)
+    """Return the need for a key or prefix. `keyspace_text` is a name or id, as the client sent it.
+
+    The first write to a bridge's default keyspace needs a grant of all its keys. It makes the keyspace an `lww` one,
+    which the bridge cannot use.
+    """
+    name = api.node.canonical_keyspace_name(keyspace_text)
+    is_for_bridge = level is Level.WRITE and (name in BRIDGE_DEFAULTS or name.startswith("sql/"))
+    if is_for_bridge and not api.node.is_keyspace_used(name):
+        prefix = b""
+    return Permission(level, Scope.KEYS, name, prefix)
 
 
 def suggested_grant(need: Permission) -> Permission:

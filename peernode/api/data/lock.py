@@ -35,7 +35,7 @@ from peernode.protocol.commit.request_handlers import format_txn_version
 from peernode.protocol.commit.request_types import ReadSnapshot, TxnCommitted, TxnConflicted, VersionedValue
 from peernode.protocol.errors import DECODE_ERRORS, Outcome, RequestError
 from peernode.protocol.inputs import Assign, Barrier, CreateKeyspace, Expect, QuorumRead, Transact
-from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition
+from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition, id_text
 from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.keyspaces.voter_selection import AUTOMATIC_VOTER_COUNT
 from peernode.protocol.membership.table import MemberState
@@ -55,6 +55,11 @@ LockCallback = Callable[[VersionedValue, "LockValue"], None]
 KEYSPACE = LOCKS_KEYSPACE
 DEFAULT_TTL_MS = 10_000
 FIRST_LOCK_POLL_S = 0.02
+HOLDS_PLAIN_KEYS = RequestError(
+    "exists",
+    f"locks cannot be used, because plain keys were written to the keyspace {KEYSPACE!r} before the first lock",
+    f"delete each key that `peernode ls --keyspace {KEYSPACE}` lists: peernode del --keyspace {KEYSPACE} KEY",
+)
 
 Fence = Annotated[int, msgspec.Meta(ge=1)]
 
@@ -64,6 +69,7 @@ CURRENT_KEYSPACE = -1
 
 
 LEASES = FeatureState(lambda _: LockTracker())
+RETRIES = FeatureState(lambda _: trio.Lock())
 ESTABLISHED: FeatureState[set[int]] = FeatureState(lambda _: set())
 """The ids of the keyspaces that have passed `is_established`."""
 
@@ -175,7 +181,7 @@ def renew(api: Api, params: LockRenew, respond: Responder[LockResponse], sink: N
     def extend(current: VersionedValue, lease: LockValue) -> None:
         extended = msgspec.structs.replace(lease, ttl_ms=params.ttl_ms, renewed=lease.renewed + 1)
         on_committed = partial(respond, {"fence": lease.fence})
-        on_conflict = partial(renew, api, params, respond, sink)
+        on_conflict = partial(retry, api, partial(renew, api, params, respond, sink))
         compare_and_swap(api, params.name, current, extended, on_committed, on_conflict, respond)
 
     with_held_lock(api, params.name, params.fence, extend, respond, sink.login)
@@ -186,12 +192,22 @@ def release(api: Api, params: LockRelease, respond: Responder[LockResponse], sin
 
     def clear_holder(current: VersionedValue, lease: LockValue) -> None:
         on_committed = partial(respond, {"fence": lease.fence})
-        on_conflict = partial(release, api, params, respond, sink)
+        on_conflict = partial(retry, api, partial(release, api, params, respond, sink))
         compare_and_swap(
             api, params.name, current, LockValue(lease.fence), on_committed, on_conflict, respond
         )
 
     with_held_lock(api, params.name, params.fence, clear_holder, respond, sink.login)
+
+
+def retry(api: Api, request: Callable[[], None]) -> None:
+    """Repeat a request that lost a race, one per pass of the event loop: a single commit can defeat thousands."""
+
+    async def run() -> None:
+        async with RETRIES.get(api):
+            request()
+
+    api.runtime.start_task(run)
 
 
 def with_held_lock(
@@ -280,6 +296,11 @@ def ensure_keyspace(api: Api, callback: Callable[[], None], respond: Responder[T
         respond(resolved)
         return
     if api.node.keyspace(resolved.id) is not None:
+        if not resolved.voters:
+            text = f"the keyspace {KEYSPACE!r} was created with the policy {resolved.policy}, so it cannot hold locks"
+            hint = f"delete its keys, then run: peernode keyspace drop {KEYSPACE} --id {id_text(resolved.id)}"
+            respond(RequestError("invalid", text, hint))
+            return
         when_established(api, callback, respond)
         return
     if api.store.queries.is_catching_up:
@@ -307,6 +328,8 @@ def ensure_keyspace(api: Api, callback: Callable[[], None], respond: Responder[T
         if isinstance(outcome, KeyspaceCreated):
             # A definition received from another node may not be durable yet.
             api.dispatch(Barrier(lambda _: when_established(api, callback, respond)))
+        elif isinstance(outcome, RequestError) and outcome.code == "exists":
+            respond(HOLDS_PLAIN_KEYS)
         else:
             respond(outcome)
 

@@ -31,7 +31,13 @@ from ...replica.messages import REFRESH_SINCE, TOMBSTONES_SINCE
 from ...replica.replica import Replica
 from ...replica.store import CorruptRow, corrupt_row_error
 from ...types import CommitNumber, FullKey
-from ..write_validation import DISK_BACKLOGGED, check_item, outdated_members_error, record_keyspace_name
+from ..write_validation import (
+    DISK_BACKLOGGED,
+    check_item,
+    outdated_members_error,
+    record_keyspace_name,
+    resolve_for_write,
+)
 from .layout import (
     COUNTER_PREFIX_BYTES,
     RESET_SUFFIX,
@@ -129,7 +135,7 @@ class Counters(Component):
         turn.reply_after_commit(request.ref, CountResult(outcome) if isinstance(outcome, int) else outcome)
 
     def _increment(self, turn: Turn, request: Increment) -> int | RequestError:
-        keyspace = self._keyspaces.resolve(request.keyspace)
+        keyspace = resolve_for_write(self._keyspaces, request.keyspace)
         if (error := self._check_request(request, keyspace)) is not None:
             return error
         assert isinstance(keyspace, KeyspaceDefinition)
