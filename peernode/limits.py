@@ -20,6 +20,18 @@ LOGIN_S = 30.0
 """How long a connection has to log in where that is required. It allows for a full port's TLS handshakes."""
 MESSAGE_BYTES_MAX = 1 << 20
 """The size of one client request. A larger one fails with `too_large`, and its connection is closed."""
+MESSAGE_VALUES_MAX = 32 * 1024
+"""Elements of all lists and maps in one client request. The largest transaction has about a third of this."""
+LIST_ELEMENTS_MAX = 4096
+"""Elements of one list or map in a client request."""
+TEXT_CHARS_MAX = 8192
+"""The length of a text parameter, such as a name, a version or a ticket. Most have a lower limit of their own, which
+applies after the text is normalized or parsed. Session tokens, contexts and error texts can be longer."""
+UNNORMALIZED_CHARS_MAX = 2048
+"""The length of a text parameter that is not in Unicode form NFKC. Normalizing takes quadratic time, 20 ms for this
+many combining marks, so the squared lengths of a request's texts count together."""
+ECHOED_CHARS_MAX = 300
+"""How much of an unknown name, or of a parser's message, an error repeats."""
 CLIENT_REQUESTS_MAX = 1024
 """Unanswered requests of one client. Beyond this, the daemon stops reading from that client."""
 CLIENT_BYTES_MAX = 8 << 20
@@ -60,6 +72,8 @@ CLIENTS_BATCH_S = 0.05
 """The longest pass over the ready clients. A client can send a thousand requests at once that take milliseconds each,
 and peers must still hear from this node. The time is long enough to keep fast requests together: the puts from one
 read of a socket take 25 ms, and share one commit."""
+HTTP_SLICE_S = 0.01
+"""How long HTTP connections may start new work before peers and timers get their turn."""
 WRITE_BATCH_KEYS = 256
 """The number of client writes at which a batch is passed to the core. Handling that many takes a few milliseconds."""
 WRITE_BATCH_BYTES = 256 * 1024
@@ -103,8 +117,9 @@ REQUEST_CPU_S_MAX = 3.0
 transaction or command that needs more is stopped and rolled back."""
 REQUEST_SLOWDOWN_MAX = 10
 """On a slow machine, these three times are multiplied by its measured slowdown, up to this factor."""
-KEEPALIVE_INTERVAL_S = 0.2
-"""How often a node sends heartbeats during a long Redis request. Peers begin to probe it after 0.7 s of silence."""
+KEEPALIVE_INTERVAL_S = 0.05
+"""How often a node sends heartbeats during a long request. With the step that is running, a heartbeat is then less
+than 100 ms late."""
 TRANSACTION_BYTES_MAX = 64 << 20
 """Memory for the queued commands and watched keys of one Redis transaction: twice what one commit can write."""
 PATTERN_BYTES_MAX = 2100

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypedDict, TypeVar
+from typing import Annotated, Protocol, TypedDict, TypeVar
 
 import msgspec
 
@@ -17,6 +17,9 @@ Responder = Callable[[T | Outcome | Callable[[], T | Outcome]], None]
 The argument is a result (plain maps, lists, bytes and numbers) or a `RequestError`. It can also be a function that
 builds the result, which is called once the client's send buffer has space.
 """
+
+Seeds = Annotated[tuple[str, ...], msgspec.Meta(max_length=256)]
+"""The addresses of members. This is several times as many as a node dials."""
 
 
 class Params(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

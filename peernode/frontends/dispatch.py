@@ -22,7 +22,9 @@ from ..api.rpc_types import Params, Responder
 from ..api.session_tokens import with_session
 from ..api.sharding.methods import with_shards
 from ..api.subscriptions import NotificationSink
+from ..limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, UNNORMALIZED_CHARS_MAX
 from ..method_table import METHOD_TABLE, TEST_ONLY_METHODS
+from .param_sizes import check_sizes
 from .params import parse_params
 
 
@@ -93,17 +95,26 @@ def call(
     sink: NotificationSink,
     puts: PutBuffer,
     is_owner: bool = True,
+    size: int = MESSAGE_BYTES_MAX,
 ) -> None:
     """Look up an RPC method, check permissions and parameters, and call it.
 
     The result or error goes to `respond`, and notifications go to `sink`. `is_owner` is True if the client runs as
     root or as the daemon's user. If `sink` has a login, only that user's grants count.
 
+    `size` is that of the encoded request, if it is known.
+
     A `kv.put` may only be added to `puts`, which the caller must submit.
     """
     method = (METHODS if api.runtime.faults is None else METHODS_WITH_FAULTS).get(name)
     if method is None:
-        respond(RequestError("unknown_method", f"there is no method {name!r}", "api.info lists the methods"))
+        respond(
+            RequestError(
+                "unknown_method",
+                f"there is no method {name[:ECHOED_CHARS_MAX]!r}",
+                "api.info lists the methods",
+            )
+        )
         return
     api.shared.requests += 1
     if sink.on_request is not None:
@@ -122,8 +133,11 @@ def call(
     try:
         checked = parse_params(method.params, params)
     except (msgspec.ValidationError, TypeError) as error:
-        text = str(error).replace("Expected `bytes`", "Expected `bytes` or text")
+        text = str(error)[:ECHOED_CHARS_MAX].replace("Expected `bytes`", "Expected `bytes` or text")
         respond(RequestError("invalid", f"{name}: {text}"))
+        return
+    if size > UNNORMALIZED_CHARS_MAX and (refusal := check_sizes(checked)) is not None:
+        respond(refusal)
         return
     needs = None if login is None and name in DATA_METHODS else needs_of(api, name, checked)
     if login is not None:

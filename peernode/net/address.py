@@ -22,7 +22,7 @@ from ..text.pasted_input import normalize_pasted
 from .tcp_info import FirewallRejected, detect_firewall_rejection
 
 DEFAULT_PORT = 7755
-SCHEME = re.compile(r"[a-z][a-z0-9+.-]*://", re.IGNORECASE)
+SCHEME = re.compile(r"\A(?:[a-z][a-z0-9+.-]*://)+", re.IGNORECASE)
 STREAM_ERRORS = (trio.BrokenResourceError, trio.ClosedResourceError)
 
 

@@ -39,7 +39,7 @@ from ...runtime.outbound import OTHER_CLUSTER, identify_foreign_listener
 from ..access.replication import confirm_revocations
 from ..access.user import WaitMs
 from ..api import Api
-from ..rpc_types import EmptyResponse, Params, Responder
+from ..rpc_types import EmptyResponse, Params, Responder, Seeds
 from .claims import settled_survey
 from .keyspace import replace_voters
 
@@ -74,7 +74,7 @@ class ClusterRevoke(Params, frozen=True):
 
 
 class ClusterJoin(Params, frozen=True):
-    seeds: tuple[str, ...] = ()
+    seeds: Seeds = ()
     ticket: str | None = None
 
 

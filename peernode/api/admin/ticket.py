@@ -16,13 +16,13 @@ from peernode.protocol.outcomes import Done, TicketCreated
 from peernode.protocol.recovery.first_sync import NOT_FORMED
 from peernode.protocol.types import node_text
 
-from ...limits import USER_CHANGE_WAIT_MS
+from ...limits import ECHOED_CHARS_MAX, USER_CHANGE_WAIT_MS
 from ...net.address import join_address, split_address
 from ...net.local_addresses import WILDCARD_HOSTS, external_hosts, reaches_listener
 from ..access.replication import caller_uid, store_change
 from ..access.user import WaitMs, check_user_name
 from ..api import Api
-from ..rpc_types import NoParams, Params, Responder
+from ..rpc_types import NoParams, Params, Responder, Seeds
 from ..subscriptions import NotificationSink
 
 LOOPBACK = "127.0.0.1"
@@ -40,7 +40,7 @@ class TicketCreate(Params, frozen=True):
 
     ttl_ms: int = TICKET_TTL_MS
     uses: int = 1
-    seeds: tuple[str, ...] = ()
+    seeds: Seeds = ()
     client: bool = False
     user: str | None = None
 
@@ -85,7 +85,7 @@ def create(
         respond(
             RequestError(
                 "not_allowed",
-                f"{', '.join(params.seeds)} is not an address of this cluster",
+                f"{', '.join(params.seeds)[:ECHOED_CHARS_MAX]} is not an address of this cluster",
                 "on any member of the cluster that you want to join, run: peernode invite",
             )
         )

@@ -13,9 +13,11 @@ from typing import Any
 import msgspec
 
 from ...api.rpc_types import Params
+from ...limits import LIST_ELEMENTS_MAX, MESSAGE_VALUES_MAX
 from ...text.json_bytes import as_json
 
 BASE64_SUFFIX = "_b64"
+WHITESPACE = dict.fromkeys(b" \t\n\r\v\f")
 SCHEMA_REFERENCE = "#/components/schemas/{name}"
 
 
@@ -39,12 +41,28 @@ def to_json_form(value: object) -> object:
     return fields
 
 
+def decode_json(document: bytes) -> object:
+    """Decode a request body, unless it has more values than a socket message may have. Raises `ValueError`."""
+    if count_separators(document) > MESSAGE_VALUES_MAX:
+        # Without escaped backslashes and quotes, every second part between quotes is a string.
+        parts = document.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 4 * MESSAGE_VALUES_MAX)
+        if count_separators(b"".join(parts[::2])) > MESSAGE_VALUES_MAX:
+            raise ValueError(f"they have more than {MESSAGE_VALUES_MAX} values")
+    return msgspec.json.decode(document)
+
+
+def count_separators(document: bytes) -> int:
+    return sum(map(document.count, (b",", b"[", b"{")))
+
+
 def from_json_form(fields: Mapping[str, object]) -> dict[str, object]:
     """Decode the `_b64` fields of parameters and of the objects in their lists. Raises `ValueError`."""
     params: dict[str, object] = {}
     for name, field in fields.items():
         if field is None:  # statically typed languages send omitted fields as null
             continue
+        if isinstance(field, list | dict) and len(field) > LIST_ELEMENTS_MAX:
+            raise ValueError(f"`{name}` has more than {LIST_ELEMENTS_MAX} elements")
         if (plain := name.removesuffix(BASE64_SUFFIX)) in params:
             raise ValueError(f"give only one of `{plain}` and `{plain}{BASE64_SUFFIX}`")
         if plain != name:
@@ -85,7 +103,7 @@ def _decode(name: str, text: object) -> bytes:
     """Decode base64 in either alphabet of RFC 4648, with or without padding and line breaks."""
     if not isinstance(text, str):
         raise ValueError(f"`{name}` must be a string in base64")
-    digits = "".join(text.split()).replace("-", "+").replace("_", "/")
+    digits = text.translate(WHITESPACE).replace("-", "+").replace("_", "/")
     try:
         return b64decode(digits + "=" * (-len(digits) % 4), validate=True)
     except ValueError:

@@ -16,7 +16,7 @@ from ...text.pasted_input import as_utf8
 from ..dispatch import METHODS
 from ..params import by_name, parse_params
 from .api_adapter import call_for, params_of
-from .json_forms import from_json_form
+from .json_forms import decode_json, from_json_form
 from .kv_routes import whole_value
 from .messages import HttpError, HttpRequest, HttpResponse, encode_json, invalid
 
@@ -68,7 +68,7 @@ async def keyspaces(api: Api, request: HttpRequest) -> HttpResponse:
 def json_params(request: HttpRequest, method: str) -> dict[str, Any]:
     """Return the parameters in a request's JSON body, whatever its Content-Type. Raises `HttpError`."""
     try:
-        document = msgspec.json.decode(as_utf8(whole_value(request)).strip() or b"{}")
+        document = decode_json(as_utf8(whole_value(request)).strip() or b"{}")
         params = from_json_form(by_name(METHODS[method].params, {} if document is None else document))
         # The methods rely on the limits of a socket message, which include integers of at most 64 bits.
         size = len(msgspec.msgpack.encode(params))

@@ -335,7 +335,9 @@ class SocketConnection:
                 if self._has_failed_login and name not in ANONYMOUS_METHODS:
                     respond(LOGIN_FAILED)
                     return
-                call(self._loop.api, name, params, respond, self._sink, self._server.puts, self._is_owner)
+                call(
+                    self._loop.api, name, params, respond, self._sink, self._server.puts, self._is_owner, size
+                )
                 return
         match message:
             case [2, str() | bytes() as method, _]:

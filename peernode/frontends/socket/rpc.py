@@ -12,8 +12,8 @@ import msgspec
 
 from peernode.protocol.errors import RequestError
 
-from ...limits import MESSAGE_BYTES_MAX, RECEIVE_BYTES_MAX, SMALL_MESSAGE_BYTES
-from .unpacker import ESCAPES, new_unpacker, restore_bytes
+from ...limits import ECHOED_CHARS_MAX, MESSAGE_BYTES_MAX, RECEIVE_BYTES_MAX, SMALL_MESSAGE_BYTES
+from .unpacker import ESCAPES, ValueCounter, new_unpacker, restore_bytes, unpack_counting
 
 REQUEST, RESPONSE, NOTIFICATION = 0, 1, 2
 UNKNOWN_REQUEST_ID = 0
@@ -44,11 +44,6 @@ class RpcMessageParser:
 
     def __init__(self) -> None:
         self._unpacker = new_unpacker()
-        self._escape_count = ESCAPES.count
-        """The value of `ESCAPES.count` when this parser last scanned a message for non-UTF-8 strings.
-
-        All connections share that counter, so another client's input can cause a harmless extra scan.
-        """
         self._fed_bytes = self._parsed_bytes = 0
         """The number of bytes fed to the current unpacker, and the offset where its last complete message ends."""
         self._chunks: list[bytes] = []
@@ -89,27 +84,36 @@ class RpcMessageParser:
             return None  # avoid the unpacker's exception, which costs more than parsing a small message
         try:
             if self._is_skipping:
-                self._unpacker.skip()
-                if self._unpacker.tell() > MESSAGE_BYTES_MAX:
-                    raise RpcProtocolError("too_large", TOO_LARGE)
-                self._restart(is_skipping=False)
-            message = self._unpacker.unpack()
-            if self._escape_count != ESCAPES.count:
-                self._escape_count, message = ESCAPES.count, restore_bytes(message)
+                message, size = self._finish_skipping()
+            else:
+                message, end = self._unpacker.unpack(), self._unpacker.tell()
+                size, self._parsed_bytes = end - self._parsed_bytes, end
+            if ESCAPES.count:
+                ESCAPES.count, message = 0, restore_bytes(message, ValueCounter())
         except msgpack.OutOfData:
+            ESCAPES.count = 0
             if self.pending_bytes > MESSAGE_BYTES_MAX:
                 raise RpcProtocolError("too_large", TOO_LARGE) from None
             if not self._is_skipping:
                 self._restart(is_skipping=True)
             return None
         except PARSE_ERRORS as error:
+            ESCAPES.count = 0
             reason = str(error) or type(error).__name__
             raise RpcProtocolError("invalid", f"the message cannot be decoded: {reason}") from None
-        end: int = self._unpacker.tell()
-        size, self._parsed_bytes = end - self._parsed_bytes, end
         if size > MESSAGE_BYTES_MAX:
             raise RpcProtocolError("too_large", TOO_LARGE)
         return message, size
+
+    def _finish_skipping(self) -> tuple[object, int]:
+        """Decode the message that has arrived in parts. Raises `msgpack.OutOfData` if it is still incomplete."""
+        self._unpacker.skip()
+        if (size := self._unpacker.tell()) > MESSAGE_BYTES_MAX:
+            raise RpcProtocolError("too_large", TOO_LARGE)
+        received = b"".join(self._chunks)
+        self._chunks, self._parsed_bytes = [received], size
+        self._restart(is_skipping=False)
+        return unpack_counting(memoryview(received)[:size]), size
 
     def _restart(self, *, is_skipping: bool) -> None:
         """Give the bytes that are not parsed yet to a new unpacker."""
@@ -131,7 +135,8 @@ def connection_error(error: RequestError) -> Message:
 
 
 def as_text(method: str | bytes) -> str:
-    """Return a method name as a string. Some client libraries send it as bytes."""
+    """Return a method name as a string. Some client libraries send it as bytes. A long one is cut off."""
+    method = method[:ECHOED_CHARS_MAX]
     return method.decode(errors="backslashreplace") if isinstance(method, bytes) else method
 
 
