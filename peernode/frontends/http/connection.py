@@ -17,6 +17,7 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 from ...limits import HTTP_HEAD_BYTES_MAX, HTTP_LINGER_S, HTTP_WAIT_S, RECEIVE_BYTES_MAX
 from .https_stream import HttpsStream
 from .messages import HttpError, HttpResponse
+from .pacer import wait_for_slice
 
 DEFAULT_HEADERS = {
     "cache-control": "no-cache",
@@ -150,6 +151,7 @@ class HttpConnection:
         try:
             while (event := self._h11.next_event()) is h11.NEED_DATA:
                 self._h11.receive_data(await self._receive(deadline_s))
+                await wait_for_slice()
         except h11.RemoteProtocolError as error:
             cause, hint = str(error)[:100], ""
             if cause.startswith("illegal header"):  # h11 quotes the header, which may hold a password

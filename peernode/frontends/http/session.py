@@ -31,6 +31,7 @@ from .connection import HttpConnection, HttpDisconnected
 from .cross_origin import CROSS_ORIGIN, is_cross_origin
 from .messages import JSON, HttpError, HttpRequest, HttpResponse, invalid
 from .node_status import response_without_node
+from .pacer import wait_for_slice
 from .routes import KEY, ROUTES, HttpRoute
 
 TOO_MANY_LARGE_RESPONSES = RequestError(
@@ -82,6 +83,7 @@ class HttpSession:
                 while await self._serve_request():
                     self._large.release(self._connection)
                     self._hold(0)
+                    await wait_for_slice()  # the next request may have been received already
         finally:
             if self._account is not None:
                 self._account.close()
