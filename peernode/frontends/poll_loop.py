@@ -147,6 +147,8 @@ class PollLoop(ABC, Generic[C]):
                         break  # the remaining clients go first in the next iteration
                 self.end_iteration()
             self.flush()
+            if self.is_iteration_over():
+                await trio.lowlevel.checkpoint()  # peers and timers wait for one full iteration, not for two
             # Poll now, so that new requests wait for at most one such iteration, whichever task trio schedules
             # next.
             self._poll_once()

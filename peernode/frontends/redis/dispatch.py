@@ -65,6 +65,8 @@ class CommandDispatcher:
         """The generator that is loading the collection indexes for the current request, or None if no load is in
         progress.
         """
+        self._loading_request: list[bytes] | None = None
+        """The request that is waiting for its indexes. It stays authorized, because losing a grant ends the login."""
 
     def execute(self, arguments: list[bytes] | OversizedRequest) -> bytes | DeferredReply:
         """Validate a request, then run it or queue it in the open transaction, and return the reply."""
@@ -115,6 +117,8 @@ class CommandDispatcher:
 
     def _refusal(self, command: Command, arguments: list[bytes]) -> bytes | None:
         """Return the error reply if the session's user may not run a command."""
+        if arguments is self._loading_request and not self._session.has_login_ended:
+            return None
         try:
             authorize(self._session, command, arguments)
         except CommandError as failure:
@@ -201,6 +205,7 @@ class CommandDispatcher:
         )
         if next(self._index_loader, True):
             self._index_loader = None
+        self._loading_request = None if self._index_loader is None else arguments
         return self._index_loader is None
 
     def _run_limited(self, command: Command, arguments: list[bytes]) -> bytes | DeferredReply:

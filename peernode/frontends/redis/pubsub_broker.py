@@ -176,7 +176,9 @@ class PubSubBroker:
         self.remote.mark_changed(channel)
 
     def unsubscribe_all(self, session: Subscriber) -> None:
-        for channel in list(session.subscriptions):
+        for number, channel in enumerate(list(session.subscriptions), 1):
+            if number % 1000 == 0:
+                self._context.budget.keep_alive()
             self._remove(session, channel)
 
     # Messages

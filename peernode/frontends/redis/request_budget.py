@@ -135,6 +135,7 @@ class RequestBudget:
         except RequestStopped:
             self._runtime.send_keepalive()  # a large rollback is the longest stretch without a keepalive
             while len(self._undo) > undo_length:
+                self.keep_alive()
                 self._undo.pop()()
             if roll_back is not None:
                 roll_back()

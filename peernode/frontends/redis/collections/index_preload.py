@@ -10,6 +10,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterator
 from functools import lru_cache
+from time import monotonic
 
 from peernode.protocol.errors import RequestError
 from peernode.protocol.limits import COLLECTION_CACHE_BYTES_MAX
@@ -25,6 +26,11 @@ SLICES_MAX = 5000
 
 Even the largest index needs fewer, so the limit only ends a load that is repeatedly evicted from the cache.
 """
+SLICE_S_MIN = 0.02
+"""How long a slice loads indexes even if the poll iteration is over.
+
+The request is routed again before each slice, which alone uses up the iteration if it has many keys.
+"""
 INDEXED_NAMES = frozenset(name for name, command in COMMANDS.items() if command.indexed is not None)
 
 
@@ -37,6 +43,7 @@ def load_indexes(
     """
     context, collections = session.context, session.database.queries.collections
     keys, loaded_bytes = dict.fromkeys(indexed_keys(session, command, arguments)), 0
+    resumed_s = monotonic()
     for key in keys:
         try:
             full_key = session.database.id, key
@@ -53,8 +60,9 @@ def load_indexes(
             loaded_bytes += 0 if isinstance(index, RequestError) else index.memory_bytes
             if loaded_bytes > COLLECTION_CACHE_BYTES_MAX:
                 return  # further indexes would evict the first ones
-            if is_iteration_over():
+            if is_iteration_over() and monotonic() >= resumed_s + SLICE_S_MIN:
                 yield False
+                resumed_s = monotonic()
 
 
 def indexed_keys(session: RedisSession, command: Command, arguments: list[bytes]) -> list[bytes]:

@@ -13,6 +13,7 @@ from collections.abc import Container
 
 from peernode.protocol.types import NodeId
 
+from ..collections.listing import iter_with_budget
 from ..globs import compile_glob
 from ..interfaces import DeferredReply, IncrementalWork
 from ..resp.encoder import CommandError, array, bulk, excerpt, number
@@ -52,6 +53,7 @@ def unsubscribe_command(kind: str) -> Command:
         for channel_name in arguments[1:] or [
             it for channel_kind, it in session.subscriptions if channel_kind == kind
         ]:
+            session.context.budget.keep_alive()
             session.frontend.pubsub.unsubscribe(session, (kind, channel_name))
             replies.append(encode_confirmation(session, name, kind, channel_name))
         return b"".join(replies) or encode_confirmation(session, name, kind, None)
@@ -116,7 +118,13 @@ def encode_counts(
 ) -> bytes:
     """Encode the number of subscribers of each channel on this node and on `others`, or on all if that is None."""
     count = session.frontend.pubsub.subscriber_count
-    return array([part for it in names for part in (bulk(it), number(count((kind, it), others)))])
+    return array(
+        [
+            part
+            for it in iter_with_budget(session, names)
+            for part in (bulk(it), number(count((kind, it), others)))
+        ]
+    )
 
 
 def numpat(session: RedisSession, _: list[bytes]) -> bytes:
