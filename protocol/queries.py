@@ -216,11 +216,16 @@ class NodeQueries:
         """Return the signatures of the revocations that are durable on this node."""
         return self._components.store.records(REVOCATION_RECORD)
 
-    def may_serve(self, member: Member) -> bool:
-        """Return whether a member is running or expected back, as it is after a mere stop."""
+    def may_return(self, member: Member) -> bool:
+        """Return whether a member is running or can start again, as it can after a mere stop."""
         return member.state is not MemberState.LEFT or not (
-            member.record.departed or self.bans.is_banned(member.node) or self.is_replaced(member.node)
+            member.record.departed or self.bans.is_banned(member.node)
         )
+
+    def may_serve(self, member: Member) -> bool:
+        """Like `may_return`, but a stopped member whose name a running one has taken is not expected back."""
+        is_stopped = member.state is MemberState.LEFT
+        return self.may_return(member) and not (is_stopped and self.is_replaced(member.node))
 
     def is_known_member(self, node: NodeId) -> bool:
         """Return whether `node` is this node, a listed member or a forgotten one."""

@@ -157,10 +157,10 @@ class Confirmations:
         return [it for it in members if it.node not in self._confirmed]
 
     def _awaits(self, member: Member) -> bool:
+        if self._change is Change.REVOCATION:
+            return self._api.node.may_return(member)  # a thief may be the one who has taken its name
         if not self._api.node.may_serve(member):
             return False
-        if self._change is Change.REVOCATION:
-            return True
         if member.state is MemberState.ALIVE and self._must_ask(member) and not member.record.knows_users:
             return False  # an older version cannot be asked, and logs no user in
         if self._change is Change.ADDITION:

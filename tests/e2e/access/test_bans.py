@@ -69,6 +69,21 @@ def test_stopped_member_is_named_until_it_has_left(daemons):
         node.call("cluster.revoke", name="c" * 51 + "a", wait_ms=20)
 
 
+def test_ban_waits_for_a_stopped_member_whose_name_is_taken(daemons):
+    """A thief can join under any name, so a namesake's confirmation does not count for a stopped member."""
+    a, b = daemons.start("ab")
+    await_first_syncs(a, b)
+    with a.connect() as node:
+        assert b.terminate() == 0
+        wait_until(lambda: a.state_of("b") == "left")
+        namesake = daemons("b", "other").start("--ticket", node.call("ticket.create")["ticket"])
+        await_first_syncs(a, namesake)
+        error = failure_of(node, "cluster.revoke", name=UNKNOWN_ID, wait_ms=500)
+        assert any(it.startswith("b (the former member ") for it in error.details["members"])
+        node.call("cluster.forget", name="b")
+        node.call("cluster.revoke", name=UNKNOWN_ID, **PATIENT)
+
+
 def test_ban_waits_for_a_witness(daemons):
     """A witness can admit nodes and relay changes of users, so it must confirm a ban too."""
     a = daemons("a").start()
