@@ -21,6 +21,7 @@ class RunOptions:
     tags: dict[str, str] = field(default_factory=dict)
     log_level: str = "info"
     votes: bool = True
+    no_relay: bool = False
     witness: bool = False
     socket_group: str | None = None
     """The name or id of a Unix group whose users may also use keys, events and the cache through the socket."""

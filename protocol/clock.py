@@ -10,7 +10,7 @@ offset of 0. For an even count, the median is the mean of the middle two. A disc
 median. Nodes measure only steady clocks, never corrected ones, so corrections cannot feed back. Of the last 8
 samples of a peer, the one with the shortest round trip is used: when nodes stall, one in eight raw samples is wrong
 by a quarter second, but none of the selected ones is. If a round trip takes seconds, only the part of the offset
-that the delay cannot explain is used.
+that the delay cannot explain is used. A node behind NAT learns the other sites' offsets from a hub.
 
 A clock that is more than a day behind its own node's timestamps has *lost* the time, as when a machine without a
 battery boots at some old date. Such a clock has no vote unless all clocks have lost the time. Otherwise the time of
@@ -163,6 +163,11 @@ class ClusterTime:
             self._best[peer] = min(samples)
             insort(self._clocks, (is_lost, self._best[peer][1]))
             self._update_correction()
+
+    def advertised_offset_ms(self, peer: NodeId) -> int | None:
+        """Return what to add to our steady time to get the time that a peer advertises, or None if it is unknown."""
+        best = self._best.get(peer)
+        return None if best is None else round(best[1]) + LOST_FLAG * (peer in self._lost_peers)
 
     def forget(self, peer: NodeId) -> None:
         """Remove the clock of a former member from the median."""

@@ -20,6 +20,7 @@ class Config(msgspec.Struct, frozen=True):
     protocol_min: int = 1
     protocol_max: int = PROTOCOL_MAX
     votes: bool = True  # whether this node may become a voter of a coordinated keyspace
+    relays: bool = True  # whether this node relays between members that cannot dial each other
     is_witness: bool = False  # whether this node votes without a full replica (replica/witness.py)
     redis_cluster: str = ""  # the advertised address of the Redis Cluster port, if there is one
     expected_members: int = 0  # how many new nodes form a cluster from a secret; with 0, this node only joins
@@ -157,6 +158,15 @@ class Config(msgspec.Struct, frozen=True):
     """
     avoid_s: float = 10.0
     """How long a ring neighbor is skipped after a failed dial, unless its state is decided sooner."""
+    unlinked_s: float = 10.0
+    """How long a member behind NAT has no link before it is dead. This outlasts a redial after a dropped mapping."""
+    relayed_silence_s: float = 5.0
+    """A relayed link that is silent for this long is closed, although the relay still has links to both ends."""
+    relay_retry_s: float = 2.0
+    """How long a node first waits for a relayed link, which takes about six round trips. The time then doubles."""
+    relay_retry_max_s: float = 16.0
+    redial_indirect_max_s: float = 300.0
+    """The longest interval between dials to a member that is reached through a relay."""
     idle_link_s: float = 60.0
     """How long a link between nodes that are not overlay neighbors stays open after a message last needed it."""
 

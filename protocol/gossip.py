@@ -9,7 +9,8 @@ being sent to nodes that have it. On a new link, both ends exchange their positi
 In a cluster too large for a full mesh, messages are also relayed eagerly, along one spanning tree per author. An
 author's first message is flooded over all links, and a node that receives a duplicate asks that peer to stop
 (`Prune`). The remaining links form a tree of the fastest paths. If the tree breaks, announcements trigger a `Want`
-as usual, which grafts that link onto the tree.
+as usual, which grafts that link onto the tree. A member that relays for members behind NAT forwards their messages
+in the same way (membership/relays/routes.py).
 
 Duplicates are detected by (author, run, seq) before their signature is verified. Messages are delivered in any
 order, so their meaning must not depend on order. Messages that no peer retains are given up, counted, and left to
@@ -49,6 +50,7 @@ from .wire.registry import MessageRoute, MessageStream
 if TYPE_CHECKING:
     from .links.peer import PeerLink
     from .membership.record import Heartbeat
+    from .membership.relays.routes import Routes
 
 RUNS_PER_AUTHOR = 2
 """How many runs of each author are tracked. Messages from before its last restart may still be in flight."""
@@ -161,7 +163,9 @@ class Gossip(Component):
         me: StreamId,
         relays: Callable[[], bool] = lambda: False,
         is_known: Callable[[StreamId], bool] = lambda _: True,
+        routes: Routes | None = None,
     ) -> None:
+        self._routes = routes
         self._config, self._me, self._relays, self._is_known = config, me, relays, is_known
         self._pruned: dict[LinkId, set[NodeId]] = {}
         """For each link, the authors whose messages are not pushed eagerly on it."""
@@ -219,7 +223,10 @@ class Gossip(Component):
         if state is None or not state.has(seq):
             return False
         self.duplicates += 1
-        if self._relays() and author not in self._pruned.get(link, (author,)):
+        is_forwarded = self._relays() or (
+            self._routes is not None and self._routes.is_forwarder(link, author)
+        )
+        if is_forwarded and author not in self._pruned.get(link, (author,)):
             self._pruned[link].add(author)
             self._pending_prunes.append((link, author))
         return True
@@ -241,9 +248,13 @@ class Gossip(Component):
     def relay(self, turn: Turn, link: LinkId, author: NodeId, frame: bytes, *, bulk: bool) -> None:
         """Forward a new message along its author's broadcast tree. Does nothing in a full mesh."""
         if self._relays():
-            others = self.eager_links(author, (other for other in self._pruned if other != link))
-            if others:
-                turn.emit(Send(others, frame, bulk))
+            links: Iterable[LinkId] = self._pruned
+        elif self._routes is not None and self._routes.has_nat:
+            links = self._routes.forwarding_links(author)
+        else:
+            return
+        if others := self.eager_links(author, (other for other in links if other != link)):
+            turn.emit(Send(others, frame, bulk))
 
     def retain(self, author: NodeId, run: int, seq: int, frame: bytes) -> None:
         """Record a message as received, and cache it for peers. It must be our own or have a verified signature."""

@@ -240,6 +240,8 @@ SEEDS_MAX = 32
 """Seed addresses, which are dialed without knowing which node is there."""
 KNOWN_PEERS_MAX = 8
 """Member addresses that are stored outside the database. A node needs only one of them to answer."""
+NEIGHBORS_MAX = 512
+"""Members in one list of a node's contacts. The live ones come first, and only dead ones can be left out."""
 ADDRESSES_PROBED_MAX = 4
 """Members that are probed at a time to check that they answer at their address. In a small cluster, that is all of
 them."""

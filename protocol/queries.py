@@ -146,6 +146,14 @@ class NodeQueries:
     def is_linked(self, node: NodeId) -> bool:
         return self._components.membership.dialer.active_link(node) is not None
 
+    def relay_of(self, node: NodeId) -> NodeId | None:
+        """Return the member through which this node reaches an indirect peer, or None for any other member."""
+        return self._components.membership.dialer.overlay.routes.get(node)
+
+    def relays_to(self, member: Member) -> list[NodeId]:
+        """Return all members that could relay between this node and a member."""
+        return self._components.membership.routes.relays_to(member)
+
     def live_peers(self, now: Instant) -> list[NodeId]:
         """Return the peers whose links have received data recently."""
         links = self._components.membership.dialer.linked()
@@ -294,15 +302,11 @@ class NodeQueries:
     def is_known_to_every_majority(self, keyspace: KeyspaceDefinition) -> bool:
         """Return whether the members that may lack a keyspace's definition are too few to form a majority.
 
-        In a cluster that is too large for a full mesh, this node's neighbors stand for all members.
+        In a cluster without a full mesh, this node's neighbors stand for all members.
         """
         entry = self.root_store.newest(SYSTEM_KEYSPACE, keyspace.key)
         overlay = self._components.membership.dialer.overlay
-        peers = [
-            it
-            for it in self._components.membership.table.remaining()
-            if overlay.is_mesh or overlay.should_link(it)
-        ]
+        peers = [it for it in self._components.membership.table.remaining() if overlay.is_neighbor(it)]
         has_acked = self.root_store.has_acked
         return entry is not None and 2 * sum(not has_acked(it, entry) for it in peers) <= 1 + len(peers)
 

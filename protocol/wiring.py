@@ -58,6 +58,8 @@ from .membership.cluster_view import ClusterView
 from .membership.membership import MEMBER_RECORD, Membership
 from .membership.node_ephemeral_keys import EphemeralOwners
 from .membership.record import HeartbeatPayload
+from .membership.relays import messages as relay_messages
+from .membership.relays.relayed_links import RelayedLinks
 from .membership.table import decode_member
 from .membership.tags import TAGS_MARK, TagManager
 from .membership.voting_status import VotingStatus
@@ -81,7 +83,7 @@ if TYPE_CHECKING:
 
 def build_registry() -> MessageRegistry:
     """Build the registry of all peer message types."""
-    membership = (hello, record, forget_messages, cert_renewal, revocation, ring_messages)
+    membership = (hello, record, forget_messages, cert_renewal, revocation, ring_messages, relay_messages)
     data = (
         replication,
         gossiping,
@@ -182,10 +184,11 @@ class Components(StoreComponents):
 
     def _build_messaging(self) -> None:
         config, me, cluster = self.config, self._me, self.cluster
-        self.gossip = Gossip(config, me, cluster.needs_relay, cluster.is_known_run)
+        self.gossip = Gossip(config, me, cluster.needs_relay, cluster.is_known_run, self.membership.routes)
         self.events = EventBus(config, me, cluster, RequestTracker(me, cluster))
         self.invalidations = Invalidations(cluster)
         self.bulk_dials = bulk_dial.BulkDials(self.links)
+        self.relayed_links = RelayedLinks(config, self.keys, self.identity.run, self.membership)
         self.verifier = EnvelopeVerifier(
             config, self.keys, self.identity.run, self.registry, self.membership, self.gossip
         )
@@ -262,7 +265,7 @@ class Components(StoreComponents):
             self.access_writer,
             self.login_gate,
         )
-        messaging = (self.gossip, self.invalidations, self.bulk_dials, self.blobs)
+        messaging = (self.gossip, self.invalidations, self.bulk_dials, self.blobs, self.relayed_links)
         requests = (
             self.keyspace_admin,
             *self._key_requests(),

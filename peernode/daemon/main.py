@@ -199,7 +199,11 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         )
         setup.socket_group, setup.redis, setup.http = group, redis, http
         setup.tags, setup.votes, setup.faults = tags, options.votes, faults
-        setup.has_lost_store, setup.is_witness = has_lost_store, only_votes
+        setup.has_lost_store, setup.is_witness, setup.relays = (
+            has_lost_store,
+            only_votes,
+            not options.no_relay,
+        )
         registration = daemon_registry.Registration(
             pid=os.getpid(),
             started=daemon_registry.process_started(os.getpid()) or "unknown",

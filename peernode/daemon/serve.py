@@ -25,7 +25,7 @@ from peernode.protocol.replica.witness import WITNESS_SINCE
 from peernode.protocol.types import NodeId
 
 from ..api.api import Api, DaemonState
-from ..api.connection_limit import files_reserved
+from ..api.connection_limit import files_max, files_reserved
 from ..api.diagnostics.metrics import NodeMetrics
 from ..api.diagnostics.transfers import answer_surveys
 from ..frontends.http.config import HttpConfig as HttpSetup
@@ -82,6 +82,7 @@ class DaemonSetup:
     has_lost_store: bool = False
     tags: dict[str, str] = field(default_factory=dict)
     votes: bool = True
+    relays: bool = True
     is_witness: bool = False
     config: Config | None = None
     faults: FaultInjector | None = None
@@ -208,10 +209,12 @@ def start_tasks(
 ) -> None:
     runtime.log.event("daemon.started", version=VERSION, address=setup.address)
     inbound = InboundHandler(runtime, serve_remote_client)
+    runtime.relay.streams_max = min(runtime.relay.streams_max, files_max() // 8)
     listener = PeerListener(
         inbound.accept_peer,
         inbound.accept_joiner,
         runtime.bulk.accept,
+        runtime.relay.accept,
         inbound.on_refused,
         runtime.log,
         files_reserved(),
@@ -348,6 +351,7 @@ def config_of(setup: DaemonSetup) -> Config:
         VERSION,
         tags,
         votes=setup.votes,
+        relays=setup.relays,
         redis_cluster=redis_cluster,
         expected_members=setup.expected_members,
         secret_id=setup.secret_id,

@@ -1,4 +1,4 @@
-"""Accepts connections on the peer port. The first byte distinguishes links, bulk connections and joiners.
+"""Accepts connections on the peer port. The first byte distinguishes links, bulk and relayed ones, and joiners.
 
 A connection is unauthenticated until its handshake completes, which must happen within `HANDSHAKE_S`. At most
 `UNAUTHENTICATED_MAX` such connections are open: a new one evicts the oldest from the host that has the most. Those
@@ -23,7 +23,7 @@ from .bulk_connection import BULK_PREFIX
 from .join import JOIN_PREFIX
 from .tcp_info import reset_if_unacked
 
-TLS_HANDSHAKE = b"\x16"
+TLS_HANDSHAKE, RELAY_PREFIX = b"\x16", b"R"
 PEER_GONE_ERRORS = (ssl.SSLEOFError, ssl.SSLZeroReturnError, ConnectionError)
 """The errors of a handshake whose peer has disconnected. Which one occurs depends on the version of Python."""
 
@@ -87,11 +87,17 @@ class PeerListener:
         accept_peer: HandshakeHandler,
         accept_joiner: HandshakeHandler,
         accept_bulk: HandshakeHandler,
+        accept_relayed: HandshakeHandler,
         on_refused: Callable[[ProtocolViolation, str], None],
         log: Log,
         reserved_fds: int,
     ) -> None:
-        self._handlers = {TLS_HANDSHAKE: accept_peer, JOIN_PREFIX: accept_joiner, BULK_PREFIX: accept_bulk}
+        self._handlers = {
+            TLS_HANDSHAKE: accept_peer,
+            JOIN_PREFIX: accept_joiner,
+            BULK_PREFIX: accept_bulk,
+            RELAY_PREFIX: accept_relayed,
+        }
         self._on_refused = on_refused
         self._log = log
         self._pending_max = max(1, min(UNAUTHENTICATED_MAX, reserved_fds // 4))
@@ -153,7 +159,7 @@ class PeerListener:
     ) -> ServeConnection | None:
         try:
             first = await accepted.recv(1, socket.MSG_PEEK)
-            if first in (JOIN_PREFIX, BULK_PREFIX):
+            if first in (JOIN_PREFIX, BULK_PREFIX, RELAY_PREFIX):
                 await accepted.recv(1)
         except OSError:
             return None  # the connection is already closed

@@ -31,6 +31,14 @@ TCP_NOTSENT_LOWAT = {"linux": 25, "darwin": 0x201}.get(sys.platform)
 _HANDSHAKE_TURN = trio.lowlevel.RunVar[trio.Lock | None]("handshake_turn", None)
 
 
+def limit_send_delay(sock: trio.socket.SocketType) -> None:
+    """Make a socket send small writes at once, and queue little in the kernel."""
+    with suppress(OSError):  # if already broken, the next read or write reports it
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if TCP_NOTSENT_LOWAT is not None:
+            sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+
+
 class TlsStream:
     """A TLS connection. At most one task may read, and one may write, at a time.
 
@@ -41,10 +49,7 @@ class TlsStream:
         self, sock: trio.socket.SocketType, context: ssl.SSLContext, *, server_side: bool = False
     ) -> None:
         self.socket = sock
-        with suppress(OSError):  # if already broken, the next read or write reports it
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            if TCP_NOTSENT_LOWAT is not None:
-                sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+        limit_send_delay(sock)
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
         self.receive_bytes_max = RECEIVE_BYTES_MAX

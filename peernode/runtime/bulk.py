@@ -2,7 +2,7 @@
 
 A bulk connection belongs to a link. It is accepted only from the link's peer, and is closed with the link, so the
 core's decisions about revoked and failed members apply to it too. The node that dialled the link also dials the bulk
-connection. The other node asks it to (see protocol/links/bulk_dial.py).
+connection. The other node asks it to (see protocol/links/bulk_dial.py). That of a relayed link is relayed too.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Input
 from peernode.protocol.links.bulk_dial import DialBulk, RequestBulkDial
+from peernode.protocol.membership.relays.relayed_links import RequestRelayedBulk
 from peernode.protocol.types import LinkId, NodeId
 from peernode.protocol.wire.hello import EstablishedLink
 
@@ -51,8 +52,8 @@ class BulkOwner(Protocol):
 class BulkPeer:
     """The bulk connection of one link. `dialled` is the peer's address if this node dialled the link."""
 
-    def __init__(self, link: LinkId, node: NodeId, dialled: str | None) -> None:
-        self.link, self.node, self.dialled = link, node, dialled
+    def __init__(self, link: LinkId, node: NodeId, dialled: str | None, *, is_relayed: bool) -> None:
+        self.link, self.node, self.dialled, self.is_relayed = link, node, dialled, is_relayed
         self.connection: BulkConnection | None = None
         self.attempt: trio.Event | None = None
         """The event that ends the current attempt to open a connection, or None if there is no attempt."""
@@ -101,7 +102,9 @@ class BulkTransport:
         if (earlier := self._by_node.get(established.peer)) is not None:
             self.on_link_down(earlier.link)
         if established.version >= BLOBS_SINCE:
-            self._by_link[link] = self._by_node[established.peer] = BulkPeer(link, established.peer, dialled)
+            self._by_link[link] = self._by_node[established.peer] = BulkPeer(
+                link, established.peer, dialled, is_relayed=established.via is not None
+            )
 
     def on_link_down(self, link: LinkId) -> None:
         if (peer := self._by_link.pop(link, None)) is not None:
@@ -117,10 +120,13 @@ class BulkTransport:
         """Authenticate an incoming bulk connection. Return a function that serves it, or None if it has no link."""
         stream = TlsStream(sock, self._owner.contexts.accept, server_side=True)
         await stream.do_handshake()
-        if (peer := self._by_node.get(peer_of(stream, self._owner.keys.cluster_id))) is None:
-            return None
-        self._owner.inject_faults(sock, peer.node, None)
-        return partial(self._run, peer, stream)
+        node = peer_of(stream, self._owner.keys.cluster_id)
+        self._owner.inject_faults(sock, node, None)
+        return self.adopt(node, stream)
+
+    def adopt(self, node: NodeId, stream: TlsStream) -> ServeConnection | None:
+        """Return a function that serves an authenticated bulk connection, or None if it has no link."""
+        return partial(self._run, peer, stream) if (peer := self._by_node.get(node)) else None
 
     def _open(self, peer: BulkPeer) -> trio.Event:
         if peer.attempt is None:
@@ -131,8 +137,10 @@ class BulkTransport:
     async def _attempt(self, peer: BulkPeer, attempt: trio.Event) -> None:
         stream, reason = None, NOT_OPENED
         with trio.move_on_after(2 * HANDSHAKE_S):
-            if peer.dialled is None:
-                self._owner.dispatch(RequestBulkDial(peer.link))
+            if peer.dialled is None or peer.is_relayed:
+                self._owner.dispatch(
+                    RequestRelayedBulk(peer.node) if peer.dialled else RequestBulkDial(peer.link)
+                )
                 await attempt.wait()
             else:
                 try:

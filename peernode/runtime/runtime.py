@@ -49,6 +49,7 @@ from peernode.protocol.inputs import Durable, Input, LinkDown, LinkUp, PersistFa
 from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled, InstallCertificates
 from peernode.protocol.membership.detector.evidence import TcpAckState
+from peernode.protocol.membership.relays.messages import JoinRelay, OpenRelay
 from peernode.protocol.node import Node
 from peernode.protocol.sharding.forwarding.inputs import ServeRequest
 from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
@@ -89,6 +90,7 @@ from .keepalives import Keepalives
 from .link_quality import LinkQuality
 from .local_store import LocalStore
 from .outbound import OutboundConnector
+from .relay import Relay, join_relay
 from .snapshots.service import SnapshotService
 from .time_and_random import Environment
 from .write_trace import WriteTrace
@@ -152,6 +154,7 @@ class Runtime:
         self._link_quality = LinkQuality(trio.current_time)
         self.traffic = TrafficCounters()
         self.bulk = BulkTransport(self)
+        self.relay = Relay(self)
         self.blobs = BlobService(self, reader)
         self.snapshots = SnapshotService(node.components, self.bulk, reader, keys, self.dispatch)
         self.stopped = trio.Event()
@@ -200,6 +203,8 @@ class Runtime:
             Dial: lambda effect: self._nursery.start_soon(self.dialer.dial, effect),
             FetchBlock: lambda effect: nursery.start_soon(self.snapshots.fetch, effect),
             DialBulk: self.bulk.on_dial_requested,
+            OpenRelay: self.relay.open,
+            JoinRelay: lambda effect: nursery.start_soon(join_relay, self, effect),
             Disconnect: self._disconnect,
             MemberChanged: self._member_changed,
             Synced: self._synced,
@@ -430,6 +435,7 @@ class Runtime:
     def _disconnect(self, effect: Disconnect) -> None:
         link = self.links.pop(effect.link, None)
         self.bulk.on_link_down(effect.link)
+        self.relay.on_link_down(effect.link)
         if link is not None:
             self.log.event(
                 "link.cut", link=str(effect.link), reason=effect.reason.value, detail=effect.detail
@@ -551,6 +557,7 @@ class Runtime:
         peer_close = await link.run(self._receive, self.abort_link)
         self.links.pop(link_id, None)
         self.bulk.on_link_down(link_id)
+        self.relay.on_link_down(link_id)
         if peer_close is not None:
             self.log.event("link.down", link=str(link_id), why=peer_close.detail)
             self.dispatch(LinkDown(link_id, peer_close.detail, peer_close.reason, peer_close.proof))

@@ -87,12 +87,13 @@ class EntryPusher(Component):
         fits = not self._disk.is_full or all(
             may_fit(self._keyspaces, it) and takes_no_space(self._replica, it) for it in batch.entries(author)
         )
+        ack_link = link.id if link.peer == author else self._cluster.relayed_link(author)
         if not (fits and self._replica.merge_batch(turn, author, batch)):
             if link.peer == author:
                 self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
             else:
                 self._sync.on_head_relayed(turn, link.id, (author, lineage), batch.last)
-        elif batch.needs_ack and link.peer == author and self._replica.advertises((author, lineage)):
-            turn.send_after_commit((link.id,), DurableAck([(author, lineage, batch.last)]))
+        elif batch.needs_ack and ack_link is not None and self._replica.advertises((author, lineage)):
+            turn.send_after_commit((ack_link,), DurableAck([(author, lineage, batch.last)]))
         elif can_wait:
             turn.is_urgent, turn.expects_commit = False, True

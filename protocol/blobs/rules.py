@@ -115,7 +115,7 @@ class BlobRules(Component):
         return self.has_rejoined and all(
             node in sync.peer_heads and not sync.lag(node).behind
             if dialer.active_link(node) is not None
-            else node in expected and not dialer.overlay.is_mesh
+            else node in expected and dialer.overlay.links_on_demand(node)
             for node in self.data_peers()
         )
 

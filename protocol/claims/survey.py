@@ -254,13 +254,9 @@ class Surveyor(Component):
 
     def _unlinked(self, now_s: float) -> list[bytes]:
         """Return the members that have not left, and that a request from this node would not reach."""
-        membership, is_mesh = self._membership, self._membership.dialer.overlay.is_mesh
+        members = sorted(self._membership.table.members.items())
         return [
             node
-            for node, it in sorted(membership.table.members.items())
-            if it.state is not MemberState.LEFT
-            and (
-                it.state in GONE_STATES
-                or not (membership.has_live_link(node, now_s) if is_mesh else it.state is MemberState.ALIVE)
-            )
+            for node, it in members
+            if it.state is not MemberState.LEFT and not self._membership.is_reachable(node, now_s)
         ]

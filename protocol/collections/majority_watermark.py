@@ -53,8 +53,10 @@ class MajorityWatermark(Component):
     def time_ms(self, now: Instant) -> int:
         """Return the cluster time up to which this node has all writes of a majority, or 0 if unknown."""
         needed = (len(self._cluster.remaining_peers()) + 1) // 2
-        if self._cluster.needs_relay() and self._cluster.expected_count() >= needed:
-            # A large cluster links each node to a few members.
+        if (
+            self._cluster.needs_relay() or self._cluster.indirect_peers()
+        ) and self._cluster.expected_count() >= needed:
+            # A large cluster, or a site behind NAT, links each node to a few members.
             needed = min(needed, len(self._samples) // 2 + 1)
         if needed == 0:
             return self._time.time_ms(now)

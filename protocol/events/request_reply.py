@@ -220,6 +220,7 @@ class RequestTracker:
             turn.send((link,), reply)
         elif (
             reply_count
+            or requester in self._cluster.indirect_peers()
             or 2 * len(self._cluster.links()) >= len(self._cluster.members_supporting(EVENTS_SINCE)) - 1
         ):
             turn.send(self._cluster.links(), RelayedEventReply(run, seq, reply_count, data, error, requester))

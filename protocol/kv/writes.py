@@ -263,11 +263,18 @@ class KeyWriter(Component):
             else:
                 turn.reply_after_commit(waiter.ref, outcome)
 
+    def _find_replicas(self, turn: Turn, acks: int) -> int:
+        """Return how many peers can acknowledge a write, after asking for the relayed links that `acks` needs."""
+        count = self._sync.replica_peer_count
+        relayed = sum(self._cluster.relayed_link(it) is not None for it in self._cluster.indirect_peers())
+        return count + self._cluster.link_to_replicas(acks - count + relayed, turn.now.mono_s)
+
     def wait_for_replicas(self, turn: Turn, request: WaitForReplicas) -> None:
         """Wait until `acks` other members hold all writes of this node so far, or until the timeout.
 
         The response is the number of members that hold them.
         """
+        self._find_replicas(turn, request.acks)
         origin = self._replica.origin
         last = Entry(0, b"", 0, *origin, self._replica.versions.staged_head(origin), None)
         deadline_s = turn.now.mono_s + request.wait_ms / 1000
@@ -319,8 +326,8 @@ class KeyWriter(Component):
             self._respond(turn, write, Written(cached))
         elif isinstance(prepared, RequestError):
             turn.reply_after_commit(write.ref, prepared)
-        elif write.acks and write.acks > self._sync.replica_peer_count:
-            turn.reply_after_commit(write.ref, too_few_members(self._sync.replica_peer_count, write.acks))
+        elif write.acks and write.acks > (count := self._find_replicas(turn, write.acks)):
+            turn.reply_after_commit(write.ref, too_few_members(count, write.acks))
         elif isinstance(prepared, KeyAbsent):
             turn.reply_after_commit(write.ref, prepared)
         elif self._disk.is_full and not isinstance(write, Delete):

@@ -118,7 +118,7 @@ class ClusterFormation(Component):
     def _is_complete(self, now_s: float) -> bool:
         """Return whether all nodes of a new cluster are present."""
         peers, membership = self._alive_peers(), self._membership
-        neighbors = filter(membership.dialer.overlay.should_link, peers)
+        neighbors = filter(membership.dialer.overlay.is_neighbor, peers)
         return (
             0 < self._config.expected_members <= 1 + len(peers)
             and not self._config.is_witness

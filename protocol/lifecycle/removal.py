@@ -287,7 +287,10 @@ class MemberRemoval(Component):
                 self._refute_if_due(turn)
             elif member is None or member.record_version > (run, incarnation):
                 continue
-            elif membership.dialer.active_link(member.node) is None:
+            elif (
+                membership.dialer.active_link(member.node) is None
+                and node not in membership.dialer.overlay.routes
+            ):
                 self._forget(turn, member)
 
     def _refute_if_due(self, turn: Turn) -> None:

@@ -121,8 +121,23 @@ class ClusterView:
     # Links and addresses
 
     def links(self) -> list[LinkId]:
-        """Return the active link to each connected peer."""
-        return self._membership.dialer.links()
+        """Return the links for a broadcast. Relays forward it, so relayed links are left out."""
+        return [active.link for _, active in self._membership.dialer.linked() if active.via is None]
+
+    def relayed_link(self, node: NodeId) -> LinkId | None:
+        """Return the link to an indirect peer, if it is open."""
+        active = self._membership.dialer.active_link(node)
+        return active.link if active is not None and active.via is not None else None
+
+    def indirect_peers(self) -> list[NodeId]:
+        """Return the live members that this node reaches only through a relay."""
+        return sorted(self._membership.dialer.overlay.routes)
+
+    def link_to_replicas(self, count: int, now_s: float) -> int:
+        """Keep links to up to `count` indirect peers that store data. Return how many of those are not open yet."""
+        peers = [it for it in self.indirect_peers() if not self._table.members[it].record.witness]
+        peers.sort(key=lambda node: self.relayed_link(node) is None)
+        return sum(self._membership.dialer.link_for(node, now_s) is None for node in peers[: max(0, count)])
 
     def link_to(self, node: NodeId, now_s: float) -> LinkId | None:
         """Return the link to a member, or None if there is none or it has been silent and may be dead."""

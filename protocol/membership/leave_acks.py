@@ -47,5 +47,6 @@ def reachable_members(table: MemberTable, dialer: Dialer) -> set[NodeId]:
     return {
         node
         for node, contact in dialer.by_node.items()
-        if isinstance(contact, ActiveLink) or (contact.attempts == 0 and table.is_expected(node))
+        if isinstance(contact, ActiveLink)
+        or (contact.attempts == 0 and table.is_expected(node) and node not in dialer.overlay.routes)
     }

@@ -36,6 +36,8 @@ from .detector.ring_quorum import RingDetector
 from .heartbeat_timer import HeartbeatTimer
 from .leave_acks import PendingLeave, reachable_members
 from .record import PREFIX_BYTES, Heartbeat, HeartbeatPayload, LeaveAck, MemberRecord, initial_record
+from .relays.messages import Neighbors
+from .relays.routes import Routes
 from .ring_messages import FailureReports, PageEnd, TableDigest
 from .table import GONE_STATES, Member, MemberState, MemberTable, encode_member, voter_candidate
 from .table_sync import TableSync
@@ -46,6 +48,7 @@ if TYPE_CHECKING:
     from random import Random
 
 MEMBER_RECORD = "member"
+SHARED_CLOCK_STEP_MS = 100
 
 
 class Membership(Component):
@@ -80,8 +83,9 @@ class Membership(Component):
         self._record = initial_record(config, keys, started_ms, voided, store_id)
         self.table = MemberTable(lambda: (keys.node_id, run, self.incarnation))
         self.add_members(stored_members)
-        self._observer = Observer(config, self.dialer, self.table)
-        self._mesh_detector = MeshDetector(config, keys.node_id, self.dialer, self.table)
+        self.routes = Routes(config, (keys.node_id, run), self.dialer, self.table)
+        self._observer = Observer(config, self.dialer, self.table, self.routes)
+        self._mesh_detector = MeshDetector(config, keys.node_id, self.dialer, self.table, self.routes)
         self.ring_detector = RingDetector(config, keys.node_id, self.dialer, self.table)
         self.table_sync = TableSync(config, self.table, self._overlay, self._send_own_record)
         self._dirty: DirtySet[NodeId] = DirtySet(config.redial_max_s)
@@ -137,6 +141,7 @@ class Membership(Component):
                 reports,
                 envelope.frame,
             ),
+            Neighbors: by_peer(self._on_neighbors),
             TableDigest: by_link(self.table_sync.on_table_digest),
             PageEnd: by_link(self.table_sync.on_page_end),
         }
@@ -173,12 +178,14 @@ class Membership(Component):
             self.table_sync.start(turn, link, node)
         member = self.table.members.get(node)
         if member is not None and member.run == run:
-            if member.state is MemberState.ALIVE:
+            if member.state is MemberState.ALIVE and established.via is None:
                 member.reason = "linked"
             if is_kept and member.record.left:
                 # The peer waits for an acknowledgment, but its leave record will be dropped as already known.
                 turn.send((link,), LeaveAck(run, member.incarnation))
-            self._observer.on_link_up(member, dialled, turn.now.mono_s)
+            if established.via is None:
+                member.direct_run = run
+                self._observer.on_link_up(member, dialled, turn.now.mono_s)
             self._detector.request_evaluation()
             self._observer.probe_address(turn, member)
         return is_kept
@@ -189,16 +196,23 @@ class Membership(Component):
         If `duplicate` is true, the link was closed as redundant, so the peer is not suspected.
         """
         self.table_sync.on_link_down(link)
+        was_direct = (
+            link in self.dialer.by_link and self.dialer.direct_link(self.dialer.by_link[link]) is not None
+        )
         node = self.dialer.on_link_down(
             link, turn.now.mono_s, self._config.yield_dial_s if duplicate else 0.0
         )
+        self.routes.on_link_down(link, node)
         member = self.table.members.get(node) if node is not None else None
         if node is not None:
             self._detector.forget_observer(node)
             if self._pending_leave is not None:
                 self._pending_leave.on_link_down(node, duplicate=duplicate)
-        if member is not None and not duplicate and member.state is not MemberState.LEFT:
+        if member is not None and was_direct and not duplicate and member.state is not MemberState.LEFT:
+            member.direct_until_s = turn.now.mono_s
             self._observer.on_link_lost(member, reason, turn.now.mono_s)
+            self._detector.request_evaluation()
+        elif self.routes.has_nat:
             self._detector.request_evaluation()
         self.dialer.dial_due(turn, self.table)
 
@@ -266,6 +280,14 @@ class Membership(Component):
         self.dialer.link_for(node, now_s)
         active = self.dialer.active_link(node)
         return active is not None and now_s - active.last_rx_s <= self._config.silence_s
+
+    def is_reachable(self, node: NodeId, now_s: float) -> bool:
+        """Return whether a request would reach a member. A link that is opened on demand is not asked for."""
+        if (member := self.table.members.get(node)) is None or member.state in GONE_STATES:
+            return False
+        if self._overlay.links_on_demand(node):
+            return member.state is MemberState.ALIVE
+        return self.has_live_link(node, now_s)
 
     def is_member(self, node: NodeId) -> bool:
         """Return whether `node` has proved its membership and has not been revoked."""
@@ -345,6 +367,22 @@ class Membership(Component):
         self.table_sync.compare(turn, link, heartbeat.table)
         return round_trip_ms
 
+    def share_clock(self, node: NodeId, offset_ms: int | None) -> None:
+        """Pass a direct peer's clock offset on to the members that cannot measure it, when it changes."""
+        member = self.table.members.get(node)
+        if member is None or offset_ms is None or self.routes.is_behind_nat:
+            return
+        if member.clock_ms is None or abs(offset_ms - member.clock_ms) > SHARED_CLOCK_STEP_MS:
+            member.clock_ms = offset_ms
+            self._detector.request_evaluation()
+
+    def _on_neighbors(self, turn: Turn, node: NodeId, message: Neighbors) -> None:
+        if (active := self.dialer.direct_link(node)) is not None:
+            self.routes.on_neighbors(node, active.run, message)
+            self._detector.request_evaluation()
+            if self.routes.is_behind_nat != self._record.is_behind_nat:
+                self.publish_record(turn, is_behind_nat=self.routes.is_behind_nat)
+
     def on_leave_ack(self, turn: Turn, node: NodeId, ack: LeaveAck) -> None:
         if self._pending_leave is not None:
             self._pending_leave.on_ack(node, ack, self._run)
@@ -399,6 +437,9 @@ class Membership(Component):
                 active = self.dialer.active_link(change.member.node)
                 if change.state is MemberState.DEAD and active is not None:
                     turn.close_link(active.link, CloseReason.TIMEOUT, f"declared dead; {change.reason}")
+        if not self._overlay.is_mesh:
+            self.routes.refresh(now_s)
+        self.routes.publish(turn, self._mesh_detector.indirect.own_contacts(now_s))
         self._observer.check_isolation(turn)
         if self._observer.has_urgent_reports(now_s, self._detector.is_reported_failed):
             self._heartbeat_timer.expedite(now_s)
@@ -468,8 +509,8 @@ class Membership(Component):
         self._set_state(turn, member, *self._state_from_record(author, record, is_linked=is_linked))
         self._dirty.add(author)
         self.table.note_change(author)
-        if active is not None and is_linked:
-            member.had_contact = True
+        if active is not None and is_linked and active.via is None:
+            member.had_contact, member.direct_run = True, run
             if is_new:
                 active.warmup_factor = 0.0  # probe at once: no other node could detect yet that it was killed
             self._observer.note_reached(member, run, active.address)
@@ -483,7 +524,7 @@ class Membership(Component):
         """Store a newer record in a member's row, and clear all suspicions and reports against the member."""
         restarted = run > member.run
         if restarted or record.address != member.record.address:
-            member.next_probe_s, member.probe_attempts = 0.0, 0
+            member.next_probe_s, member.probe_attempts, member.failed_probes = 0.0, 0, 0
         if restarted:
             member.previous_run = member.run
         self._observer.on_record(member, turn.now.mono_s, restarted=restarted)

@@ -49,7 +49,7 @@ Certificate = Annotated[bytes, msgspec.Meta(max_length=CERTIFICATE_BYTES_MAX)]
 class MemberRecord(Payload, frozen=True):
     """A member's signed description of itself: name, address, versions, tags and certificates."""
 
-    later_fields = 9
+    later_fields = 10
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=r"^[a-z0-9-]+\Z")]
     address: Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX + 6)]
     software: Text
@@ -88,6 +88,8 @@ class MemberRecord(Payload, frozen=True):
     """Whether the member's disk is full or stuck. It may then be unable to update its rows in the shard directory."""
     departed: bool = False
     """With `left`, whether the member has left on purpose. Otherwise it was only stopped, and is expected back."""
+    is_behind_nat: bool = False
+    """Whether a member that it has dialed cannot dial it back."""
 
     @property
     def is_filling(self) -> bool:

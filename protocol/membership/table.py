@@ -37,6 +37,9 @@ class MemberState(StrEnum):
 GONE_STATES = (MemberState.DEAD, MemberState.LEFT)
 """The states in which a member is not expected to be running."""
 
+FAILED_PROBES_MIN = 2
+"""How many probes must time out before a member counts as behind NAT. One that is refused is enough."""
+
 
 class Member(msgspec.Struct):
     """One row of the member table: another node's latest record, its state, and local liveness observations."""
@@ -61,12 +64,28 @@ class Member(msgspec.Struct):
     last_heartbeat: tuple[int, int, float] | None = None  # (run, timestamp, arrival time)
     suspicion: Suspicion | None = None
     silent_answers: int = 0  # dials that it has answered since it last sent bytes on a link
+    failed_probes: int = (
+        0  # probes of its address that failed in a row, while a link that it had dialed was healthy
+    )
+    direct_run: int = 0  # its latest run that has had a direct link to this node
+    direct_until_s: float = -inf  # when the last direct link closed
+    heard_until_s: float = (
+        -inf
+    )  # until when a peer had contact with it; tracked only if a member is behind NAT
+    clock_ms: int | None = None  # its clock offset, as this node has passed it on to members behind NAT
     previous_run: int = 0  # the latest known run before its current one
     forgotten_ms: int = 0  # when it was dropped from the member list; 0 if it is listed
 
     @property
     def record_version(self) -> tuple[int, int]:
         return (self.run, self.incarnation)
+
+    @property
+    def is_dialable(self) -> bool | None:
+        """Whether this node can dial the member at its advertised address, or None if that is not known yet."""
+        if self.reached == (self.run, self.record.address):
+            return True
+        return False if self.failed_probes >= FAILED_PROBES_MIN else None
 
     def enter_state(self, state: MemberState, now: Instant) -> None:
         self.state, self.since_ms, self.since_s = state, now.wall_ms, now.steady_s

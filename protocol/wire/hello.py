@@ -75,7 +75,7 @@ class EstablishedLink(msgspec.Struct, frozen=True):
     """The result of a successful handshake: the peer's identity and the negotiated protocol version.
 
     `dialled_at` is the wall time and nonce from the dialing end's HELLO. Both ends use it to order that end's
-    dials.
+    dials. `via` is the relay, if the link has one.
     """
 
     peer: NodeId
@@ -86,6 +86,7 @@ class EstablishedLink(msgspec.Struct, frozen=True):
     probe: bool
     dialled_at: tuple[int, bytes]
     is_witness: bool = False
+    via: NodeId | None = None
 
 
 ROUTES = (MessageRoute(1, Confirm, MessageStream.LINK),)

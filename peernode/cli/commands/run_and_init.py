@@ -189,6 +189,11 @@ from ..output import print_error
     help="Never choose this node automatically as a voter of a coordinated or primary keyspace.",
 )
 @click.option(
+    "--no-relay",
+    is_flag=True,
+    help="Never carry traffic between members that cannot dial each other, as on a metered connection.",
+)
+@click.option(
     "--cluster",
     default="dev",
     metavar="NAME",

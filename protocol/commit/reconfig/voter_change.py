@@ -159,4 +159,5 @@ class VoterChange:
 
     def _is_reachable(self, turn: Turn, candidate: VoterCandidate) -> bool:
         node = candidate.voter.node
-        return node == self._replica.origin[0] or self._membership.has_live_link(node, turn.now.mono_s)
+        is_linked = node == self._replica.origin[0] or self._membership.has_live_link(node, turn.now.mono_s)
+        return is_linked or node in self._membership.dialer.overlay.routes

@@ -10,9 +10,11 @@ import msgspec
 from ...config import Config
 from ...types import NodeId
 from ..record import PREFIX_BYTES, Heartbeat
+from ..relays.routes import Routes
 from ..table import GONE_STATES, Member, MemberState, MemberTable
 from ..topology.dialer import Dialer
 from .evidence import FAILURE_EVIDENCE, Evidence, HeartbeatReport
+from .indirect import IndirectRules
 from .quorum import (
     EMPTY_REPORT,
     EVALUATION_GAP_S,
@@ -28,8 +30,11 @@ from .quorum import (
 class MeshDetector(QuorumDetector):
     """The failure detector for clusters of up to 64 members, in which every member observes every other."""
 
-    def __init__(self, config: Config, me: NodeId, dialer: Dialer, table: MemberTable) -> None:
+    def __init__(
+        self, config: Config, me: NodeId, dialer: Dialer, table: MemberTable, routes: Routes
+    ) -> None:
         super().__init__(config, me, dialer, table)
+        self._routes, self.indirect = routes, IndirectRules(config, dialer, table, routes)
         self._evaluated_s = -inf
         self._latest_reports: dict[NodeId, ObserverReport] = {}
         self._reports_by_subject: ReportsBySubject = {}
@@ -95,7 +100,7 @@ class MeshDetector(QuorumDetector):
 
     def _can_learn_about(self, member: Member, now_s: float) -> bool:
         if member.suspicion is None:
-            return self._dialer.active_link(member.node) is None
+            return self._dialer.active_link(member.node) is None and self._routes.observes(member)
         return member.suspicion.evidence is not None and now_s < member.suspicion.valid_from_s
 
     def is_reported_failed(self, node: NodeId) -> bool:
@@ -103,7 +108,10 @@ class MeshDetector(QuorumDetector):
 
     def evaluate(self, now_s: float) -> list[StateChange]:
         self.deadline_s, self._evaluated_s = inf, now_s
+        self._routes.refresh(now_s)
         view = self._observer_view(now_s)
+        if self._routes.has_nat:
+            return self._evaluate_with_nat(view, now_s)
         reported = {
             subject
             for subject, reports in self._reports_by_subject.items()
@@ -116,6 +124,27 @@ class MeshDetector(QuorumDetector):
             elif member.state is not MemberState.LEFT:
                 self._questioned_prefixes.append(member.node[:PREFIX_BYTES])
                 changes.append(self._evaluate_member(member, view, now_s))
+        return [change for change in changes if change.is_new]
+
+    def on_local_pause(self, lag_s: float, now_s: float) -> None:
+        self.indirect.on_local_pause(lag_s)
+        super().on_local_pause(lag_s, now_s)
+
+    def _evaluate_with_nat(self, view: ObserverView, now_s: float) -> list[StateChange]:
+        self.indirect.begin_evaluation(now_s)
+        self._questioned_prefixes, changes = [], []
+        for member in self._table.members.values():
+            if member.state is MemberState.LEFT:
+                continue
+            is_certain = member.node in self._dialer.overlay.routes or (
+                member.suspicion is None and self._is_linked(member, now_s)
+            )
+            if not is_certain:
+                self._questioned_prefixes.append(member.node[:PREFIX_BYTES])
+            decided = self._evaluate_member(member, view, now_s)
+            has_echo = not is_certain and bool(view.in_contact_with(member, now_s))
+            changes.append(self.indirect.revise(decided, now_s, has_echo=has_echo))
+        self._evaluate_by(self.indirect.deadline_s)
         return [change for change in changes if change.is_new]
 
     def _observer_view(self, now_s: float) -> ObserverView:
@@ -147,7 +176,7 @@ class MeshDetector(QuorumDetector):
         return is_larger_side(live, reporters)
 
     def _is_linked(self, member: Member, now_s: float) -> bool:
-        return self._dialer.active_link(member.node) is not None
+        return self._dialer.direct_link(member.node) is not None
 
 
 def _is_presumed_dead(member: Member, declared_dead: set[NodeId], now_s: float) -> bool:

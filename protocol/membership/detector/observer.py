@@ -44,7 +44,8 @@ from ...errors import CloseReason
 from ...inputs import DialFailed
 from ...limits import ADDRESSES_PROBED_MAX, HEARTBEAT_REPORTS_MAX
 from ...types import NodeId
-from ..table import GONE_STATES, Member, MemberState, MemberTable
+from ..relays.routes import Routes
+from ..table import FAILED_PROBES_MIN, GONE_STATES, Member, MemberState, MemberTable
 from ..topology.dialer import ActiveLink, Dialer
 from .evidence import Evidence, HeartbeatReport, Suspicion, classify_dial_failure
 
@@ -60,8 +61,8 @@ STILL_ACKING_REASON = "the member's process sends nothing, but its machine still
 class Observer:
     """Maintains this node's suspicions of other members, and records their signs of life in the member table."""
 
-    def __init__(self, config: Config, dialer: Dialer, table: MemberTable) -> None:
-        self._config, self._dialer, self._table = config, dialer, table
+    def __init__(self, config: Config, dialer: Dialer, table: MemberTable, routes: Routes) -> None:
+        self._config, self._dialer, self._table, self._routes = config, dialer, table, routes
         self.deadline_s = inf
         """The time by which `check_links` must be called."""
         self.is_isolated = False
@@ -136,7 +137,9 @@ class Observer:
             self._dialer.ensure_link(member.node, now_s, at_once=True)
             return
         active.probe_started_s = None
-        if not is_silent:
+        if active.via is not None:  # a direct link replaces the relayed one
+            turn.emit(Dial(address, member.node, self._dialer.connect_timeout_s(member.rtt_ms)))
+        if not is_silent or active.via is not None:
             return
         active.answered_probes += 1
         if run != active.run or (
@@ -159,7 +162,7 @@ class Observer:
         """
         active = self._dialer.active_link(member.node)
         endpoint = (member.run, member.record.address)
-        if active is None or active.run != member.run or member.reached == endpoint:
+        if active is None or active.run != member.run or (member.reached == endpoint and active.via is None):
             return
         if turn.now.mono_s < member.next_probe_s or not self._dialer.is_warmed_up(active, turn.now.mono_s):
             return
@@ -194,25 +197,37 @@ class Observer:
         spans_local_pause = failed.outcome in TIMED_OUT and since_s < self._resumed_s
         was_seen_recently = active is not None and now_s < member.last_seen_s + self._config.probe_after_s
         has_moved = failed.address != member.record.address
-        if not spans_local_pause and not was_seen_recently and not has_moved:
+        if spans_local_pause or has_moved or (active is not None and active.via is not None):
+            return
+        if not was_seen_recently:
             self._suspect(member, failed, now_s)
+        elif active is not None and active.address is None and failed.outcome is not DialOutcome.STALLED:
+            member.failed_probes += 1 if failed.outcome in TIMED_OUT else FAILED_PROBES_MIN
 
     def check_links(self, turn: Turn) -> bool:
         """Probe silent links and close timed-out ones. Return whether any member is newly suspected."""
         self.deadline_s = inf
         has_new = False
         for node, active in self._dialer.linked():
-            if turn.now.mono_s >= active.last_rx_s + self._config.silent_link_close_s:
+            member = self._table.members.get(node)
+            if active.via is not None:
+                continue  # its silence may be the relay's
+            if turn.now.mono_s >= self._close_s(member, active, turn.now.mono_s):
                 turn.close_link(
                     active.link,
                     CloseReason.TIMEOUT,
                     f"the member has been silent for {self._config.silent_link_close_s:.0f} s",
                 )
                 continue
-            member = self._table.members.get(node)
             if member is not None and member.run == active.run and self._dialer.overlay.observes(node):
                 has_new |= self._check_link(turn, member, active)
         return has_new
+
+    def _close_s(self, member: Member | None, active: ActiveLink, now_s: float) -> float:
+        """Return when to close a silent link. That of a paused member behind NAT is the only sign of its machine."""
+        close_s = active.last_rx_s + self._config.silent_link_close_s
+        is_hidden = now_s >= close_s and member is not None and member.record.is_behind_nat
+        return inf if is_hidden and member and self._dialer.is_acknowledged(member.node, now_s) else close_s
 
     def confirm_evidence(self, member: Member, now_s: float) -> None:
         """End the grace period of the local evidence against a member that another observer reports as CLOSED."""
@@ -295,7 +310,7 @@ class Observer:
 
     def _suspect(self, member: Member, failed: DialFailed, now_s: float) -> None:
         is_closed = member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED
-        if is_closed or not self._dialer.overlay.observes(member.node):
+        if is_closed or not (self._dialer.overlay.observes(member.node) and self._routes.observes(member)):
             return
         was_reached = (member.run, failed.address) in (member.reached, member.port_seen_open)
         evidence, reason = classify_dial_failure(failed, was_reached=was_reached)
@@ -342,7 +357,7 @@ class Observer:
             self.deadline_s = min(self.deadline_s, probe_s)
         if member.suspicion is None:
             self.deadline_s = min(self.deadline_s, stalled_s if now_s < stalled_s else suspect_s)
-        self.deadline_s = min(self.deadline_s, active.last_rx_s + config.silent_link_close_s)
+        self.deadline_s = min(self.deadline_s, self._close_s(member, active, now_s))
         return was_unsuspected and member.suspicion is not None
 
     def _probe(self, turn: Turn, member: Member, active: ActiveLink) -> None:

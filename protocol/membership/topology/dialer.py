@@ -78,6 +78,7 @@ class ActiveLink(msgspec.Struct):
     since_s: float
     warmup_factor: float = 1.0  # random per link, so that the warm-up delays do not end together
     dialled_at: tuple[int, bytes] = (0, b"")  # orders duplicate links equally at both ends
+    via: NodeId | None = None  # the relay, if the link has one
     timestamp_ms: int = 0  # the timestamp of the peer's last heartbeat, to be echoed
     heartbeat_received_s: float = 0.0
     rtt_ms: float | None = None
@@ -141,9 +142,13 @@ class Dialer:
         contact = self.by_node.get(node)
         return contact if isinstance(contact, ActiveLink) else None
 
+    def direct_link(self, node: NodeId) -> ActiveLink | None:
+        active = self.active_link(node)
+        return active if active is not None and active.via is None else None
+
     def is_acknowledged(self, node: NodeId, now_s: float) -> bool:
         """Return whether the peer's kernel is known to still acknowledge TCP data on its silent link."""
-        active = self.active_link(node)
+        active = self.direct_link(node)
         acks = self.read_tcp_acks(active.link) if active is not None else None
         return active is not None and acks is not None and acks.is_acknowledging(now_s - active.last_rx_s)
 
@@ -203,7 +208,14 @@ class Dialer:
         """Register a new link, and return whether it is kept. Of two links to one peer, one is closed."""
         node, now_s = established.peer, turn.now.mono_s
         new = ActiveLink(
-            link, established.run, dialled, now_s, now_s, self._rng.uniform(1, 5), established.dialled_at
+            link,
+            established.run,
+            dialled,
+            now_s,
+            now_s,
+            self._rng.uniform(1, 5),
+            established.dialled_at,
+            established.via,
         )
         old = self.active_link(node)
         if old is not None and not self._should_replace(new, old, node):
@@ -219,7 +231,8 @@ class Dialer:
         self.by_node[node] = new
         self.by_link[link] = node
         self.overlay.mark_reached(node)
-        self.overlay.mark_needed(node, now_s)
+        if new.via is None:  # a relayed link is kept by the end that needs it
+            self.overlay.mark_needed(node, now_s)
         self._resume_throttled(now_s)
         return True
 
@@ -279,6 +292,8 @@ class Dialer:
         if isinstance(contact, DialInFlight):
             backoff_s = min(backoff_max_s, self._backoff_s(contact.attempts))
             backoff_s += 0.0 if had_contact else self._yield_delay_s(node)
+            if node in self.overlay.routes:  # its address may belong to another device in this node's network
+                backoff_s += min(2.0 ** min(contact.attempts, 16), self._config.redial_indirect_max_s)
             self._schedule_dial(node, now_s + backoff_s, contact.attempts + 1)
 
     def schedule_dead_redial(self, node: NodeId, now_s: float, dialer_count: int) -> None:
@@ -387,7 +402,7 @@ class Dialer:
 
     def is_dial_redundant(self, dial: Dial, now_s: float) -> bool:
         """Return whether a working link to the peer came up during `dial`, which would only add a duplicate."""
-        active = self.active_link(dial.node) if dial.node is not None and not dial.probe else None
+        active = self.direct_link(dial.node) if dial.node is not None and not dial.probe else None
         return active is not None and now_s < active.last_rx_s + self._config.probe_after_s
 
     def link_for(self, node: NodeId, now_s: float) -> LinkId | None:
@@ -474,6 +489,8 @@ class Dialer:
         if new.run != old.run:
             return new.run > old.run
         silent = new.last_rx_s - old.last_rx_s > self._config.silence_s
+        if (new.via is None) != (old.via is None):
+            return silent or new.via is None
         new_is_outbound, old_is_outbound = new.address is not None, old.address is not None
         by_lower_id = new_is_outbound == (self._me < node)
         return silent or (

@@ -58,6 +58,11 @@ class Overlay:
         self.has_mass_failure = False
         """Whether several neighbors have failed at once. Their replacements are then dialed without delay."""
         self.neighbors = self.observed = NO_NODES
+        self.routes: dict[NodeId, NodeId] = {}
+        """The relay of each indirect peer: see relays/routes.py."""
+        self._route_needed_s: dict[NodeId, float] = {}
+        self.has_new_demand = False
+        """Whether the routes have changed, or an indirect peer is needed that was not before."""
 
     @property
     def live_count(self) -> int:
@@ -85,6 +90,23 @@ class Overlay:
             or node in self._pinned
             or node in self._last_needed_s
         )
+
+    def links_on_demand(self, node: NodeId) -> bool:
+        """Return whether it is normal that this node has no link to a live member until it needs one."""
+        return not self.is_mesh or node in self.routes
+
+    def is_neighbor(self, node: NodeId) -> bool:
+        """Return whether this node should have a direct link to a member."""
+        return self.should_link(node) and node not in self.routes
+
+    def needed_routes(self, now_s: float) -> set[NodeId]:
+        """Return the indirect peers that are pinned, or were needed recently."""
+        self._route_needed_s = {
+            node: at_s
+            for node, at_s in self._route_needed_s.items()
+            if now_s < at_s + self._config.idle_link_s
+        }
+        return self.routes.keys() & (self._route_needed_s.keys() | self._pinned)
 
     def observes(self, node: NodeId) -> bool:
         return self.is_mesh or node in self.observed
@@ -158,7 +180,10 @@ class Overlay:
 
     def mark_needed(self, node: NodeId, now_s: float) -> None:
         """Keep a link to a non-neighbor for a while, because a direct message was exchanged with it."""
-        if not self.is_mesh and node not in self.neighbors and node not in self._pinned:
+        if node in self.routes:
+            self.has_new_demand |= node not in self._route_needed_s
+            self._route_needed_s[node] = now_s
+        elif not self.is_mesh and node not in self.neighbors and node not in self._pinned:
             self._last_needed_s.pop(node, None)
             self._last_needed_s[node] = now_s
             while len(self._last_needed_s) > NEEDED_LINKS_MAX:
@@ -178,6 +203,7 @@ class Overlay:
     def release(self, node: NodeId) -> None:
         """Stop keeping a temporary link to `node`, because that peer no longer needs it."""
         self._last_needed_s.pop(node, None)
+        self._route_needed_s.pop(node, None)
 
     def recompute(self, now_s: float) -> frozenset[NodeId]:
         """Choose the neighbors again if anything has changed. Return the members that newly need a link."""

@@ -91,5 +91,11 @@ class ShardPeers(ClusterView):
     def replicas_below(self, version: int) -> list[str]:
         return []
 
+    def relayed_link(self, node: NodeId) -> LinkId | None:
+        return None  # a shard's entries are not forwarded
+
+    def indirect_peers(self) -> list[NodeId]:
+        return []  # the links between replicas are always open
+
     def needs_relay(self) -> bool:
         return False

@@ -1,6 +1,6 @@
-"""Keeps the replicas of each shard linked to each other in a cluster that is too large for a full mesh.
+"""Keeps the replicas of each shard linked to each other where links are opened on demand.
 
-A shard's entries are never relayed, so its replicas need direct links, however many other links a node has.
+A shard's entries are never relayed, so its replicas need links, however many other links a node has.
 """
 
 from __future__ import annotations
@@ -21,7 +21,8 @@ class ReplicaLinks(Component):
 
     def tick(self, turn: Turn) -> None:
         shard_map = self._map
-        if self._overlay.is_mesh or self._inputs == (inputs := (shard_map.version, len(self._replicas))):
+        is_full_mesh = self._overlay.is_mesh and not self._overlay.routes
+        if is_full_mesh or self._inputs == (inputs := (shard_map.version, len(self._replicas))):
             return
         self._inputs = inputs
         peers = {node for it in self._replicas for node in (*shard_map.holders(it), *shard_map.assigned(it))}

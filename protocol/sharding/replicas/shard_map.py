@@ -11,7 +11,7 @@ from ...keyspaces.placement import SHARDS_SINCE, Placement, ShardId
 from ...keyspaces.shard_directory import Holding
 from ...membership.membership import Membership
 from ...membership.record import MemberRecord
-from ...membership.table import GONE_STATES, MemberState
+from ...membership.table import GONE_STATES
 from ...types import NodeId
 
 
@@ -50,14 +50,7 @@ class ShardMap:
         """Take changes of the directory and of the members into account."""
         membership = self._membership
         members = {node: it for node, it in membership.table.members.items() if membership.is_member(node)}
-        if membership.dialer.overlay.needs_relay():
-            peers = [node for node, it in members.items() if it.state is MemberState.ALIVE]
-        else:
-            peers = [
-                node
-                for node, it in members.items()
-                if it.state not in GONE_STATES and membership.has_live_link(node, now_s)
-            ]
+        peers = [node for node in members if membership.is_reachable(node, now_s)]
         records = [(node, it.run, it.record) for node, it in members.items()]
         inputs = (self.directory.version, peers, records, membership.record)
         if inputs != self._inputs:

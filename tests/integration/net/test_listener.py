@@ -54,7 +54,9 @@ async def test_handshake_timeout_resets_the_connection(monkeypatch) -> None:
         await sock.send(bytes(1400))
         await trio.sleep_forever()
 
-    listener = PeerListener(greet, greet, greet, lambda *_: None, Log("info", lambda: 0, io.StringIO()), 256)
+    listener = PeerListener(
+        greet, greet, greet, greet, lambda *_: None, Log("info", lambda: 0, io.StringIO()), 256
+    )
     with await open_listener("127.0.0.1", 0) as port, trio.socket.socket() as dialling:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(listener.serve, port)

@@ -238,6 +238,10 @@ class Swarm:
         has_power = self.hosts[sender].has_power and self.hosts[receiver].has_power
         return has_power and (sender, receiver) not in self.blocked
 
+    def carries(self, pipe: Pipe, sender: str) -> bool:
+        """Return whether a connection now delivers what one of its ends sends."""
+        return self.reaches(sender, pipe.other(sender)[0])
+
     def _can_connect(self, one: str, other: str) -> bool:
         return self.reaches(one, other) and self.reaches(other, one)
 
@@ -407,12 +411,12 @@ class Swarm:
             return
         name, link = pipe.other(sender)
         is_clogged = bulk and (self.hosts[sender].is_clogged or self.hosts[name].is_clogged)
-        if is_clogged or not self.reaches(sender, name) or (sender, name) in self.mute:
+        if is_clogged or not self.carries(pipe, sender) or (sender, name) in self.mute:
             self.at(retry_s, lambda: self._deliver(sender, pipe, bulk, 2 * retry_s))
             return
         queue = pipe.queues[sender, bulk]
         _, frame = queue.popleft()
-        pipe.arrive(sender, self.now, bulk=bulk, is_acked=self.reaches(name, sender))
+        pipe.arrive(sender, self.now, bulk=bulk, is_acked=self.carries(pipe, name))
         if queue:
             self.at(max(0.0, queue[0][0] - self.now), lambda: self._deliver(sender, pipe, bulk))
         self.handle(self.hosts[name], Received(link, (frame[HEADER.size :],)))
@@ -437,7 +441,7 @@ class Swarm:
         host = self.hosts[name]
         if host.pipes.get(event.link) is not pipe:
             return  # this node has crashed, or has closed the link itself
-        if not self.reaches(pipe.other(name)[0], name):
+        if not self.carries(pipe, pipe.other(name)[0]):
             self.at(retry_s, lambda: self._notify_link_down(pipe, name, event, 2 * retry_s))
             return
         del host.pipes[event.link]

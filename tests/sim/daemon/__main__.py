@@ -54,6 +54,7 @@ def runner_for(options: argparse.Namespace) -> Callable[[int], Result]:
         "led": options.led,
         "crowd": options.crowd,
         "witness": options.witness,
+        "nat": options.nat,
     }
     return partial(play, **workload, operations=options.operations, mutant=BUGS.get(options.mutant))
 
@@ -78,7 +79,7 @@ def replay_command(seed: int, options: argparse.Namespace) -> str:
         if options.crowd
         else []
     )
-    parts += ["--witness"] * options.witness
+    parts += ["--witness"] * options.witness + ["--nat"] * options.nat
     parts += [f"--operations {options.operations}"] if options.operations != OPERATIONS else []
     return " ".join([*parts, *([f"--mutant {options.mutant}"] if options.mutant else [])])
 
@@ -92,6 +93,7 @@ def read_options() -> argparse.Namespace:
     parser.add_argument("--led", action="store_true", help="registers in a keyspace with a primary")
     parser.add_argument("--crowd", action="store_true", help="make all clients write the same register")
     parser.add_argument("--witness", action="store_true", help="make one member a witness")
+    parser.add_argument("--nat", action="store_true", help="put all but one or two members behind NAT")
     parser.add_argument("--jobs", type=int, default=2, help="number of worker processes")
     parser.add_argument("--seed", type=int, help="run only this seed")
     parser.add_argument(

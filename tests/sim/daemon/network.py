@@ -38,6 +38,8 @@ class Network(trio.abc.SocketFactory):
         self._random = random
         self._cut: set[tuple[str, str]] = set()
         """The blocked paths, as (sender IP, receiver IP)."""
+        self.behind_nat: set[str] = set()
+        """The hosts that can dial, but cannot be dialed."""
         self.latency_s = LATENCY_S
         self._trace = blake2b(digest_size=16)
         self._ports = count(FIRST_FREE_PORT)
@@ -221,6 +223,8 @@ class SimSocket(trio.socket.SocketType):
         target = address[0]
         while self._network.is_cut(self.ip, target) or self._network.is_cut(target, self.ip):
             await self._network.healed.park()
+        if target in self._network.behind_nat and target != self.ip:
+            await trio.sleep_forever()
         await trio.sleep_until(self._network.arrival_s())
         listener = self._network.listeners.get((target, address[1]))
         if listener is None or listener._backlog is None:

@@ -50,14 +50,15 @@ def play(
     led: bool = False,
     crowd: bool = False,
     witness: bool = False,
+    nat: bool = False,
     operations: int = OPERATIONS,
     mutant: Patch | None = None,
 ) -> Result:
     """Simulate one seed and check the history. An exception during the run also counts as a violation.
 
     `appends` runs list-append transactions, `led` uses a keyspace with a primary, and `crowd` makes all clients
-    write one key. `witness` makes one of three or four nodes a voter without a full replica. `mutant` is a bug
-    from mutants.py to apply.
+    write one key. `witness` makes one of three or four nodes a voter without a full replica. `nat` puts all but one
+    or two nodes behind NAT. `mutant` is a bug from mutants.py to apply.
     """
     result = Result(seed)
     client_class = (
@@ -66,7 +67,7 @@ def play(
 
     async def scenario(simulation: Simulation) -> None:
         history = await run_cluster(
-            simulation, Random(f"history/{seed}"), client_class, operations, result, witness
+            simulation, Random(f"history/{seed}"), client_class, operations, result, witness, nat
         )
         result.history = print_history(history)
         result.violation = check_history(history, appends=appends)
@@ -94,6 +95,7 @@ async def run_cluster(
     operations: int,
     result: Result,
     witness: bool,
+    nat: bool = False,
 ) -> History:
     """Run clients and faults on a cluster of three to five nodes with three voters, and return the history.
 
@@ -104,6 +106,8 @@ async def run_cluster(
         for number in range(random.choice((3, 3, 3, 4) if witness else (3, 3, 4, 5)))
     ]
     hosts[-1].is_witness = witness
+    if nat:
+        simulation.network.behind_nat = {host.ip for host in hosts[1 + (len(hosts) == 5) :]}
     full_replicas = [host for host in hosts if not host.is_witness]
     await form_cluster(simulation, hosts, client_class.POLICY)
     recorder = Recorder(trio.current_time)

@@ -1,0 +1,150 @@
+"""The connections of relayed links: those that this node copies for others, and its own ends.
+
+A connection to a relay begins with `RELAY_PREFIX` and a token. Everything after that is the TLS connection of the two
+ends. The relay reads from one side only when the other has taken the last chunk, so a slow end delays only its own
+stream, and a stream holds at most one chunk in each direction.
+"""
+
+from __future__ import annotations
+
+import socket
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+from msgspec.structs import replace
+
+from peernode.protocol.errors import CloseReason, ProtocolViolation
+from peernode.protocol.membership.relays.messages import TOKEN_BYTES, JoinRelay, OpenRelay
+from peernode.protocol.types import LinkId
+
+from ..limits import HANDSHAKE_S, RECEIVE_BYTES_MAX, RELAYED_STREAMS_MAX
+from ..net.address import connect
+from ..net.handshake import perform_handshake
+from ..net.listener import RELAY_PREFIX, ServeConnection
+from ..net.tls import peer_of
+from ..net.tls_stream import TlsStream, limit_send_delay
+from .outbound import DIAL_ERRORS
+
+if TYPE_CHECKING:
+    from .runtime import Runtime
+
+
+class RelayedStream:
+    """The two connections between which a relay copies bytes. Either is None until it has arrived."""
+
+    def __init__(self, effect: OpenRelay) -> None:
+        self.effect = effect
+        self.sockets: list[trio.socket.SocketType | None] = [None, None]
+        self.is_complete = trio.Event()
+        self.scope = trio.CancelScope()
+
+
+class Relay:
+    """Copies bytes between members that cannot dial each other. `bytes_copied` counts both directions."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self._runtime = runtime
+        self.streams: dict[tuple[tuple[LinkId, LinkId], bool], RelayedStream] = {}
+        self._tokens: dict[bytes, RelayedStream] = {}
+        self.bytes_copied = 0
+        self.streams_max = RELAYED_STREAMS_MAX
+
+    def open(self, effect: OpenRelay) -> None:
+        if (earlier := self.streams.pop((effect.links, effect.is_bulk), None)) is not None:
+            earlier.scope.cancel()
+        if len(self.streams) >= self.streams_max:
+            self._runtime.log.repeated("relay.full", streams=str(len(self.streams)))
+            return
+        stream = self.streams[effect.links, effect.is_bulk] = RelayedStream(effect)
+        self._tokens |= dict.fromkeys(effect.tokens, stream)
+        self._runtime.nursery.start_soon(self._run, stream)
+
+    def on_link_down(self, link: LinkId) -> None:
+        for stream in self.streams.values():
+            if link in stream.effect.links:
+                stream.scope.cancel()
+
+    async def accept(self, sock: trio.socket.SocketType) -> ServeConnection | None:
+        """Read the token of an incoming connection, and hand the connection to its stream."""
+        token = b""
+        with suppress(OSError):
+            while len(token) < TOKEN_BYTES and (chunk := await sock.recv(TOKEN_BYTES - len(token))):
+                token += chunk
+        if (stream := self._tokens.pop(token, None)) is None:
+            return None
+        limit_send_delay(sock)
+        stream.sockets[stream.effect.tokens.index(token)] = sock
+        if all(stream.sockets):
+            stream.is_complete.set()
+        return trio.lowlevel.checkpoint
+
+    async def _run(self, stream: RelayedStream) -> None:
+        try:
+            with stream.scope:
+                with trio.move_on_after(2 * HANDSHAKE_S):
+                    await stream.is_complete.wait()
+                one, other = stream.sockets
+                if one is not None and other is not None:
+                    async with trio.open_nursery() as nursery:
+                        nursery.start_soon(self._copy, one, other, stream.scope)
+                        nursery.start_soon(self._copy, other, one, stream.scope)
+        finally:
+            for token in stream.effect.tokens:
+                self._tokens.pop(token, None)
+            if self.streams.get(key := (stream.effect.links, stream.effect.is_bulk)) is stream:
+                del self.streams[key]
+            for sock in filter(None, stream.sockets):
+                sock.close()
+
+    async def _copy(
+        self, source: trio.socket.SocketType, target: trio.socket.SocketType, scope: trio.CancelScope
+    ) -> None:
+        try:
+            while chunk := memoryview(await source.recv(RECEIVE_BYTES_MAX)):
+                self.bytes_copied += len(chunk)
+                while chunk:
+                    chunk = chunk[await target.send(chunk) :]
+            target.shutdown(socket.SHUT_WR)
+            scope.deadline = (
+                trio.current_time() + HANDSHAKE_S
+            )  # the other end may still read why the link closes
+        except OSError:
+            scope.cancel()
+
+
+async def join_relay(runtime: Runtime, effect: JoinRelay) -> None:
+    """Connect to a relay, authenticate the member at the other end, and serve the connection until it closes."""
+    offer, sock, serve = effect.offer, None, None
+    try:
+        with trio.move_on_after(3 * HANDSHAKE_S):
+            on_socket = partial(runtime.inject_faults, peer=effect.relay, dialled=effect.address)
+            sock = await connect(effect.address, HANDSHAKE_S, on_socket)
+            await sock.send(RELAY_PREFIX + offer.token)
+            context = runtime.contexts.dial if offer.has_asked else runtime.contexts.accept
+            stream = TlsStream(sock, context, server_side=not offer.has_asked)
+            await stream.do_handshake()
+            if (peer := peer_of(stream, runtime.keys.cluster_id)) != offer.peer:
+                raise ProtocolViolation(CloseReason.WRONG_PEER, "another member answers through the relay")
+            if offer.is_bulk:
+                serve = runtime.bulk.adopt(peer, stream)
+            else:
+                handshake = await perform_handshake(
+                    stream,
+                    runtime.keys,
+                    runtime.node.registry,
+                    runtime.hello(),
+                    peer,
+                    dialled=offer.has_asked,
+                )
+                handshake.established = replace(handshake.established, via=effect.relay)
+                dialled = effect.address if offer.has_asked else None
+                serve = partial(runtime.run_link, stream, handshake, dialled, seed=False)
+    except (OSError, *DIAL_ERRORS) as error:
+        runtime.log.debug("dial.failed", address=effect.address, outcome="relayed", detail=str(error))
+    finally:
+        if serve is None and sock is not None:
+            sock.close()
+    if serve is not None:
+        await serve()

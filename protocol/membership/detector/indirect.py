@@ -1,0 +1,150 @@
+"""The states of members in a cluster with members behind NAT, where not every node observes every other.
+
+Only a node that has had a direct link to a member's current run *observes* it. The others report no evidence, and go
+by the contacts of their direct peers (relays/routes.py). A member behind NAT cannot be probed, and may have a single
+observer, so no quorum can form against it. These rules therefore replace those of quorum.py for such a member, and
+for one that this node does not observe. For any other member they only add a way to be declared dead.
+
+- alive: a relay has a healthy link to it.
+- stalled: an observer finds that only its process is silent.
+- dead: no observer that this node hears has had contact with it for `unlinked_s`, and this node is an observer that
+  has reached a majority of the members for all that time; or a peer has declared it dead. An observer that is
+  silent itself does not count, or two nodes of a site that has lost power would protect each other for ever.
+- suspect: otherwise.
+
+A node that has lost its relay observes no member behind it, and so declares none of them dead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+
+from ...config import Config
+from ...types import NodeId
+from ..relays.messages import Contact
+from ..relays.routes import Routes
+from ..table import GONE_STATES, Member, MemberState, MemberTable
+from ..topology.dialer import Dialer
+from .evidence import Evidence
+from .quorum import StateChange
+
+
+class IndirectRules:
+    """Revises the decisions of the quorum rules. `deadline_s` is when a revision may change by itself."""
+
+    def __init__(self, config: Config, dialer: Dialer, table: MemberTable, routes: Routes) -> None:
+        self._config, self._dialer, self._table, self._routes = config, dialer, table, routes
+        self._majority_since_s = inf
+        self._is_hub = False
+        """Whether this node can be dialed, and a member behind NAT has done so."""
+        self.deadline_s = inf
+
+    def begin_evaluation(self, now_s: float) -> None:
+        expected = [it for it in self._table.members.values() if it.state not in GONE_STATES]
+        has_majority = 2 * (1 + sum(it.state is MemberState.ALIVE for it in expected)) > 1 + len(expected)
+        self._majority_since_s = min(self._majority_since_s, now_s) if has_majority else inf
+        self._is_hub = not self._routes.is_behind_nat and any(
+            it.record.is_behind_nat and self._dialer.direct_link(it.node) for it in expected
+        )
+        self.deadline_s = inf
+
+    def on_local_pause(self, lag_s: float) -> None:
+        self._majority_since_s += lag_s
+        for member in self._table.members.values():
+            member.heard_until_s += lag_s
+
+    def own_contacts(self, now_s: float) -> Iterator[tuple[Member, Contact]]:
+        """Yield what this node knows at first hand, for its direct peers."""
+        for member in self._table.members.values():
+            if (contact := self._own_contact(member, now_s)) is not None:
+                yield member, contact
+
+    def revise(self, decided: StateChange, now_s: float, *, has_echo: bool) -> StateChange:
+        """Return a member's state, given that of the quorum rules. `has_echo` is whether a peer hears the member."""
+        member, contacts = decided.member, self._routes.contacts_with(decided.member)
+        own = self._own_contact(member, now_s)
+        is_heard = has_echo or not {Contact.LINKED, Contact.STALLED}.isdisjoint(contacts.values())
+        member.heard_until_s = inf if is_heard else min(member.heard_until_s, now_s)
+        if own is Contact.LINKED:
+            return decided
+        if (relay := self._dialer.overlay.routes.get(member.node)) is not None:
+            return StateChange(member, MemberState.ALIVE, f"via {self._name(relay)}")
+        has_quorum_rule = self._routes.observes(member) and not member.record.is_behind_nat
+        if has_quorum_rule and decided.state is MemberState.DEAD:
+            return decided
+        if not is_heard and own is not Contact.STALLED and (reason := self._death(member, contacts, now_s)):
+            return StateChange(member, MemberState.DEAD, reason)
+        return decided if has_quorum_rule else self._doubt(member, contacts, own, now_s)
+
+    def _own_contact(self, member: Member, now_s: float) -> Contact | None:
+        active, suspicion = self._dialer.direct_link(member.node), member.suspicion
+        if member.state is MemberState.LEFT:
+            return None
+        if active is not None and active.run == member.run and suspicion is None:
+            return Contact.LINKED
+        if member.state is MemberState.DEAD:
+            return Contact.DEAD
+        if suspicion is not None and suspicion.confirmed_evidence(now_s) is Evidence.STALLED:
+            return Contact.STALLED
+        is_waiting = self._can_judge(member) and now_s < self._overdue_s(member)
+        return Contact.LOST if is_waiting else None
+
+    def _can_judge(self, member: Member) -> bool:
+        """Return whether the member's silence is evidence on this node.
+
+        A hub that has restarted has had no link to a member that died meanwhile, but a live one would dial it.
+        """
+        return member.direct_run == member.run or (self._is_hub and member.heard_until_s == -inf)
+
+    def _overdue_s(self, member: Member) -> float:
+        if member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED:
+            return -inf
+        return max(member.last_seen_s, member.heard_until_s) + self._config.unlinked_s
+
+    def _death(self, member: Member, contacts: dict[NodeId, int], now_s: float) -> str:
+        """Return why a member that nobody hears is dead, or "" if it is not."""
+        if member.state is MemberState.DEAD:
+            return member.reason
+        can_judge = self._can_judge(member)
+        if can_judge and now_s < (overdue_s := self._overdue_s(member)):
+            self.deadline_s = min(self.deadline_s, overdue_s)
+            return ""
+        if Contact.LOST in contacts.values():
+            return ""
+        if judges := sorted(self._name(it) for it in contacts if contacts[it] == Contact.DEAD):
+            return f"declared dead by {', '.join(judges)}"
+        if can_judge and now_s < (due_s := self._majority_since_s + self._config.unlinked_s):
+            self.deadline_s = min(self.deadline_s, due_s)
+            return ""
+        return f"no link to {self._config.name} for {self._config.unlinked_s:g} s" if can_judge else ""
+
+    def _doubt(
+        self, member: Member, contacts: dict[NodeId, int], own: Contact | None, now_s: float
+    ) -> StateChange:
+        """Return the state of a member that has no working path, and is not dead."""
+
+        def names(contact: Contact) -> str:
+            return ", ".join(sorted(self._name(it) for it in contacts if contacts[it] == contact))
+
+        own_reason = member.suspicion.reason if member.suspicion is not None and own is not None else ""
+        if own is Contact.STALLED or names(Contact.STALLED):
+            return StateChange(
+                member, MemberState.STALLED, own_reason or f"stalled: {names(Contact.STALLED)}"
+            )
+        # A record may arrive before the contacts that follow from it, and a link may be replaced at once.
+        heard_s = member.heard_until_s if member.heard_until_s < inf else -inf
+        until_s = max(member.last_seen_s, heard_s) + self._config.relink_s
+        if member.state is MemberState.ALIVE and now_s < until_s:
+            self.deadline_s = min(self.deadline_s, until_s)
+            return StateChange(member, MemberState.ALIVE, member.reason)
+        if linked := names(Contact.LINKED):
+            reason = f"heard by {linked}, but no member can relay to it"
+        elif lost := names(Contact.LOST):
+            reason = f"it has lost its link to {lost}"
+        else:
+            reason = "no member that this node reaches has a link to it"
+        return StateChange(member, MemberState.SUSPECT, "; ".join(filter(None, (own_reason, reason))))
+
+    def _name(self, node: NodeId) -> str:
+        return self._table.members[node].record.name

@@ -1,0 +1,1 @@
+"""Members that cannot dial each other, and the members that relay between them. Start with routes.py."""

@@ -1,0 +1,95 @@
+"""The messages with which members find relays and open relayed connections, and the effects that carry them out."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import Annotated
+
+import msgspec
+
+from ...core.effects import Effect
+from ...limits import NEIGHBORS_MAX
+from ...types import LinkId, NodeId, Payload
+from ...wire.fields import Counter, Id32
+from ...wire.registry import MessageRoute, MessageStream
+
+RELAYS_SINCE = 7
+TOKEN_BYTES = 16
+
+
+class Contact(IntEnum):
+    """What a node knows of a member at first hand. Messages carry the number, and unknown numbers are ignored."""
+
+    LINKED = 1
+    STALLED = 2
+    """The member's machine is up, but its process is silent."""
+    LOST = 3
+    """The direct link is gone or silent, and the member may still return in time."""
+    DEAD = 4
+
+
+class Neighbor(msgspec.Struct, frozen=True, array_like=True):
+    """The sender's contact with one run of a member. `is_dialable` is None until its address has been probed.
+
+    `clock_ms` is what to add to the sender's steady time to get the time that the member advertises, if it is known.
+    """
+
+    node: Id32
+    run: Counter
+    contact: Annotated[int, msgspec.Meta(ge=1, le=255)]
+    is_dialable: bool | None
+    clock_ms: Annotated[int, msgspec.Meta(ge=-(1 << 62), le=1 << 62)] | None = None
+
+
+class Neighbors(Payload, frozen=True):
+    """The sender's contacts, which replace its earlier list. `relays` is whether it offers relayed connections."""
+
+    members: Annotated[list[Neighbor], msgspec.Meta(max_length=NEIGHBORS_MAX)]
+    relays: bool
+
+
+class RelayRequest(Payload, frozen=True):
+    """Asks a relay for a connection to `target`: a link, or the bulk connection of one."""
+
+    target: Id32
+    is_bulk: bool
+
+
+class RelayOffer(Payload, frozen=True):
+    """Invites one end to connect to the relay with `token`. The end that has asked begins the TLS handshake."""
+
+    peer: Id32
+    token: Annotated[bytes, msgspec.Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)]
+    is_bulk: bool
+    has_asked: bool
+
+
+class LinkIdle(Payload, frozen=True):
+    """Says that the sender no longer needs this relayed link. The receiver closes it unless it needs it itself."""
+
+
+ROUTES = (
+    MessageRoute(93, Neighbors, MessageStream.LINK, since=RELAYS_SINCE),
+    MessageRoute(94, RelayRequest, MessageStream.LINK, since=RELAYS_SINCE),
+    MessageRoute(95, RelayOffer, MessageStream.LINK, since=RELAYS_SINCE),
+    MessageRoute(96, LinkIdle, MessageStream.LINK, since=RELAYS_SINCE),
+)
+
+
+class OpenRelay(Effect, frozen=True):
+    """Copy bytes between the two connections that present `tokens`, for as long as both `links` are open.
+
+    This replaces the stream that the first link's peer has asked for before, with the same target and purpose.
+    """
+
+    links: tuple[LinkId, LinkId]
+    tokens: tuple[bytes, bytes]
+    is_bulk: bool
+
+
+class JoinRelay(Effect, frozen=True):
+    """Connect to `relay` at `address`, and report `LinkUp` if the offer is for a link. A failure is not reported."""
+
+    relay: NodeId
+    address: str
+    offer: RelayOffer

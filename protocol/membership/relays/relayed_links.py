@@ -1,0 +1,186 @@
+"""Opens relayed links to indirect peers when they are needed, and closes them when they are not.
+
+The node that needs a link asks the relay, which sends a single-use token to each end. Both ends connect to the relay,
+which copies bytes between them, and run the ordinary handshake through it. To all other components, the result is a
+link like any other. A relay dials nothing, and cannot read what it copies.
+
+A full mesh of relayed links would carry the heartbeats of all pairs through one machine. A link therefore stays open
+only while it is used, or is pinned. If the relay is a witness, which stores no data, each member also keeps links to
+the next two in the order of ids, so that anti-entropy connects all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from hashlib import blake2b
+from math import inf
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from ...config import Config
+from ...core.component import Component, InputHandler, MessageHandler
+from ...core.turn import Turn
+from ...errors import CloseReason
+from ...inputs import Input
+from ...types import Keys, LinkId, NodeId, Payload
+from ..membership import Membership
+from ..topology.dialer import ActiveLink
+from .messages import RELAYS_SINCE, TOKEN_BYTES, JoinRelay, LinkIdle, OpenRelay, RelayOffer, RelayRequest
+
+if TYPE_CHECKING:
+    from ...links.peer import PeerLink
+    from ...wire.envelope import UnverifiedEnvelope
+
+TOKEN_DOMAIN = b"peernode/relay-token/v1\0"
+
+
+class RequestRelayedBulk(Input, frozen=True, gc=False):
+    """Ask the relay of the link to `peer` for a bulk connection to that peer."""
+
+    peer: NodeId
+
+
+class PendingRequest(msgspec.Struct, frozen=True):
+    """A request for a link, which was sent on `link` to the relay, and is repeated at `retry_s`."""
+
+    link: LinkId
+    retry_s: float
+    attempts: int
+
+
+class RelayedLinks(Component):
+    """Both roles in a relayed link: that of an end, and that of the relay."""
+
+    def __init__(self, config: Config, keys: Keys, run: int, membership: Membership) -> None:
+        self._config, self._keys, self._run, self._membership = config, keys, run, membership
+        self._dialer, self._overlay = membership.dialer, membership.dialer.overlay
+        self._pending: dict[NodeId, PendingRequest] = {}
+        self._relay_links: dict[LinkId, LinkId | None] = {}
+        """For each relayed link, the direct link to its relay at the time when it came up."""
+        self._idle: set[LinkId] = set()
+        self._token_count = 0
+        self._check_s = inf
+
+    @property
+    def deadline_s(self) -> float:
+        return self._check_s
+
+    def input_handlers(self) -> Mapping[type, InputHandler]:
+        return {RequestRelayedBulk: self._request_bulk}
+
+    def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
+        return {RelayRequest: self._on_request, RelayOffer: self._on_offer, LinkIdle: self._on_idle}
+
+    def on_link_up(self, turn: Turn, link: PeerLink) -> None:
+        self._pending.pop(link.peer, None)
+        if (relay := link.established.via) is not None:
+            active = self._dialer.direct_link(relay)
+            self._relay_links[link.id] = active.link if active else None
+
+    def on_link_down(self, turn: Turn, link: PeerLink) -> None:
+        self._relay_links.pop(link.id, None)
+        self._idle.discard(link.id)
+        self._overlay.has_new_demand |= link.established.via is not None
+
+    def tick(self, turn: Turn) -> None:
+        """Close the links whose path has failed or that are idle. `end_turn` then requests the missing ones."""
+        if self._overlay.routes or self._relay_links or self._pending:
+            needed, self._overlay.has_new_demand = self._needed(turn), True
+            for node, active in self._dialer.linked():
+                if active.via is not None:
+                    self._check_link(turn, node, active, is_needed=node in needed)
+
+    def end_turn(self, turn: Turn) -> None:
+        if self._overlay.has_new_demand:
+            self._overlay.has_new_demand, self._check_s = False, inf
+            missing = sorted(it for it in self._needed(turn) if self._dialer.active_link(it) is None)
+            self._pending = {node: it for node, it in self._pending.items() if node in missing}
+            for node in missing:
+                self._request_link(turn, node)
+
+    def _needed(self, turn: Turn) -> set[NodeId]:
+        return self._overlay.needed_routes(turn.now.mono_s) | self._ring_neighbors()
+
+    def _ring_neighbors(self) -> set[NodeId]:
+        members, me = self._membership.table.members, self._keys.node_id
+        if self._config.is_witness or not any(
+            members[it].record.witness for it in self._overlay.routes.values()
+        ):
+            return set()
+        alive = (
+            it
+            for it in members.values()
+            if self._dialer.direct_link(it.node) or it.node in self._overlay.routes
+        )
+        ring = sorted((it.node for it in alive if not it.record.witness), key=lambda node: (node < me, node))
+        return self._overlay.routes.keys() & ring[:2]
+
+    def _check_link(self, turn: Turn, node: NodeId, active: ActiveLink, *, is_needed: bool) -> None:
+        relay = self._overlay.routes.get(node)
+        direct = self._dialer.direct_link(relay) if relay is not None and relay == active.via else None
+        is_silent = turn.now.mono_s >= active.last_rx_s + self._config.relayed_silence_s
+        is_new = (
+            turn.now.mono_s < active.since_s + self._config.silence_s
+        )  # it may have overtaken `Neighbors`
+        if (
+            is_silent
+            or (not is_new and direct is None)
+            or (direct and direct.link != self._relay_links.get(active.link))
+        ):
+            turn.close_link(active.link, CloseReason.TIMEOUT, "the path through the relay has failed")
+        elif is_needed:
+            self._idle.discard(active.link)
+        elif active.link not in self._idle and not is_new:
+            self._idle.add(active.link)
+            turn.send((active.link,), LinkIdle())
+
+    def _request_link(self, turn: Turn, node: NodeId) -> None:
+        """Ask a relay, and after each failure the next one."""
+        now_s, pending = turn.now.mono_s, self._pending.get(node)
+        relays = self._membership.routes.relays_to(self._membership.table.members[node])
+        links = [active.link for it in relays if (active := self._dialer.direct_link(it))]
+        if links and not (pending and pending.link in links and now_s < pending.retry_s):
+            attempts = pending.attempts + 1 if pending and pending.link in links else 0
+            timeout_s = min(
+                self._config.relay_retry_s * 2 ** min(attempts, 16), self._config.relay_retry_max_s
+            )
+            pending = self._pending[node] = PendingRequest(
+                links[attempts % len(links)], now_s + timeout_s, attempts
+            )
+            turn.send((pending.link,), RelayRequest(node, is_bulk=False))
+        if links and pending:
+            self._check_s = min(self._check_s, pending.retry_s)
+
+    def _request_bulk(self, turn: Turn, request: RequestRelayedBulk) -> None:
+        active = self._dialer.active_link(request.peer)
+        if active and active.via and (relay := self._dialer.direct_link(active.via)):
+            turn.send((relay.link,), RelayRequest(request.peer, is_bulk=True))
+
+    def _on_offer(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, offer: RelayOffer) -> None:
+        relay, active = self._membership.table.members.get(link.peer), self._dialer.direct_link(link.peer)
+        if relay is not None and active is not None and offer.peer not in self._dialer.banned:
+            turn.emit(JoinRelay(link.peer, active.address or relay.record.address, offer))
+
+    def _on_idle(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, __: LinkIdle) -> None:
+        if link.id in self._idle and link.peer not in self._overlay.needed_routes(turn.now.mono_s):
+            turn.close_link(link.id, CloseReason.UNUSED, "the relayed link is idle")
+
+    # The relay
+
+    def _on_request(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, request: RelayRequest) -> None:
+        node = NodeId(request.target)
+        member, target = self._membership.table.members.get(node), self._dialer.direct_link(node)
+        if not self._membership.routes.relays or link.established.via is not None or node == link.peer:
+            return
+        if member is not None and target is not None and member.record.protocol_max >= RELAYS_SINCE:
+            tokens = self._new_token(), self._new_token()
+            turn.emit(OpenRelay((link.id, target.link), tokens, request.is_bulk))
+            turn.send((link.id,), RelayOffer(node, tokens[0], request.is_bulk, has_asked=True))
+            turn.send((target.link,), RelayOffer(link.peer, tokens[1], request.is_bulk, has_asked=False))
+
+    def _new_token(self) -> bytes:
+        """Derive a token from a signature, which nobody else can predict. The core's randomness is not secret."""
+        self._token_count += 1
+        signature = self._keys.sign(TOKEN_DOMAIN + b"%d %d" % (self._run, self._token_count))
+        return blake2b(signature, digest_size=TOKEN_BYTES).digest()

@@ -1,0 +1,175 @@
+"""Finds out which members are behind NAT, and through which member each of them can be reached.
+
+A member is *behind NAT* if a peer that it has dialed cannot dial it back. The peer tells it so, and it says so in its
+member record. From then on, every node tells its direct peers with which members it is in contact (`Neighbors`).
+
+Two members are *indirect peers* if they have no direct link, at least one of them is behind NAT, and a third member
+has a direct link to both. That member is their *relay*. A path has at most one relay. A broken link between two
+members that can both be dialed is a fault, and is not routed around.
+
+Only a cluster that is small enough for a full mesh has relays.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from ...config import Config
+from ...core.turn import Turn
+from ...limits import NEIGHBORS_MAX
+from ...types import LinkId, NodeId
+from ..table import Member, MemberState, MemberTable
+from ..topology.dialer import Dialer
+from .messages import RELAYS_SINCE, Contact, Neighbor, Neighbors
+
+
+class PeerContacts(msgspec.Struct, frozen=True):
+    """The latest `Neighbors` of one run of a peer."""
+
+    run: int
+    members: dict[NodeId, Neighbor]
+    relays: bool
+
+
+class Routes:
+    """Holds the contacts of this node's direct peers, and derives `Overlay.routes` from them."""
+
+    def __init__(self, config: Config, me: tuple[NodeId, int], dialer: Dialer, table: MemberTable) -> None:
+        self._config, self._dialer, self._table = config, dialer, table
+        self._me, self._run = me
+        self._received: dict[NodeId, PeerContacts] = {}
+        self._sent: dict[LinkId, Neighbors] = {}
+        self._cannot_dial_back: set[NodeId] = set()
+        """The peers that have failed to dial this node. They stay listed when their link is down."""
+        self.has_nat = False
+        """Whether this node or another member was behind NAT at the last `refresh`."""
+
+    @property
+    def is_behind_nat(self) -> bool:
+        return bool(self._cannot_dial_back)
+
+    @property
+    def relays(self) -> bool:
+        """Whether this node relays for others."""
+        return self.has_nat and self._config.relays and not self.is_behind_nat
+
+    def on_neighbors(self, peer: NodeId, run: int, message: Neighbors) -> None:
+        members = {NodeId(it.node): it for it in message.members}
+        self._received[peer] = PeerContacts(run, members, message.relays)
+        if (
+            (own := members.get(self._me)) is not None
+            and own.run == self._run
+            and own.is_dialable is not None
+        ):
+            (self._cannot_dial_back.discard if own.is_dialable else self._cannot_dial_back.add)(peer)
+
+    def on_link_down(self, link: LinkId, peer: NodeId | None) -> None:
+        """Forget a closed link, and the contacts of `peer` if no direct link to it remains."""
+        self._sent.pop(link, None)
+        if peer is not None and self._dialer.direct_link(peer) is None:
+            self._received.pop(peer, None)
+
+    def may_be_indirect(self, member: Member) -> bool:
+        """Return whether it is no fault if this node and a member cannot dial each other."""
+        return self.has_nat and (member.record.is_behind_nat or self.is_behind_nat)
+
+    def observes(self, member: Member) -> bool:
+        """Return whether this node's failure to reach a member says anything about that member."""
+        return member.direct_run == member.run or not self.may_be_indirect(member)
+
+    def contacts_with(self, member: Member) -> dict[NodeId, int]:
+        """Return what each healthy direct peer knows of a member's current run, as a `Contact`."""
+        return {
+            peer: neighbor.contact
+            for peer, contacts in self._received.items()
+            if (neighbor := contacts.members.get(member.node)) is not None
+            and neighbor.run == member.run
+            and self._is_healthy(peer, contacts.run)
+        }
+
+    def relays_to(self, member: Member) -> list[NodeId]:
+        """Return the members that can relay between this node and an indirect peer, in order of preference."""
+        if not self.may_be_indirect(member) or member.record.protocol_max < RELAYS_SINCE:
+            return []
+        contacts = self.contacts_with(member)
+        return sorted(it for it in contacts if contacts[it] == Contact.LINKED and self._received[it].relays)
+
+    def refresh(self, now_s: float) -> None:
+        """Choose the relay of each indirect peer. A peer that has lost its last one is dialed again at once."""
+        overlay, members = self._dialer.overlay, self._table.members
+        present = [it for it in members.values() if it.state is not MemberState.LEFT]
+        self.has_nat = overlay.is_mesh and (
+            self.is_behind_nat or any(it.record.is_behind_nat for it in present)
+        )
+        before, overlay.routes = overlay.routes, {}
+        for member in present if self.has_nat else ():
+            if not self.observes(member):
+                member.suspicion = None
+            if self._dialer.direct_link(member.node) is None and (relays := self.relays_to(member)):
+                active = self._dialer.active_link(member.node)
+                overlay.routes[member.node] = active.via if active and active.via in relays else relays[0]
+        overlay.has_new_demand |= before != overlay.routes
+        for node in sorted(before.keys() - overlay.routes.keys()):
+            self._dialer.ensure_link(node, now_s, at_once=True)
+
+    def publish(self, turn: Turn, contacts: Iterator[tuple[Member, Contact]]) -> None:
+        """Send this node's contacts to the direct peers that lack them.
+
+        While no member is known to be behind NAT, only a peer that cannot be dialed back gets them.
+        """
+        links = [
+            active.link
+            for node, active in self._dialer.linked()
+            if active.via is None
+            and (self.has_nat or ((member := self._table.members.get(node)) and member.is_dialable is False))
+        ]
+        if links:
+            members = [
+                Neighbor(it.node, it.run, contact, it.is_dialable, it.clock_ms) for it, contact in contacts
+            ]
+            members.sort(key=lambda it: (it.contact, it.node))
+            message = Neighbors(members[:NEIGHBORS_MAX], self.relays)
+            if outdated := [it for it in links if self._sent.get(it) != message]:
+                self._sent |= dict.fromkeys(outdated, message)
+                turn.send(outdated, message)
+
+    def measured_clocks(self, peer: NodeId) -> list[tuple[NodeId, int]]:
+        """Return the clock offsets that a direct peer has measured for members without a direct link here."""
+        contacts, members = self._received.get(peer), self._table.members
+        return [
+            (node, it.clock_ms)
+            for node, it in (contacts.members.items() if contacts is not None else ())
+            if it.clock_ms is not None
+            and node in members
+            and members[node].state is not MemberState.LEFT
+            and self._dialer.direct_link(node) is None
+        ]
+
+    def forwarding_links(self, author: NodeId) -> list[LinkId]:
+        """Return the links on which this node forwards an author's broadcasts, because their peers may lack them."""
+        members = self._table.members
+        if not self.relays or (source := members.get(author)) is None:
+            return []
+        return [
+            active.link
+            for node, active in self._dialer.linked()
+            if active.via is None
+            and node != author
+            and (source.record.is_behind_nat or (node in members and members[node].record.is_behind_nat))
+        ]
+
+    def is_forwarder(self, link: LinkId, author: NodeId) -> bool:
+        """Return whether a link's peer may forward an author's broadcasts, as opposed to being that author."""
+        return self.has_nat and self._dialer.by_link.get(link) != author
+
+    def _is_healthy(self, peer: NodeId, run: int) -> bool:
+        member, active = self._table.members.get(peer), self._dialer.direct_link(peer)
+        return (
+            member is not None
+            and active is not None
+            and member.run == active.run == run
+            and member.suspicion is None
+            and member.state is not MemberState.LEFT
+        )

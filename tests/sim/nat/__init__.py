@@ -1,0 +1,1 @@
+"""Clusters with members behind NAT, in the simulator of tests/sim/cluster."""
