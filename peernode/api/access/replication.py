@@ -164,7 +164,9 @@ class Confirmations:
         if member.state is MemberState.ALIVE and self._must_ask(member) and not member.record.knows_users:
             return False  # an older version cannot be asked, and logs no user in
         if self._change is Change.ADDITION:
-            return member.state is MemberState.ALIVE and self._api.node.is_linked(member.node)
+            node = self._api.node
+            is_near = node.is_linked(member.node) or node.relay_of(member.node) is not None
+            return member.state is MemberState.ALIVE and is_near
         return member.state is MemberState.ALIVE or not member.record.witness
 
     def _must_ask(self, member: Member) -> bool:
