@@ -31,7 +31,7 @@ from peernode.protocol.identity.tickets import (
 from peernode.protocol.keyspaces import definitions
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.shard_directory import Assignment, Founders, Holdings
-from peernode.protocol.membership.record import Heartbeat
+from peernode.protocol.membership.record import Heartbeat, MemberRecord
 from peernode.protocol.replica.messages import Batch, Chunk, Horizon, ManifestPart, ManifestTrailer, Pull
 from peernode.protocol.replica.write_provenance import pack_source
 from peernode.protocol.sharding.forwarding.messages import Disposition, ForwardedRequest, ForwardedResponse
@@ -157,6 +157,7 @@ _HOLDINGS = replace(_HOLDINGS, unreached=(), lacks_room=True)
 GOLDEN["v7/holdings-no-room.bin"] = Golden(
     _HOLDINGS, _HOLDINGS.encode(), msgspec.msgpack.Decoder(Holdings).decode
 )
+GOLDEN["v7/010-memberrecord-behind-nat.bin"] = message(replace(SAMPLES[MemberRecord], is_behind_nat=True))
 GOLDEN["v7/021-pull-full-disk.bin"] = message(replace(SAMPLES[Pull], is_disk_full=True))
 GOLDEN["v7/022-chunk-omitted.bin"] = message(replace(SAMPLES[Chunk], has_omitted=True))
 for record in (
