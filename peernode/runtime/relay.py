@@ -75,7 +75,10 @@ class Relay:
         if (stream := self._tokens.pop(token, None)) is None:
             return None
         limit_send_delay(sock)
-        stream.sockets[stream.effect.tokens.index(token)] = sock
+        end = stream.effect.tokens.index(token)
+        if (link := self._runtime.links.get(stream.effect.links[end])) is not None:
+            self._runtime.inject_faults(sock, link.peer, None)
+        stream.sockets[end] = sock
         if all(stream.sockets):
             stream.is_complete.set()
         return trio.lowlevel.checkpoint
