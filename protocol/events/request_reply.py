@@ -216,7 +216,7 @@ class RequestTracker:
         reply = EventReply(run, seq, reply_count, data, error)
         if requester == self._me[0]:
             self.on_reply(turn, requester, reply)
-        elif (link := self._cluster.link_to(requester, turn.now.mono_s)) is not None:
+        elif (link := self._cluster.link_for_reply(requester, turn.now.mono_s)) is not None:
             turn.send((link,), reply)
         elif (
             reply_count

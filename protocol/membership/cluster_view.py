@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 from ..keyspaces.definitions import VoterCandidate
 from ..types import LinkId, NodeId, node_text
@@ -144,6 +144,12 @@ class ClusterView:
         active = self._membership.dialer.active_link(node)
         return active.link if active is not None and self._membership.has_live_link(node, now_s) else None
 
+    def link_for_reply(self, node: NodeId, now_s: float) -> LinkId | None:
+        """Return what `link_to` does, but let a relayed link become idle: a reply can also be gossiped."""
+        if self.relayed_link(node) is None:
+            return self.link_to(node, now_s)
+        return self.relayed_link(node) if self._membership.is_link_live(node, now_s) else None
+
     def needs_relay(self) -> bool:
         """Return whether the cluster is too large for a full mesh, so that broadcasts must be relayed."""
         return self._membership.dialer.overlay.needs_relay()
@@ -154,10 +160,14 @@ class ClusterView:
     def serving_addresses(self, version_min: int = 1, *, for_users: bool = False) -> list[str]:
         """Return the addresses of the other live members that store data and support protocol `version_min`.
 
-        With `for_users`, members of a version without users are left out.
+        With `for_users`, members of a version without users are left out. Members behind NAT come last.
         """
         alive = (it.record for it in self._table.members.values() if it.state is MemberState.ALIVE)
         alive = (record for record in alive if record.knows_users or not for_users)
-        return [
-            record.address for record in alive if not record.witness and record.protocol_max >= version_min
-        ]
+        serving = (it for it in alive if not it.witness and it.protocol_max >= version_min)
+        return [record.address for record in sorted(serving, key=lambda it: it.is_behind_nat)]
+
+    def hubs_first(self, addresses: Iterable[str]) -> list[str]:
+        """Order the addresses for a ticket. If this node is behind NAT, those of members that are not come first."""
+        hubs = {it.record.address for it in self.expected_peers() if not it.record.is_behind_nat}
+        return sorted(addresses, key=lambda it: self._membership.record.is_behind_nat and it not in hubs)

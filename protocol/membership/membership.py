@@ -278,6 +278,9 @@ class Membership(Component):
     def has_live_link(self, node: NodeId, now_s: float) -> bool:
         """Return whether a link to `node` has received data recently. A missing link is dialed on demand."""
         self.dialer.link_for(node, now_s)
+        return self.is_link_live(node, now_s)
+
+    def is_link_live(self, node: NodeId, now_s: float) -> bool:
         active = self.dialer.active_link(node)
         return active is not None and now_s - active.last_rx_s <= self._config.silence_s
 

@@ -203,7 +203,7 @@ class Invitations(Component):
     def user_addresses(self, extra: tuple[str, ...] = ()) -> tuple[str, ...]:
         """Return the addresses for a user's ticket: this node's, and those of the members that know users."""
         addresses = (self._cluster.own_address(), *extra, *self._cluster.serving_addresses(for_users=True))
-        return tuple(dict.fromkeys(addresses))[:TICKET_ADDRESSES_MAX]
+        return tuple(self._cluster.hubs_first(dict.fromkeys(addresses)))[:TICKET_ADDRESSES_MAX]
 
     def issued(self) -> list[TicketRow]:
         """Return the tickets in this node's own records that have not been revoked."""
@@ -357,9 +357,8 @@ class Invitations(Component):
         if isinstance(row, UserTicketRow):
             return self.user_addresses(extra)
         peer_addresses = self._cluster.serving_addresses() if isinstance(row, ClientTicketRow) else ()
-        return tuple(dict.fromkeys((self._cluster.own_address(), *extra, *peer_addresses)))[
-            :TICKET_ADDRESSES_MAX
-        ]
+        addresses = dict.fromkeys((self._cluster.own_address(), *extra, *peer_addresses))
+        return tuple(self._cluster.hubs_first(addresses))[:TICKET_ADDRESSES_MAX]
 
     def _load(self) -> dict[bytes, TicketRow]:
         return _decode_rows(TicketRow, self._load_records(TICKET_RECORD)) | _decode_rows(
