@@ -651,6 +651,8 @@ REDIS_BATCH_BYTES = 128 * 1024
 REDIS_PRIMARY_WAIT_S = 3.0
 """How long a Redis command waits for a shard's primary to start acting, in addition to the time for a takeover."""
 
+BROKEN_LINK_REPORTED_S = 3600.0
+"""How long `health` reports that a relay has replaced the direct link to a member."""
 RELAYED_STREAMS_MAX = 1024
 """Connections that a node relays at a time, or an eighth of its limit of open files. Each holds at most 128 KiB."""
 BULK_BODY_BYTES_MAX = 1 << 20

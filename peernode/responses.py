@@ -30,6 +30,10 @@ class Member(TypedDict):
     version: str
     reached: bool
     self: bool
+    via: NotRequired[str | None]
+    """The name of the member that relays between this node and the member, or None if none does."""
+    behind_nat: NotRequired[bool]
+    """Whether the member accepts no connections from a member that it has connected to."""
 
 
 class Clock(TypedDict):
@@ -124,6 +128,8 @@ class SyncPeer(TypedDict):
     last_sync_ms: int | None
     percent: int | None
     """The progress of the running sync session with the peer, if there is one."""
+    compared: NotRequired[bool]
+    """False if the lag is unknown, because the peer is reached through a relay and has not reported its writes."""
     pending_shards: NotRequired[int]
     """The number of common shards that cannot be compared yet, because they are moving or not connected."""
     pending_blobs: NotRequired[int | None]
@@ -525,6 +531,10 @@ class ProbeReport(TypedDict):
     is_here: bool
     hosts: list[str]
     """The network addresses of the node's machine."""
+    relays: NotRequired[dict[str, list[str]]]
+    """For the id of each member that the node reaches through a relay, the ids of all possible relays. Since 0.4."""
+    no_relay: NotRequired[bool]
+    """Whether the node was started with `--no-relay`."""
 
 
 class StoreInfo(TypedDict):

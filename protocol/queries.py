@@ -150,6 +150,11 @@ class NodeQueries:
         """Return the member through which this node reaches an indirect peer, or None for any other member."""
         return self._components.membership.dialer.overlay.routes.get(node)
 
+    @property
+    def indirect_peers(self) -> Collection[NodeId]:
+        """The live members that this node reaches through a relay. What they have announced may be outdated."""
+        return self._components.membership.dialer.overlay.routes.keys()
+
     def relays_to(self, member: Member) -> list[NodeId]:
         """Return all members that could relay between this node and a member."""
         return self._components.membership.routes.relays_to(member)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 
 from ..client import Client
+from ..responses import SyncPeer
 
 CATCH_UP_S = 2.0
 """How long to wait for a daemon to catch up with its peers, and for a running bridge to make progress."""
@@ -15,16 +16,17 @@ def staleness_reasons(node: Client) -> list[str]:
     """Return the reasons why the daemon may lack other members' writes, after waiting briefly for it."""
     until_s = time.monotonic() + CATCH_UP_S
     while True:
-        reasons = [
-            f"this daemon has not received all writes of {peer['name']} yet"
-            if peer["state"] == "alive"
-            else f"the member {peer['name']} is {peer['state']}, and may have changes that this daemon lacks"
-            for peer in node.sync_status()["peers"]
-            if peer["state"] != "alive" or peer["behind"] != 0
-        ]
+        reasons = [reason for peer in node.sync_status()["peers"] if (reason := _staleness_reason(peer))]
         if not reasons or time.monotonic() > until_s:
             return reasons
         time.sleep(POLL_S)
+
+
+def _staleness_reason(peer: SyncPeer) -> str:
+    if peer["state"] == "alive" and peer.get("compared", True):
+        return f"this daemon has not received all writes of {peer['name']} yet" if peer["behind"] else ""
+    state = "does not answer" if peer["state"] == "alive" else f"is {peer['state']}"
+    return f"the member {peer['name']} {state}, and may have changes that this daemon lacks"
 
 
 def is_catching_up(node: Client) -> bool:
@@ -34,5 +36,5 @@ def is_catching_up(node: Client) -> bool:
 
 def reaches_majority(node: Client) -> bool:
     """Whether more than half of the members, this one included, are alive."""
-    states = ["alive", *(peer["state"] for peer in node.sync_status()["peers"])]
+    states = [member["state"] for member in node.members() if member["state"] != "left"]
     return 2 * states.count("alive") > len(states)

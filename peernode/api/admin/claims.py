@@ -13,9 +13,8 @@ import msgspec
 import trio
 
 from peernode.protocol.claims.stopping import OwnReports
-from peernode.protocol.claims.survey import Survey, SurveyStores
+from peernode.protocol.claims.survey import Survey
 from peernode.protocol.claims.wording import short_list
-from peernode.protocol.errors import Outcome
 from peernode.protocol.membership.table import MemberState
 
 from ...limits import CLAIM_POLL_S, STOP_CHECK_S, SYNC_WAIT_MS_MAX
@@ -26,6 +25,7 @@ from ..callbacks import result_of
 from ..rpc_types import NoParams, Params, Responder
 from ..session_tokens import encode_token
 from ..sharding.sync_wait import wait_for_shards
+from ..surveys import survey_stores
 
 
 class SyncWait(Params, frozen=True):
@@ -33,15 +33,6 @@ class SyncWait(Params, frozen=True):
 
     keyspaces: tuple[str, ...] | None = None
     timeout_ms: Annotated[int, msgspec.Meta(ge=0, le=SYNC_WAIT_MS_MAX)] = 1000
-
-
-def survey_stores(api: Api, on_survey: Callable[[Survey], None]) -> None:
-    """Ask the members about their stores. A node that is unable to ask, as on a full disk, has reached none."""
-
-    def on_outcome(outcome: Outcome) -> None:
-        on_survey(outcome if isinstance(outcome, Survey) else api.node.survey_without_peers())
-
-    api.dispatch(SurveyStores(on_outcome))
 
 
 async def settled_survey(

@@ -44,6 +44,7 @@ from ..data.txn import to_client_error
 from ..display_names import name_of
 from ..rpc_types import NoParams, Params, Responder, T
 from ..sharding.placement_view import placement_view
+from ..surveys import with_indirect_peers
 
 
 class KeyspaceCreate(Params, frozen=True):
@@ -131,8 +132,12 @@ def create(api: Api, params: KeyspaceCreate, respond: Responder[Keyspace]) -> No
     placement = requested_placement(params)
     if isinstance(placement, RequestError):
         respond(placement)
-    else:
-        api.dispatch(CreateKeyspace(on_outcome, params.name, params.policy, params.voters, placement))
+        return
+    request = CreateKeyspace(on_outcome, params.name, params.policy, params.voters, placement)
+    if placement is None:
+        api.dispatch(request)
+    else:  # every member is to confirm it
+        with_indirect_peers(api, lambda: api.dispatch(request))
 
 
 def requested_placement(params: KeyspaceCreate) -> Placement | RequestError | None:

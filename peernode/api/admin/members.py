@@ -22,6 +22,7 @@ from peernode.protocol.types import node_text
 from ...limits import FIRST_SYNC_S
 from ...responses import Member as MemberView
 from ..api import Api, FeatureState
+from ..display_names import name_of
 from ..rpc_types import NoParams, Params, Responder, SubscribeResponse
 from ..subscriptions import NotificationSink, Subscription
 
@@ -88,10 +89,13 @@ def own_view(api: Api) -> MemberView:
         "version": config.software,
         "reached": True,
         "self": True,
+        "via": None,
+        "behind_nat": api.node.record.is_behind_nat,
     }
 
 
 def member_view(api: Api, member: Member) -> MemberView:
+    relay = api.node.relay_of(member.node)
     return {
         "name": member.record.name,
         "id": node_text(member.node),
@@ -106,6 +110,8 @@ def member_view(api: Api, member: Member) -> MemberView:
         "version": member.record.software,
         "reached": api.node.has_reached(member),
         "self": False,
+        "via": None if relay is None else name_of(api, relay),
+        "behind_nat": member.record.is_behind_nat,
     }
 
 

@@ -32,10 +32,16 @@ from ..diagnostics.transfers import NamedBlob, TransferReport, own_transfers, su
 from ..display_names import version_of
 from ..rpc_types import EmptyResponse, NoParams, Params, Responder
 from ..sharding.local_shards import LagTotals
-from .claims import survey_stores
+from ..surveys import survey_stores, with_indirect_peers
 
 HeldBlobs = dict[NodeId, set[NamedBlob]]
 """The blobs that each peer has confirmed to hold in full."""
+
+
+class SyncStatusParams(Params, frozen=True):
+    """With `passive`, a node with indirect peers surveys no member, because that would keep a link to each open."""
+
+    passive: bool = False
 
 
 class SyncKeys(Params, frozen=True):
@@ -59,9 +65,12 @@ class SyncKeysResponse(TypedDict):
     next: bytes | None
 
 
-def status(api: Api, _: NoParams, respond: Responder[SyncStatus]) -> None:
+def status(api: Api, params: SyncStatusParams, respond: Responder[SyncStatus]) -> None:
     """Report how many writes this node is behind and ahead of each member, including superseded writes."""
-    survey_stores(api, partial(report_lag, api, respond))
+    if params.passive and api.node.indirect_peers:
+        report_lag(api, respond, api.node.survey_without_peers())
+    else:
+        survey_stores(api, partial(report_lag, api, respond))
 
 
 def report_lag(api: Api, respond: Responder[SyncStatus], survey: Survey) -> None:
@@ -69,13 +78,14 @@ def report_lag(api: Api, respond: Responder[SyncStatus], survey: Survey) -> None
         member for _, member in sorted(api.node.members.items()) if member.state is not MemberState.LEFT
     ]
     in_shards, reasons = LagTotals(api), api.node.claims.sync_problems(survey)
-    views = {member.node: peer_view(api, member, in_shards) for member in others}
+    uncompared = {*survey.unreached} & {*api.node.indirect_peers}
+    views = {it.node: peer_view(api, it, in_shards, is_compared=it.node not in uncompared) for it in others}
     own, has_blobs = own_transfers(api.runtime), api.runtime.blobs.progress().blobs > 0
 
     # The peers are asked after the lag was read, so their reports cover every write that the lag credits them with.
     def respond_with(reports: dict[NodeId, TransferReport]) -> None:
         for member in others:
-            if has_blobs and not member.record.witness:
+            if has_blobs and not member.record.witness and member.node not in uncompared:
                 add_transfers(views[member.node], reports.get(member.node))
         lacks_blobs = own.is_receiving or any(it.get("pending_blobs", 0) != 0 for it in views.values())
         respond(
@@ -90,7 +100,7 @@ def report_lag(api: Api, respond: Responder[SyncStatus], survey: Survey) -> None
         )
 
     if has_blobs:
-        survey_peers(api, (), respond_with)
+        survey_peers(api, (), respond_with, skipped=uncompared)
     else:
         respond_with({})
 
@@ -101,16 +111,18 @@ def add_transfers(view: SyncPeer, report: TransferReport | None) -> None:
         view["bytes_done"], view["bytes_remaining"] = report.bytes_done, report.bytes_remaining
 
 
-def peer_view(api: Api, member: Member, shard_lag: LagTotals) -> SyncPeer:
+def peer_view(api: Api, member: Member, shard_lag: LagTotals, *, is_compared: bool) -> SyncPeer:
     lag = api.store.queries.lag(member.node)
     view: SyncPeer = {
         "name": member.record.name,
         "state": member.state.value,
         "behind": lag.behind + shard_lag.behind[member.node],
-        "ahead": lag.ahead + shard_lag.ahead[member.node],
+        "ahead": (lag.ahead if is_compared else 0) + shard_lag.ahead[member.node],
         "last_sync_ms": lag.last_sync_ms,
         "percent": lag.percent,
     }
+    if not is_compared:
+        view["compared"] = False
     if pending := shard_lag.pending[member.node]:
         view["pending_shards"] = pending
     return view
@@ -155,7 +167,7 @@ def keys(api: Api, params: SyncKeys, respond: Responder[SyncKeysResponse]) -> No
         ]
         return {"items": records, "next": page.next}
 
-    api.when_durable(find_holders)
+    with_indirect_peers(api, partial(api.when_durable, find_holders))
 
 
 def blobs_of(entry: Entry) -> set[NamedBlob]:

@@ -34,6 +34,7 @@ from ..diagnostics.lost_voters import explain_lost_quorum
 from ..display_names import keyspace_name, name_of
 from ..rpc_types import NoParams, Params, Responder
 from ..session_tokens import with_read_repair
+from ..surveys import with_indirect_peers
 
 
 class CheckParams(Params, frozen=True):
@@ -143,7 +144,7 @@ def status(api: Api, params: TxnStatus, respond: Responder[TransactionStatus]) -
                 )
             )
 
-    api.dispatch(QueryTxnStatus(on_outcome, params.txid))
+    with_indirect_peers(api, lambda: api.dispatch(QueryTxnStatus(on_outcome, params.txid)))
 
 
 def list_doubtful(api: Api, _: NoParams, respond: Responder[list[TransactionStatus]]) -> None:
@@ -161,7 +162,7 @@ def list_doubtful(api: Api, _: NoParams, respond: Responder[list[TransactionStat
         in_doubt = [(header, states) for header, states in transactions if outcome_of(header.txid) is None]
         respond([transaction_view(api, header, states, outcome.states) for header, states in in_doubt])
 
-    api.dispatch(QueryTxnStatus(on_outcome, None))
+    with_indirect_peers(api, lambda: api.dispatch(QueryTxnStatus(on_outcome, None)))
 
 
 def to_client_error(api: Api, outcome: Outcome, *keyspaces: str) -> Outcome:

@@ -30,7 +30,7 @@ from ...limits import (
     PROBE_WAITERS_MAX,
     PROBED_MEMBERS_MAX,
 )
-from ...net.address import is_own_machine, join_address, resolve_address
+from ...net.address import is_loopback, is_own_machine, join_address, resolve_address, split_address
 from ...net.local_addresses import external_hosts, reaches_listener
 from ...responses import NodeFinding, ProbeReport
 from ...runtime.data_dir import DataDirError
@@ -81,6 +81,11 @@ class ProbeRunner:
             nursery.start_soon(self._probe_catch_up, report)
             for member in sorted(peers, key=lambda it: it.state is MemberState.ALIVE)[:PROBED_MEMBERS_MAX]:
                 nursery.start_soon(self._probe_dial, member, report)
+        report["no_relay"] = not api.node.config.relays
+        report["relays"] = {
+            node_text(it): list(map(node_text, api.node.relays_to(api.node.members[it])))
+            for it in api.node.indirect_peers
+        }
         report["concerns"][:0] = [
             *health_findings(api),
             *check_quorums(api),
@@ -101,9 +106,14 @@ class ProbeRunner:
     async def _probe_own_address(self, report: ProbeReport) -> None:
         with trio.move_on_after(DOCTOR_PROBE_S):
             addresses = await resolve_address(self._api.node.record.address)
-            report["is_here"] = any(
-                reaches_listener(it, join_address(*self._api.shared.listen)) for it in addresses
-            )
+            host, port = self._api.shared.listen
+            if self._api.node.record.is_behind_nat and is_own_machine(host):
+                # `cluster up --behind-nat` advertises another loopback address on purpose.
+                addresses = [
+                    join_address(host, split_address(it)[1]) if is_loopback(it, port) else it
+                    for it in addresses
+                ]
+            report["is_here"] = any(reaches_listener(it, join_address(host, port)) for it in addresses)
 
     async def _probe_catch_up(self, report: ProbeReport) -> None:
         """Report a problem if this node lacks a peer's writes and stores no entry during the probe period.

@@ -15,7 +15,7 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.queries import ClockSkew
 from peernode.protocol.types import node_text
 
-from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, CLIENT_MEMORY_BYTES_MAX
+from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, BROKEN_LINK_REPORTED_S, CLIENT_MEMORY_BYTES_MAX
 from ...responses import NodeFinding
 from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
 from ...runtime.outbound import OTHER_CLUSTER
@@ -63,6 +63,10 @@ REMEDY_BY_STATE = {
         "peernode doctor"
     ),
 }
+NO_RELAY_REMEDY = (
+    "{name} and this node need a member that both can connect to, and that relays: check that such a member "
+    "and the machine of {name} are running; for details, run: peernode doctor"
+)
 CLOCK_REMEDY = "enable time synchronization on the machine whose clock is wrong: timedatectl set-ntp true"
 SLOW_DISK_REMEDY = (
     "stop the node, move its data directory to a faster disk, and pass the new path with --data-dir"
@@ -191,14 +195,30 @@ def check_members(api: Api) -> Iterator[NodeFinding]:
             short_id = node_text(member.node)[:ID_CHARS_MIN]
             yield problem("members", f"{name} {short_id}", REPLACED.format(name=name, id=short_id))
             continue
+        is_unobserved = member.state is MemberState.SUSPECT and member.direct_run != member.run
+        needs_relay = is_unobserved and api.node.record.is_behind_nat and member.record.is_behind_nat
         remedy = (
             f"{network_remedy(name)} ({link_problem})"
             if link_problem
-            else REMEDY_BY_STATE[member.state].format(name=name)
+            else (NO_RELAY_REMEDY if needs_relay else REMEDY_BY_STATE[member.state]).format(name=name)
         )
         yield problem("members", name, f"{name} is {member.state}: {member.reason}", remedy)
     for name in sorted(name for name, count in names.items() if count > 1):
         yield problem("members", f"{name} twice", f"several members are named {name}: {RENAME_REMEDY}")
+
+
+def check_broken_links(api: Api) -> Iterator[NodeFinding]:
+    """Report the members that had a direct link to this node until recently, and are now reached through a relay."""
+    for node, member in api.node.members.items():
+        relay = api.node.relay_of(node)
+        if relay is not None and api.now().mono_s < member.direct_until_s + BROKEN_LINK_REPORTED_S:
+            name = api.node.label_of(node)
+            pair = " and ".join(sorted((api.node.config.name, name)))
+            text = (
+                f"the direct link between {pair} has broken: {api.node.label_of(relay)} relays between them"
+            )
+            remedy = f"{network_remedy(name)}; if one of them has moved, this report ends within an hour"
+            yield problem("network", pair, text, remedy)
 
 
 def check_voters(api: Api) -> Iterator[NodeFinding]:
@@ -281,6 +301,7 @@ def skew_text(api: Api, skew: ClockSkew) -> str:
 CHECKS = (
     check_isolation,
     check_members,
+    check_broken_links,
     check_second_cluster,
     check_clock,
     check_completeness,

@@ -36,7 +36,7 @@ class ReportRequest(msgspec.Struct, frozen=True):
 
     For the log report, `after` maps node ids to log cursors, and a node without a cursor returns its `last` lines.
     For a write trace, `keyspace` and `key` select the key. With `with_links`, the reply also lists the ids of the
-    members to which the node has a live link.
+    members to which the node has a live direct link.
     """
 
     about: str
@@ -68,7 +68,11 @@ def start(api: Api) -> None:
             def send_report(report: object) -> None:
                 document = {"id": own_id, request.about: report}
                 if request.with_links:
-                    document["links"] = [node_text(it) for it in api.node.live_peers(api.now())]
+                    document["links"] = [
+                        node_text(it)
+                        for it in api.node.live_peers(api.now())
+                        if it not in api.node.indirect_peers
+                    ]
                 payload = msgspec.json.encode(document)
                 event.reply(api, event.EventReplyParams(params["request"], payload), lambda _: None, sink)
 

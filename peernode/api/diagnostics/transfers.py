@@ -6,7 +6,7 @@ data. Only a node itself knows which chunks it lacks. `sync status` therefore as
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Annotated
@@ -64,9 +64,12 @@ def own_transfers(runtime: Runtime, blobs: Sequence[NamedBlob] = ()) -> Transfer
 
 
 def survey_peers(
-    api: Api, blobs: Sequence[NamedBlob], on_reports: Callable[[dict[NodeId, TransferReport]], None]
+    api: Api,
+    blobs: Sequence[NamedBlob],
+    on_reports: Callable[[dict[NodeId, TransferReport]], None],
+    skipped: Collection[NodeId] = (),
 ) -> None:
-    """Ask all live peers about their transfers and about `blobs`. Pass on the reports that arrive in time."""
+    """Ask the live peers about their transfers and about `blobs`. Pass on the reports that arrive in time."""
     asked = [(keyspace, ref.packed) for keyspace, ref in blobs[:TRANSFER_SURVEY_BLOBS_MAX]]
     body = msgspec.msgpack.encode(TransferQuery(asked))
     reports: dict[NodeId, TransferReport] = {}
@@ -80,7 +83,11 @@ def survey_peers(
         with trio.move_on_after(TRANSFER_SURVEY_S):
             async with SURVEY_SLOTS.get(api), trio.open_nursery() as nursery:
                 for member in api.node.members.values():
-                    if member.state is MemberState.ALIVE and not member.record.witness:
+                    if (
+                        member.state is MemberState.ALIVE
+                        and not member.record.witness
+                        and member.node not in skipped
+                    ):
                         nursery.start_soon(ask, member.node)
         on_reports(reports)
 

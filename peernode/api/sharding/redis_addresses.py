@@ -13,7 +13,8 @@ from ...net.address import join_address, split_address
 
 SHARED_ADDRESS_REMEDY = (
     "start each with an address of its own that clients can reach, such as --redis-cluster 0.0.0.0:6380 "
-    "with --redis-password-file, or correct --redis-cluster-advertise"
+    "with --redis-password-file, or correct --redis-cluster-advertise; "
+    "if clients cannot reach a member behind NAT, use the port of --redis, which forwards requests"
 )
 
 

@@ -16,6 +16,7 @@ from ...client.errors import PeernodeError
 from ...responses import NodeFinding, ProbeReport
 from ..global_options import Context, client_command
 from ..output import one_line
+from ..topology import MemberReports, Topology, TopologyView, describe
 
 CHECKS = {
     "members": "all members are alive",
@@ -33,9 +34,8 @@ CHECKS = {
     "bridges": "no `files` or `sql` command is stuck",
 }
 """For each check, the message that is printed if the check passes."""
+PORTS_WITH_NAT = "the members that responded and are not behind NAT accept connections"
 EXIT_DEGRADED = 8
-
-MemberReports = list[tuple[Member, ProbeReport | None]]
 
 
 class Finding(TypedDict):
@@ -58,7 +58,8 @@ def doctor(context: Context) -> int:
 
     Each member tests itself and its connections to the others. The checks cover member states, ports in both
     directions, network quality, advertised addresses, clocks, versions, key files, disks, replication, keyspaces,
-    transactions, client connections, and running `files` and `sql` commands.
+    transactions, client connections, and running `files` and `sql` commands. If members are behind NAT, it also names
+    them and their relays.
 
     The exit code is 8 if there is a problem, and otherwise 0, even with warnings.
 
@@ -68,13 +69,15 @@ def doctor(context: Context) -> int:
     """
     with context.connect() as node:
         reports = probe_members(node)
-    findings = merge_findings(reports)
+    findings, topology = merge_findings(reports), Topology(reports).view()
     is_healthy = all(it["level"] == "warning" for it in findings)
     names = [member["name"] for member, report in reports if report is not None]
     if context.output.is_json:
-        context.output.document({"healthy": is_healthy, "examined": names, "findings": findings})
+        context.output.document(
+            {"healthy": is_healthy, "examined": names, "findings": findings, "topology": topology}
+        )
     else:
-        print(*map(one_line, format_findings(findings, names, len(reports))), sep="\n")
+        print(*map(one_line, format_findings(findings, names, len(reports), topology)), sep="\n")
     return 0 if is_healthy else EXIT_DEGRADED
 
 
@@ -109,15 +112,21 @@ def make_finding(
 
 def merge_findings(reports: MemberReports) -> list[Finding]:
     """Return all findings from the members' reports, merging those with the same check and subject."""
+    topology = Topology(reports)
     reported = [
         finding
         for member, report in reports
         if report
-        for finding in reported_findings(member, report, reports)
+        for finding in reported_findings(member, report, reports, topology.sites)
     ]
     reported += [
         ([], finding)
-        for finding in (*port_findings(reports), *unresponsive_findings(reports), *version_findings(reports))
+        for finding in (
+            *topology.findings(),
+            *port_findings(reports, topology.sites),
+            *unresponsive_findings(reports),
+            *version_findings(reports),
+        )
     ]
     findings: dict[tuple[str, str], Finding] = {}
     for nodes, finding in reported:
@@ -134,16 +143,18 @@ def merge_findings(reports: MemberReports) -> list[Finding]:
 
 
 def reported_findings(
-    member: Member, report: ProbeReport, reports: MemberReports
+    member: Member, report: ProbeReport, reports: MemberReports, sites: set[str]
 ) -> Iterator[tuple[list[str], NodeFinding]]:
     """Yield the findings in one member's report, each with the names of the nodes to attribute it to.
 
     If the member reports a peer as down although that peer responded to `doctor`, the network path between the two
-    is broken. A finding about the pair is then yielded instead.
+    is broken. A finding about the pair is then yielded instead, unless `Topology` reports it.
     """
-    responders = {it["name"] for it, other_report in reports if other_report is not None}
+    responders = {it["name"]: it["id"] for it, other_report in reports if other_report is not None}
     for it in report["concerns"]:
         if it["check"] == "members" and it["about"] in responders:
+            if sites & {member["id"], responders[it["about"]]}:
+                continue
             pair = " and ".join(sorted((member["name"], it["about"])))
             remedy = (
                 "both nodes are running; fix any `ports`, "
@@ -154,11 +165,11 @@ def reported_findings(
             yield [member["name"]], it
 
 
-def port_findings(reports: MemberReports) -> Iterator[NodeFinding]:
+def port_findings(reports: MemberReports, sites: set[str]) -> Iterator[NodeFinding]:
     """Yield a finding for each member that other members failed to connect to.
 
-    A failure is ignored if it is already explained: the member is dead, or either end has a slow or lossy network
-    path.
+    A failure is ignored if it is already explained: the member is dead or behind NAT, the two have a relay, or
+    either end has a slow or lossy network path. A member behind NAT should still advertise an address of its own.
     """
     findings = (it for _, report in reports if report for it in report["concerns"])
     slow = {it["about"] for it in findings if it["check"] == "network"}
@@ -175,6 +186,9 @@ def port_findings(reports: MemberReports) -> Iterator[NodeFinding]:
             continue
         reason = f"{next(iter(failed.values()))} (tried by {', '.join(failed)})"
         port = address.rpartition(":")[2]
+        relayed = {
+            it["name"] for it, report in reports if report and member["id"] in report.get("relays", ())
+        }
         if "" not in dial_errors.values() and (
             (own_report and not own_report["is_here"]) or has_stray_loopback(member, reports)
         ):
@@ -190,6 +204,8 @@ def port_findings(reports: MemberReports) -> Iterator[NodeFinding]:
                 f"{name} advertises the unreachable address {address}{hosts_text}: {reason}",
                 remedy,
             )
+        elif member["id"] in sites or failed.keys() <= relayed:
+            continue
         elif all(it.startswith("connected") for it in failed.values()):
             is_working = own_report is not None and member["state"] == "alive"
             has_timed_out = all("no HELLO within" in it for it in failed.values())
@@ -251,17 +267,22 @@ def version_findings(reports: MemberReports) -> Iterator[NodeFinding]:
         yield make_finding("versions", "", text, remedy, is_warning=True)
 
 
-def format_findings(findings: list[Finding], examined: list[str], member_count: int) -> Iterator[str]:
+def format_findings(
+    findings: list[Finding], examined: list[str], member_count: int, topology: TopologyView
+) -> Iterator[str]:
     width = max(map(len, CHECKS))
+    passed = CHECKS | {"ports": PORTS_WITH_NAT} if topology["behind_nat"] else CHECKS
     for check in dict.fromkeys((*CHECKS, *(finding["check"] for finding in findings))):
         matching = [finding for finding in findings if finding["check"] == check]
         if not matching:
-            yield f"ok       {check:<{width}}  {CHECKS[check]}"
+            yield f"ok       {check:<{width}}  {passed[check]}"
         for finding in matching:
             prefix = f"on {', '.join(finding['nodes'])}: " if finding["nodes"] else ""
             yield f"{finding['level'].upper():<7}  {check:<{width}}  {prefix}{finding['text']}"
             if finding["mend"]:
                 yield f"{'':<7}  {'':<{width}}  -> {finding['mend']}"
+    if topology["behind_nat"]:
+        yield f"note     {'topology':<{width}}  {describe(topology)}"
     problems = sum(finding["level"] == "problem" for finding in findings)
     fraction = f" ({len(examined)} of {member_count})" if len(examined) < member_count else ""
     yield f"problems: {problems}, warnings: {len(findings) - problems}; examined: {', '.join(examined)}{fraction}"

@@ -290,7 +290,8 @@ def member_row(member: Member, now_ms: int) -> tuple[object, ...]:
     tags = ",".join(f"{key}={value}" for key, value in sorted(member["tags"].items())) or "-"
     since = format_age(now_ms - member["since_ms"])
     name, state, address = member["name"], member["state"], member["address"]
-    reason = f"witness; {member['why']}".removesuffix("; ") if "witness" in member["roles"] else member["why"]
+    notes = ["witness"] * ("witness" in member["roles"]) + ["behind NAT"] * member.get("behind_nat", False)
+    reason = "; ".join(filter(None, (*notes, member["why"])))
     return (name, state, since, address, member["id"][:8], rtt, tags, reason)
 
 

@@ -151,6 +151,8 @@ def peer_rows(peers: list[SyncPeer], no_lag_text: str, *, is_confirmed: bool) ->
 
 def lag_text(peer: SyncPeer) -> str:
     words = [f"{peer[name]} {name}" for name in ("behind", "ahead") if peer[name]]
+    if not peer.get("compared", True):
+        words.append("no report")
     if pending := peer.get("pending_shards"):
         words.append(f"{pending} shard{'s' * (pending != 1)} pending")
     if peer["percent"] is not None:

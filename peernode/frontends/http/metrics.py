@@ -98,6 +98,13 @@ def node_metrics(api: Api, status: Status, *, is_healthy: bool) -> Iterator[Metr
     )
     yield counter("received_bytes", "Bytes received from other nodes.", status["received_bytes"])
     yield counter("sent_bytes", "Bytes sent to other nodes.", status["sent_bytes"])
+    relay = api.runtime.relay
+    yield gauge(
+        "relay_streams", "Connections that this node relays between other members.", len(relay.streams)
+    )
+    yield counter(
+        "relay_bytes", "Bytes that this node has relayed between other members.", relay.bytes_copied
+    )
 
 
 def member_metrics(api: Api, status: Status) -> Iterator[Metric]:
@@ -115,7 +122,11 @@ def member_metrics(api: Api, status: Status) -> Iterator[Metric]:
     by_labels = {
         (it.record.name, node_text(it.node)[:8]): it for it in peers if len(peers) <= METRICS_MEMBERS_MAX
     }
-    lags = {labels: api.store.queries.lag(member.node) for labels, member in by_labels.items()}
+    lags = {
+        labels: api.store.queries.lag(member.node)
+        for labels, member in by_labels.items()
+        if node.is_linked(member.node) or member.node not in node.indirect_peers
+    }
     rtts_ms = {labels: node.rtt_ms(member.node) for labels, member in by_labels.items()}
     up = {labels: member.state is MemberState.ALIVE for labels, member in by_labels.items()}
     rtts_s = {labels: ms / 1000 for labels, ms in rtts_ms.items() if ms is not None}

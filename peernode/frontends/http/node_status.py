@@ -68,22 +68,28 @@ async def targets(api: Api, request: HttpRequest) -> HttpResponse:
     included, so that Prometheus reports them as down."""
     all_members, groups = members_view(api), []
     for member in all_members:
-        target = scrape_target(member["tags"].get(TAG, ""), member["address"], all_members[0]["address"])
+        is_hidden = member["behind_nat"] and not member["reached"]
+        target = scrape_target(
+            member["tags"].get(TAG, ""), member["address"], all_members[0]["address"], is_hidden=is_hidden
+        )
         if target is not None and member["state"] != MemberState.LEFT.value:
             scheme = {"__scheme__": "https"} if member["tags"].get(SCHEME_TAG) == "https" else {}
             groups.append({"targets": [target], "labels": {"node": member["name"], **scheme}})
     return HttpResponse(encode_json(groups))
 
 
-def scrape_target(tag: str, address: str, own_address: str) -> str | None:
+def scrape_target(tag: str, address: str, own_address: str, *, is_hidden: bool = False) -> str | None:
     """Return the `host:port` at which a member serves HTTP, given its `http` tag and its peer address.
 
-    Return None if it does not serve HTTP, or does so only on the loopback address of another machine.
+    Return None if it does not serve HTTP, or does so only on the loopback address of another machine. The address
+    of a member that `is_hidden` behind NAT is of no use, and may belong to another device in this network.
     """
     try:
         host, own_host = (split_address(it)[0] for it in (address, own_address))
         http_host, port = (host, int(tag[1:])) if tag.startswith(":") else split_address(tag, DEFAULT_PORT)
     except ValueError:
         return None
-    is_same_machine = host == own_host or is_own_machine(host)
+    if is_hidden and http_host == host:
+        return None
+    is_same_machine = (host == own_host and not is_hidden) or is_own_machine(host)
     return join_address(http_host, port) if is_same_machine or not is_own_machine(http_host) else None

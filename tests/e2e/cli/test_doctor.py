@@ -100,7 +100,7 @@ def test_disks_are_probed_while_idle(daemons: Daemons) -> None:
 def test_firewall_is_distinguished_from_a_wrong_address(daemons: Daemons) -> None:
     """`doctor` distinguishes a firewalled node from one that advertises a wrong address.
 
-    Both can dial the first node, but not each other.
+    Both can dial the first node, but not each other, so that it relays between them.
     """
     with hosts(3) as machines:
         a = daemons("a").start(listen=f"{machines[0].address}:7755", prefix=machines[0].prefix)
@@ -110,22 +110,12 @@ def test_firewall_is_distinguished_from_a_wrong_address(daemons: Daemons) -> Non
         )
         c, there = daemons("c"), {"listen": f"{machines[2].address}:7755", "prefix": machines[2].prefix}
         c.start("--seed", a.address, "--advertise", "10.77.0.99:7755", **there)
-        problems = wait_until(
-            lambda: (
-                {"ports", "address"} <= set(it := findings(daemons))
-                and it["ports"]["text"].endswith("(tried by a, c)")
-                and it
-            )
+        problems = wait_until(lambda: set(it := findings(daemons)) == {"address"} and it)
+        assert (
+            "behind NAT or a firewall: b, c; relayed by: a" in daemons.command("--node", "a", "doctor").stdout
         )
-        assert "firewall" in problems["ports"]["text"]
         assert problems["address"]["mend"].startswith(
             f"restart c with --advertise {machines[2].address}:7755"
-        )
-        wait_until(
-            lambda: (
-                findings(daemons).get("members", {}).get("text")
-                == "b and c cannot communicate with each other"
-            )
         )
         machines[1].reject()
         c.terminate()

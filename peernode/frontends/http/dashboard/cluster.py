@@ -20,7 +20,7 @@ from ..messages import HttpRequest, HttpResponse, encode_json
 from .grants import keyspace_names, may_read
 
 PEER_REPORT_TIMEOUT_MS = 1500
-OVERVIEW_METHODS = {"status": "node.status", "members": "members.list", "sync": "sync.status"}
+OVERVIEW_METHODS = {"status": "node.status", "members": "members.list"}
 
 
 class ReportedHealth(msgspec.Struct, frozen=True):
@@ -41,6 +41,7 @@ async def overview(api: Api, request: HttpRequest) -> HttpResponse:
     """Return the dashboard's data: `status`, `members`, `sync`, `troubles` (problems and how to fix them), the
     names of the `keyspaces`, the `placements` of the sharded ones, and `counts` (counters for computing rates)."""
     document = {name: await call_for(api, request, method, {}) for name, method in OVERVIEW_METHODS.items()}
+    document["sync"] = await call_for(api, request, "sync.status", {"passive": True})
     traffic = api.runtime.traffic
     counts = {
         "entries": api.runtime.write_trace.stored_count,

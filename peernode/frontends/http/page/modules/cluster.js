@@ -44,7 +44,7 @@ function linksText(member, peers, members) {
 function showMembers({ members, sync }, links) {
   show("members", members.map((member) => {
     const lag = sync.peers.find((it) => it.name === member.name && it.state === member.state);
-    const lags = member.self || !lag ? [] : [
+    const lags = member.self || !lag || lag.compared === false ? [] : [
       lag.ahead && `lacks ${counted(lag.ahead, "write")}`,
       lag.behind && `has ${counted(lag.behind, "write")} that this node lacks`,
       lag.pending_shards && `${counted(lag.pending_shards, "shard")} pending`,
@@ -55,11 +55,11 @@ function showMembers({ members, sync }, links) {
     const state = html("span", { class: member.state }, `${SIGNS[member.state]} ${member.state}`);
     const trip = !member.self && member.rtt_ms !== null && `${member.rtt_ms.toFixed(1)} ms`;
     return html("li", {}, line(html("strong", {}, member.name), state, faint(member.address)),
-      faint(member.why !== "linked" && member.why, trip, ...lags, linksText(member, links.get(member.id), members)));
+      faint(member.behind_nat && "behind NAT", member.why !== "linked" && member.why, trip, ...lags, linksText(member, links.get(member.id), members)));
   }));
 }
 
-// This node is at the top. A line is drawn only for a link that at least one of its ends has reported.
+// This node is at the top. A line is drawn only for a direct link that at least one of its ends has reported.
 function showRing({ members: [self, ...others] }, links) {
   const isDrawnLast = (member) => others.length >= RING_MAX && member.state === "alive";
   const present = [self, ...others.filter((it) => it.state !== "left").sort((one, other) => isDrawnLast(one) - isDrawnLast(other))];
@@ -85,6 +85,7 @@ function showRing({ members: [self, ...others] }, links) {
   setText("ring-legend", [
     `${counted(lines.length, "link")} reported by ${links.size} of ${counted(present.length, "member")}`,
     lines.some((it) => it.matches(".suspect")) && "dashed: reported by one end only",
+    others.some((it) => it.via) && `${counted(others.filter((it) => it.via).length, "member")} reached through a relay`,
     omitted && `${counted(omitted, "member")} not drawn`,
   ].filter(Boolean).join(" · "));
 }
