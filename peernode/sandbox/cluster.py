@@ -71,21 +71,21 @@ class LocalCluster:
         redis: bool = False,
         redis_cluster: bool = False,
         http: bool = False,
+        behind_nat: int | None = None,
     ) -> None:
         """Start or resume the nodes n1 to n`count`, and wait until they see each other.
 
         `count` defaults to the number of existing nodes, or to three for a new cluster. The other arguments
         permanently enable those frontends, on a fixed port per node. Running nodes that lack a requested frontend
-        are restarted.
+        are restarted. With `behind_nat`, that many nodes at the end can dial the others, but cannot be dialed.
         """
         with self._locked_state() as state, _rollback_on_failure(state):
-            wanted = count or len(state.nodes) or NODES_DEFAULT
+            wanted = count or len(state.nodes) or max(NODES_DEFAULT, 1 + (behind_nat or 0))
             if not 1 <= wanted <= NODES_MAX:
                 raise ClusterError(
                     f"a local cluster must have 1 to {NODES_MAX} nodes, not {wanted}", code="invalid"
                 )
-            for name in (f"n{number}" for number in range(1, wanted + 1)):
-                state.nodes.setdefault(name, SandboxNode(name, self.directory / name))
+            self._add_nodes(state, wanted, behind_nat)
             state.adopt()
             nodes = list(state.nodes.values())[:wanted]
             _resume(state, [node for node in nodes if node.state == "paused"])
@@ -177,6 +177,12 @@ class LocalCluster:
         """
         with self._locked_state() as state:
             _check_not_paused(state, immediate)
+            if immediate and all(it.is_behind_nat for it in _find(state, immediate)):
+                raise ClusterError(
+                    f"no packets travel between {' and '.join(immediate)}, because both are behind NAT",
+                    code="invalid",
+                    hint=f"name a node that relays between them, as in: {state.command(f'cut n1 {immediate[0]}')}",
+                )
             updated = {route: state.faults.get(route, RouteFaults())._replace(**change) for route in routes}
             network_faults.replace_faults(state, state.faults | updated)
 
@@ -193,6 +199,28 @@ class LocalCluster:
                     state.save()
         except OSError as error:
             raise ClusterError(str(error)) from None
+
+    def _add_nodes(self, state: SandboxState, count: int, behind_nat: int | None) -> None:
+        """Define the nodes up to `count`. No member can move behind NAT: its peers know where it listens."""
+        if behind_nat is not None and not 0 <= behind_nat < count:
+            raise ClusterError(
+                f"{behind_nat} of {count} nodes cannot be behind NAT: the others need one node that they can dial",
+                code="invalid",
+            )
+        nodes = [
+            SandboxNode(f"n{it}", self.directory / f"n{it}", is_behind_nat=it > count - (behind_nat or 0))
+            for it in range(1, count + 1)
+        ]
+        for new in nodes if behind_nat is not None else ():
+            old = state.nodes.get(new.name)
+            if old is not None and old.is_behind_nat != new.is_behind_nat:
+                raise ClusterError(
+                    f"{old.name} was created {'behind' if old.is_behind_nat else 'without'} NAT, which cannot change",
+                    code="invalid",
+                    hint=f"add nodes with a larger -n, or first run: {state.command('down --purge')}",
+                )
+        for new in nodes:
+            state.nodes.setdefault(new.name, new)
 
     def _start(self, state: SandboxState, nodes: list[SandboxNode]) -> None:
         for moved in launch.start(state, nodes, self._progress):

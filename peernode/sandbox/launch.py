@@ -73,9 +73,9 @@ def await_connected(state: SandboxState, nodes: Collection[SandboxNode]) -> None
     """
     until_s = time.monotonic() + READY_TIMEOUT_S
     for node in nodes:
-        others = {other.name for other in nodes} - {node.name, *state.cut_from(node.name)}
+        others = [it for it in nodes if it is not node and _has_path(state, node, it, nodes)]
         with node.connect() as client:
-            while missing := others - _reached_members(client):
+            while missing := _unreached(client, node, others):
                 if time.monotonic() > until_s:
                     raise ClusterError(
                         f"{node.name} does not see {', '.join(sorted(missing))} after {READY_TIMEOUT_S:.0f} s",
@@ -84,14 +84,33 @@ def await_connected(state: SandboxState, nodes: Collection[SandboxNode]) -> None
                 time.sleep(POLL_S)
 
 
-def _reached_members(client: Client) -> set[str]:
-    return {member["name"] for member in client.members() if member["state"] == "alive" and member["reached"]}
+def _has_path(
+    state: SandboxState, one: SandboxNode, other: SandboxNode, running: Collection[SandboxNode]
+) -> bool:
+    if one.is_behind_nat and other.is_behind_nat:
+        cut = state.cut_from(one.name) | state.cut_from(other.name)
+        return any(not it.is_behind_nat and it.name not in cut for it in running)
+    return other.name not in state.cut_from(one.name)
+
+
+def _unreached(client: Client, node: SandboxNode, others: list[SandboxNode]) -> set[str]:
+    """Return the names of the `others` that a node has neither dialed nor found to be behind NAT."""
+    alive = {it["name"]: it for it in client.members() if it["state"] == "alive"}
+
+    def is_reached(other: SandboxNode) -> bool:
+        member = alive[other.name]
+        if not other.is_behind_nat:
+            return member["reached"]
+        return member["behind_nat"] and (not node.is_behind_nat or member["via"] is not None)
+
+    return {it.name for it in others if not (it.name in alive and is_reached(it))}
 
 
 def _create_ticket(state: SandboxState, uses: int) -> tuple[SandboxNode, str]:
     """Return a running member, and a ticket from it that is valid for `uses` joins."""
-    members = [node for node in state.nodes.values() if node.has_joined and node.state == "running"]
-    reason = "no member is running"
+    dialable = [node for node in state.nodes.values() if not node.is_behind_nat]
+    members = [node for node in dialable if node.has_joined and node.state == "running"]
+    reason = "no member is running" + " that is not behind NAT" * (len(dialable) < len(state.nodes))
     for node in members:
         try:
             with node.connect() as client:
@@ -152,6 +171,8 @@ def _launch(
     overrides = {"PEERNODE_HOME": str(daemon_registry.home()), "PEERNODE_FAULTS": str(node.faults_file)}
     command = [sys.executable, "-P", "-m", "peernode", "run", "--cluster", state.cluster]
     command += ["--name", node.name, "--listen", "127.0.0.1:0", *options]
+    if node.is_behind_nat:
+        command += ["--advertise", node.private_host]
     for frontend in node.ports:
         command += [f"--{frontend.replace('_', '-')}", str(node.address_of(frontend))]
     with defer_signals():

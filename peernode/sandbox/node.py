@@ -30,7 +30,8 @@ class NodeView(TypedDict):
     """A node as shown by `cluster status`. `state` is running, paused, dead or stopped.
 
     `redis`, `redis_cluster` and `http` are the addresses of those frontends, or None if disabled. `faults` has the
-    faults injected into inbound traffic, by sender: `{"n1": {"loss": 100, "late_ms": 0}}`.
+    faults injected into inbound traffic, by sender: `{"n1": {"loss": 100, "late_ms": 0}}`. Nothing answers at the
+    `address` of a node that is `behind_nat`.
     """
 
     name: str
@@ -43,6 +44,7 @@ class NodeView(TypedDict):
     data_dir: str
     state: str
     faults: dict[str, dict[str, int]]
+    behind_nat: bool
 
 
 @dataclass(slots=True)
@@ -58,6 +60,12 @@ class SandboxNode:
     address: str = ""
     ports: dict[str, int] = field(default_factory=dict)
     """The port of each enabled frontend, keyed by its name in `FRONTENDS`."""
+    is_behind_nat: bool = False
+
+    @property
+    def private_host(self) -> str:
+        """What the node advertises if it is behind NAT. It listens only on 127.0.0.1, so nobody can dial it there."""
+        return f"127.0.1.{self.name.removeprefix('n')}"
 
     def address_of(self, frontend: str) -> str | None:
         return f"127.0.0.1:{self.ports[frontend]}" if frontend in self.ports else None

@@ -56,7 +56,9 @@ class SandboxState:
                     for frontend in FRONTENDS
                     if name in content.get(frontend, {})
                 }
-                state.nodes[name] = SandboxNode(name, directory / name, process, address, ports)
+                state.nodes[name] = SandboxNode(
+                    name, directory / name, process, address, ports, name in content.get("behind_nat", ())
+                )
             state.faults = {
                 (one, other): RouteFaults(*faults) for one, other, *faults in content.get("faults", ())
             }
@@ -86,7 +88,8 @@ class SandboxState:
             for frontend in FRONTENDS
         }
         faults = [(*route, *faults) for route, faults in self.faults.items()]
-        write_json(self.file, {"nodes": nodes, "faults": faults, **ports})
+        behind_nat = [it.name for it in self.nodes.values() if it.is_behind_nat]
+        write_json(self.file, {"nodes": nodes, "faults": faults, "behind_nat": behind_nat, **ports})
 
     @property
     def cluster(self) -> str:
@@ -127,6 +130,7 @@ class SandboxState:
             data_dir=str(node.data_dir),
             state=state,
             faults={peer: faults._asdict() for peer, faults in self.inbound_faults(node.name).items()},
+            behind_nat=node.is_behind_nat,
         )
 
     def adopt(self) -> None:

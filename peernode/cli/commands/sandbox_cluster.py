@@ -57,7 +57,15 @@ def cluster() -> None:
     is_flag=True,
     help="Serve HTTP (health probes, metrics and keys) on each node, on a separate port.",
 )
-def up(context: Context, count: int | None, redis: bool, redis_cluster: bool, http: bool) -> None:
+@click.option(
+    "--behind-nat",
+    type=click.IntRange(0, NODES_MAX - 1),
+    metavar="N",
+    help="Simulate NAT for the last N nodes: they can connect to the others, but accept no connections.",
+)
+def up(
+    context: Context, count: int | None, redis: bool, redis_cluster: bool, http: bool, behind_nat: int | None
+) -> None:
     """Start nodes n1 to nN and wait until they are connected.
 
     Stopped nodes are started, and paused nodes are resumed. Nodes above N and injected faults are left unchanged.
@@ -67,10 +75,11 @@ def up(context: Context, count: int | None, redis: bool, redis_cluster: bool, ht
     peernode cluster up
     peernode cluster up -n 5 --json
     peernode cluster up --redis
+    peernode cluster up -n 4 --behind-nat 3
     """
     local = cluster_of(context)
     with interrupt_once():
-        local.up(count, redis=redis, redis_cluster=redis_cluster, http=http)
+        local.up(count, redis=redis, redis_cluster=redis_cluster, http=http, behind_nat=behind_nat)
     show(context, local)
     option = "" if local.name == "dev" else f" --cluster {local.name}"
     context.note(
@@ -293,7 +302,7 @@ def show(context: Context, local: LocalCluster) -> None:
                 node["name"],
                 node["state"],
                 node["pid"] or "-",
-                node["address"] or "-",
+                (node["address"] or "-") + " (NAT)" * node["behind_nat"],
                 *(node.get(frontend) or "-" for frontend in frontends),
                 faults_text(node["faults"]),
             )

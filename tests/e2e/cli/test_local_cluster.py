@@ -503,3 +503,28 @@ def test_partition_cuts_every_pair_across_groups() -> None:
 
     with pytest.raises(ClusterError, match="all nodes are in one group"):
         partition([all_nodes], all_nodes)
+
+
+def test_nodes_stay_behind_nat(cluster: LocalCluster) -> None:
+    """Nodes behind NAT are relayed after restarts and faults, and requests that cannot be simulated are refused."""
+
+    def relay_to_n3() -> str | None:
+        with cluster.connect("n2") as client:
+            return next(it["via"] for it in client.members() if it["name"] == "n3")
+
+    with pytest.raises(ClusterError, match="need one node that they can dial"):
+        cluster.up(2, behind_nat=2)
+    cluster.up(behind_nat=2)
+    assert ([it["behind_nat"] for it in cluster.nodes()], relay_to_n3()) == ([False, True, True], "n1")
+    with pytest.raises(ClusterError, match="n2 was created behind NAT"):
+        cluster.up(behind_nat=1)
+    with pytest.raises(ClusterError, match="both are behind NAT"):
+        cluster.cut("n2", "n3")
+
+    cluster.cut("n1", "n3")
+    wait_until(lambda: relay_to_n3() is None, what="the loss of the path")
+    cluster.up()
+    cluster.heal()
+    cluster.restart(["n3"])
+    cluster.up()
+    assert relay_to_n3() == "n1"
