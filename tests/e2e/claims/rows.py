@@ -326,6 +326,34 @@ def no_inbound_connections(bed: Testbed) -> Moments:
     yield "b has restarted, and must wait until a dials it"
 
 
+@fault
+def behind_nat(bed: Testbed) -> Moments:
+    """Both replicas are sites, and c is their hub. That never ends."""
+    yield from sites(bed, "ab", hub="c")
+
+
+@fault
+def behind_nat_without_a_replica(bed: Testbed) -> Moments:
+    """One replica is the hub, and both hosts of the bridges are sites. That never ends."""
+    yield from sites(bed, "ac", hub="b")
+
+
+def sites(bed: Testbed, names: str, hub: str) -> Moments:
+    for number, node in enumerate((bed.nodes[it] for it in names), 1):
+        node.address = node.listen.replace(
+            "127.0.0.1", f"127.0.1.{number}"
+        )  # as in `cluster up --behind-nat`
+    bed.form()
+    bed.write("abc")
+    yield f"{hub} relays between the others"
+    bed.kill(hub)
+    bed.truth.cuts = {frozenset(names)}
+    bed.write(names, ["default", "plain"])
+    yield "the hub is dead"
+    bed.truth.cuts = set()
+    bed.start(hub)
+
+
 # Members
 
 
