@@ -46,6 +46,7 @@ DONE = re.compile(r"\n?\x1e(\d+)\x1e\n")
 
 
 MONITORING, DEPLOYMENT = "docs/operations/monitoring.md", "docs/operations/deployment.md"
+NETWORKS = "docs/operations/networks.md"
 BACKUP, SOCKET = "docs/operations/backup-and-upgrade.md", "docs/reference/rpc.md"
 REDIS, HTTP = "docs/reference/redis.md", "docs/reference/http.md"
 README, INDEX, GETTING_STARTED = "README.md", "docs/README.md", "docs/guide/getting-started.md"
@@ -56,6 +57,7 @@ GUIDE_PAGES = [
 ]
 SECTIONS: dict[str, tuple[str | None, ...]] = {
     MONITORING: (None,),
+    NETWORKS: (None,),
     README: ("Quick start",),
     GETTING_STARTED: (None,),
     INDEX: ("Run the examples",),
@@ -124,11 +126,12 @@ def test_other_clients(tmp_path: Path, page: str, client: str, package: str) -> 
 
 
 @pytest.mark.fast
-def test_monitoring_page(tmp_path: Path) -> None:
-    """The examples on the monitoring page work. The first block starts their cluster."""
+@pytest.mark.parametrize("page", [MONITORING, NETWORKS])
+def test_operations_page(tmp_path: Path, page: str) -> None:
+    """The examples on the page work. The first block starts their cluster."""
     with shell_in(tmp_path) as shell:
         try:
-            run_section(MONITORING, None, shell, {})
+            run_section(page, None, shell, {})
         finally:
             shell.run("bin/peernode cluster down --purge")
 
