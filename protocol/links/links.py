@@ -190,7 +190,7 @@ class LinkManager:
 
     def _exchange_clocks(self, turn: Turn, peer: NodeId, round_trip_ms: float, steady_ms: int) -> None:
         """Let the clocks of indirect peers count in cluster time, through the measurements of a direct one."""
-        time, membership = self._components.time, self._components.membership
-        membership.share_clock(peer, time.advertised_offset_ms(peer))
+        clock, membership = self._components.time, self._components.membership
+        membership.share_clock(peer, clock.advertised_offset_ms(peer))
         for node, offset_ms in membership.routes.measured_clocks(peer):
-            time.add_sample(node, round_trip_ms, steady_ms + offset_ms, turn.now)
+            clock.add_sample(node, round_trip_ms, steady_ms + offset_ms, turn.now)

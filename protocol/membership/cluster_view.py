@@ -148,7 +148,7 @@ class ClusterView:
         """Return what `link_to` does, but let a relayed link become idle: a reply can also be gossiped."""
         if self.relayed_link(node) is None:
             return self.link_to(node, now_s)
-        return self.relayed_link(node) if self._membership.is_link_live(node, now_s) else None
+        return self.relayed_link(node) if self._membership.dialer.is_link_live(node, now_s) else None
 
     def needs_relay(self) -> bool:
         """Return whether the cluster is too large for a full mesh, so that broadcasts must be relayed."""

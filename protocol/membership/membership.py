@@ -48,7 +48,6 @@ if TYPE_CHECKING:
     from random import Random
 
 MEMBER_RECORD = "member"
-SHARED_CLOCK_STEP_MS = 100
 
 
 class Membership(Component):
@@ -278,11 +277,7 @@ class Membership(Component):
     def has_live_link(self, node: NodeId, now_s: float) -> bool:
         """Return whether a link to `node` has received data recently. A missing link is dialed on demand."""
         self.dialer.link_for(node, now_s)
-        return self.is_link_live(node, now_s)
-
-    def is_link_live(self, node: NodeId, now_s: float) -> bool:
-        active = self.dialer.active_link(node)
-        return active is not None and now_s - active.last_rx_s <= self._config.silence_s
+        return self.dialer.is_link_live(node, now_s)
 
     def is_reachable(self, node: NodeId, now_s: float) -> bool:
         """Return whether a request would reach a member. A link that is opened on demand is not asked for."""
@@ -372,11 +367,7 @@ class Membership(Component):
 
     def share_clock(self, node: NodeId, offset_ms: int | None) -> None:
         """Pass a direct peer's clock offset on to the members that cannot measure it, when it changes."""
-        member = self.table.members.get(node)
-        if member is None or offset_ms is None or self.routes.is_behind_nat:
-            return
-        if member.clock_ms is None or abs(offset_ms - member.clock_ms) > SHARED_CLOCK_STEP_MS:
-            member.clock_ms = offset_ms
+        if self.routes.share_clock(node, offset_ms):
             self._detector.request_evaluation()
 
     def _on_neighbors(self, turn: Turn, node: NodeId, message: Neighbors) -> None:

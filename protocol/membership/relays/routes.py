@@ -24,6 +24,8 @@ from ..table import Member, MemberState, MemberTable
 from ..topology.dialer import Dialer
 from .messages import RELAYS_SINCE, Contact, Neighbor, Neighbors
 
+SHARED_CLOCK_STEP_MS = 100
+
 
 class PeerContacts(msgspec.Struct, frozen=True):
     """The latest `Neighbors` of one run of a peer."""
@@ -134,6 +136,16 @@ class Routes:
             if outdated := [it for it in links if self._sent.get(it) != message]:
                 self._sent |= dict.fromkeys(outdated, message)
                 turn.send(outdated, message)
+
+    def share_clock(self, node: NodeId, offset_ms: int | None) -> bool:
+        """Record a direct peer's clock offset for `Neighbors`, and return whether it has changed enough to send."""
+        member = self._table.members.get(node)
+        if member is None or offset_ms is None or self.is_behind_nat:
+            return False
+        if member.clock_ms is not None and abs(offset_ms - member.clock_ms) <= SHARED_CLOCK_STEP_MS:
+            return False
+        member.clock_ms = offset_ms
+        return True
 
     def measured_clocks(self, peer: NodeId) -> list[tuple[NodeId, int]]:
         """Return the clock offsets that a direct peer has measured for members without a direct link here."""

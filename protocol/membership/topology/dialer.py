@@ -146,6 +146,10 @@ class Dialer:
         active = self.active_link(node)
         return active if active is not None and active.via is None else None
 
+    def is_link_live(self, node: NodeId, now_s: float) -> bool:
+        active = self.active_link(node)
+        return active is not None and now_s - active.last_rx_s <= self._config.silence_s
+
     def is_acknowledged(self, node: NodeId, now_s: float) -> bool:
         """Return whether the peer's kernel is known to still acknowledge TCP data on its silent link."""
         active = self.direct_link(node)
