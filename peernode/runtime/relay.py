@@ -10,25 +10,41 @@ from __future__ import annotations
 import socket
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import trio
 from msgspec.structs import replace
 
 from peernode.protocol.errors import CloseReason, ProtocolViolation
+from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.membership.relays.messages import TOKEN_BYTES, JoinRelay, OpenRelay
+from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import LinkId
 
 from ..limits import HANDSHAKE_S, RECEIVE_BYTES_MAX, RELAYED_STREAMS_MAX
+from ..log import Log
 from ..net.address import connect
 from ..net.handshake import perform_handshake
+from ..net.link import Link
 from ..net.listener import RELAY_PREFIX, ServeConnection
-from ..net.tls import peer_of
+from ..net.tls import TlsContexts, peer_of
 from ..net.tls_stream import TlsStream, limit_send_delay
-from .outbound import DIAL_ERRORS
+from .bulk import BulkTransport
+from .outbound import DIAL_ERRORS, LinkOwner
 
-if TYPE_CHECKING:
-    from .runtime import Runtime
+
+class RelayOwner(LinkOwner, Protocol):
+    """What both roles in a relayed connection need from the `Runtime`."""
+
+    node: NodeQueries
+    keys: Ed25519Keys
+    contexts: TlsContexts
+    log: Log
+    links: dict[LinkId, Link]
+    bulk: BulkTransport
+
+    @property
+    def nursery(self) -> trio.Nursery: ...
 
 
 class RelayedStream:
@@ -44,7 +60,7 @@ class RelayedStream:
 class Relay:
     """Copies bytes between members that cannot dial each other. `bytes_copied` counts both directions."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: RelayOwner) -> None:
         self._runtime = runtime
         self.streams: dict[tuple[tuple[LinkId, LinkId], bool], RelayedStream] = {}
         self._tokens: dict[bytes, RelayedStream] = {}
@@ -117,7 +133,7 @@ class Relay:
             scope.cancel()
 
 
-async def join_relay(runtime: Runtime, effect: JoinRelay) -> None:
+async def join_relay(runtime: RelayOwner, effect: JoinRelay) -> None:
     """Connect to a relay, authenticate the member at the other end, and serve the connection until it closes."""
     offer, sock, serve = effect.offer, None, None
     try:
