@@ -16,7 +16,7 @@ SAMPLE_SIZES = {"fault": 3, "bridge_fault": 1}
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--all-faults", action="store_true", help="ask the claims under every fault")
-    parser.addoption("--fault-seed", type=int, default=4, help="seed that selects a sample of the faults")
+    parser.addoption("--fault-seed", type=int, default=9090, help="seed that selects a sample of the faults")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
