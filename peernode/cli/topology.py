@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
-from typing import TypedDict
+from typing import Literal, TypedDict
 
 from peernode.protocol.claims.wording import short_list
 
@@ -76,7 +76,7 @@ class Topology:
         if apart := {node for pair in pairs if pair & self.sites for node in pair}:
             cause, remedy = self._obstacle(apart)
             text = f"{self._listed(apart)} cannot all reach each other, and no member can relay: {cause}"
-            yield NodeFinding(check="topology", about="no relay", text=text, mend=remedy, level="problem")
+            yield make_finding("topology", "no relay", text, remedy)
 
     def _obstacle(self, apart: set[str]) -> tuple[str, str]:
         """Return why no member relays between these members, and the remedy."""
@@ -109,7 +109,7 @@ class Topology:
         for relays_text, nodes in sorted(dependents.items()):
             text = f"paths between {self._listed(nodes)} depend on one machine, that of {relays_text}"
             remedy = "to tolerate its failure, add a member on another machine that they can all connect to"
-            yield NodeFinding(check="topology", about=relays_text, text=text, mend=remedy, level="warning")
+            yield make_finding("topology", relays_text, text, remedy, is_warning=True)
 
     def _machine_of(self, node: str) -> str:
         """Each node of a local test cluster stands for a machine of its own."""
@@ -126,3 +126,10 @@ class Topology:
 def describe(view: TopologyView) -> str:
     relays = f"; relayed by: {short_list(view['relays'])}" if view["relays"] else ""
     return f"behind NAT or a firewall: {short_list(view['behind_nat'])}{relays}"
+
+
+def make_finding(
+    check: str, subject: str, text: str, remedy: str, *, is_warning: bool = False
+) -> NodeFinding:
+    level: Literal["warning", "problem"] = "warning" if is_warning else "problem"
+    return {"check": check, "about": subject, "text": text, "mend": remedy, "level": level}

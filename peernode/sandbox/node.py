@@ -64,7 +64,7 @@ class SandboxNode:
 
     @property
     def private_host(self) -> str:
-        """What the node advertises if it is behind NAT. It listens only on 127.0.0.1, so nobody can dial it there."""
+        """What the node advertises if it is behind NAT. It listens only on 127.0.0.1, so dials to it fail."""
         return f"127.0.1.{self.name.removeprefix('n')}"
 
     def address_of(self, frontend: str) -> str | None:

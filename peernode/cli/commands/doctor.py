@@ -16,7 +16,7 @@ from ...client.errors import PeernodeError
 from ...responses import NodeFinding, ProbeReport
 from ..global_options import Context, client_command
 from ..output import one_line
-from ..topology import MemberReports, Topology, TopologyView, describe
+from ..topology import MemberReports, Topology, TopologyView, describe, make_finding
 
 CHECKS = {
     "members": "all members are alive",
@@ -100,14 +100,6 @@ def probe_members(node: Client) -> MemberReports:
         (local, ProbeReport(concerns=disk_findings, dials={}, is_here=True, hosts=[])),
         *((it, None) for it in others),
     ]
-
-
-def make_finding(
-    check: str, subject: str, text: str, remedy: str, *, is_warning: bool = False
-) -> NodeFinding:
-    return NodeFinding(
-        check=check, about=subject, text=text, mend=remedy, level="warning" if is_warning else "problem"
-    )
 
 
 def merge_findings(reports: MemberReports) -> list[Finding]:
