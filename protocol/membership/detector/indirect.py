@@ -103,7 +103,7 @@ class IndirectRules:
         return max(member.last_seen_s, member.heard_until_s) + self._config.unlinked_s
 
     def _death(self, member: Member, contacts: dict[NodeId, int], now_s: float) -> str:
-        """Return why a member that nobody hears is dead, or "" if it is not."""
+        """Return why a member that no peer hears is dead, or "" if it is not."""
         if member.state is MemberState.DEAD:
             return member.reason
         can_judge = self._can_judge(member)

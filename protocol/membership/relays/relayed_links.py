@@ -180,7 +180,7 @@ class RelayedLinks(Component):
             turn.send((target.link,), RelayOffer(link.peer, tokens[1], request.is_bulk, has_asked=False))
 
     def _new_token(self) -> bytes:
-        """Derive a token from a signature, which nobody else can predict. The core's randomness is not secret."""
+        """Derive a token from a signature, which no other node can predict. The core's randomness is not secret."""
         self._token_count += 1
         signature = self._keys.sign(TOKEN_DOMAIN + b"%d %d" % (self._run, self._token_count))
         return blake2b(signature, digest_size=TOKEN_BYTES).digest()
