@@ -136,7 +136,7 @@ def one_of_two_hubs_fails(seed=0, *, power=False):
 
 
 def router_drops_its_mappings(layout, seed=0):
-    """A site dials again, nobody dies, and a write from the time in between gets all acknowledgements."""
+    """A site dials again, no node dies, and a write from the time in between gets all acknowledgements."""
     swarm = formed(layout, seed)
     site, acks = swarm.sites[0], len(swarm.hosts) - 1
     swarm.require_success(swarm.put(site, acks=acks), "a write with all acks")
@@ -231,7 +231,7 @@ def everyone_judges(patch):
 
 @caught_by(partial(hub_fails, "H a b c", fault="uplink"), "N1")
 def ignores_the_majority(patch):
-    """A hub that reaches nobody declares its sites dead."""
+    """A hub that reaches no site declares them all dead."""
     begin = IndirectRules.begin_evaluation
     patch.setattr(
         IndirectRules,
