@@ -44,6 +44,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--commit-seeds", type=int, default=120, help="number of seeds to simulate")
     parser.addoption("--scrub-writes", type=int, default=4000, help="number of writes in the scrub test")
     parser.addoption("--all-releases", action="store_true", help="replay the tests of every release")
+    parser.addoption(
+        "--all-nat-cases", action="store_true", help="run every layout and fault of tests/e2e/nat"
+    )
     parser.addoption("--write-golden", action="store_true", help="write golden files that are missing")
     parser.addoption("--fresh-interpreters", action="store_true", help="start no daemon from a fork server")
 

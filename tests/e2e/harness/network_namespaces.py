@@ -11,6 +11,7 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from itertools import count
+from typing import TypeVar
 
 import pytest
 
@@ -22,11 +23,26 @@ class Host:
 
     def __init__(self, name: str, address: str) -> None:
         self.name, self.address = name, address
-        self.prefix = ("ip", "netns", "exec", name)
+        self._ports = count()
+
+    @property
+    def prefix(self) -> tuple[str, ...]:
         """The command prefix that runs a process in this namespace, for example for `Daemon.start`."""
+        return ("ip", "netns", "exec", self.name)
 
     def run(self, command: str) -> None:
         subprocess.run([*self.prefix, "sh", "-ec", command], check=True)
+
+    def add_bridge(self) -> None:
+        self.run("ip link add br0 type bridge && ip link set br0 up")
+
+    def attach(self, host: Host) -> None:
+        """Connect `host` to this namespace's bridge."""
+        at = next(self._ports)
+        # A high interface index lets tests add interfaces that are listed before this one.
+        self.run(f"ip link add port{at} index {90 + at} type veth peer name eth0 index 9 netns {host.name}")
+        self.run(f"ip link set port{at} master br0 up")
+        host.run(f"ip address add {host.address}/24 dev eth0 && ip link set eth0 up")
 
     def reject_inbound(self) -> None:
         """Make the host's firewall reject inbound TCP connections. Outbound connections still work."""
@@ -43,28 +59,45 @@ class Host:
         self.run(f"nft '{rules}'")
 
 
+HostT = TypeVar("HostT", bound=Host)
+
+
+class Namespaces:
+    """Creates the namespaces of one test, under names that no other test uses."""
+
+    def __init__(self) -> None:
+        self._prefix = f"pn{os.getpid()}-{next(NUMBERS)}"
+        self.names: list[str] = []
+
+    def add(self, host: HostT) -> HostT:
+        host.name = f"{self._prefix}-{host.name}"
+        subprocess.run(["ip", "netns", "add", host.name], check=True)
+        self.names.append(host.name)
+        host.run("ip link set lo up")
+        return host
+
+
 @contextmanager
-def hosts(number: int) -> Iterator[list[Host]]:
-    """Yield `number` network namespaces that can reach each other."""
+def namespaces() -> Iterator[Namespaces]:
+    """Yield a factory for namespaces, and delete them after the block."""
     if os.geteuid() != 0 or not all(map(shutil.which, ("ip", "nft"))):
         assert "CI" not in os.environ, "this needs root, ip (iproute2) and nft (nftables)"
         pytest.skip("needs root, ip and nft")
-    net = f"pn{os.getpid()}-{next(NUMBERS)}"
-    lan = Host(f"{net}-lan", "")
-    created = [Host(f"{net}-{it}", f"10.77.0.{it}") for it in range(1, number + 1)]
+    spaces = Namespaces()
     try:
-        for host in (lan, *created):
-            subprocess.run(["ip", "netns", "add", host.name], check=True)
-            host.run("ip link set lo up")
-        lan.run("ip link add br0 type bridge && ip link set br0 up")
-        for at, host in enumerate(created):
-            # A high interface index lets tests add interfaces that are listed before this one.
-            lan.run(
-                f"ip link add port{at} index {90 + at} type veth peer name eth0 index 9 netns {host.name}"
-            )
-            lan.run(f"ip link set port{at} master br0 up")
-            host.run(f"ip address add {host.address}/24 dev eth0 && ip link set eth0 up")
-        yield created
+        yield spaces
     finally:
-        for host in (lan, *created):
-            subprocess.run(["ip", "netns", "delete", host.name], check=False)
+        for name in spaces.names:
+            subprocess.run(["ip", "netns", "delete", name], check=False)
+
+
+@contextmanager
+def hosts(number: int) -> Iterator[list[Host]]:
+    """Yield `number` network namespaces that can reach each other."""
+    with namespaces() as spaces:
+        lan = spaces.add(Host("lan", ""))
+        lan.add_bridge()
+        created = [spaces.add(Host(str(it), f"10.77.0.{it}")) for it in range(1, number + 1)]
+        for host in created:
+            lan.attach(host)
+        yield created

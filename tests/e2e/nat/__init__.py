@@ -1,0 +1,1 @@
+"""Sites behind masquerading routers, with real daemons in network namespaces (harness/nat.py)."""
