@@ -117,6 +117,8 @@ class IndirectRules:
         if can_judge and now_s < (due_s := self._majority_since_s + self._config.unlinked_s):
             self.deadline_s = min(self.deadline_s, due_s)
             return ""
+        if can_judge and member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED:
+            return member.suspicion.reason
         return f"no link to {self._config.name} for {self._config.unlinked_s:g} s" if can_judge else ""
 
     def _doubt(
