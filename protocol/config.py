@@ -163,8 +163,10 @@ class Config(msgspec.Struct, frozen=True):
     relayed_silence_s: float = 5.0
     """A relayed link that is silent for this long is closed, although the relay still has links to both ends."""
     relay_retry_s: float = 2.0
-    """How long a node first waits for a relayed link, which takes about six round trips. The time then doubles."""
+    """How long a node first waits for a relay's offer of a link. The time then doubles."""
     relay_retry_max_s: float = 16.0
+    relay_join_s: float = 6.0
+    """How long a node waits for an offered link, which takes about six round trips, before it asks again."""
     redial_indirect_max_s: float = 300.0
     """The longest interval between dials to a member that is reached through a relay."""
     idle_link_s: float = 60.0

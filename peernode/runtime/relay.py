@@ -18,8 +18,9 @@ from msgspec.structs import replace
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.membership.relays.messages import TOKEN_BYTES, JoinRelay, OpenRelay
+from peernode.protocol.membership.relays.relayed_links import RelayJoinFailed
 from peernode.protocol.queries import NodeQueries
-from peernode.protocol.types import LinkId
+from peernode.protocol.types import LinkId, NodeId
 
 from ..limits import HANDSHAKE_S, RECEIVE_BYTES_MAX, RELAYED_STREAMS_MAX
 from ..log import Log
@@ -167,3 +168,5 @@ async def join_relay(runtime: RelayOwner, effect: JoinRelay) -> None:
             sock.close()
     if serve is not None:
         await serve()
+    elif not offer.is_bulk:
+        runtime.dispatch(RelayJoinFailed(NodeId(offer.peer)))

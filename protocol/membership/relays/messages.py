@@ -88,7 +88,7 @@ class OpenRelay(Effect, frozen=True):
 
 
 class JoinRelay(Effect, frozen=True):
-    """Connect to `relay` at `address`, and report `LinkUp` if the offer is for a link. A failure is not reported."""
+    """Connect to `relay` at `address`, and report `LinkUp` or `RelayJoinFailed` if the offer is for a link."""
 
     relay: NodeId
     address: str

@@ -41,6 +41,12 @@ class RequestRelayedBulk(Input, frozen=True, gc=False):
     peer: NodeId
 
 
+class RelayJoinFailed(Input, frozen=True, gc=False):
+    """The handshake of an offered link to `peer` has failed."""
+
+    peer: NodeId
+
+
 class PendingRequest(msgspec.Struct, frozen=True):
     """A request for a link, which was sent on `link` to the relay, and is repeated at `retry_s`."""
 
@@ -56,6 +62,8 @@ class RelayedLinks(Component):
         self._config, self._keys, self._run, self._membership = config, keys, run, membership
         self._dialer, self._overlay = membership.dialer, membership.dialer.overlay
         self._pending: dict[NodeId, PendingRequest] = {}
+        self._joining: dict[NodeId, tuple[LinkId, float]] = {}
+        """For each handshake in progress, the link to its relay, and until when no request may replace it."""
         self._relay_links: dict[LinkId, LinkId | None] = {}
         """For each relayed link, the direct link to its relay at the time when it came up."""
         self._idle: set[LinkId] = set()
@@ -67,13 +75,14 @@ class RelayedLinks(Component):
         return self._check_s
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
-        return {RequestRelayedBulk: self._request_bulk}
+        return {RequestRelayedBulk: self._request_bulk, RelayJoinFailed: self._on_join_failed}
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {RelayRequest: self._on_request, RelayOffer: self._on_offer, LinkIdle: self._on_idle}
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self._pending.pop(link.peer, None)
+        self._joining.pop(link.peer, None)
         if (relay := link.established.via) is not None:
             active = self._dialer.direct_link(relay)
             self._relay_links[link.id] = active.link if active else None
@@ -140,6 +149,9 @@ class RelayedLinks(Component):
         now_s, pending = turn.now.mono_s, self._pending.get(node)
         relays = self._membership.routes.relays_to(self._membership.table.members[node])
         links = [active.link for it in relays if (active := self._dialer.direct_link(it))]
+        if (joining := self._joining.get(node)) and joining[0] in links and now_s < joining[1]:
+            self._check_s = min(self._check_s, joining[1])
+            return
         if links and not (pending and pending.link in links and now_s < pending.retry_s):
             attempts = pending.attempts + 1 if pending and pending.link in links else 0
             timeout_s = min(
@@ -161,6 +173,12 @@ class RelayedLinks(Component):
         relay, active = self._membership.table.members.get(link.peer), self._dialer.direct_link(link.peer)
         if relay is not None and active is not None and offer.peer not in self._dialer.banned:
             turn.emit(JoinRelay(link.peer, active.address or relay.record.address, offer))
+            if not offer.is_bulk:
+                self._joining[NodeId(offer.peer)] = link.id, turn.now.mono_s + self._config.relay_join_s
+
+    def _on_join_failed(self, _: Turn, failed: RelayJoinFailed) -> None:
+        self._joining.pop(failed.peer, None)
+        self._overlay.has_new_demand = True
 
     def _on_idle(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, __: LinkIdle) -> None:
         if link.id in self._idle and link.peer not in self._overlay.needed_routes(turn.now.mono_s):
