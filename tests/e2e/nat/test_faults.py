@@ -155,7 +155,7 @@ def test_router_fault_causes_no_death_and_no_loss(net: Internet, fault: str) -> 
 
 
 def test_site_returns_after_a_long_outage(net: Internet) -> None:
-    """A site that was declared dead declares nobody dead itself, and commits again from its new address."""
+    """A site that was declared dead declares no member dead itself, and commits again from its new address."""
     net.start("hub", "a", "b", "c")
     create_bank(net, "b")
     with no_write_is_lost(net, "a", "b"):
@@ -197,7 +197,7 @@ def test_hub_sees_nothing_of_a_keyspace_that_is_kept_away(net: Internet) -> None
 
 @pytest.mark.parametrize("fault", ["stopped", "slow"])
 def test_stuck_site_blocks_no_other(net: Internet, fault: str) -> None:
-    """While 100 MB wait for one site, the others commit, the hub holds little of it, and nobody is declared dead."""
+    """While 100 MB wait for one site, the others commit, the hub holds little of it, and no member dies."""
     net.start("hub", "a", "b", "c")
     create_bank(net, "a", "b", "c")
     with net["a"].connect() as a, net["c"].connect() as c:
@@ -254,7 +254,7 @@ def test_no_relay(net: Internet) -> None:
 
 @pytest.mark.parametrize("old", ["hub", "c"])
 def test_member_of_release_0_3(net: Internet, old: str) -> None:
-    """Writes, events and blobs reach all sites, and nobody is declared dead. New sites commit through a new hub."""
+    """Writes, events and blobs reach all sites, and no member dies. New sites commit through a new hub."""
     prefix = ("env", f"PYTHONPATH={old_releases.code_of(SCHEMA_6, net.home / 'old')}")
     for name in ("hub", "a", "b", "c"):
         net.spawn(name, prefix=prefix if name == old else ())
