@@ -29,8 +29,11 @@ RELAYED_VALUES, VALUE_BYTES = 400, 250_000
 @contextmanager
 def cluster(*names: str) -> Iterator[Internet]:
     with tempfile.TemporaryDirectory(prefix="pn-") as home, internet_in(Path(home)) as net:
-        for at in range(0, len(names), 5):  # a few at a time, so that each is ready within the deadline
-            net.start(*names[at : at + 5])
+        for name in names:
+            net.spawn(name)
+            net[name].await_ready()
+        for name in names[:5]:  # the members that are measured
+            net.await_states(name, dict.fromkeys(names[:5], "alive"))
         yield net
 
 
@@ -112,10 +115,12 @@ def many(options: argparse.Namespace) -> Iterator[str]:
     with cluster("hub", "a", "b", *(f"s{it}x" for it in range(options.sites - 2))) as net:
         hub = net["hub"].pid
         pause_for(IDLE_S)
-        before_s = cpu_s(hub)
+        before_s, site_before_s, stalls = cpu_s(hub), cpu_s(net["a"].pid), count_stalls(net)
         pause_for(IDLE_S)
         share = (cpu_s(hub) - before_s) / IDLE_S
         yield f"An idle hub with {options.sites} sites | {share:.1%} of a core, {resident_mib(hub):.0f} MiB | -"
+        yield f"An idle site | {(cpu_s(net['a'].pid) - site_before_s) / IDLE_S:.1%} of a core | -"
+        yield f"Sites that the hub found stalled in {IDLE_S:g} s | {count_stalls(net) - stalls} | 0"
         with net["a"].connect() as a:
             a.create_keyspace("big", shards=1, replicas=2, on="site=a,b")
             wait_until(partial(is_placed, a, "big"))
@@ -127,6 +132,10 @@ def many(options: argparse.Namespace) -> Iterator[str]:
             )
         yield f"Relayed writes | {rate:.0f} MB/s, {cost_ms:.1f} ms of the hub's CPU per MB | -"
         yield f"False deaths | {len(net.deaths())} | 0"
+
+
+def count_stalls(net: Internet) -> int:
+    return net["hub"].log.read_text().count("member.stalled")
 
 
 def send_values(client: Client) -> float:
