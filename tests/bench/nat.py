@@ -121,6 +121,8 @@ def many(options: argparse.Namespace) -> Iterator[str]:
         yield f"An idle hub with {options.sites} sites | {share:.1%} of a core, {resident_mib(hub):.0f} MiB | -"
         yield f"An idle site | {(cpu_s(net['a'].pid) - site_before_s) / IDLE_S:.1%} of a core | -"
         yield f"Sites that the hub found stalled in {IDLE_S:g} s | {count_stalls(net) - stalls} | 0"
+        agreeing = sum(sees_all_alive(net, name) for name in net.nodes)
+        yield f"Members that see all others alive | {agreeing} | {len(net.nodes)}"
         with net["a"].connect() as a:
             a.create_keyspace("big", shards=1, replicas=2, on="site=a,b")
             wait_until(partial(is_placed, a, "big"))
@@ -132,6 +134,11 @@ def many(options: argparse.Namespace) -> Iterator[str]:
             )
         yield f"Relayed writes | {rate:.0f} MB/s, {cost_ms:.1f} ms of the hub's CPU per MB | -"
         yield f"False deaths | {len(net.deaths())} | 0"
+
+
+def sees_all_alive(net: Internet, name: str) -> bool:
+    with net[name].connect() as client:
+        return sum(it["state"] == "alive" for it in client.members()) == len(net.nodes)
 
 
 def count_stalls(net: Internet) -> int:
