@@ -83,6 +83,7 @@ from peernode.protocol.links.bulk_dial import RequestBulkDial
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled
 from peernode.protocol.membership.admission.invitations import CreateTicket, RedeemTicket, RevokeTicket
 from peernode.protocol.membership.record import Heartbeat
+from peernode.protocol.membership.relays.relayed_links import RelayJoinFailed, RequestRelayedBulk
 from peernode.protocol.membership.tags import ChangeTags
 from peernode.protocol.membership.voting_status import SetVotingStatus
 from peernode.protocol.outcomes import Written
@@ -252,6 +253,8 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     HandOffShards: st.builds(HandOffShards, ref, ref, st.booleans()),
     Vouch: st.builds(Vouch, ref),
     RequestBulkDial: st.builds(RequestBulkDial, st.integers(0, 4)),
+    RequestRelayedBulk: st.builds(RequestRelayedBulk, node_ids),
+    RelayJoinFailed: st.builds(RelayJoinFailed, node_ids),
     NeedLinks: st.builds(NeedLinks, st.tuples(node_ids)),
     BlockFetched: st.builds(
         BlockFetched,

@@ -102,8 +102,10 @@ CASES: dict[str, CommandCase] = {
     "files verify": CommandCase(
         "{empty_directory} --keyspace {files_keyspace}", None, "{empty_directory} --keyspace bank"
     ),
-    "files history": CommandCase(None, "{empty_directory}", "{file}"),
-    "files recover": CommandCase(None, "{empty_directory}", "{empty_directory} --before soon"),
+    "files history": CommandCase(None, "{empty_directory}", "{file}", missing_target=""),
+    "files recover": CommandCase(
+        None, "{empty_directory}", "{empty_directory} --before soon", missing_target=""
+    ),
     "sql keep": CommandCase(None, None, "{new_file} -- nosuch"),
     "sql sync": CommandCase(None, None, "{database} --table nosuch"),
     "sql status": CommandCase("", "{database}", "{file}"),

@@ -101,8 +101,8 @@ def test_client_that_holds_most_is_disconnected(node, port, kind):
 @pytest.mark.fast
 @pytest.mark.parametrize("step", [1000, 60_000])
 def test_incomplete_request_takes_about_its_own_size(step):
-    """Half a million empty maps are not decoded before their request is complete, and none is lost then."""
-    params = [[{}] * 4000] * 125
+    """32,000 empty maps are not decoded before their request is complete, and none is lost then."""
+    params = [*[[{}] * 4000] * 8, *[bytes(1000)] * 300]
     data = request("a") + request("b", params) + request("c")
     parser, messages = RpcMessageParser(), []
 

@@ -33,6 +33,7 @@ from peernode.frontends.params import parse_params
 from peernode.frontends.socket.connection import SocketConnection
 from peernode.frontends.socket.server import SocketServer
 from peernode.limits import CLIENTS_BYTES_MAX, RECEIVE_BYTES_MAX
+from peernode.method_table import METHOD_TABLE
 from peernode.protocol.core.effects import MemberChanged
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace
@@ -254,6 +255,12 @@ async def test_disconnected_subscriber_gets_no_more_notifications(
     assert not results
 
 
+def add_method_later(monkeypatch: pytest.MonkeyPatch, calls: list[Responder]) -> None:
+    """Add the method `later`, which leaves its answer to the test."""
+    monkeypatch.setitem(METHODS, "later", MethodHandler(NoParams, lambda _, __, answer: calls.append(answer)))
+    monkeypatch.setitem(METHOD_TABLE, "later", METHOD_TABLE["api.info"])
+
+
 @pytest.mark.trio
 @pytest.mark.parametrize("events", [READ, READ | HANG_UP])
 async def test_disconnected_client_is_closed_after_its_requests_finish(
@@ -264,9 +271,7 @@ async def test_disconnected_client_is_closed_after_its_requests_finish(
 ) -> None:
     """The daemon keeps a disconnected client's socket open until its in-flight requests have completed."""
     answers: list[Responder] = []
-    monkeypatch.setitem(
-        METHODS, "later", MethodHandler(NoParams, lambda _, __, answer: answers.append(answer))
-    )
+    add_method_later(monkeypatch, answers)
     clients, client, subscription = subscribed
     ours, theirs = pair
     theirs.send(request("later"))
@@ -292,7 +297,7 @@ async def test_queued_requests_are_dropped_on_disconnect(
 ) -> None:
     """Queued requests are not started after the client disconnects: it may have retried on another node."""
     begun: list[Responder] = []
-    monkeypatch.setitem(METHODS, "later", MethodHandler(NoParams, lambda _, __, answer: begun.append(answer)))
+    add_method_later(monkeypatch, begun)
     _, client, _ = subscribed
     pair[1].send(request("later") * 3)
     client.on_ready(READ)
