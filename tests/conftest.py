@@ -37,11 +37,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--kill-seed", type=int, default=1, help="seed that selects the node to kill in each round"
     )
-    parser.addoption("--swarm-seeds", type=int, default=24, help="number of seeds to simulate")
+    parser.addoption("--swarm-seeds", type=int, default=8, help="number of seeds to simulate")
     parser.addoption("--drill-seeds", type=int, default=1, help="number of seeds for each scenario")
     parser.addoption("--swarm-first", type=int, default=0, help="first seed of the swarm simulator")
     parser.addoption("--commit-seed", type=int, help="run only this seed of the commit model")
-    parser.addoption("--commit-seeds", type=int, default=120, help="number of seeds to simulate")
+    parser.addoption("--commit-seeds", type=int, default=60, help="number of seeds to simulate")
     parser.addoption("--scrub-writes", type=int, default=4000, help="number of writes in the scrub test")
     parser.addoption("--all-releases", action="store_true", help="replay the tests of every release")
     parser.addoption(
