@@ -85,9 +85,9 @@ def test_the_log_does_not_say_synchronizing_while_the_daemon_is_down(bridges):
     pair = DirectoryPair(bridges, FILES)
     bridges.cluster.kill(["n2"])
     try:
-        pair.bridge.wait_for_output("waiting: ")
+        pair.bridge.wait_for_output(down := "waiting: no daemon answers")
         pause_for(1.0)
-        assert "synchronizing" not in pair.bridge.output.partition("waiting: ")[2]
+        assert "synchronizing" not in pair.bridge.output.partition(down)[2]
     finally:
         bridges.cluster.restart(["n2"])
     pair.wait_for_files(FILES)
