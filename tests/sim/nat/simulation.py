@@ -5,7 +5,8 @@ hubs' own network, which only they can dial. Nodes with another letter form a si
 it. Besides the invariants of every cluster, these hold:
 
 - N1: no member is declared dead because a relay has failed. A node that has run for a while is declared dead only
-  after it has been cut off from a hub that was running itself.
+  after it has been cut off from a hub that was running itself. This holds once a hub has told the observing site
+  that it, or that node, is behind NAT. Until then, the site cannot tell the layout from a partitioned LAN.
 - N2: after the faults stop, all running members agree on who is dead.
 - N3: while a relay exists, an operation that succeeds in a full mesh succeeds too.
 """
@@ -161,8 +162,9 @@ class NatSwarm(Swarm):
 
     def _check_death(self, observer, subject):
         cut_off_s = self.now - self._last_reached.get(subject.name, -CUT_OFF_S)
-        run = self.views.member(observer.name, subject.name).run
-        is_innocent = subject.node is not None and run == subject.run and cut_off_s < CUT_OFF_S
+        member = self.views.member(observer.name, subject.name)
+        is_innocent = subject.node is not None and member.run == subject.run and cut_off_s < CUT_OFF_S
+        knows_nat = member.record.is_behind_nat or observer.node.queries.record.is_behind_nat
         was_declared = any(
             self.views.state(it, subject.name) is MemberState.DEAD
             for it in self.hosts
@@ -172,6 +174,7 @@ class NatSwarm(Swarm):
             not is_innocent
             or was_declared
             or not subject.node.queries.record.is_behind_nat
+            or (observer in self.sites and not knows_nat)
             or (subject.is_paused and not self.plan.tells_acks),
             f"N1: {observer.name} declares {subject.name} dead\n{self.views.text()}",
         )
