@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from peernode.bridges.files.history.archive import archive_path
+from peernode.bridges.main_loop import read_reports
 
 from ...waiting import wait_until
 from ..access.users import add_user
@@ -61,7 +62,9 @@ def test_recover_refills_a_directory_that_has_paused(bridges):
     pair.wait_for_files(FILES | {"a": "newer"})
     with suspended(bridges.all[0]):
         pair.shell("rm -r ../n1/sites/*")
-    wait_until(lambda: pair.status()[0]["paused"], TIMEOUT_S)
+    n2 = bridges.cluster.clients("n2")[0]
+    paused = {"keyspace": bridges.keyspace, "is_emptied": True}.items()
+    wait_until(lambda: any(paused <= it.items() for it in read_reports(n2, "files")), TIMEOUT_S)
     assert on_n2(pair, "recover")["refilled"] == [f"{pair.one} on n1"]
     pair.wait_for_files(FILES | {"a": "newer"})
 
