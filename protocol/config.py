@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from .limits import SYNC_ROWS_MAX, TOMBSTONE_AGE_S, TOMBSTONES_KEPT
+from .network_profile import Network
 
 PROTOCOL_MAX = 7
 """The highest peer protocol version that this code supports."""
@@ -27,6 +28,8 @@ class Config(msgspec.Struct, frozen=True):
     secret_id: bytes = b""  # the id of the cluster secret that this node was started with
     secret_created_ms: int = 0  # when that secret was created, or 0 if it does not say
     requires_user: bool = False  # whether all clients but the owner of the socket must log in
+    network: Network = Network.LAN  # the kind of link that this node has
+    dead_after_s: float = 0.0  # the longest outage of this node that is not a death; 0 for that of `network`
 
     heartbeat_s: float = 0.25
     """The heartbeat interval.

@@ -30,6 +30,7 @@ from ..limits import (
     TAG_CHARS_MAX,
     TAGS_MAX,
 )
+from ..network_profile import DEAD_AFTER_MAX_S, DEAD_AFTER_S, Network
 from ..types import Keys, Payload
 from ..wire.fields import Counter, Head, Timestamp
 from ..wire.registry import MessageRoute, MessageStream
@@ -49,7 +50,7 @@ Certificate = Annotated[bytes, msgspec.Meta(max_length=CERTIFICATE_BYTES_MAX)]
 class MemberRecord(Payload, frozen=True):
     """A member's signed description of itself: name, address, versions, tags and certificates."""
 
-    later_fields = 10
+    later_fields = 12
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=r"^[a-z0-9-]+\Z")]
     address: Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX + 6)]
     software: Text
@@ -90,6 +91,18 @@ class MemberRecord(Payload, frozen=True):
     """With `left`, whether the member has left on purpose. Otherwise it was only stopped, and is expected back."""
     is_behind_nat: bool = False
     """Whether a member that it has dialed cannot dial it back."""
+    network: Text = ""
+    """The name of the member's network profile, or empty for `lan`."""
+    dead_after_ms: Counter = 0
+    """The longest outage of the member that is not a death, or 0 for the failure detector's own timeouts."""
+
+    @property
+    def is_metered(self) -> bool:
+        return self.network == Network.METERED
+
+    @property
+    def dead_after_s(self) -> float:
+        return min(self.dead_after_ms / 1000, DEAD_AFTER_MAX_S)
 
     @property
     def is_filling(self) -> bool:
@@ -117,6 +130,8 @@ def initial_record(
         redis_cluster=config.redis_cluster,
         knows_users=True,
         requires_user=config.requires_user,
+        network="" if config.network is Network.LAN else config.network.value,
+        dead_after_ms=round(1000 * (config.dead_after_s or DEAD_AFTER_S[config.network])),
     )
 
 

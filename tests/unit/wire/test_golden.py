@@ -158,6 +158,9 @@ GOLDEN["v7/holdings-no-room.bin"] = Golden(
     _HOLDINGS, _HOLDINGS.encode(), msgspec.msgpack.Decoder(Holdings).decode
 )
 GOLDEN["v7/010-memberrecord-behind-nat.bin"] = message(replace(SAMPLES[MemberRecord], is_behind_nat=True))
+GOLDEN["v7/010-memberrecord-metered.bin"] = message(
+    replace(SAMPLES[MemberRecord], network="metered", dead_after_ms=120_000)
+)
 GOLDEN["v7/021-pull-full-disk.bin"] = message(replace(SAMPLES[Pull], is_disk_full=True))
 GOLDEN["v7/022-chunk-omitted.bin"] = message(replace(SAMPLES[Chunk], has_omitted=True))
 for record in (

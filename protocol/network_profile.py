@@ -1,0 +1,20 @@
+"""Network profiles: what a member says about its own link, so that all observers judge its silence by it."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+
+class Network(StrEnum):
+    """The kind of link that a member has. Records carry the name, and an unknown name counts as `LAN`."""
+
+    LAN = "lan"
+    WAN = "wan"
+    METERED = "metered"
+
+
+DEAD_AFTER_S = {Network.LAN: 0.0, Network.WAN: 15.0, Network.METERED: 120.0}
+"""For each profile, the longest outage that is not a death. With 0, only `Config.silence_s` applies."""
+
+DEAD_AFTER_MIN_S, DEAD_AFTER_MAX_S = 2.0, 24 * 3600.0
+"""The range of `Config.dead_after_s`. The failure detector itself needs nearly the minimum."""
