@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from .limits import SYNC_ROWS_MAX, TOMBSTONE_AGE_S, TOMBSTONES_KEPT
-from .network_profile import Network
+from .network_profile import DEAD_AFTER_S, Network
 
 PROTOCOL_MAX = 7
 """The highest peer protocol version that this code supports."""
@@ -32,7 +32,7 @@ class Config(msgspec.Struct, frozen=True):
     dead_after_s: float = 0.0  # the longest outage of this node that is not a death; 0 for that of `network`
 
     heartbeat_s: float = 0.25
-    """The heartbeat interval.
+    """The heartbeat interval at the full rate (membership/heartbeats/sender.py).
 
     A shorter one detects silence sooner, but each heartbeat costs one signature, and one verification per peer.
     """
@@ -171,7 +171,7 @@ class Config(msgspec.Struct, frozen=True):
     relay_join_s: float = 6.0
     """How long a node waits for an offered link, which takes about six round trips, before it asks again."""
     redial_indirect_max_s: float = 300.0
-    """The longest interval between dials to a member that is reached through a relay."""
+    """The longest interval between dials to a member that has a relay, and between a metered node's to a dead one."""
     idle_link_s: float = 60.0
     """How long a link between nodes that are not overlay neighbors stays open after a message last needed it."""
 
@@ -338,3 +338,8 @@ class Config(msgspec.Struct, frozen=True):
     """How long a new member waits before shard replicas are moved to it for balance."""
     shard_lost_s: float = 3600.0
     """How long a member may be unreachable before its shard replicas are assigned to others."""
+
+    @property
+    def outage_s(self) -> float:
+        """The longest outage of this node that is not a death, or 0 if only `silence_s` applies."""
+        return self.dead_after_s or DEAD_AFTER_S[self.network]

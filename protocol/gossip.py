@@ -176,7 +176,7 @@ class Gossip(Component):
         self._frames: OrderedDict[tuple[NodeId, int, int], bytes] = OrderedDict()
         self._frame_bytes = 0
         self._gaps: dict[StreamId, StreamGap] = {}
-        self._announcements = Announcements(config.head_announce_s, HEARTBEAT_STREAMS_MAX)
+        self.announcements = Announcements(config.head_announce_s, HEARTBEAT_STREAMS_MAX)
         self.duplicates = self.lost = 0
         """The number of duplicate messages received, and the number of messages given up."""
         self._missed_authors: dict[NodeId, None] = {}
@@ -266,7 +266,7 @@ class Gossip(Component):
                 return
         self._streams[stream] = self._streams.pop(stream)  # keep the streams in LRU order
         self._count_lost(author, self._streams[stream].add(seq))
-        self._announcements.add(stream)
+        self.announcements.add(stream)
         self._frames[author, run, seq] = frame
         self._frame_bytes += len(frame)
         while self._frame_bytes > GOSSIP_KEPT_BYTES_MAX:
@@ -276,7 +276,7 @@ class Gossip(Component):
     def heads_to_announce(self, now: Instant) -> list[Head]:
         """Return (author, run, highest seq received) of recently active streams, for the next heartbeat."""
         return [
-            (*stream, self._streams[stream].max_seq) for stream in self._announcements.next_batch(now.mono_s)
+            (*stream, self._streams[stream].max_seq) for stream in self.announcements.next_batch(now.mono_s)
         ]
 
     def on_announced(self, turn: Turn, link: LinkId, streams: list[Head]) -> None:
@@ -382,4 +382,4 @@ class Gossip(Component):
         if not self._runs[author]:
             del self._runs[author]
         self._gaps.pop(stream, None)
-        self._announcements.drop(stream)
+        self.announcements.drop(stream)

@@ -18,3 +18,10 @@ DEAD_AFTER_S = {Network.LAN: 0.0, Network.WAN: 15.0, Network.METERED: 120.0}
 
 DEAD_AFTER_MIN_S, DEAD_AFTER_MAX_S = 2.0, 24 * 3600.0
 """The range of `Config.dead_after_s`. The failure detector itself needs nearly the minimum."""
+
+SLACK_MAX_S = 5.0
+
+
+def slack_s(dead_after_s: float) -> float:
+    """Return how late a sign of life may be on a slow link. After an outage, it is also the time to reconnect."""
+    return min(dead_after_s / 4, SLACK_MAX_S)

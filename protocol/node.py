@@ -159,7 +159,9 @@ class Node:
         effects = [*turn.effects, *self._batcher.end_turn(turn)]
         if turn.after_commit:
             effects += self._after_commit.put(turn.after_commit)
-        return self._signer.sign_all(effects, self.components.replica.progress) if effects else []
+        signed = self._signer.sign_all(effects, self.components.replica.progress) if effects else []
+        self.components.membership.heartbeats.after_turn(effects, turn.now.mono_s)
+        return signed
 
     # Time and commits
 
@@ -180,6 +182,7 @@ class Node:
                 by_ms=str(self.components.time.jump_ms),
                 note="write timestamps follow cluster time, the median of the members' clocks",
             )
+            self.components.membership.heartbeats.alert(turn.now.mono_s)
         self._all.tick(turn)
 
     def _on_durable(self, turn: Turn, durable: Durable) -> None:

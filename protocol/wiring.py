@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -46,7 +47,7 @@ from .lifecycle.node_tickets import NodeTickets
 from .lifecycle.removal import MemberRemoval
 from .lifecycle.user_tickets import UserTickets
 from .lifecycle.users import AccessWriter
-from .limits import DIGEST_HISTORY_MAX
+from .limits import DIGEST_HISTORY_MAX, ORIGINS_MAX
 from .links import bulk_dial
 from .links.verification import EnvelopeVerifier
 from .membership import forget_messages, record, ring_messages
@@ -68,13 +69,12 @@ from .primary.component import Primaries
 from .recovery.clock_repair import RetractionCutoffs, stored_retractions
 from .recovery.write_gate import RunIdentity
 from .replica import messages as replication
-from .replica.store import Store, holds_keys
+from .replica.store import Origin, Store, holds_keys
 from .sharding import wiring as sharding_wiring
 from .sharding.wiring import Sharding
 from .store_wiring import StoreComponents, stored_hlc
-from .types import Instant, Keys, NodeId
+from .types import Instant, Keys, LinkId, NodeId
 from .wire import hello
-from .wire.fields import Head
 from .wire.registry import MessageRegistry
 
 if TYPE_CHECKING:
@@ -130,7 +130,7 @@ class Components(StoreComponents):
             voided=stored_retractions(store),
             store_id=identity.store_id,
             revocations=self.revocations,
-            heartbeat_payload=self._heartbeat_payload,
+            heartbeat_source=self,
         )
         me = (keys.node_id, identity.run)
         super().__init__(
@@ -325,23 +325,24 @@ class Components(StoreComponents):
         self.membership.publish_record(turn, store_id=store_id)
         self.sync_receiver.refetch(turn)
 
-    def _heartbeat_payload(self, turn: Turn, is_due: bool) -> HeartbeatPayload:
-        """Return the replication, gossip and clock data for a heartbeat.
+    def has_news(self) -> bool:
+        return self.broadcast.announcements.has_news or self.gossip.announcements.has_news
 
-        Only a heartbeat that `is_due` announces heads and gossip streams, and advances the background scrub.
-        """
-        heads: list[Head] = []
-        streams: list[Head] = []
-        if is_due:
-            heads = self.broadcast.next_heads(turn.now.mono_s)
-            streams = self.gossip.heads_to_announce(turn.now)
-            # Do not scrub while a joining node is busy with its first sync.
-            if self.replica.unsynced_error is None or not self.sync_receiver.is_catching_up:
-                self.scrubber.scrub_step(turn)
+    def heartbeat_payload(self, turn: Turn) -> HeartbeatPayload:
+        """Return the replication, gossip and clock data for a round of heartbeats, and advance the scrub."""
+        heads = self.broadcast.next_heads(turn.now.mono_s)
+        streams = self.gossip.heads_to_announce(turn.now)
+        # Do not scrub while a joining node is busy with its first sync.
+        if self.replica.unsynced_error is None or not self.sync_receiver.is_catching_up:
+            self.scrubber.scrub_step(turn)
         return HeartbeatPayload(
             heads,
             streams,
             self.time.advertised_ms(turn.now),
             self.lag_ms,
             self.divergence.heartbeat_digests(),
+            is_busy=not self.replica.digests.scrub.is_complete or self.change_feed.has_expiry_soon,
         )
+
+    def announce_heads(self, turn: Turn, links: list[LinkId], origins: Iterable[Origin]) -> None:
+        turn.send(links, replication.DurableAck(self.broadcast.heads_of(origins)[:ORIGINS_MAX]))

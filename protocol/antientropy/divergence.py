@@ -47,6 +47,9 @@ MISMATCHES_MIN = 8
 A brief mismatch is normal while a retraction of entries is still propagating.
 """
 
+EAGER_S = 60.0
+"""How long a peer is asked for heartbeats after a mismatch. A divergence that lasts is compared only rarely."""
+
 DigestPair = tuple[bytes, bytes]
 """(digest of a node's version vector, digest of all its rows at that vector)."""
 NO_DIGESTS: DigestPair = (b"", b"")
@@ -112,22 +115,28 @@ class DivergenceDetector(Component):
 
     def on_heartbeat(self, turn: Turn, link: PeerLink, heartbeat: Heartbeat) -> None:
         """Compare the digests of the peer's previous heartbeat with ours, and save the new ones."""
-        node = link.peer
-        vector, theirs = self._peer_digests.get(node, NO_DIGESTS)
-        self._peer_digests[node] = (heartbeat.vector, heartbeat.rows)
+        node, now_s = link.peer, turn.now.mono_s
+        previous = self._peer_digests.get(node, NO_DIGESTS)
+        latest = self._peer_digests[node] = (heartbeat.vector, heartbeat.rows)
         if not self._can_repair:
             self._replica.digests.hurry_scrub()
-        if not theirs or not self._is_ready or self._cluster.members_below(TOMBSTONES_SINCE):
+        if not self._is_ready or self._cluster.members_below(TOMBSTONES_SINCE):
             return
+        if is_equal := self._compare(previous):
+            self._on_match(turn, node)
+        elif is_equal is False:
+            self._on_mismatch(turn, link.id, node)
+        streak = self._streaks.get(node)
+        if now_s < streak.since_s + EAGER_S if streak else self._compare(latest) is False:
+            self._cluster.ask_for_heartbeat(node, now_s)
+
+    def _compare(self, digests: DigestPair) -> bool | None:
+        """Return whether this node had the same rows at a peer's version vector, or None if that is unknown."""
+        vector, theirs = digests
         ours = self._replica.digest_history.row_digest_at(
             (int.from_bytes(vector, "big") - self._digest_time_ms) % VECTOR_DIGEST_MODULUS
         )
-        if ours is None:
-            return
-        if short_hash(ours) == theirs:
-            self._on_match(turn, node)
-        else:
-            self._on_mismatch(turn, link.id, node)
+        return short_hash(ours) == theirs if theirs and ours is not None else None
 
     def _on_pull(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, pull: Pull) -> None:
         """Start a repair if the pull shows that the peer has detected divergence first.

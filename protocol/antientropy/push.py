@@ -6,7 +6,7 @@ notices the gap and pulls the entries (see receiver.py).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import TYPE_CHECKING
 
 from ..config import Config
@@ -20,6 +20,7 @@ from ..limits import HEARTBEAT_HEADS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.messages import Batch, DurableAck
 from ..replica.replica import Replica
+from ..replica.store import Origin
 from ..types import CommitNumber, NodeId, Payload
 from ..wire.fields import Head
 from .full_disk import may_fit, takes_no_space
@@ -50,7 +51,7 @@ class EntryPusher(Component):
         self._cluster = cluster
         self._needs_ack = needs_ack
         """Returns whether a request is waiting for peers to acknowledge the entries that are sent now."""
-        self._advanced_origins = Announcements(config.head_announce_s, HEARTBEAT_HEADS_MAX)
+        self.announcements = Announcements(config.head_announce_s, HEARTBEAT_HEADS_MAX)
         """The origins whose head has advanced since it was last announced in a heartbeat."""
         self._precedes_commit = precedes_commit
         """Returns whether a batch may wait for the disk sync of a transaction that its author has already begun."""
@@ -67,15 +68,16 @@ class EntryPusher(Component):
             self._replica.versions.skip_batches(own)
         for origin, head in heads.items():
             if head and self._replica.advertises(origin):
-                self._advanced_origins.add(origin)
+                self.announcements.add(origin)
 
     def next_heads(self, now_s: float) -> list[Head]:
         """Return the version vector heads to announce in the next heartbeat."""
-        # Omits origins that a vector checkpoint has absorbed meanwhile.
+        return self.heads_of(self.announcements.next_batch(now_s))
+
+    def heads_of(self, origins: Iterable[Origin]) -> list[Head]:
+        """Return the heads of `origins`, except for those that a vector checkpoint has absorbed meanwhile."""
         heads = self._replica.versions.checkpoints.heads
-        return [
-            (*origin, heads[origin]) for origin in self._advanced_origins.next_batch(now_s) if origin in heads
-        ]
+        return [(*origin, heads[origin]) for origin in origins if origin in heads]
 
     def _on_batch(self, turn: Turn, link: PeerLink, envelope: UnverifiedEnvelope, batch: Batch) -> None:
         if batch.last < batch.first or [it for it in batch.rows if not batch.first <= it.seq <= batch.last]:

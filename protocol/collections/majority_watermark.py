@@ -7,12 +7,14 @@ towards the cluster size, because they may be serving clients on the other side 
 
 from __future__ import annotations
 
+from math import inf
 from typing import TYPE_CHECKING
 
 from ..antientropy.receiver import SyncReceiver
 from ..clock import ClusterTime
 from ..core.component import Component
 from ..core.turn import Turn
+from ..limits import TOMBSTONE_AGE_S
 from ..membership.cluster_view import ClusterView
 from ..replica.replica import Replica
 from ..replica.store import Origin
@@ -49,6 +51,7 @@ class MajorityWatermark(Component):
         self._samples: dict[NodeId, tuple[float, int, dict[Origin, int]]] = {}
         """The pending sample of each connected peer: (when to check it, heartbeat time, version vector)."""
         self._synced_ms: dict[NodeId, int] = {}
+        self._ask_s = 0.0 if age_s < TOMBSTONE_AGE_S else inf
 
     def time_ms(self, now: Instant) -> int:
         """Return the cluster time up to which this node has all writes of a majority, or 0 if unknown."""
@@ -62,6 +65,14 @@ class MajorityWatermark(Component):
             return self._time.time_ms(now)
         times = sorted(self._synced_ms.values())
         return times[-needed] if len(times) >= needed else 0
+
+    def tick(self, turn: Turn) -> None:
+        """Ask for heartbeats if the retention period is shortened, so that those of an idle link are too rare."""
+        if (now_s := turn.now.mono_s) >= self._ask_s:
+            self._ask_s = now_s + self._interval_s / 2
+            for node, sample in self._samples.items():
+                if now_s >= sample[0]:
+                    self._cluster.ask_for_heartbeat(node, now_s)
 
     def on_heartbeat(self, turn: Turn, link: PeerLink, heartbeat: Heartbeat) -> None:
         sample = self._samples.get(link.peer)

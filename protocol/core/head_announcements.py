@@ -23,8 +23,11 @@ class Announcements:
         self._repeat_s, self._batch_max = repeat_s, batch_max
         self._until_s: dict[SequenceId, float] = {}
         """When to stop announcing each sequence; inf until first announced. The most recently announced is last."""
+        self.has_news = False
+        """Whether a sequence may have advanced since it was last announced."""
 
     def add(self, sequence: SequenceId) -> None:
+        self.has_news = True
         self._until_s[sequence] = inf
 
     def drop(self, sequence: SequenceId) -> None:
@@ -37,4 +40,5 @@ class Announcements:
         chosen = list(self._until_s)[: self._batch_max]
         for sequence in chosen:
             self._until_s[sequence] = min(self._until_s.pop(sequence), now_s + self._repeat_s)
+        self.has_news = inf in self._until_s.values()
         return chosen

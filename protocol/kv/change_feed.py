@@ -72,6 +72,11 @@ class ChangeFeed(Component):
         """The index that the next change will have."""
         return self.first_index + len(self._changes)
 
+    @property
+    def has_expiry_soon(self) -> bool:
+        """Whether watchers must be told of an entry that expires before an idle node's next tick."""
+        return bool(self.watchers) and self.replica.digests.next_expiry_ms <= self._swept_ms + 1000
+
     def at(self, index: int) -> StoreChange:
         """Return the buffered change with this feed index."""
         return self._changes[index - self.first_index]

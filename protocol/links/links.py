@@ -13,6 +13,7 @@ from ..core.effects import Halt
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
 from ..inputs import LinkDown, LinkUp, Received
+from ..membership.heartbeats.link_pace import QUIET_SINCE
 from ..membership.record import Heartbeat, MemberRecord
 from ..types import LinkId, NodeId, Payload
 from ..wire.envelope import UnverifiedEnvelope, check_signature, read_header
@@ -87,7 +88,17 @@ class LinkManager:
         """
         peer, link = event.established.peer, event.link
         self._redial_later(turn, event)
-        if self._components.membership.has_live_link(peer, turn.now.mono_s):
+        membership, now_s = self._components.membership, turn.now.mono_s
+        active = membership.dialer.active_link(peer) if membership.has_live_link(peer, now_s) else None
+        if (
+            active is not None
+            and now_s > max(active.heard_s, active.since_s) + self._components.config.silence_s
+        ):
+            membership.heartbeats.ask(peer, now_s, at_once=True)
+            turn.close_link(
+                link, CloseReason.DUPLICATE, "a link to a later start of this node is being checked"
+            )
+        elif active is not None:
             text = "another process with this node's key started later and is already connected"
             turn.close_link(link, CloseReason.CLONED, text, proof=later_record[HEADER.size :])
         else:
@@ -140,7 +151,8 @@ class LinkManager:
             link.consume_quota(len(event.envelopes), turn.now.mono_s)
             self._components.membership.on_bytes_received(turn, link.id)
             for envelope in event.envelopes:
-                self._receive(turn, link, envelope)
+                if envelope or link.established.version < QUIET_SINCE:  # an empty one is a ping
+                    self._receive(turn, link, envelope)
         except ProtocolViolation as violation:
             self._components.close_counts[violation.reason] += 1
             turn.close_link(link.id, violation.reason, violation.detail)

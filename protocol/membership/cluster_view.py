@@ -150,6 +150,10 @@ class ClusterView:
             return self.link_to(node, now_s)
         return self.relayed_link(node) if self._membership.dialer.is_link_live(node, now_s) else None
 
+    def ask_for_heartbeat(self, node: NodeId, now_s: float) -> None:
+        """Get a heartbeat from a linked peer soon. An idle link carries one only rarely."""
+        self._membership.heartbeats.ask(node, now_s)
+
     def needs_relay(self) -> bool:
         """Return whether the cluster is too large for a full mesh, so that broadcasts must be relayed."""
         return self._membership.dialer.overlay.needs_relay()

@@ -7,12 +7,12 @@ digest of the member table. If digests keep differing, anti-entropy resends the 
 
 detector/observer.py collects this node's own observations. detector/quorum.py combines them with peers' reports to
 decide member states, and detector/ring_quorum.py does so in large clusters. A new failure report is sent without
-waiting for the next regular heartbeat.
+waiting for the next regular heartbeat. heartbeats/sender.py decides how often each link carries one.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -28,20 +28,20 @@ from ..keyspaces.definitions import VoterCandidate
 from ..types import Instant, Keys, LinkId, NodeId, Payload
 from ..wire.hello import EstablishedLink
 from .admission.revocation import Revocations
-from .detector.evidence import HeartbeatReport, Suspicion
+from .detector.evidence import Suspicion
 from .detector.mesh_quorum import MeshDetector
 from .detector.observer import Observer
 from .detector.quorum import QuorumDetector
 from .detector.ring_quorum import RingDetector
-from .heartbeat_timer import HeartbeatTimer
+from .heartbeats.sender import HeartbeatSender, HeartbeatSource
 from .leave_acks import PendingLeave, reachable_members
-from .record import PREFIX_BYTES, Heartbeat, HeartbeatPayload, LeaveAck, MemberRecord, initial_record
+from .record import PREFIX_BYTES, Heartbeat, LeaveAck, MemberRecord, initial_record
 from .relays.messages import Neighbors
 from .relays.routes import Routes
 from .ring_messages import FailureReports, PageEnd, TableDigest
 from .table import GONE_STATES, Member, MemberState, MemberTable, encode_member, voter_candidate
 from .table_sync import TableSync
-from .topology.dialer import DEAD_DIAL_GAP_S, Dialer
+from .topology.dialer import DEAD_DIAL_GAP_S, METERED_REDIAL_S, Dialer
 from .write_behind import DirtySet
 
 if TYPE_CHECKING:
@@ -54,8 +54,6 @@ class Membership(Component):
     """Maintains the member table, the links to members, and the heartbeats.
 
     `run` is this node's current run id, and `stored_members` are the members saved before the restart.
-    `heartbeat_payload(turn, is_due)` returns the data that other components add to a heartbeat; `is_due` is whether
-    one is about to be sent.
     """
 
     def __init__(
@@ -69,13 +67,12 @@ class Membership(Component):
         voided: list[tuple[int, int]],
         store_id: bytes,
         revocations: Revocations,
-        heartbeat_payload: Callable[[Turn, bool], HeartbeatPayload],
+        heartbeat_source: HeartbeatSource,
     ) -> None:
         self._config = config
         self._keys = keys
         self._run = run
         self._revocations = revocations
-        self._heartbeat_payload = heartbeat_payload
         self.dialer = Dialer(config, keys.node_id, rng)
         self._overlay = self.dialer.overlay
         self.incarnation = 0
@@ -88,13 +85,18 @@ class Membership(Component):
         self.ring_detector = RingDetector(config, keys.node_id, self.dialer, self.table)
         self.table_sync = TableSync(config, self.table, self._overlay, self._send_own_record)
         self._dirty: DirtySet[NodeId] = DirtySet(config.redial_max_s)
-        self._heartbeat_timer, self._now_s = HeartbeatTimer(config), 0.0
+        self._observer.is_reported_failed = lambda node: self._detector.is_reported_failed(node)
+        reported_s = self._mesh_detector.reported_s
+        self.heartbeats = HeartbeatSender(
+            config, keys.node_id, self._record, self.dialer, self.table, reported_s, heartbeat_source
+        )
+        self._now_s = 0.0
         self._pending_leave: PendingLeave | None = None
 
     @property
     def deadline_s(self) -> float:
         watch_s = min(self._observer.deadline_s, self._detector.deadline_s)
-        return min(self._heartbeat_timer.due_s, watch_s, self.dialer.deadline_s)
+        return min(self.heartbeats.deadline_s, watch_s, self.dialer.deadline_s)
 
     @property
     def record(self) -> MemberRecord:
@@ -147,7 +149,7 @@ class Membership(Component):
 
     def start(self, now: Instant) -> None:
         """Dial the members loaded from the store, and schedule later dials to the forgotten ones."""
-        self._heartbeat_timer.due_s = now.mono_s
+        self.heartbeats.timer.due_s = now.mono_s
         self._observer.start(now.mono_s)
         self.ring_detector.take_over()
         self.dialer.ensure_links(sorted(self.table.members), now.mono_s)
@@ -159,7 +161,7 @@ class Membership(Component):
     def compensate_pause(self, now_s: float) -> None:
         """Detect a pause of this process, so that peers are not blamed for it. Called before each input."""
         self._now_s = now_s
-        lag_s = self._observer.compensate_pause(now_s)
+        lag_s = self._observer.compensate_pause(now_s, self.heartbeats.deadline_s)
         if lag_s:
             self.dialer.throttle.overloaded_s = now_s
             self._detector.on_local_pause(lag_s, now_s)
@@ -172,9 +174,11 @@ class Membership(Component):
         """Register a link after its handshake. Return False if it is closed as a duplicate."""
         node, run = established.peer, established.run
         is_kept = self.dialer.on_link_up(turn, link, established, dialled)
-        if is_kept:
-            self._heartbeat_timer.due_s = turn.now.mono_s
+        if is_kept and (active := self.dialer.active_link(node)) is not None:
+            self.heartbeats.on_link_up(node, active, established.version, turn.now.mono_s)
             self.table_sync.start(turn, link, node)
+        else:  # the peer may have dialed because the old link is broken
+            self.heartbeats.ask(node, turn.now.mono_s, at_once=True)
         member = self.table.members.get(node)
         if member is not None and member.run == run:
             if member.state is MemberState.ALIVE and established.via is None:
@@ -195,6 +199,7 @@ class Membership(Component):
         If `duplicate` is true, the link was closed as redundant, so the peer is not suspected.
         """
         self.table_sync.on_link_down(link)
+        self.heartbeats.on_link_down(link, turn.now.mono_s, is_expected=duplicate)
         was_direct = (
             link in self.dialer.by_link and self.dialer.direct_link(self.dialer.by_link[link]) is not None
         )
@@ -215,16 +220,14 @@ class Membership(Component):
             self._detector.request_evaluation()
         self.dialer.dial_due(turn, self.table)
 
-    def on_bytes_received(self, turn: Turn, link: LinkId) -> NodeId:
-        """Count any bytes received on a link as a sign of life, and return the peer's id."""
-        node = self.dialer.by_link[link]
-        active = self.dialer.active_link(node)
-        assert active is not None
-        member = self.table.members.get(node)
+    def on_bytes_received(self, turn: Turn, link: LinkId) -> None:
+        """Count any bytes received on a link as a sign of life."""
+        pace = self.heartbeats.links[link]
+        member = self.table.members.get(pace.node)
         if member is not None and member.suspicion is not None:
             self._detector.request_evaluation()
-        self._observer.on_bytes_received(member, active, turn.now.mono_s)
-        return node
+        self._observer.on_bytes_received(member, pace.active, turn.now.mono_s + pace.credit_s)
+        self.heartbeats.on_bytes_received(pace, turn.now.mono_s)
 
     def on_probe_answered(self, turn: Turn, node: NodeId, run: int, address: str) -> None:
         """Handle a successful liveness probe, which shows that this run of `node` listens at `address`."""
@@ -252,7 +255,11 @@ class Membership(Component):
             backoff_max_s = self._config.redial_max_s
             if failed.outcome is DialOutcome.STALLED:
                 backoff_max_s = self._config.redial_stalled_s
-            self.dialer.schedule_redial(node, now_s, backoff_max_s, had_contact=member.had_contact)
+            is_long = now_s > member.last_seen_s + max(self._config.outage_s, member.record.dead_after_s)
+            pause_s = METERED_REDIAL_S if is_long and self._record.is_metered else 0.0
+            self.dialer.schedule_redial(
+                node, now_s, backoff_max_s, had_contact=member.had_contact, pause_s=pause_s
+            )
 
     def link_to(self, node: NodeId) -> LinkId | None:
         """Return the link for a direct message to a member. If None is returned, the caller must retry later."""
@@ -350,12 +357,13 @@ class Membership(Component):
 
     def receive_heartbeat(self, turn: Turn, link: LinkId, node: NodeId, heartbeat: Heartbeat) -> float | None:
         """Process a peer's heartbeat. Return the round-trip time in ms, or None if it echoes none of ours."""
-        active = self.dialer.active_link(node)
-        assert active is not None
-        now_s = turn.now.mono_s
+        pace, now_s = self.heartbeats.links[link], turn.now.mono_s
+        active = pace.active
         if active.timestamp_ms == 0:
             # Echo the peer's first heartbeat at once, so that it can measure our clock.
-            self._heartbeat_timer.due_s = now_s
+            self.heartbeats.timer.due_s = now_s
+        self.heartbeats.on_heartbeat(pace, heartbeat, now_s)
+        self.on_bytes_received(turn, link)  # the heartbeat may have changed when the next is due
         round_trip_ms = self.dialer.on_heartbeat(active, heartbeat, now_s)
         member = self.table.members.get(node)
         if member is not None:
@@ -385,19 +393,18 @@ class Membership(Component):
 
     def tick(self, turn: Turn) -> None:
         """Check all links, update member states, start due dials, and send a heartbeat if one is due."""
-        payload = self._heartbeat_payload(turn, turn.now.mono_s >= self._heartbeat_timer.due_s)
         if self._observer.check_links(turn):
             self._detector.request_evaluation()
         self.evaluate(turn)
         self.dialer.dial_due(turn, self.table)
-        if turn.now.mono_s >= self._heartbeat_timer.due_s:
-            self._heartbeat_timer.on_sent(turn.now.mono_s)
+        if self.heartbeats.is_round_due(turn.now.mono_s):
             reports = self._observer.reports_to_send(turn.now.mono_s)
             if self._detector.publish_reports(turn, self._run, self.incarnation, reports):
                 self.publish_record(turn)
-            turn.send(self.dialer.links(), self._build_heartbeat(turn.now, payload, reports))
+            self.heartbeats.send_round(turn, self.incarnation, reports)
         if self._pending_leave is not None:
             self._pending_leave.shut_down_if_done(turn, self.table, self.dialer)
+            self.heartbeats.timer.hurry(turn.now.mono_s)
 
     def evaluate_after_disconnect(self, turn: Turn) -> None:
         """Re-evaluate member states after this node has closed a link in the current turn.
@@ -405,7 +412,7 @@ class Membership(Component):
         Any resulting failure reports are sent in the same turn, if the minimum gap between heartbeats allows it.
         """
         self.evaluate(turn)
-        if turn.now.mono_s >= self._heartbeat_timer.due_s:
+        if turn.now.mono_s >= self.heartbeats.timer.due_s:
             self.tick(turn)
 
     def evaluate(self, turn: Turn) -> None:
@@ -435,8 +442,8 @@ class Membership(Component):
             self.routes.refresh(now_s)
         self.routes.publish(turn, self._mesh_detector.indirect.own_contacts(now_s))
         self._observer.check_isolation(turn)
-        if self._observer.has_urgent_reports(now_s, self._detector.is_reported_failed):
-            self._heartbeat_timer.expedite(now_s)
+        if self._observer.has_urgent_reports(now_s):
+            self.heartbeats.timer.expedite(now_s)
 
     def leave(self, turn: Turn, timeout_s: float, *, departs: bool = False) -> None:
         """Announce that this node is leaving the cluster.
@@ -521,9 +528,9 @@ class Membership(Component):
             member.next_probe_s, member.probe_attempts, member.failed_probes = 0.0, 0, 0
         if restarted:
             member.previous_run = member.run
+        member.run, member.incarnation, member.record, member.frame = run, incarnation, record, frame
         self._observer.on_record(member, turn.now.mono_s, restarted=restarted)
         self._detector.clear_reports(member.node)
-        member.run, member.incarnation, member.record, member.frame = run, incarnation, record, frame
         if restarted and member.state is MemberState.ALIVE:
             turn.log("member.restarted", member=record.name, run=str(run))
             member.enter_state(MemberState.ALIVE, turn.now)
@@ -548,22 +555,6 @@ class Membership(Component):
                 is_suspected = member.suspicion is not None or member.state is MemberState.DEAD
                 if is_suspected and member.node[:PREFIX_BYTES] in prefixes:
                     self.dialer.ensure_link(member.node, now_s)
-
-    def _build_heartbeat(
-        self, now: Instant, payload: HeartbeatPayload, reports: list[HeartbeatReport]
-    ) -> Heartbeat:
-        return Heartbeat(
-            self.incarnation,
-            int(now.mono_s * 1000),
-            payload.steady_ms,
-            payload.lag_ms,
-            self.table.digest,
-            payload.heads,
-            payload.streams,
-            self.dialer.echoes(now.mono_s),
-            reports,
-            *payload.digests,
-        )
 
     def _send_own_record(self, turn: Turn, link: LinkId) -> None:
         turn.send((link,), self._record, seq=self.incarnation)

@@ -9,6 +9,7 @@ when the record changes within a run. The incarnation is sent as the envelope's 
 
 from __future__ import annotations
 
+from enum import IntEnum
 from functools import cached_property
 from typing import Annotated
 
@@ -30,7 +31,7 @@ from ..limits import (
     TAG_CHARS_MAX,
     TAGS_MAX,
 )
-from ..network_profile import DEAD_AFTER_MAX_S, DEAD_AFTER_S, Network
+from ..network_profile import DEAD_AFTER_MAX_S, Network
 from ..types import Keys, Payload
 from ..wire.fields import Counter, Head, Timestamp
 from ..wire.registry import MessageRoute, MessageStream
@@ -38,8 +39,10 @@ from .detector.evidence import HeartbeatReport
 
 Text = Annotated[str, msgspec.Meta(max_length=TAG_CHARS_MAX)]
 PREFIX_BYTES = 8
-"""The length of the node id prefix that identifies a peer in a heartbeat echo."""
-Echo = tuple[Annotated[bytes, msgspec.Meta(max_length=PREFIX_BYTES)], Counter, Counter]
+"""The length of the node id prefix that identifies a peer in a heartbeat."""
+Prefix = Annotated[bytes, msgspec.Meta(max_length=PREFIX_BYTES)]
+Prefixes = Annotated[list[Prefix], msgspec.Meta(max_length=HEARTBEAT_REPORTS_MAX)]
+Echo = tuple[Prefix, Counter, Counter]
 """A receipt for a peer's latest heartbeat: (prefix of the peer's id, the heartbeat's timestamp, ms since it
 arrived).
 """
@@ -131,12 +134,23 @@ def initial_record(
         knows_users=True,
         requires_user=config.requires_user,
         network="" if config.network is Network.LAN else config.network.value,
-        dead_after_ms=round(1000 * (config.dead_after_s or DEAD_AFTER_S[config.network])),
+        dead_after_ms=round(1000 * config.outage_s),
     )
 
 
+class Pace(IntEnum):
+    """What a heartbeat asks of its receiver. Heartbeats carry the number, and an unknown one counts as `ASKING`."""
+
+    ASKING = 0
+    """Answer with a heartbeat."""
+    QUIET = 1
+    """Nothing. The heartbeat may echo only its receivers."""
+    ALERT = 2
+    """Answer, and ask all other peers too, because the author has a doubt."""
+
+
 class Heartbeat(Payload, frozen=True, dict=True):
-    """The periodic liveness message. It is signed once and sent on every link.
+    """The signed liveness message. heartbeats/sender.py describes when it is sent.
 
     - `heads`: the recently changed elements of the author's version vector.
     - `streams`: the recently advanced gossip streams, as (author, run, sequence number).
@@ -146,9 +160,12 @@ class Heartbeat(Payload, frozen=True, dict=True):
     - `reports`: the author's failure reports, which replace all its earlier ones.
     - `vector` and `rows`: short digests of the author's version vector and of its data at that vector (see
       antientropy/divergence.py).
+    - `neighbors`: the peers with which the author wants to exchange pings.
+    - `suspected`: the members that the author suspects, with or without evidence.
+    - `confirmed`: the members that others report, but that have answered the author since.
     """
 
-    later_fields = 2
+    later_fields = 6
     incarnation: Counter
     timestamp_ms: Counter
     steady_ms: Counter
@@ -160,6 +177,10 @@ class Heartbeat(Payload, frozen=True, dict=True):
     reports: Annotated[list[HeartbeatReport], msgspec.Meta(max_length=HEARTBEAT_REPORTS_MAX)]
     vector: ShortHash = b""
     rows: ShortHash = b""
+    pace: Counter = 0
+    neighbors: Prefixes = msgspec.field(default_factory=list)
+    suspected: Prefixes = msgspec.field(default_factory=list)
+    confirmed: Prefixes = msgspec.field(default_factory=list)
 
     @cached_property
     def echoes_by_prefix(self) -> dict[bytes, Echo]:
@@ -176,6 +197,8 @@ class HeartbeatPayload(msgspec.Struct, frozen=True):
     lag_ms: int
     digests: tuple[bytes, bytes]
     """The digests of this node's version vector and of the data stored at that vector."""
+    is_busy: bool
+    """Whether background work advances with each round, so that rounds must keep the full rate."""
 
 
 class LeaveAck(Payload, frozen=True):

@@ -177,7 +177,7 @@ class StoreDigests:
         self.expired_count = 0
         """The number of keys that have been subtracted from the totals because they expired."""
         self._gc_keyspaces = gc_keyspaces
-        self._next_expiry_ms = 0
+        self.next_expiry_ms = 0
         """No entry in the content digest expires before this time, so a sweep need not query the store until then."""
 
     def load(self, store: Store) -> None:
@@ -252,7 +252,7 @@ class StoreDigests:
         for delta in self._in_flight.popleft():
             self.durable += delta.change
             if delta.content_expiry_ms != NEVER_MS:
-                self._next_expiry_ms = min(self._next_expiry_ms, delta.content_expiry_ms)
+                self.next_expiry_ms = min(self.next_expiry_ms, delta.content_expiry_ms)
 
     def roll_back(self) -> None:
         """Discard all staged changes after a failed commit, and restart the scrub."""
@@ -269,17 +269,17 @@ class StoreDigests:
         If there are very many, only the earliest are subtracted in this call.
         """
         self.hash_pending()
-        if time_ms >= self._next_expiry_ms:
+        if time_ms >= self.next_expiry_ms:
             keys, expiring = self.durable.keys, store.expiring(self.swept_ms, time_ms)
             time_ms = self._reevaluate(expiring, SWEPT_MAX, time_ms, self.as_of_ms) or time_ms
-            self._next_expiry_ms = store.next_expiry(time_ms) or NEVER_MS
+            self.next_expiry_ms = store.next_expiry(time_ms) or NEVER_MS
             self.expired_count += keys - self.durable.keys
         self.swept_ms = time_ms
 
     def revive(self, store: Store, time_ms: int) -> None:
         """Add back the entries that are live again because the clock was corrected back to `time_ms`."""
         self._reevaluate(store.expiring(time_ms, self.swept_ms), COUNTER_MAX, time_ms, self.as_of_ms)
-        self.swept_ms = self._next_expiry_ms = time_ms
+        self.swept_ms = self.next_expiry_ms = time_ms
 
     def advance_row_digest(self, store: Store, time_ms: int) -> None:
         """Subtract the entries that have expired by `time_ms` from the row digest.

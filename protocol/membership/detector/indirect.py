@@ -12,6 +12,8 @@ for one that this node does not observe. For any other member they only add a wa
   silent itself does not count, or two nodes of a site that has lost power would protect each other for ever.
 - suspect: otherwise.
 
+A member's `dead_after_s` replaces `unlinked_s` if it is longer.
+
 A node that has lost its relay observes no member behind it, and so declares none of them dead.
 """
 
@@ -100,7 +102,10 @@ class IndirectRules:
     def _overdue_s(self, member: Member) -> float:
         if member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED:
             return -inf
-        return max(member.last_seen_s, member.heard_until_s) + self._config.unlinked_s
+        return max(member.last_seen_s, member.heard_until_s) + self._unlinked_s(member)
+
+    def _unlinked_s(self, member: Member) -> float:
+        return max(self._config.unlinked_s, member.record.dead_after_s)
 
     def _death(self, member: Member, contacts: dict[NodeId, int], now_s: float) -> str:
         """Return why a member that no peer hears is dead, or "" if it is not."""
@@ -114,12 +119,12 @@ class IndirectRules:
             return ""
         if judges := sorted(self._name(it) for it in contacts if contacts[it] == Contact.DEAD):
             return f"declared dead by {', '.join(judges)}"
-        if can_judge and now_s < (due_s := self._majority_since_s + self._config.unlinked_s):
+        if can_judge and now_s < (due_s := self._majority_since_s + self._unlinked_s(member)):
             self.deadline_s = min(self.deadline_s, due_s)
             return ""
         if can_judge and member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED:
             return member.suspicion.reason
-        return f"no link to {self._config.name} for {self._config.unlinked_s:g} s" if can_judge else ""
+        return f"no link to {self._config.name} for {self._unlinked_s(member):g} s" if can_judge else ""
 
     def _doubt(
         self, member: Member, contacts: dict[NodeId, int], own: Contact | None, now_s: float

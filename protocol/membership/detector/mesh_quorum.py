@@ -9,7 +9,7 @@ import msgspec
 
 from ...config import Config
 from ...types import NodeId
-from ..record import PREFIX_BYTES, Heartbeat
+from ..record import PREFIX_BYTES, Heartbeat, Pace
 from ..relays.routes import Routes
 from ..table import GONE_STATES, Member, MemberState, MemberTable
 from ..topology.dialer import Dialer
@@ -46,7 +46,15 @@ class MeshDetector(QuorumDetector):
 
     def on_heartbeat(self, observer: NodeId, heartbeat: Heartbeat, now_s: float) -> list[bytes]:
         before = self._latest_reports.get(observer, EMPTY_REPORT)
-        latest = ObserverReport(heartbeat.reports, heartbeat.echoes_by_prefix, now_s + self._config.silence_s)
+        is_partial = heartbeat.pace == Pace.QUIET
+        latest = ObserverReport(
+            heartbeat.reports,
+            before.echoes if is_partial else heartbeat.echoes_by_prefix,
+            before.valid_until_s if is_partial else now_s + self._config.silence_s,
+            heartbeat.suspected,
+            heartbeat.confirmed,
+            is_quiet=before.is_quiet or bool(heartbeat.neighbors),
+        )
         self._latest_reports[observer] = latest
         prefixes = self._questioned_prefixes
         if prefixes is None:
@@ -60,7 +68,10 @@ class MeshDetector(QuorumDetector):
         reports_changed = latest.reports != before.reports  # false for most heartbeats
         if reports_changed:
             self._reindex_reports(observer, before.reports, latest.reports)
-        if regained or is_lost or reports_changed:
+            for report in latest.reports:
+                self.reported_s.setdefault(NodeId(report.subject), now_s)
+        has_changed = (latest.suspected, latest.confirmed) != (before.suspected, before.confirmed)
+        if regained or is_lost or reports_changed or has_changed:
             self.deadline_s = min(self.deadline_s, self._evaluated_s + EVALUATION_GAP_S)
         return regained
 
@@ -74,6 +85,8 @@ class MeshDetector(QuorumDetector):
                 del self._reports_by_subject[NodeId(report.subject)]
         for report in reports:
             self._reports_by_subject.setdefault(NodeId(report.subject), {})[observer] = report
+        for subject in self.reported_s.keys() - self._reports_by_subject.keys():
+            del self.reported_s[subject]
 
     def forget_observer(self, observer: NodeId) -> None:
         latest = self._latest_reports.pop(observer, None)
@@ -86,6 +99,7 @@ class MeshDetector(QuorumDetector):
             latest = self._latest_reports[observer]
             rest = [report for report in latest.reports if report.subject != subject]
             self._latest_reports[observer] = msgspec.structs.replace(latest, reports=rest)
+        self.reported_s.pop(subject, None)
         super().clear_reports(subject)
 
     def request_evaluation(self) -> None:
@@ -104,7 +118,13 @@ class MeshDetector(QuorumDetector):
         return member.suspicion.evidence is not None and now_s < member.suspicion.valid_from_s
 
     def is_reported_failed(self, node: NodeId) -> bool:
-        return any(it.evidence in FAILURE_EVIDENCE for it in self._reports_by_subject.get(node, {}).values())
+        members = self._table.members
+        return any(
+            report.evidence in FAILURE_EVIDENCE
+            and observer in members
+            and members[observer].suspicion is None
+            for observer, report in self._reports_by_subject.get(node, {}).items()
+        )
 
     def evaluate(self, now_s: float) -> list[StateChange]:
         self.deadline_s, self._evaluated_s = inf, now_s

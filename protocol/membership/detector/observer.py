@@ -21,13 +21,16 @@ plus `first_contact_s` if its current run has never been in contact. It counts a
 the member as CLOSED. CLOSED remains until there is a sign of life, because no other event at that address can bring
 the run back.
 
+A member's `dead_after_s` replaces `silence_s` in the grace period. So does this node's own, because the silence may
+be an outage of its own link, unless a peer that it hears reports the member too.
+
 A node considers itself isolated (`is_isolated`) if it expects at least two other members, receives from none, and
 finds more than half of them unreachable. It does not report them as unreachable. When contact resumes, it resets
 its suspicions as after a start, so no member is blamed for the outage.
 
-A node that was paused has observed nothing in that time. There is at least one input per heartbeat interval, so the
-gap between inputs reveals the pause. All members' timeouts are extended by its length, and dials that timed out
-during it are ignored. A refused connection still counts, because it came from the kernel.
+A node that was paused has observed nothing in that time. A timer that fires late reveals the pause. All members'
+timeouts are extended by its length, and dials that timed out during it are ignored. A refused connection still
+counts, because it came from the kernel.
 """
 
 from __future__ import annotations
@@ -43,6 +46,7 @@ from ...core.turn import Turn
 from ...errors import CloseReason
 from ...inputs import DialFailed
 from ...limits import ADDRESSES_PROBED_MAX, HEARTBEAT_REPORTS_MAX
+from ...network_profile import slack_s
 from ...types import NodeId
 from ..relays.routes import Routes
 from ..table import FAILED_PROBES_MIN, GONE_STATES, Member, MemberState, MemberTable
@@ -69,6 +73,8 @@ class Observer:
         self._last_input_s = inf
         self._resumed_s = -inf
         self._sent_reports: list[HeartbeatReport] = []
+        self.is_reported_failed: Callable[[NodeId], bool] = lambda node: False
+        """Returns whether a peer that this node does not suspect reports a member as failed."""
 
     def start(self, now_s: float) -> None:
         """Start the silence timers of the members loaded from the store, which must prove to be alive again."""
@@ -77,18 +83,21 @@ class Observer:
             if member.state is MemberState.SUSPECT:
                 member.suspicion = Suspicion("the member was not reached since this node started")
 
-    def compensate_pause(self, now_s: float) -> float:
+    def compensate_pause(self, now_s: float, due_s: float) -> float:
         """Detect a pause of this process, and extend all members' timeouts by its length.
 
-        Called for every input. Returns the length of the pause in seconds, or 0 if it is negligible.
+        Called for every input, with the time for which a timer was set. Returns the length of the pause in seconds,
+        or 0 if it is negligible.
         """
-        lag_s = now_s - self._last_input_s - 1.2 * self._config.heartbeat_s
+        period_s = self._config.heartbeat_s
+        lag_s = now_s - max(self._last_input_s + period_s, due_s) - 0.2 * period_s
         self._last_input_s = now_s
         if lag_s <= self._config.lag_credit_s:
             return 0.0
         self._resumed_s = now_s
         for _, active in self._dialer.linked():
             active.last_rx_s += lag_s
+            active.heard_s += lag_s
         for member in self._table.members.values():
             member.last_seen_s += lag_s
             if member.suspicion is not None:
@@ -101,7 +110,8 @@ class Observer:
 
     def on_record(self, member: Member, now_s: float, *, restarted: bool) -> None:
         """Treat a newer member record as a sign of life, whichever peer relayed it."""
-        member.last_seen_s, member.suspicion = now_s, None
+        seen_s = now_s + slack_s(member.record.dead_after_s)
+        member.last_seen_s, member.suspicion = seen_s if restarted else max(member.last_seen_s, seen_s), None
         if restarted:
             member.had_contact = False
 
@@ -109,11 +119,11 @@ class Observer:
         self._note_dial_answered(member, now_s)
         self.note_reached(member, member.run, dialled)
 
-    def on_bytes_received(self, member: Member | None, active: ActiveLink, now_s: float) -> None:
-        """Record traffic on a link. It clears the suspicion of the member if the link is to its current run."""
-        active.last_rx_s, active.answered_probes = now_s, 0
+    def on_bytes_received(self, member: Member | None, active: ActiveLink, until_s: float) -> None:
+        """Record traffic on a link, as a sign of life until `until_s` of the member, if it is its current run."""
+        active.last_rx_s, active.answered_probes = until_s, 0
         if member is not None and member.run == active.run:
-            self._mark_alive(member, now_s)
+            self._mark_alive(member, until_s)
 
     def on_heartbeat(self, member: Member, active: ActiveLink) -> None:
         """Record a member's heartbeat and update its minimum round-trip time.
@@ -212,6 +222,8 @@ class Observer:
             member = self._table.members.get(node)
             if active.via is not None:
                 continue  # its silence may be the relay's
+            if turn.now.mono_s < active.last_rx_s + self._config.heartbeat_s:
+                continue  # heartbeats/sender.py has a timer for when it is overdue
             if turn.now.mono_s >= self._close_s(member, active, turn.now.mono_s):
                 turn.close_link(
                     active.link,
@@ -272,7 +284,7 @@ class Observer:
 
     # Reports
 
-    def has_urgent_reports(self, now_s: float, is_reported_failed: Callable[[NodeId], bool]) -> bool:
+    def has_urgent_reports(self, now_s: float) -> bool:
         """Return whether a new or withdrawn failure report must be sent before the next regular heartbeat.
 
         A STALLED report can normally wait, because it does not claim a failure. It is urgent if other observers
@@ -280,7 +292,9 @@ class Observer:
         """
         sent = {(NodeId(it.subject), it.run, it.evidence) for it in self._sent_reports}
         changes = sent ^ {(NodeId(it.subject), it.run, it.evidence) for it in self._reports(now_s)}
-        return any(kind != Evidence.STALLED or is_reported_failed(subject) for subject, _, kind in changes)
+        return any(
+            kind != Evidence.STALLED or self.is_reported_failed(subject) for subject, _, kind in changes
+        )
 
     def reports_to_send(self, now_s: float) -> list[HeartbeatReport]:
         """Return this node's current failure reports, and remember them as sent."""
@@ -302,7 +316,8 @@ class Observer:
         member.last_seen_s, member.had_contact, member.suspicion, member.silent_answers = now_s, True, None, 0
 
     def _note_dial_answered(self, member: Member, now_s: float) -> None:
-        member.last_seen_s, member.had_contact = now_s, True
+        member.last_seen_s = max(member.last_seen_s, now_s + slack_s(member.record.dead_after_s))
+        member.had_contact = True
         member.silent_answers += 1
         if member.suspicion is not None:
             reason = "the member accepts connections, but sends nothing on its link"
@@ -320,10 +335,14 @@ class Observer:
             evidence = None
         grace_s = 0.0 if member.had_contact else self._config.first_contact_s
         due_s = member.last_seen_s + self._config.silence_s + grace_s
+        own_s = 0.0 if self.is_reported_failed(member.node) else self._config.outage_s
+        tolerated_s = member.last_seen_s + max(member.record.dead_after_s, own_s) + grace_s
         match evidence:
             case Evidence.CLOSED:
                 valid_from_s = now_s
-            case Evidence.UNREACHABLE | Evidence.STALLED:
+            case Evidence.UNREACHABLE:
+                valid_from_s = max(due_s, tolerated_s)
+            case Evidence.STALLED:
                 valid_from_s = due_s
             case None:
                 valid_from_s = inf

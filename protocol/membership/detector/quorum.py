@@ -7,7 +7,8 @@ applies determines a member's state:
 - left: its own record says so. This is final for that run (one start of the node).
 - alive: this node receives bytes from it on a link, regardless of any reports.
 - dead: for `refute_s` without interruption, a quorum of the live observers has reported evidence against its
-  current run, and no live observer is in contact with it. It stays dead until there is a sign of life.
+  current run, and no live observer is in contact with it. It stays dead until there is a sign of life. If every
+  live observer reports CLOSED, none is left to object, and the quorum need not last.
 - stalled: this node finds that the machine is up and only the process is silent; or another observer does, and none
   is in contact. This does not apply if any observer reports CLOSED, because a dying process also looks stalled. The
   state has no time limit: a paused process is never declared dead because of its pause.
@@ -39,6 +40,10 @@ between two members therefore kills neither while a third reaches both. The two 
 name the observers in contact; all other nodes show both as `alive`. A newer record from the subject invalidates all
 earlier reports, by whatever path it arrives. The cost is that a death is declared only after the last live observer
 has noticed it, which takes at most `silence_s`.
+
+A quiet observer has no recent echoes. One that has a link to the member and does not suspect it therefore gets
+`silence_s` from the first report to ask the member. If the member answers, the observer lists it as confirmed, and
+is in contact with it until it says otherwise.
 
 An observer with a backlog of unread messages appears to stay in contact with a dead member. Against a quorum of
 CLOSED reports, an echo therefore counts from when the echoed heartbeat was sent, not from when it was read. The
@@ -97,12 +102,18 @@ class ObserverReport(msgspec.Struct, frozen=True):
     reports: list[HeartbeatReport] = []
     echoes: dict[bytes, Echo] = {}
     valid_until_s: float = -inf
+    suspected: list[bytes] = []
+    confirmed: list[bytes] = []
+    is_quiet: bool = False
+    """Whether the observer's version has quiet mode, so that an old echo does not mean that it has lost contact."""
 
     def contact_until_s(self, prefix: bytes) -> float:
         """Return until when the observer counts as in contact with the member whose id starts with `prefix`.
 
         Returns -inf if the observer has echoed no heartbeat of that member.
         """
+        if prefix in self.confirmed:
+            return inf
         echo = self.echoes.get(prefix)
         return self.valid_until_s - echo[2] / 1000 if echo is not None else -inf
 
@@ -140,6 +151,15 @@ class ObserverView(msgspec.Struct, frozen=True):
         }
         return {o: until_s for o, until_s in contact_until.items() if until_s > now_s and o != subject.node}
 
+    def may_object(self, subject: Member) -> bool:
+        """Return whether an observer that has a link to `subject` neither reports nor suspects it yet."""
+        prefix, reporters = subject.node[:PREFIX_BYTES], self.reports_on(subject)
+        return any(
+            prefix in latest.echoes and prefix not in latest.suspected and observer not in reporters
+            for observer, latest in self.latest_reports.items()
+            if latest.is_quiet
+        )
+
 
 class StateChange(msgspec.Struct, frozen=True):
     """The state that the failure detector assigns to a member, with a reason for operators."""
@@ -163,6 +183,8 @@ class QuorumDetector(ABC):
     def __init__(self, config: Config, me: NodeId, dialer: Dialer, table: MemberTable) -> None:
         self._config, self._me, self._dialer, self._table = config, me, dialer, table
         self._quorum_since_s: dict[NodeId, float] = {}
+        self.reported_s: dict[NodeId, float] = {}
+        """Since when peers' heartbeats have reported each member."""
         self._hold_until_s = -inf
         self.deadline_s = -inf
         """The time by which `evaluate` must be called. -inf means at the end of this turn, because local state has
@@ -248,7 +270,8 @@ class QuorumDetector(ABC):
             self._evaluate_by(member.suspicion.valid_from_s)
         live = len(view.live - {member.node})
         in_contact = view.in_contact_with(member, now_s)
-        if is_quorum(live, list(evidence_by_observer.values()).count(Evidence.CLOSED), own_evidence):
+        closed = list(evidence_by_observer.values()).count(Evidence.CLOSED)
+        if is_quorum(live, closed, own_evidence):
             in_contact = self._without_stale_contacts(in_contact, member, view, now_s)
         self._evaluate_by(max(in_contact.values(), default=inf))
         reporters = sum(evidence is not Evidence.STALLED for evidence in evidence_by_observer.values())
@@ -258,9 +281,14 @@ class QuorumDetector(ABC):
         has_quorum = is_conclusive and is_quorum(live, reporters, own_evidence) and not in_contact
         if member.state is MemberState.DEAD and not in_contact:
             return StateChange(member, MemberState.DEAD, member.reason)
-        if self._has_quorum_lasted(
-            member, has_quorum, self._refutation_window_s(evidence_by_observer), now_s
-        ):
+        objections_until_s = self.reported_s.get(member.node, -inf) + self._config.silence_s
+        if has_quorum and now_s < objections_until_s and view.may_object(member):
+            has_quorum = False
+            self._evaluate_by(objections_until_s)
+        window_s = self._refutation_window_s(evidence_by_observer)
+        if self._dialer.overlay.is_mesh and closed >= live:
+            window_s = self._config.report_delay_s
+        if self._has_quorum_lasted(member, has_quorum, window_s, now_s):
             return StateChange(
                 member, MemberState.DEAD, self._describe(member, evidence_by_observer, in_contact)
             )
@@ -289,10 +317,13 @@ class QuorumDetector(ABC):
         self, in_contact: dict[NodeId, float], member: Member, view: ObserverView, now_s: float
     ) -> dict[NodeId, float]:
         """Filter out observers that seem in contact with `member` only because they read old heartbeats late."""
-        adjusted = {}
+        adjusted = dict(in_contact)
         for observer, until_s in in_contact.items():
-            _, timestamp_ms, _ = view.latest_reports[observer].echoes[member.node[:PREFIX_BYTES]]
-            adjusted[observer] = min(until_s, member.heartbeat_sent_s(timestamp_ms) + self._config.silence_s)
+            if until_s < inf:
+                _, timestamp_ms, _ = view.latest_reports[observer].echoes[member.node[:PREFIX_BYTES]]
+                adjusted[observer] = min(
+                    until_s, member.heartbeat_sent_s(timestamp_ms) + self._config.silence_s
+                )
         return {observer: until_s for observer, until_s in adjusted.items() if until_s > now_s}
 
     def _refutation_window_s(self, evidence_by_observer: dict[NodeId, Evidence]) -> float:

@@ -92,11 +92,15 @@ class Routes:
         }
 
     def relays_to(self, member: Member) -> list[NodeId]:
-        """Return the members that can relay between this node and an indirect peer, in order of preference."""
+        """Return the members that can relay between this node and an indirect peer, in order of preference.
+
+        Metered members are left out, unless there is no other.
+        """
         if not self.may_be_indirect(member) or member.record.protocol_max < RELAYS_SINCE:
             return []
         contacts = self.contacts_with(member)
-        return sorted(it for it in contacts if contacts[it] == Contact.LINKED and self._received[it].relays)
+        relays = sorted(it for it in contacts if contacts[it] == Contact.LINKED and self._received[it].relays)
+        return [it for it in relays if not self._table.members[it].record.is_metered] or relays
 
     def refresh(self, now_s: float) -> None:
         """Choose the relay of each indirect peer. A peer that has lost its last one is dialed again at once."""

@@ -14,7 +14,7 @@ waiting for their result. Later dials have longer timeouts, so that slow network
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from math import inf
 from typing import TYPE_CHECKING
 
@@ -25,6 +25,7 @@ from ...core.effects import Dial
 from ...core.turn import Turn
 from ...errors import CloseReason
 from ...limits import HEARTBEAT_ECHOES_MAX
+from ...network_profile import Network
 from ...types import LinkId, NodeId
 from ...wire.hello import EstablishedLink
 from ..detector.evidence import TcpAckState
@@ -45,6 +46,9 @@ YIELD_PER_MEMBER_S = 0.1
 
 The wait scales because dials take longer when many nodes connect at once.
 """
+
+METERED_REDIAL_S = 30.0
+"""The pause between a metered node's dials to a seed or member that has been unreachable for long."""
 
 DEAD_DIAL_GAP_S = 0.02
 """The minimum average interval between dials across all dead members. A cluster with high churn has many of them."""
@@ -74,7 +78,7 @@ class ActiveLink(msgspec.Struct):
     link: LinkId
     run: int
     address: str | None  # the address that we dialed; None if the peer dialed us
-    last_rx_s: float
+    last_rx_s: float  # from when the peer counts as silent; in the future while no sign of life is due
     since_s: float
     warmup_factor: float = 1.0  # random per link, so that the warm-up delays do not end together
     dialled_at: tuple[int, bytes] = (0, b"")  # orders duplicate links equally at both ends
@@ -82,7 +86,8 @@ class ActiveLink(msgspec.Struct):
     timestamp_ms: int = 0  # the timestamp of the peer's last heartbeat, to be echoed
     heartbeat_received_s: float = 0.0
     rtt_ms: float | None = None
-    lag_ms: int = 0
+    echoed_ms: int = 0  # the timestamp of our latest heartbeat that the peer has echoed
+    heard_s: float = -inf  # when the last byte arrived
     probe_started_s: float | None = None  # None if no probe is in flight
     probe_due_s: float = 0.0  # the earliest time for the next probe
     answered_probes: int = 0  # counted since the last byte received on this link
@@ -254,22 +259,21 @@ class Dialer:
         """Record a peer's heartbeat. Return the round-trip time in ms, or None if it echoes none of ours."""
         active.timestamp_ms = heartbeat.timestamp_ms
         active.heartbeat_received_s = now_s
-        active.lag_ms = heartbeat.lag_ms
         echo = heartbeat.echoes_by_prefix.get(self._prefix)
         if echo is None:
             return None
-        _, timestamp_ms, held_ms = echo
-        active.rtt_ms = max(0.0, now_s * 1000 - timestamp_ms - held_ms)
+        _, active.echoed_ms, held_ms = echo
+        active.rtt_ms = max(0.0, now_s * 1000 - active.echoed_ms - held_ms)
         return active.rtt_ms
 
-    def echoes(self, now_s: float) -> list[Echo]:
-        """Return an echo (receipt) for each linked peer's last heartbeat, as many as fit into a heartbeat."""
-        linked = [(node, active) for node, active in self.linked() if active.timestamp_ms][
-            :HEARTBEAT_ECHOES_MAX
+    def echoes(self, peers: Iterable[NodeId], now_s: float) -> list[Echo]:
+        """Return an echo (receipt) for the last heartbeat of each of `peers`, as many as fit into a heartbeat."""
+        linked = [
+            (it, active) for it in sorted(peers) if (active := self.active_link(it)) and active.timestamp_ms
         ]
         return [
             (node[:PREFIX_BYTES], active.timestamp_ms, int((now_s - active.heartbeat_received_s) * 1000))
-            for node, active in linked
+            for node, active in linked[:HEARTBEAT_ECHOES_MAX]
         ]
 
     def dial_started_s(self, node: NodeId) -> float | None:
@@ -283,9 +287,15 @@ class Dialer:
                 return None
 
     def schedule_redial(
-        self, node: NodeId, now_s: float, backoff_max_s: float, *, had_contact: bool = True
+        self,
+        node: NodeId,
+        now_s: float,
+        backoff_max_s: float,
+        *,
+        had_contact: bool = True,
+        pause_s: float = 0.0,
     ) -> None:
-        """Schedule a retry of a failed dial, with exponential backoff of at most `backoff_max_s`.
+        """Schedule a retry of a failed dial, with exponential backoff of at most `backoff_max_s`, after `pause_s`.
 
         If there has been no contact with the member yet, the retry may wait longer, because the member may be about
         to dial this node.
@@ -294,7 +304,7 @@ class Dialer:
         self.overlay.avoid(node, now_s)
         self._resume_throttled(now_s)
         if isinstance(contact, DialInFlight):
-            backoff_s = min(backoff_max_s, self._backoff_s(contact.attempts))
+            backoff_s = pause_s + min(backoff_max_s, self._backoff_s(contact.attempts))
             backoff_s += 0.0 if had_contact else self._yield_delay_s(node)
             if node in self.overlay.routes:  # its address may belong to another device in this node's network
                 backoff_s += min(2.0 ** min(contact.attempts, 16), self._config.redial_indirect_max_s)
@@ -306,6 +316,8 @@ class Dialer:
         if isinstance(contact, DialInFlight):
             shared_s = min(self._config.redial_dead_max_s, self._config.redial_dead_s * dialer_count)
             shared_s = max(shared_s, DEAD_DIAL_GAP_S * len(self.by_node))
+            if self._config.network is Network.METERED:
+                shared_s = self._config.redial_indirect_max_s
             self._schedule_dial(node, now_s + shared_s * self._rng.uniform(0.75, 1.25), contact.attempts + 1)
 
     def on_unexpected_peer(self, address: str, now_s: float) -> None:
@@ -325,7 +337,12 @@ class Dialer:
             return
         attempts = seed.contact.attempts if node in (None, self._me) else 0
         seed.node = node or seed.node
-        seed.contact = ScheduledDial(now_s + self._backoff_s(attempts), attempts + 1)
+        backoff_s = self._backoff_s(attempts)
+        if self._config.network is Network.METERED:
+            backoff_s += min(
+                attempts, self._config.redial_indirect_max_s if self.by_link else METERED_REDIAL_S
+            )
+        seed.contact = ScheduledDial(now_s + backoff_s, attempts + 1)
         self.deadline_s = min(self.deadline_s, self._seed_due_s(seed))
 
     def connect_timeout_s(self, rtt_ms: float | None, attempts: int = 0) -> float:

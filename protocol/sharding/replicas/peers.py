@@ -97,5 +97,8 @@ class ShardPeers(ClusterView):
     def indirect_peers(self) -> list[NodeId]:
         return []  # the links between replicas are always open
 
+    def ask_for_heartbeat(self, node: NodeId, now_s: float) -> None:
+        pass  # the replicas of a shard exchange statuses instead
+
     def needs_relay(self) -> bool:
         return False

@@ -22,8 +22,8 @@ STABLE_LINK_S = 0.8
 """The time a link must work before I9 applies: a heartbeat each way, and another that reports the first."""
 
 
-RECENT_FRAME_S = 0.5
-"""A link counts as working only if both ends received a control frame within this time.
+OVERDUE_FRAME_S = 0.25
+"""A link counts as working only if no control frame on it is overdue by more than this.
 
 An open path is not enough, because TCP retransmits with a delay after a partition heals.
 """
@@ -97,4 +97,7 @@ class MembershipViews:
             return None
         pipes = (pipe for pipe in hosts[0].pipes.values() if pipe.up and pipe.other(one)[0] == other)
         pipe = next(pipes, None)
-        return pipe if pipe is not None and now - min(pipe.arrived.values()) <= RECENT_FRAME_S else None
+        if pipe is None or any(pipe.unacked.values()):
+            return None
+        queues = (pipe.queues[name, False] for name in (one, other))
+        return None if any(it and now > it[0][0] + OVERDUE_FRAME_S for it in queues) else pipe

@@ -271,7 +271,7 @@ def closed_report_does_not_end_grace(patch):
 @caught_by(drill(stalls.paused, 3), "V4")
 def own_pause_goes_unnoticed(patch):
     """A process does not notice that it was paused, and suspects its peers for the silence."""
-    patch.setattr(Observer, "compensate_pause", lambda self, now_s: 0.0)
+    patch.setattr(Observer, "compensate_pause", lambda self, *_: 0.0)
 
 
 @caught_by(drill(membership.killed, 3), "V1")

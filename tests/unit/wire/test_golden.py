@@ -158,6 +158,9 @@ GOLDEN["v7/holdings-no-room.bin"] = Golden(
     _HOLDINGS, _HOLDINGS.encode(), msgspec.msgpack.Decoder(Holdings).decode
 )
 GOLDEN["v7/010-memberrecord-behind-nat.bin"] = message(replace(SAMPLES[MemberRecord], is_behind_nat=True))
+GOLDEN["v7/011-heartbeat-quiet.bin"] = message(
+    replace(SAMPLES[Heartbeat], pace=1, neighbors=[b"n" * 8], suspected=[b"s" * 8], confirmed=[b"c" * 8])
+)
 GOLDEN["v7/010-memberrecord-metered.bin"] = message(
     replace(SAMPLES[MemberRecord], network="metered", dead_after_ms=120_000)
 )

@@ -92,7 +92,7 @@ def last_link_closes_between_heartbeats() -> None:
     cluster.block(*(path for it in (b, c) for path in ((a.name, it.name), (it.name, a.name))))
     cluster.advance(CUT_OFF_S)
     membership = a.node.components.membership
-    due_s = membership._heartbeat_timer.due_s
+    due_s = membership.heartbeats.timer.due_s
     cluster.advance(due_s - cluster.now + cluster.plan.config_of(a.name, a.address).heartbeat_s / 2)
     link = membership.dialer.active_link(d.keys.node_id).link
     cluster.handle(a, Received(link, (b"malformed",)), Tick())
