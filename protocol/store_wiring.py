@@ -10,6 +10,7 @@ from .antientropy import full_disk
 from .antientropy.completeness import CompletenessTracker
 from .antientropy.divergence import DivergenceDetector
 from .antientropy.peer_watermarks import PeerWatermarks
+from .antientropy.permanent_gaps import GapMonitor
 from .antientropy.pull_session import PullControl
 from .antientropy.push import EntryPusher
 from .antientropy.receiver import SyncReceiver
@@ -180,7 +181,8 @@ class StoreComponents(ABC):
             supports_snapshots=lambda: not cluster.replicas_below(SNAPSHOTS_SINCE),
             fits_full_disk=partial(full_disk.may_fit, self.keyspaces),
         )
-        self.divergence = DivergenceDetector(config, replica, sync, cluster)
+        self.divergence = DivergenceDetector(config, replica, sync, cluster, self.links)
+        self.gaps = GapMonitor(config, replica, sync, self.links)
         self.completeness = CompletenessTracker(
             config, replica, store, self.first_sync, sync, self.divergence, cluster, self.links, self.disk
         )
@@ -306,6 +308,7 @@ class StoreComponents(ABC):
             self.sync_receiver,
             self.sync_receiver.reconciler,
             self.majority,
+            self.gaps,
             self.divergence,
             self.sync_sender,
             self.completeness,

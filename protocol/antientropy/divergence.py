@@ -31,7 +31,7 @@ from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
 from ..replica.digest_history import VECTOR_DIGEST_BYTES, VECTOR_DIGEST_MODULUS
 from ..replica.digests import GROUP_HASHES_SINCE, short_hash
-from ..replica.messages import TOMBSTONES_SINCE, Pull
+from ..replica.messages import STRANDED_SINCE, TOMBSTONES_SINCE, Pull
 from ..replica.replica import Replica
 from ..types import LinkId, NodeId, Payload, node_text
 from .receiver import SyncReceiver
@@ -74,11 +74,18 @@ class DivergenceDetector(Component):
     Nothing is compared while a live member runs a protocol version that computes digests differently.
     """
 
-    def __init__(self, config: Config, replica: Replica, sync: SyncReceiver, cluster: ClusterView) -> None:
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        sync: SyncReceiver,
+        cluster: ClusterView,
+        links: Mapping[LinkId, PeerLink],
+    ) -> None:
         self._config = config
         self._replica = replica
         self._sync = sync
-        self._cluster = cluster
+        self._cluster, self._links = cluster, links
         self._peer_digests: dict[NodeId, DigestPair] = {}
         """The digests from each peer's last heartbeat."""
         self._streaks: dict[NodeId, MismatchStreak] = {}
@@ -96,11 +103,7 @@ class DivergenceDetector(Component):
 
     def heartbeat_digests(self) -> DigestPair:
         """Return the digests for the next heartbeat, or `NO_DIGESTS` if they are not comparable now."""
-        if (
-            not self._is_ready
-            or not self._replica.digest_history.is_exact
-            or self._cluster.members_below(TOMBSTONES_SINCE)
-        ):
+        if not self._is_ready or self._replica.digest_history.uncovered_seqs or self._has_older_members:
             return NO_DIGESTS
         vector = (
             (self._replica.digest_history.vector_digest + self._digest_time_ms) % VECTOR_DIGEST_MODULUS
@@ -117,7 +120,7 @@ class DivergenceDetector(Component):
         self._peer_digests[node] = (heartbeat.vector, heartbeat.rows)
         if not self._can_repair:
             self._replica.digests.hurry_scrub()
-        if not theirs or not self._is_ready or self._cluster.members_below(TOMBSTONES_SINCE):
+        if not theirs or not self._is_ready or self._has_older_members:
             return
         ours = self._replica.digest_history.row_digest_at(
             (int.from_bytes(vector, "big") - self._digest_time_ms) % VECTOR_DIGEST_MODULUS
@@ -144,6 +147,15 @@ class DivergenceDetector(Component):
     @property
     def _digest_time_ms(self) -> int:
         return self._replica.digests.as_of_ms if self._replica.horizons.gc_keyspaces else 0
+
+    @property
+    def _has_older_members(self) -> bool:
+        """Whether a member computes digests differently, or would send none once it has our stranded entries."""
+        if self._replica.digest_history.stranded_seqs and any(
+            link.established.version < STRANDED_SINCE for link in self._links.values()
+        ):
+            return True
+        return bool(self._cluster.members_below(TOMBSTONES_SINCE))
 
     @property
     def _is_ready(self) -> bool:

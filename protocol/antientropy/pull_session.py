@@ -106,6 +106,8 @@ class PullQueue(deque[QueuedPull]):
         super().__init__()
         self.suspended: set[LinkId] = set()
         """The links whose peers serve no pulls at present."""
+        self.offers: set[LinkId] = set()
+        """The links on which the next pull asks the peer to pull in return."""
 
     def add(self, queued: QueuedPull) -> None:
         waiting = {(it.link, it.is_refetch, it.is_repair) for it in self}
@@ -116,6 +118,7 @@ class PullQueue(deque[QueuedPull]):
             self.append(queued)
 
     def cancel(self, link: LinkId) -> None:
+        self.offers.discard(link)
         for queued in [it for it in self if it.link == link]:
             self.remove(queued)
 

@@ -164,6 +164,11 @@ class SyncReceiver(Component):
         """Queue a session with a peer, unless one is queued already."""
         self._enqueue(turn, QueuedPull(link))
 
+    def offer_stranded(self, turn: Turn, link: LinkId) -> None:
+        """Have a peer pull the entries that this node holds beyond its heads (see permanent_gaps.py)."""
+        self._queue.offers.add(link)
+        self.pull(turn, link)
+
     def repair_divergence(self, turn: Turn, link: LinkId) -> None:
         """Pull the differing entries from a peer with an equal version vector but different content."""
         self._enqueue(turn, QueuedPull(link, is_repair=True))
@@ -237,6 +242,8 @@ class SyncReceiver(Component):
         if self._is_witness(link):
             return
         self.on_vector(turn, link, pull.vector)
+        if pull.has_stranded:
+            self.pull(turn, link)
         if pull.resume_vector is not None and self._versions.is_behind_horizon(as_vector(pull.vector)):
             # The peer may have rejected our last manifest because it holds entries that its heads do not show.
             self._schedule_retry(turn)
@@ -584,6 +591,9 @@ class SyncReceiver(Component):
         if self._disk.is_full and not (refetch_above or self._first_sync.is_pending):
             session.is_disk_full = established.version >= COMPLETENESS_SINCE
         pull = session.first_request(queued, self._versions.max_seqs_of(node), self._resume)
+        if queued.link in self._queue.offers:
+            self._queue.offers.remove(queued.link)
+            pull = replace(pull, has_stranded=True)
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit
             hashes = self._replica.digests.repair_hashes()
             turn.send_after_commit((queued.link,), replace(pull, bucket_hashes=hashes))

@@ -130,6 +130,8 @@ class Claims:
     def sync_problems(self, survey: Survey) -> list[str]:
         """Return why the members that have not left cannot be shown to hold the same writes in every store."""
         problems = self.unready_reasons() + self.own_problems()
+        if self._root.gaps.has_unoffered:
+            problems.append("this node has not yet passed on the writes that it holds beyond a gap")
         unreached = [it for it in self.unreached_members(survey) if not self._root.cluster.has_left(it)]
         if unreached:
             problems.append(

@@ -1,8 +1,8 @@
 """Rewrites orphans: entries that follow a permanent gap in their origin's sequence numbers.
 
 If an earlier entry was lost together with its author, no version vector can ever cover the later ones. No manifest
-could remove them, their tombstones could not be purged, and a node that holds them could never compare its digests
-with a peer's. That node therefore rewrites them under its own origin.
+could remove them, and their tombstones could not be purged. A node that holds them therefore rewrites them under its
+own origin.
 """
 
 from __future__ import annotations

@@ -27,11 +27,13 @@ class DigestHistory:
     def __init__(self, heads: dict[Origin, int], max_seqs: dict[Origin, int], length_max: int) -> None:
         self.vector_digest = 0
         self._length_max = length_max
-        self._uncovered_seqs: dict[Origin, int] = {}
+        self.uncovered_seqs: dict[Origin, int] = {}
         """For each origin, the highest sequence number stored beyond its head.
 
-        The version vector does not reflect such entries.
+        The version vector does not reflect such entries. No row digest is recorded while there are any.
         """
+        self.stranded_seqs: dict[Origin, int] = {}
+        """The former items of `uncovered_seqs` whose gap no peer can fill (see antientropy/permanent_gaps.py)."""
         self._row_digests: dict[int, int] = {}
         """The row digest for each vector digest, oldest first."""
         for origin, head in heads.items():
@@ -44,29 +46,39 @@ class DigestHistory:
 
         It does not while an unfinished sync session or an out-of-order batch has stored entries beyond a head.
         """
-        return not self._uncovered_seqs
+        return not (self.uncovered_seqs or self.stranded_seqs)
 
     def advance_head(self, origin: Origin, old_head: int, head: int) -> None:
         """Update the vector digest for an origin whose head has advanced from `old_head` to `head`."""
         self.vector_digest = (
             self.vector_digest + (head - old_head) * origin_weight(origin)
         ) % VECTOR_DIGEST_MODULUS
-        if self._uncovered_seqs.get(origin, 0) <= head:
-            self._uncovered_seqs.pop(origin, None)
+        for seqs in (self.uncovered_seqs, self.stranded_seqs):
+            if origin in seqs and seqs[origin] <= head:
+                del seqs[origin]
 
     def record_entry(self, origin: Origin, seq: int, head: int) -> None:
         """Record that the entry `seq` of an origin became durable while the origin's head was `head`."""
         if seq > head:
-            self._uncovered_seqs[origin] = max(seq, self._uncovered_seqs.get(origin, 0))
+            self.uncovered_seqs[origin] = max(seq, self.uncovered_seqs.get(origin, 0))
 
     def clear_uncovered(self, origin: Origin) -> None:
         """Record that the store no longer holds any entry of `origin` beyond its head."""
-        self._uncovered_seqs.pop(origin, None)
+        self.uncovered_seqs.pop(origin, None)
+        self.stranded_seqs.pop(origin, None)
+
+    def accept_gaps(self, origins: list[Origin], row_digest: int) -> None:
+        """Count the entries beyond the heads of `origins` as stranded, which every peer is expected to hold too."""
+        for origin in origins:
+            self.stranded_seqs[origin] = max(
+                self.uncovered_seqs.pop(origin, 0), self.stranded_seqs.get(origin, 0)
+            )
+        self.record_digest(row_digest)
 
     def record_digest(self, row_digest: int) -> None:
-        """Record the row digest for the current version vector, if that vector covers all stored entries."""
+        """Record the row digest for the current version vector, if it covers all but the stranded entries."""
         self._row_digests.pop(self.vector_digest, None)
-        if self.is_exact:
+        if not self.uncovered_seqs:
             self._row_digests[self.vector_digest] = row_digest
         if len(self._row_digests) > self._length_max:
             del self._row_digests[next(iter(self._row_digests))]

@@ -61,9 +61,10 @@ class Pull(Payload, frozen=True):
       only buckets that differ are requested (see antientropy/divergence.py).
     - `accepts_snapshot`: whether the responder may offer a snapshot instead of rows (see antientropy/snapshot/).
     - `is_disk_full`: requests only the entries that a full disk can store (see antientropy/full_disk.py).
+    - `has_stranded`: asks the responder to pull in return (see antientropy/permanent_gaps.py).
     """
 
-    later_fields = 4
+    later_fields = 5
     session: Counter
     vector: Heads
     known_run: Counter
@@ -74,7 +75,11 @@ class Pull(Payload, frozen=True):
     position: Head | None = None
     accepts_snapshot: bool = False
     is_disk_full: bool = False
+    has_stranded: bool = False
 
+
+STRANDED_SINCE = 7
+"""The first protocol version in which nodes exchange the entries beyond a permanent gap, and compare digests then."""
 
 TOMBSTONES_SINCE = 3
 """The first protocol version in which expired entries may lack their value, and row digests ignore that value."""

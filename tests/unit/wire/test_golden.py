@@ -159,6 +159,7 @@ GOLDEN["v7/holdings-no-room.bin"] = Golden(
 )
 GOLDEN["v7/010-memberrecord-behind-nat.bin"] = message(replace(SAMPLES[MemberRecord], is_behind_nat=True))
 GOLDEN["v7/021-pull-full-disk.bin"] = message(replace(SAMPLES[Pull], is_disk_full=True))
+GOLDEN["v7/021-pull-stranded.bin"] = message(replace(SAMPLES[Pull], has_stranded=True))
 GOLDEN["v7/022-chunk-omitted.bin"] = message(replace(SAMPLES[Chunk], has_omitted=True))
 for record in (
     _ASSIGNMENT,

@@ -1,0 +1,74 @@
+"""Spreads *stranded* entries: those beyond a gap in their origin's sequence numbers that no peer can fill.
+
+Such a gap remains if an author loses its disk, or stays away, after a peer has received only some of its writes.
+No head covers the later entries, so no announcement makes another node pull them. Every sync session includes them,
+however. A node whose gap has lasted for `Config.sync_idle_s` therefore asks its peers to pull (`Pull.has_stranded`),
+and each peer that gains an entry does the same in turn. Nothing is stored, because a new link starts with a pull.
+
+From then on, the entries no longer keep this node from comparing digests (divergence.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+from typing import TYPE_CHECKING
+
+from ..config import Config
+from ..core.component import Component
+from ..core.turn import Turn
+from ..replica.messages import STRANDED_SINCE
+from ..replica.replica import Replica
+from ..replica.store import Origin
+from ..types import CommitNumber, LinkId
+from .receiver import SyncReceiver
+
+if TYPE_CHECKING:
+    from ..links.peer import PeerLink
+
+
+class GapMonitor(Component):
+    """Waits for each gap of one store to close, and offers the entries beyond it to the peers if it does not."""
+
+    def __init__(
+        self, config: Config, replica: Replica, sync: SyncReceiver, links: Mapping[LinkId, PeerLink]
+    ) -> None:
+        self._config, self._replica, self._sync, self._links = config, replica, sync, links
+        self._due_s: dict[Origin, float] = {}
+        """For each origin with entries beyond its head that have not been offered, when its gap is checked."""
+
+    @property
+    def has_unoffered(self) -> bool:
+        """Whether this store holds entries that its peers may lack, and that no version vector shows."""
+        return not all(map(self._may_close, self._due_s))
+
+    @property
+    def deadline_s(self) -> float:
+        return min(self._due_s.values(), default=inf)
+
+    def tick(self, turn: Turn) -> None:
+        due = [origin for origin, due_s in self._due_s.items() if turn.now.mono_s >= due_s]
+        for origin in due:
+            del self._due_s[origin]
+        if stranded := [origin for origin in due if not self._may_close(origin)]:
+            self._replica.digest_history.accept_gaps(stranded, self._replica.digests.durable.row_digest)
+            for link in self._links.values():
+                if link.established.version >= STRANDED_SINCE:
+                    self._sync.offer_stranded(turn, link.id)
+        self._track_gaps(turn)
+
+    def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
+        self._track_gaps(turn)
+
+    def _track_gaps(self, turn: Turn) -> None:
+        origins = self._replica.digest_history.uncovered_seqs
+        if (origins or self._due_s) and not self._config.is_witness:  # a witness has gaps by design
+            due_s = turn.now.mono_s + self._config.sync_idle_s
+            self._due_s = {origin: self._due_s.get(origin, due_s) for origin in origins}
+
+    def _may_close(self, origin: Origin) -> bool:
+        """Return whether the head of `origin` is expected to advance, by a deferred entry or from a peer."""
+        head = self._replica.versions.checkpoints.head_of(origin)
+        return origin in self._replica.future.deferred or any(
+            self._sync.peer_heads.head(link.peer, origin) > head for link in self._links.values()
+        )
