@@ -180,6 +180,7 @@ class StoreComponents(ABC):
             reports_skipped_rows=reports_skipped_rows,
             supports_snapshots=lambda: not cluster.replicas_below(SNAPSHOTS_SINCE),
             fits_full_disk=partial(full_disk.may_fit, self.keyspaces),
+            is_source=sync.is_source,
         )
         self.divergence = DivergenceDetector(config, replica, sync, cluster, self.links)
         self.gaps = GapMonitor(config, replica, sync, self.links)

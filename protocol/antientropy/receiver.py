@@ -307,6 +307,12 @@ class SyncReceiver(Component):
         """The bytes (done, remaining) of the snapshot that is being fetched, or (0, 0)."""
         return self._session.snapshot_bytes if self._session else (0, 0)
 
+    def is_source(self, link: LinkId) -> bool:
+        """Return whether the running session receives rows on `link`, and will count as a full sync."""
+        if (session := self._session) is None or session.link != link:
+            return False
+        return session.next_index > 0 and self._counts_as_full_sync(session)
+
     def has_fetched_run(self, node: NodeId, run: int) -> bool:
         """Return whether the peer has restarted since `run`, and was fully synced from afterwards.
 

@@ -79,7 +79,7 @@ class SyncSender(Component):
     Pulls wait while `first_sync` shows that they could mislead the peer. `synced_until` returns a member's
     watermark (see peer_watermarks.py). `received_from_stale` returns the version vector of the entries that arrived
     on a link from a peer behind the GC horizon, which this node may not cover. `supports_snapshots` returns whether
-    all members do.
+    all members do. `is_source` returns whether this store is copying that of a link's peer.
     """
 
     def __init__(
@@ -94,7 +94,9 @@ class SyncSender(Component):
         reports_skipped_rows: bool = False,
         supports_snapshots: Callable[[], bool] = lambda: False,
         fits_full_disk: Callable[[Entry], bool] = lambda entry: True,
+        is_source: Callable[[LinkId], bool] = lambda link: False,
     ) -> None:
+        self._is_source = is_source
         self._supports_snapshots = supports_snapshots
         self._offers: dict[LinkId, int] = {}
         """For each link whose latest pull was answered with the offer of a snapshot, the id of that session."""
@@ -182,9 +184,14 @@ class SyncSender(Component):
                 self._send_next(turn, link)
 
     def _may_serve(self, link: LinkId) -> bool:
-        """Return False if the peer's version would mistake the rows of a filling store for a complete copy."""
+        """Return False if the peer's version would mistake the rows of a filling store for a complete copy.
+
+        The peer that this store fills from is served, since it already counts as complete here. If it has been
+        alone, it refuses requests until its pull ends, which must not take as long as the whole copy.
+        """
         is_older = link in self._links and self._links[link].established.version < COMPLETENESS_SINCE
-        return not (is_older and self._first_sync.completeness is Completeness.FILLING)
+        is_filling = self._first_sync.completeness is Completeness.FILLING
+        return not (is_older and is_filling) or self._is_source(link)
 
     def has_offered(self, peer: NodeId, session: int) -> bool:
         """Return whether `peer` may fetch blocks, because it was offered a snapshot in its latest sync session."""
