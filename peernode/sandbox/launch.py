@@ -67,7 +67,7 @@ def start(state: SandboxState, nodes: Sequence[SandboxNode], progress: ProgressC
 
 
 def await_connected(state: SandboxState, nodes: Collection[SandboxNode]) -> None:
-    """Wait until all `nodes` have reached each other, except across cut links.
+    """Wait until all `nodes` have reached each other, except across cut links, and serve requests.
 
     Raises ClusterError on timeout.
     """
@@ -75,13 +75,23 @@ def await_connected(state: SandboxState, nodes: Collection[SandboxNode]) -> None
     for node in nodes:
         others = [it for it in nodes if it is not node and _has_path(state, node, it, nodes)]
         with node.connect() as client:
-            while missing := _unreached(client, node, others):
+            while (missing := _unreached(client, node, others)) or has_just_started(client):
                 if time.monotonic() > until_s:
+                    problem = f"does not see {', '.join(sorted(missing))}" if missing else "has not synced"
                     raise ClusterError(
-                        f"{node.name} does not see {', '.join(sorted(missing))} after {READY_TIMEOUT_S:.0f} s",
+                        f"{node.name} {problem} after {READY_TIMEOUT_S:.0f} s",
                         hint=state.command(f"logs {node.name}"),
                     )
                 time.sleep(POLL_S)
+
+
+def has_just_started(client: Client) -> bool:
+    """Return whether a node refuses requests because it has a link, and has not synced since its start.
+
+    That includes a node that was ready while it was alone. Every version then refuses to show an unused keyspace.
+    """
+    (response,) = client.call_many([("keyspace.show", {"name": "startup-probe"})])
+    return isinstance(response, PeernodeError) and "has just started" in response.message
 
 
 def _has_path(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 from random import Random
 
@@ -9,6 +10,7 @@ import pytest
 
 from peernode.client import Client, PeernodeError
 from peernode.client.blobs import CHUNK_BYTES_MAX, Blobs, split_value
+from peernode.sandbox.launch import has_just_started
 
 from ..e2e.access.users import PATIENT, add_user, settled_login_outcome
 from ..e2e.harness.daemons import Daemon, Daemons
@@ -100,6 +102,39 @@ def test_old_member_enforces_a_ban_but_does_not_confirm_it(
         wait_until(lambda: node.call("user.list"))
         node.call("cluster.revoke", name="old")
         assert node.call("user.list")[0]["from_revoked"]
+
+
+NEVER_FILLS = """
+from peernode.protocol.antientropy.receiver import SyncReceiver
+SyncReceiver._merge_chunk = lambda *_: None
+"""
+"""Code that keeps a daemon's sync sessions from ending, like a very large store."""
+
+
+def test_released_seed_keeps_serving_while_a_new_node_fills(
+    daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    """A node that has been alone refuses unknown keyspaces from its first link until that peer answers its pull."""
+    with released(released_code(SCHEMA_6, tmp_path_factory)):
+        old = daemons("old").start()
+    daemons("new").spawn("--seed", old.address, prefix=patched(NEVER_FILLS))
+    with old.connect() as node:
+        wait_until(lambda: node.status()["links"] == 1, what="the link")
+        old.await_serving()
+        node.put("key", "value", keyspace="unused")
+
+
+@pytest.mark.parametrize("is_released", [True, False])
+def test_a_joiner_can_be_ready_before_its_seed_serves(
+    daemons: Daemons, tmp_path_factory: pytest.TempPathFactory, is_released: bool
+) -> None:
+    """`Daemon.start` and `cluster up` therefore wait for the seed too, with a probe that has to detect this."""
+    with released(released_code(SCHEMA_6, tmp_path_factory)) if is_released else nullcontext():
+        seed = daemons("seed").start(prefix=patched(NEVER_FILLS))
+    (joiner := daemons("joiner")).spawn("--seed", seed.address)
+    wait_until(lambda: "(through seed)" in joiner.out.read_text(), what="the joiner to be ready")
+    with seed.connect() as node:
+        assert has_just_started(node)
 
 
 def test_old_and_new_nodes_share_shards_users_and_blobs(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -11,7 +12,8 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from peernode.client import Client
+from peernode.client import Client, NoDaemon
+from peernode.sandbox.launch import has_just_started
 
 from ...waiting import DEADLINE_S, wait_until
 from .forking import FORK_SERVERS
@@ -81,8 +83,20 @@ class Daemon:
         return self.await_ready()
 
     def await_ready(self) -> Daemon:
+        """Wait until the daemon is ready, and the daemon that it has synced from serves requests too."""
         self.ready = wait_until(self._ready_line, what=f"{self.name} to be ready: {self.log.read_text()}")
+        if source := re.search(r"\(through (.+)\)$", self.ready):
+            Daemon(self.home, source[1], self.cluster).await_serving()
         return self
+
+    def await_serving(self) -> None:
+        """Wait until the daemon, if it has a link and runs in this home directory, has synced since its start.
+
+        Its `ready` line does not show that. A seed that was alone stops serving when the first daemon joins, until
+        it has pulled from that daemon, and the joiner can be ready earlier.
+        """
+        with suppress(NoDaemon), self.connect() as node:
+            wait_until(lambda: not has_just_started(node), what=f"{self.name} to sync with a peer")
 
     @property
     def address(self) -> str:
@@ -171,10 +185,11 @@ class Daemons:
         return self.all
 
     def await_links(self) -> None:
-        """Wait until every daemon has a link to every other."""
+        """Wait until every daemon has a link to every other, and serves requests."""
         for daemon in self.all:
             with daemon.connect() as client:
                 wait_until(lambda c=client: c.status()["links"] == len(self.all) - 1, what="all links")
+            daemon.await_serving()
 
     def command(self, *arguments: str, timeout_s: float = DEADLINE_S) -> subprocess.CompletedProcess[str]:
         """Run a `peernode` command against these daemons, and capture its output."""
