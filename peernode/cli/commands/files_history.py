@@ -14,6 +14,8 @@ from typing import Any, NamedTuple
 
 import click
 
+from ...bridge_reports import NO_RESPONSE_MESSAGE, Report
+from ...bridges.files.comparison.convergence_check import current_reports
 from ...bridges.files.disk.directory_io import SyncedDirectory
 from ...bridges.files.history.archive import Archive, ArchivedVersion, archive_path, read_archive
 from ...bridges.files.history.recovery import History, bring_back, by_path, choose, is_part_of_accident
@@ -133,9 +135,10 @@ def recover(context: Context, location: Path, path: str | None, before_ms: int |
     chosen, started_ms = choose(kept_versions, scope, before_ms), round(time.time() * 1000)
     name, report, emptied, failures = "", dict[str, Any](), list[str](), dict[str, str]()
     with suppress(NoDaemon), context.connect() as node:
-        name, report = own_name(node), own_report(node, root)
+        name, reports = own_name(node), reports_for(node, root)
+        report = reports.get(f"{root} on {name}", {})
         if report and not scope:
-            emptied, failures = refill(node, report["keyspace"], dry_run=dry_run)
+            emptied, failures = refill(node, root, reports, dry_run=dry_run)
     is_receive_only = bool((settings := read_settings(root)) and settings.is_receive_only)
     is_noticed = bool(report) and (report["files"] == 0 or bool(report["paused"]))
     if not (is_noticed or is_receive_only or has_files(root, IgnoreRules(root))):
@@ -233,29 +236,45 @@ def own_report(node: Client, root: Path) -> dict[str, Any]:
     return {}
 
 
-def refill(node: Client, keyspace: str, *, dry_run: bool) -> tuple[list[str], dict[str, str]]:
+def reports_for(node: Client, root: Path) -> dict[str, Report]:
+    """Return the current report of each bridge in the keyspace of `root`, by "DIRECTORY on NODE".
+
+    There are none without `own_report`. A user who may not ask the bridges gets the stored reports.
+    """
+    if not (own := own_report(node, root)):
+        return {}
+    group = [it for it in read_reports(node, "files") if it["keyspace"] == own["keyspace"]]
+    with suppress(NotAllowed):
+        group, _ = current_reports(node, own["keyspace"], group)
+    return {f"{it['place']} on {it['node']}": it for it in group}
+
+
+def refill(
+    node: Client, root: Path, reports: dict[str, Report], *, dry_run: bool
+) -> tuple[list[str], dict[str, str]]:
     """Have the bridges that have paused in an emptied directory fill it again.
 
     Returns those directories, and the reason for each directory that stays paused.
     """
-
-    def paused() -> dict[str, dict[str, Any]]:
-        reports = (it for it in read_reports(node, "files") if it["keyspace"] == keyspace and it["paused"])
-        return {f"{it['place']} on {it['node']}": it for it in reports}
-
-    emptied = [name for name, it in paused().items() if it.get("is_emptied")]
+    paused = {name: it["paused"] for name, it in reports.items() if it["paused"]}
+    emptied = [name for name in paused if reports[name].get("is_emptied")]
     if emptied and not dry_run:
         node.call(
             "kv.put",
-            key=refill_key(keyspace),
+            key=refill_key(reports[emptied[0]]["keyspace"]),
             value=b"",
             keyspace=REPORTS_KEYSPACE,
             **{"while": "connection"},
         )
         until_s = time.monotonic() + REFILL_WAIT_S
-        while paused().keys() & emptied and time.monotonic() < until_s:
+        while paused.keys() & emptied and time.monotonic() < until_s:
             time.sleep(POLL_S)
-    return emptied, {name: it["paused"] for name, it in paused().items() if not (dry_run and name in emptied)}
+            for name, it in reports_for(node, root).items():
+                if it["paused"]:
+                    paused[name] = it["paused"]
+                elif NO_RESPONSE_MESSAGE not in it.get("problems", ()):  # or the report may predate the pause
+                    paused.pop(name, None)
+    return emptied, {name: why for name, why in paused.items() if not (dry_run and name in emptied)}
 
 
 def describe(kept: ArchivedVersion) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from peernode.bridges.files.comparison import verify
 from peernode.bridges.files.disk import directory_io
 from peernode.bridges.files.large import transfers
 from peernode.bridges.files.safeguards.root_monitor import RootMonitor
+from peernode.bridges.main_loop import Bridge
 from peernode.bridges.sql_keep import (
     base_image,
     base_policy,
@@ -279,6 +280,11 @@ def losers_dropped() -> None:
 
 def empty_directory_believed() -> None:
     wrap_attribute(RootMonitor, "check", lambda *_: True)
+
+
+def pause_not_stored() -> None:
+    """Keep a pause out of the stored report, as if that were still on its way."""
+    wrap_attribute(Bridge, "_publish", lambda publish, it: it._report.get("paused") or publish(it))
 
 
 if __name__ == "__main__":

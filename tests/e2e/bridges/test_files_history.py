@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from peernode.bridges.files.history.archive import archive_path
-from peernode.bridges.main_loop import read_reports
 
 from ...waiting import wait_until
 from ..access.users import add_user
@@ -62,11 +61,25 @@ def test_recover_refills_a_directory_that_has_paused(bridges):
     pair.wait_for_files(FILES | {"a": "newer"})
     with suspended(bridges.all[0]):
         pair.shell("rm -r ../n1/sites/*")
-    n2 = bridges.cluster.clients("n2")[0]
-    paused = {"keyspace": bridges.keyspace, "is_emptied": True}.items()
-    wait_until(lambda: any(paused <= it.items() for it in read_reports(n2, "files")), TIMEOUT_S)
+    wait_until(lambda: pair.status()[0]["paused"], TIMEOUT_S)
     assert on_n2(pair, "recover")["refilled"] == [f"{pair.one} on n1"]
     pair.wait_for_files(FILES | {"a": "newer"})
+
+
+@pytest.mark.parametrize("node", ["n1", "n2"])
+def test_recover_sees_a_pause_before_its_report_is_stored(bridges, node):
+    """It asks the bridges, like `files status`, both in the emptied directory and on another machine."""
+    pair = DirectoryPair(bridges, FILES, changes=("pause_not_stored",))
+    for author, text in ((pair.two, "newer"), (pair.one, "newest")):
+        write(author, {"a": text})
+        pair.wait_for_files(FILES | {"a": text})
+    with suspended(pair.bridge):
+        pair.shell("rm -r sites/*")
+    wait_until(lambda: pair.status()[1]["paused"], TIMEOUT_S)
+    result = bridges.command("files", "recover", bridges.directory / node / "sites", "--json", node=node)
+    assert result.returncode == 0, result
+    assert json.loads(result.stdout)["refilled"] == [f"{pair.two} on n2"]
+    pair.wait_for_files(FILES | {"a": "newest"})
 
 
 def test_recover_goes_back_to_a_time_and_can_be_undone(bridges):

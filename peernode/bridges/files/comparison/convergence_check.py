@@ -1,4 +1,4 @@
-"""Determines whether the copies of a synchronized directory are equal, for `peernode files status`.
+"""Determines whether the copies of a synchronized directory are equal, for `files status` and `files recover`.
 
 A stored report can be stale, for example if its bridge is suspended. When the reports agree, each bridge is
 therefore sent a request for confirmation. It responds after examining all changes that it has been notified of.
@@ -48,7 +48,7 @@ def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
     for name, stored in groups.items():
         group, doubts = stored, unreadable
         if has_majority and not doubts and reports_agree(stored):
-            group, doubts = confirm_directories(stored, request_reports(node, "files", topic_of(name)))
+            group, doubts = current_reports(node, name, stored)
         verdict = {"equal": has_majority and not doubts and reports_agree(group), "doubts": doubts}
         for report in group:
             if not has_majority:
@@ -59,6 +59,11 @@ def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
                 {"saved_in": None, "problems": [], **fields, "folder": report["place"], **verdict}
             )
     return directories
+
+
+def current_reports(node: Client, keyspace: str, stored: list[Report]) -> tuple[list[Report], list[str]]:
+    """Update a keyspace's stored reports by asking its bridges. Return them, and a doubt for each unlisted one."""
+    return confirm_directories(stored, request_reports(node, "files", topic_of(keyspace)))
 
 
 def path_fields(conflicts: set[bytes], left_out: dict[bytes, str]) -> Report:
@@ -103,7 +108,7 @@ class FilesStatusResponder:
             fields = {
                 name: value
                 for name, value in report().items()
-                if name in ("total", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
+                if name in ("total", "is_emptied", *OUT_OF_SYNC_FIELDS, *PROGRESS_FIELDS)
             }
             data = json.dumps(fields | {"node": self._bridge.name, "place": self._bridge.location})
             for request in requests:
