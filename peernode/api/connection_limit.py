@@ -132,7 +132,7 @@ class SlotPool:
             for side, suffix in ((self.known, ""), (self.anonymous, " (not logged in)"))
             for client, group in side.groups.items()
         ]
-        count, client = max(groups, default=(0, "nobody"))
+        count, client = max(groups, default=(0, "each client"))
         return f"{client} has {count} of {self.anonymous.count + self.known.count} connections"
 
 
