@@ -15,12 +15,12 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from ..config import Config
-from ..core.component import Component
+from ..core.component import Component, MessageHandler, by_link
 from ..core.turn import Turn
-from ..replica.messages import STRANDED_SINCE
+from ..replica.messages import STRANDED_SINCE, Pull
 from ..replica.replica import Replica
 from ..replica.store import Origin
-from ..types import CommitNumber, LinkId
+from ..types import CommitNumber, LinkId, Payload
 from .receiver import SyncReceiver
 
 if TYPE_CHECKING:
@@ -46,6 +46,9 @@ class GapMonitor(Component):
     def deadline_s(self) -> float:
         return min(self._due_s.values(), default=inf)
 
+    def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
+        return {Pull: by_link(self._on_pull)}
+
     def tick(self, turn: Turn) -> None:
         due = [origin for origin, due_s in self._due_s.items() if turn.now.mono_s >= due_s]
         for origin in due:
@@ -54,11 +57,15 @@ class GapMonitor(Component):
             self._replica.digest_history.accept_gaps(stranded, self._replica.digests.durable.row_digest)
             for link in self._links.values():
                 if link.established.version >= STRANDED_SINCE:
-                    self._sync.offer_stranded(turn, link.id)
+                    self._sync.pull(turn, link.id, has_stranded=True)
         self._track_gaps(turn)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         self._track_gaps(turn)
+
+    def _on_pull(self, turn: Turn, link: LinkId, pull: Pull) -> None:
+        if pull.has_stranded:
+            self._sync.pull(turn, link)
 
     def _track_gaps(self, turn: Turn) -> None:
         origins = self._replica.digest_history.uncovered_seqs

@@ -85,6 +85,7 @@ class QueuedPull(msgspec.Struct, frozen=True):
     is_refetch: bool = False
     is_repair: bool = False
     peer_origins: tuple[Origin, ...] = ()
+    has_stranded: bool = False
 
     def vector(self, checkpoints: VectorCheckpoints) -> dict[Origin, int]:
         """Return the local version vector to send in the pull.
@@ -106,19 +107,16 @@ class PullQueue(deque[QueuedPull]):
         super().__init__()
         self.suspended: set[LinkId] = set()
         """The links whose peers serve no pulls at present."""
-        self.offers: set[LinkId] = set()
-        """The links on which the next pull asks the peer to pull in return."""
 
     def add(self, queued: QueuedPull) -> None:
-        waiting = {(it.link, it.is_refetch, it.is_repair) for it in self}
+        waiting = {(it.link, it.is_refetch, it.is_repair, it.has_stranded) for it in self}
         if (
             queued.link not in self.suspended
-            and (queued.link, queued.is_refetch, queued.is_repair) not in waiting
+            and (queued.link, queued.is_refetch, queued.is_repair, queued.has_stranded) not in waiting
         ):
             self.append(queued)
 
     def cancel(self, link: LinkId) -> None:
-        self.offers.discard(link)
         for queued in [it for it in self if it.link == link]:
             self.remove(queued)
 
@@ -227,6 +225,7 @@ class PullSession(msgspec.Struct):
             position=self.position,
             accepts_snapshot=self.accepts_snapshot,
             is_disk_full=self.is_disk_full,
+            has_stranded=queued.has_stranded,
         )
 
     def storable(self, replica: Replica, entries: list[Entry]) -> list[Entry]:

@@ -126,9 +126,7 @@ class SyncReceiver(Component):
         due_s = self._retry_at_s
         if self._session is not None:
             due_s = min(due_s, self._timeouts.deadline_s(self._session))
-        if self.missing_heads:
-            due_s = min(due_s, self.missing_heads.deadline_s)
-        return due_s
+        return min(due_s, self.missing_heads.deadline_s) if self.missing_heads else due_s
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {BlockFetched: self._on_block}
@@ -160,14 +158,9 @@ class SyncReceiver(Component):
             for link in self._links:
                 self._enqueue(turn, QueuedPull(link, is_refetch=True))
 
-    def pull(self, turn: Turn, link: LinkId) -> None:
-        """Queue a session with a peer, unless one is queued already."""
-        self._enqueue(turn, QueuedPull(link))
-
-    def offer_stranded(self, turn: Turn, link: LinkId) -> None:
-        """Have a peer pull the entries that this node holds beyond its heads (see permanent_gaps.py)."""
-        self._queue.offers.add(link)
-        self.pull(turn, link)
+    def pull(self, turn: Turn, link: LinkId, *, has_stranded: bool = False) -> None:
+        """Queue a session with a peer, unless one is queued already. See `Pull.has_stranded`."""
+        self._enqueue(turn, QueuedPull(link, has_stranded=has_stranded))
 
     def repair_divergence(self, turn: Turn, link: LinkId) -> None:
         """Pull the differing entries from a peer with an equal version vector but different content."""
@@ -242,8 +235,6 @@ class SyncReceiver(Component):
         if self._is_witness(link):
             return
         self.on_vector(turn, link, pull.vector)
-        if pull.has_stranded:
-            self.pull(turn, link)
         if pull.resume_vector is not None and self._versions.is_behind_horizon(as_vector(pull.vector)):
             # The peer may have rejected our last manifest because it holds entries that its heads do not show.
             self._schedule_retry(turn)
@@ -309,9 +300,8 @@ class SyncReceiver(Component):
 
     def is_source(self, link: LinkId) -> bool:
         """Return whether the running session receives rows on `link`, and will count as a full sync."""
-        if (session := self._session) is None or session.link != link:
-            return False
-        return session.next_index > 0 and self._counts_as_full_sync(session)
+        it = self._session
+        return it is not None and it.link == link and it.next_index > 0 and self._counts_as_full_sync(it)
 
     def has_fetched_run(self, node: NodeId, run: int) -> bool:
         """Return whether the peer has restarted since `run`, and was fully synced from afterwards.
@@ -349,11 +339,8 @@ class SyncReceiver(Component):
         if chunk.cut is not None:
             session.cut, session.synced_until = as_vector(chunk.cut), chunk.synced_until
             session.source = chunk.source
-            session.manifest = (
-                self.reconciler.expect_manifest(chunk.gc_keyspaces)
-                if chunk.has_manifest and not session.refetch_above
-                else None
-            )
+            has_manifest = chunk.has_manifest and not session.refetch_above
+            session.manifest = self.reconciler.expect_manifest(chunk.gc_keyspaces) if has_manifest else None
             if not (chunk.last or session.sent_checkpoints <= session.cut.keys()):
                 # The peer may not know our checkpoints, and would then send every entry that they stand for.
                 self._session = None
@@ -597,9 +584,6 @@ class SyncReceiver(Component):
         if self._disk.is_full and not (refetch_above or self._first_sync.is_pending):
             session.is_disk_full = established.version >= COMPLETENESS_SINCE
         pull = session.first_request(queued, self._versions.max_seqs_of(node), self._resume)
-        if queued.link in self._queue.offers:
-            self._queue.offers.remove(queued.link)
-            pull = replace(pull, has_stranded=True)
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit
             hashes = self._replica.digests.repair_hashes()
             turn.send_after_commit((queued.link,), replace(pull, bucket_hashes=hashes))
