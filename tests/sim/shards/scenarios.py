@@ -8,6 +8,7 @@ from peernode.protocol.replica.messages import Batch, Chunk, Pull
 from peernode.protocol.sharding.replicas.components import RETRACTIONS_META_KEY
 from peernode.protocol.sharding.replicas.messages import Handoff, HandoffDone, ReplicaState, ShardStatus
 
+from ..cluster.checks import require
 from .checks import Fact
 from .clients import RoutedClients
 from .network import Machine
@@ -177,6 +178,12 @@ def lasting_gap() -> None:
     cluster.read_twice(b, c, fact)
     cluster.assign(b, [[b, c]])
     cluster.settle([b, c])
+    delete_and_purge(cluster, b, put(cluster, b))  # rows are rewritten only once tombstones are collected
+    cluster.advance(3 * cluster.replica(b).components.config.tombstone_age_s)
+    require(
+        all(cluster.replica(it).components.replica.digest_history.is_exact for it in (b, c)),
+        "convergence: the row behind the gap has spread, but is never rewritten",
+    )
 
 
 # Tombstones
