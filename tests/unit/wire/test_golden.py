@@ -165,6 +165,7 @@ GOLDEN["v7/010-memberrecord-metered.bin"] = message(
     replace(SAMPLES[MemberRecord], network="metered", dead_after_ms=120_000)
 )
 GOLDEN["v7/021-pull-full-disk.bin"] = message(replace(SAMPLES[Pull], is_disk_full=True))
+GOLDEN["v7/021-pull-stranded.bin"] = message(replace(SAMPLES[Pull], has_stranded=True))
 GOLDEN["v7/022-chunk-omitted.bin"] = message(replace(SAMPLES[Chunk], has_omitted=True))
 for record in (
     _ASSIGNMENT,
