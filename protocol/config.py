@@ -306,7 +306,7 @@ class Config(msgspec.Struct, frozen=True):
     primary_check_s: float = 0.1
     """The interval at which a node looks up the primary while none is known or writes are waiting for one."""
     primary_poll_s: float = 0.5
-    """The interval at which a node polls a keyspace's primary for its commit position.
+    """The interval at which a node polls a keyspace's primary for its commit position, while it needs to.
 
     Reads of the local replica may be stale by slightly more than this.
     """

@@ -405,6 +405,13 @@ class ReadFresh(Input, frozen=True):
     timeout_ms: int
 
 
+class MeasureLag(Input, frozen=True):
+    """Bring the staleness bound of a keyspace with a primary up to date. Answered by `Done`, also if that failed."""
+
+    ref: object
+    keyspace: int
+
+
 class Vouch(Input, frozen=True):
     """The operator confirms that this node's data directory was only moved, and has lost no data.
 

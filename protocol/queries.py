@@ -325,6 +325,10 @@ class NodeQueries:
         """Return how many ms ago this node was last certain to have all commits of a keyspace, or None if unknown."""
         return self._components.primaries.lag_ms(keyspace, now)
 
+    def is_staleness_outdated(self, keyspace: int, now: Instant) -> bool:
+        """Return whether `MeasureLag` should precede `staleness_ms`, because nothing has read it lately."""
+        return self._components.primaries.needs_measuring(keyspace, now)
+
     # Voters and transactions
 
     def candidates(self) -> list[VoterCandidate]:

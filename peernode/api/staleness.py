@@ -8,7 +8,7 @@ import msgspec
 
 from peernode.protocol.commit.request_types import BoundedSnapshot, VersionedValue
 from peernode.protocol.errors import Outcome, RequestError
-from peernode.protocol.inputs import ACKS_WAIT_MS, ReadFresh
+from peernode.protocol.inputs import ACKS_WAIT_MS, MeasureLag, ReadFresh
 
 from .api import Api
 from .rpc_types import LagFields, Responder, T
@@ -21,6 +21,23 @@ def local_lag(api: Api, keyspace: str) -> LagFields:
     """Return the staleness bound of the local replica as `lag_ms`, or {} if the keyspace has no primary."""
     keyspace_id = api.store.queries.primary_keyspace_id(keyspace)
     return {"lag_ms": api.node.staleness_ms(keyspace_id, api.now())} if keyspace_id is not None else {}
+
+
+def defer_until_measured(api: Api, keyspace: str, retry: Callable[[], None]) -> bool:
+    """Return whether a request must wait for a new staleness bound, in which case `retry` is called afterwards.
+
+    A primary is polled only while its keyspace is read, so the first read would report the whole idle time as lag.
+    """
+    if (keyspace_id := unmeasured_keyspace(api, keyspace)) is not None:
+        api.dispatch(MeasureLag(lambda _: retry(), keyspace_id))
+    return keyspace_id is not None
+
+
+def unmeasured_keyspace(api: Api, keyspace: str) -> int | None:
+    """Return the id of a keyspace if it has a primary and its staleness bound is out of date, otherwise None."""
+    keyspace_id = api.store.queries.primary_keyspace_id(keyspace)
+    is_outdated = keyspace_id is not None and api.node.is_staleness_outdated(keyspace_id, api.now())
+    return keyspace_id if is_outdated else None
 
 
 def with_lag(error: RequestError, lag: LagFields) -> RequestError:

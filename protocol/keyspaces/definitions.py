@@ -144,6 +144,8 @@ class Keyspaces:
 
     def __init__(self, holds_keys: Callable[[int], bool] = lambda keyspace: False) -> None:
         self._holds_keys = holds_keys
+        self.version = 0
+        """A number that increases whenever a definition or the voters of a keyspace may have changed."""
         self._by_name: dict[str, dict[bytes, StoredDefinition]] = {}
         self._effective: dict[str, KeyspaceDefinition | RequestError] = {}
         """The definition in effect for each name without an unresolved conflict, or an error if its policy is
@@ -189,6 +191,7 @@ class Keyspaces:
 
     def apply_entry(self, key: bytes, value: bytes | None, timestamp: int = 0) -> None:
         """Update the index with the current value of a system keyspace key. None means a deleted key."""
+        self.version += 1
         if key.startswith(EPOCH_KEY_PREFIX):
             self.epochs.apply_entry(key, value)
             self.users.apply_entry(key, value)

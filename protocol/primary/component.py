@@ -1,14 +1,12 @@
 """The component for keyspaces with a primary, the single node that executes their writes.
 
 Every node serves reads and reports how stale its replica may be. failover.py determines the primary, forwarding.py
-routes writes to it, and staleness.py bounds the lag of a replica.
+routes writes to it, polling.py decides when it is polled, and staleness.py bounds the lag of a replica.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Mapping
-from math import inf
 
 import msgspec
 
@@ -19,7 +17,7 @@ from ..config import Config
 from ..core.component import Component, InputHandler, MessageHandler, by_peer
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
-from ..inputs import ReadFresh, SetPrimary
+from ..inputs import MeasureLag, ReadFresh, SetPrimary
 from ..keyspaces.definitions import KeyspaceDefinition, Keyspaces
 from ..keyspaces.policies import PRIMARY
 from ..keyspaces.primary_lease_record import PrimaryLease
@@ -48,13 +46,9 @@ from .messages import (
     ReadIndexRequest,
     ReadIndexResponse,
 )
+from .polling import PrimaryPoller
 from .staleness import Staleness
-from .unicast import Unicast, first_request_id
-
-RECENT_READ_S = 10.0
-"""How long after a read a node keeps polling the primary to measure the lag of its replica."""
-READ_INDEX_REQUESTS_MAX = 4096
-"""How many read index requests are remembered to match responses: four per keyspace at the keyspace limit."""
+from .unicast import Unicast
 
 
 class Primaries(Component):
@@ -101,30 +95,34 @@ class Primaries(Component):
             unicast=self._unicast,
             timers=self._timers,
         )
+        self._poller = PrimaryPoller(
+            config,
+            leases=self._leases,
+            staleness=self._staleness,
+            failover=self.failover,
+            lease_check=self._lease_check,
+            transactions=transactions,
+            membership=membership,
+            unicast=self._unicast,
+        )
         self._keyspaces: list[int] = []
-        self._definition_count = 0
-        """The number of keyspace definitions, of any policy, at the last poll. A change triggers a new poll."""
+        self._definitions_version = -1
         self._next_poll_s = 0.0
-        self._last_read_s: dict[int, float] = {}
-        """For each keyspace, when `lag_ms` was last called for it."""
-        self._last_request_s: dict[int, float] = {}
-        """For each keyspace, when a read index request to its primary was last due."""
-        self._read_index_requests: deque[tuple[int, int, float]] = deque(maxlen=READ_INDEX_REQUESTS_MAX)
-        """The most recent `ReadIndexRequest`s sent, as (request id, keyspace, send time)."""
-        self._last_request_id = first_request_id(identity.run)
+        self._is_idle = False
+        """Whether nothing waits for the next poll, so that it can happen at any later tick of the node."""
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
-        return {SetPrimary: self.set_primary, ReadFresh: self.read}
+        return {SetPrimary: self.set_primary, ReadFresh: self.read, MeasureLag: self._measure_lag}
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {
             ForwardWrite: by_peer(self._on_forward_write),
             ForwardResult: by_peer(self._router.on_forward_result),
             ReadIndexRequest: by_peer(self._on_read_index_request),
-            ReadIndexResponse: by_peer(self._on_read_index_response),
+            ReadIndexResponse: by_peer(self._poller.on_response),
             CatchUpRequest: by_peer(self.failover.on_catch_up_request),
             CatchUpResponse: by_peer(self.failover.on_catch_up_response),
-            PreVote: by_peer(self.failover.on_pre_vote),
+            PreVote: by_peer(self._on_pre_vote),
             PreVoteGranted: by_peer(self.failover.on_pre_vote_granted),
             BoundedRead: by_peer(self._bounded_reads.on_request),
             BoundedReadResult: by_peer(lambda turn, _, result: self._bounded_reads.on_result(turn, result)),
@@ -134,6 +132,7 @@ class Primaries(Component):
 
     def write(self, turn: Turn, task: TxnTask) -> None:
         """Route a transaction to the primary of its keyspaces. The client gets a normal transaction result."""
+        self._is_idle = False
         self._router.write(turn, task)
 
     def set_primary(self, turn: Turn, request: SetPrimary) -> None:
@@ -173,7 +172,7 @@ class Primaries(Component):
                     reply(turn, request.ref, outcome)
 
             lease, timeout_s = PrimaryLease(node, run), request.timeout_ms / 1000
-            self._router.write(
+            self.write(
                 turn, lease_transfer_task(definition.id, current, lease, Continuation(done), timeout_s)
             )
 
@@ -185,8 +184,16 @@ class Primaries(Component):
         if error is not None:
             turn.reply_after_commit(read.ref, error)
         elif isinstance(definition, KeyspaceDefinition):
-            timeout_s = read.timeout_ms / 1000
+            timeout_s, self._is_idle = read.timeout_ms / 1000, False
+            self._poller.on_read(definition.id, turn.now.mono_s)
             self._bounded_reads.read(turn, read.ref, (definition.id, read.key), read.max_lag_ms, timeout_s)
+
+    def _measure_lag(self, turn: Turn, request: MeasureLag) -> None:
+        if self._definitions.has_primary(request.keyspace):
+            self._is_idle = False
+            self._poller.measure(turn, request.ref, request.keyspace)
+        else:
+            turn.reply_after_commit(request.ref, Done())
 
     def _resolve(self, name: str) -> KeyspaceDefinition | RequestError:
         definition = self._definitions.resolve(name)
@@ -208,16 +215,22 @@ class Primaries(Component):
     def lag_ms(self, keyspace: int, now: Instant) -> int | None:
         """Return an upper bound on the staleness of the local replica of a keyspace, or None if unknown.
 
-        A call also keeps this node polling the primary for the next `RECENT_READ_S` seconds.
+        A call also keeps this node polling the primary for a while.
         """
-        self._last_read_s[keyspace] = now.mono_s
+        self._poller.on_read(keyspace, now.mono_s)
         return self._staleness.lag_ms(keyspace, now)
+
+    def needs_measuring(self, keyspace: int, now: Instant) -> bool:
+        """Return whether `lag_ms` is needlessly high until `MeasureLag` has run, because nothing has read it."""
+        return self._poller.needs_measuring(keyspace, now.mono_s)
 
     # Component hooks
 
     @property
     def deadline_s(self) -> float:
-        return min(self._timers.deadline_s, self._next_poll_s) if self._keyspaces else self._timers.deadline_s
+        if self._is_idle or not (self._keyspaces or self._poller.is_active):
+            return self._timers.deadline_s
+        return min(self._timers.deadline_s, self._next_poll_s)
 
     def tick(self, turn: Turn) -> None:
         self._timers.fire(turn)
@@ -225,7 +238,7 @@ class Primaries(Component):
             self._poll(turn)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
-        if len(self._definitions) != self._definition_count:
+        if self._definitions.version != self._definitions_version:
             self._poll(turn)
         elif self._keyspaces:
             self._staleness.advance()
@@ -236,77 +249,53 @@ class Primaries(Component):
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._staleness.on_commit_failed()
         self.failover.on_commit_failed()
+        self._is_idle = False
 
     def on_peer_lost(self, turn: Turn, node: NodeId) -> None:
         self._router.on_peer_lost(turn, node)
+        self._is_idle = False
 
     def end_turn(self, turn: Turn) -> None:
         self._router.end_turn(turn)
+        self._poller.finish_measurements(turn)
 
     def _poll(self, turn: Turn) -> None:
         """Run failover, lag measurement and write retries for all keyspaces with a primary.
 
         The next poll comes sooner while a failover is in progress or writes are waiting for a primary.
         """
-        self._definition_count = len(self._definitions)
-        self._keyspaces = [it.id for it in self._definitions.all() if it.rules.has_primary]
-        if self._keyspaces and self._write_gate.is_confirmed and self._write_gate.try_open(turn):
+        if self._definitions_version != self._definitions.version:
+            self._definitions_version = self._definitions.version
+            self._keyspaces = [it.id for it in self._definitions.all() if it.rules.has_primary]
+            self._poller.retain(self._keyspaces)
+        is_open = bool(self._keyspaces) and self._write_gate.is_confirmed and self._write_gate.try_open(turn)
+        if is_open:
+            written = self._router.waiting_keyspaces(turn.now.mono_s - self._config.primary_check_s)
             for keyspace in self._keyspaces:
+                self._poller.poll(turn, keyspace, has_waiting_write=keyspace in written)
                 self.failover.poll(turn, keyspace)
-                self._request_read_index(turn, keyspace)
                 self._lease_check.flush(turn, keyspace)
             self._router.retry(turn)
         is_busy = self.failover.is_busy or self._router.is_busy
+        self._is_idle = is_open and not (is_busy or self._poller.is_active or self._router.has_writes)
         self._next_poll_s = turn.now.mono_s + self._config.primary_check_s * (1 if is_busy else 2.5)
 
-    # Read index: the version vector that covers all of the primary's commits
-
-    def _request_read_index(self, turn: Turn, keyspace: int) -> None:
-        now_s, current = turn.now.steady_s, self._leases.get(keyspace)
-        if current is None or now_s < self._last_request_s.get(keyspace, -inf) + self._config.primary_poll_s:
-            return
-        self._last_request_s[keyspace] = now_s
-        if self._leases.is_own(current):
-            self._lease_check.confirm(turn, keyspace, lambda *_: None)
-        elif self._should_poll_primary(turn, keyspace, current.lease.node):
-            self._last_request_id += 1
-            self._read_index_requests.append((self._last_request_id, keyspace, now_s))
-            self._unicast.send(turn, current.lease.node, ReadIndexRequest(self._last_request_id, keyspace))
-
-    def _should_poll_primary(self, turn: Turn, keyspace: int, primary: NodeId) -> bool:
-        """Return whether this node should send read index requests to a keyspace's primary.
-
-        In a large cluster, not every node keeps a link to the primary. Only the primary's failure observers, the
-        keyspace's voters and nodes that recently served a read do.
-        """
-        voter_sets = self._transactions.voter_sets
-        was_read_recently = turn.now.mono_s < self._last_read_s.get(keyspace, -inf) + RECENT_READ_S
-        is_observer = self._membership.dialer.overlay.observes(primary)
-        return (
-            is_observer
-            or was_read_recently
-            or voter_sets.is_active_voter((keyspace, voter_sets.epoch(keyspace)))
-        )
-
     def _on_read_index_request(self, turn: Turn, sender: NodeId, request: ReadIndexRequest) -> None:
-        def on_checked(turn: Turn, is_primary: bool) -> None:
-            committed_store = self._transactions.committed_store
-            if is_primary and committed_store.uncovered_entries(request.keyspace) == []:
-                # Otherwise the version vector would not cover all local entries of the keyspace.
-                self._unicast.send_when_durable(
-                    turn, sender, ReadIndexResponse(request.request_id, committed_store.heads())
-                )
+        """Queue the request for the next poll, so that the requests of many peers share one lease check."""
+        self._poller.on_request(turn, sender, request)
+        if self._is_idle:
+            self._lease_check.flush(turn, request.keyspace)
+        self._is_idle = False
 
-        if self.failover.fence(request.keyspace) is not None:
-            self._lease_check.enqueue(request.keyspace, on_checked)
-
-    def _on_read_index_response(self, turn: Turn, sender: NodeId, response: ReadIndexResponse) -> None:
-        for request_id, keyspace, requested_s in self._read_index_requests:
-            if request_id == response.request_id:
-                self._staleness.on_read_index(keyspace, requested_s, response.heads)
+    def _on_pre_vote(self, turn: Turn, sender: NodeId, request: PreVote) -> None:
+        if self._definitions.has_primary(request.keyspace):
+            self._poller.monitor(turn, request.keyspace)
+            self._is_idle = False
+        self.failover.on_pre_vote(turn, sender, request)
 
     def _on_forward_write(self, turn: Turn, sender: NodeId, request: ForwardWrite) -> None:
         if self._write_gate.try_open(turn):
+            self._is_idle = False
             self._router.on_forward_write(turn, sender, request)
 
 

@@ -100,7 +100,13 @@ class Failover:
         """
         if current is None or self._leases.is_holder_gone(current):
             return True
-        return self._staleness.silence_s(keyspace, turn.now) > self._config.primary_silent_s
+        silence_s = self._staleness.silence_s(keyspace, turn.now)
+        member, now_s = self._membership.table.members.get(current.lease.node), turn.now.mono_s
+        if member is not None and not self._membership.is_reachable(member.node, now_s):
+            # It may have fallen silent before polling began.
+            active = self._membership.dialer.active_link(member.node)
+            silence_s = max(silence_s, now_s - (active.last_rx_s if active else member.last_seen_s))
+        return silence_s > self._config.primary_silent_s
 
     # Acquiring the lease
 

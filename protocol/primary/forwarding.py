@@ -129,6 +129,15 @@ class WriteRouter:
         """Whether any write is waiting for a primary."""
         return any(routed.assigned_to is None for routed in self._pending.values())
 
+    @property
+    def has_writes(self) -> bool:
+        return bool(self._pending)
+
+    def waiting_keyspaces(self, since_s: float) -> set[int]:
+        """Return the keyspaces of the writes that have been without a result since `since_s`."""
+        slow = (it.task for it in self._pending.values() if it.deadline_s - it.task.timeout_s <= since_s)
+        return {keyspace for task in slow for keyspace, _ in task.full_keys}
+
     def write(self, turn: Turn, task: TxnTask, *, is_from_peer: bool = False) -> None:
         """Route a transaction to its primary, and respond with the transaction's result.
 

@@ -41,23 +41,33 @@ class Staleness:
     def silence_s(self, keyspace: int, now: Instant) -> float:
         """Return the seconds since the primary of a keyspace was last known to be working.
 
-        The time counts from the sending of the last request that the primary responded to, or from the start of
-        monitoring.
+        The time counts from the sending of the last request that the primary responded to, or from `start_timing`.
+        It is 0 while the primary is not polled.
         """
-        return now.steady_s - self._last_contact_s.setdefault(keyspace, now.steady_s)
+        return now.steady_s - self._last_contact_s.get(keyspace, now.steady_s)
+
+    def start_timing(self, keyspace: int, now: Instant) -> None:
+        self._last_contact_s.setdefault(keyspace, now.steady_s)
+
+    def stop_timing(self, keyspace: int) -> None:
+        self._last_contact_s.pop(keyspace, None)
 
     def reset_silence(self, keyspace: int, now: Instant) -> None:
         """Restart the silence timer of a keyspace, so that a new primary gets the full timeout to respond."""
-        self._last_contact_s[keyspace] = now.steady_s
+        self._on_contact(keyspace, now.steady_s)
+
+    def _on_contact(self, keyspace: int, at_s: float) -> None:
+        if keyspace in self._last_contact_s:
+            self._last_contact_s[keyspace] = max(at_s, self._last_contact_s[keyspace])
 
     def on_lease_confirmed(self, keyspace: int, requested_s: float) -> None:
         """Record that this node was confirmed as primary, so its replica is current as of `requested_s`."""
-        self._last_contact_s[keyspace] = max(requested_s, self._last_contact_s.get(keyspace, requested_s))
+        self._on_contact(keyspace, requested_s)
         self._current_as_of_s[keyspace] = max(requested_s, self._current_as_of_s.get(keyspace, requested_s))
 
     def on_read_index(self, keyspace: int, requested_s: float, heads: Heads) -> None:
         """Record the version vector that the primary returned for a request sent at `requested_s`."""
-        self._last_contact_s[keyspace] = max(requested_s, self._last_contact_s.get(keyspace, requested_s))
+        self._on_contact(keyspace, requested_s)
         waiting = self._pending.setdefault(keyspace, deque())
         if len(waiting) == PENDING_READ_INDEXES_MAX:
             waiting.pop()

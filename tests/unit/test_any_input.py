@@ -44,6 +44,7 @@ from peernode.protocol.inputs import (
     KeepKeyspace,
     LinkDown,
     LinkUp,
+    MeasureLag,
     OwnerDisconnected,
     PersistFailed,
     Probed,
@@ -230,6 +231,7 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     ),
     SetPrimary: st.builds(SetPrimary, ref, keyspace | texts, st.sampled_from(["me", "b", "e"]), waits_ms),
     ReadFresh: st.builds(ReadFresh, ref, keyspace, some_keys, st.integers(0, 100), waits_ms),
+    MeasureLag: st.builds(MeasureLag, ref, st.sampled_from([define(name).id for name in NAMES])),
     KeepKeyspace: st.builds(
         KeepKeyspace, ref, keyspace, st.sampled_from([define(name).id for name in NAMES])
     ),

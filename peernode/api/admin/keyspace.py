@@ -44,6 +44,7 @@ from ..data.txn import to_client_error
 from ..display_names import name_of
 from ..rpc_types import NoParams, Params, Responder, T
 from ..sharding.placement_view import placement_view
+from ..staleness import defer_until_measured
 from ..surveys import with_indirect_peers
 
 
@@ -295,6 +296,8 @@ def show_primary(api: Api, name: str, respond: Responder[Primary]) -> None:
         respond(
             resolved if isinstance(resolved, RequestError) else no_primary_policy_error(name, resolved.policy)
         )
+        return
+    if defer_until_measured(api, name, lambda: show_primary(api, name, respond)):
         return
     current_primary = api.node.primary(resolved.id)
     voter = None if current_primary is None else voter_view(api, VoterId(current_primary.lease.node, b""))

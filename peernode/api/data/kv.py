@@ -42,7 +42,7 @@ from ..blobs.writes import dispatch_write
 from ..display_names import name_of, version_of
 from ..rpc_types import GetResponse, LagFields, Params, Responder, T
 from ..session_tokens import with_read_repair
-from ..staleness import NO_LAG, get_fresh, lag_within, local_lag, with_lag
+from ..staleness import NO_LAG, defer_until_measured, get_fresh, lag_within, local_lag, with_lag
 from ..subscriptions import NotificationSink
 from .conflicts import find_sibling, unresolved_read_error
 from .txn import conflict_error, to_client_error
@@ -262,6 +262,8 @@ def get(api: Api, params: KvGet, respond: Responder[GetResponse]) -> None:
                 has_session_token=params.after is not None,
             )
             return
+    elif defer_until_measured(api, params.keyspace, lambda: get(api, params, respond)):
+        return
 
     read = partial(
         read_local, api, params.keyspace, key, checked_lag, params.after is None and not params.track
@@ -366,6 +368,8 @@ def mget(api: Api, params: KvMget, respond: Responder[MgetResponse]) -> None:
     """
     if params.level != "local":
         mget_quorum(api, params, respond)
+        return
+    if defer_until_measured(api, params.keyspace, lambda: mget(api, params, respond)):
         return
     keys = params.keys
 

@@ -17,7 +17,7 @@ from peernode.protocol.replica.store import corrupt_row_error
 
 from ..api import Api
 from ..rpc_types import LagFields, Params, Responder
-from ..staleness import local_lag
+from ..staleness import defer_until_measured, local_lag
 from .kv import ListedKey, listed_key_view
 
 
@@ -47,6 +47,9 @@ class ScanResponse(LagFields):
 
 
 def scan(api: Api, params: KvScan, respond: Responder[ScanResponse]) -> None:
+    if defer_until_measured(api, params.keyspace, lambda: scan(api, params, respond)):
+        return
+
     def read() -> ScanResponse | RequestError:
         store = api.store
         page = store.queries.scan(

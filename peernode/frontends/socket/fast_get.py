@@ -24,6 +24,7 @@ from ...api.diagnostics.metrics import OK
 from ...api.response_cache import ResponseCache
 from ...api.rpc_types import GetResponse
 from ...api.session_tokens import with_token
+from ...api.staleness import unmeasured_keyspace
 from .rpc import RESPONSE, Message, encode, response
 
 
@@ -70,6 +71,8 @@ class FastGetHandler:
     def _read(self, request_id: int, keyspace: str, key: bytes) -> Message | None:
         api = self._api
         if self._is_staged(keyspace, key) or api.node.config.is_witness:
+            return None
+        if unmeasured_keyspace(api, keyspace) is not None:
             return None
         result = read_local(api, keyspace, key)
         if (
