@@ -325,9 +325,13 @@ class Config(msgspec.Struct, frozen=True):
     shard_check_s: float = 0.25
     """How often a node compares its shard replicas with the assignment, and publishes which ones it holds."""
     shard_tick_s: float = 1.0
-    """How often an idle shard replica runs its timers, and a changed one sends its status to its peers."""
-    shard_idle_status_s: float = 10.0
-    """How often a shard replica sends its status to its peers while nothing changes."""
+    """How often a shard replica in use runs its timers, and a changed one sends its status to its peers."""
+    shard_idle_tick_s: float = 60.0
+    """How often an idle shard replica runs its timers. Garbage collection starts up to this much later."""
+    shard_repeat_status_s: float = 10.0
+    """How often a shard replica repeats an unchanged status while it differs from a peer, or lacks one."""
+    shard_idle_check_s: float = 5.0
+    """Replaces `shard_check_s` while nothing changes. It bounds the reaction to the passing of time alone."""
     shard_alone_s: float = 2.0
     """How long a shard replica is given to connect to its peers before it may be handed off or passed over."""
     shard_takeover_s: float = 1.0

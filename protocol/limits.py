@@ -484,6 +484,8 @@ PRIMARY_STALL_S = 0.9
 
 It is less than the silence after which they replace it, minus one heartbeat interval.
 """
+IDLE_PRIMARY_STALL_S = 1.4
+"""Replaces `PRIMARY_STALL_S` while no shard is in use, when timers run once a second and peers expect only pings."""
 FORWARD_WAIT_S = 2.0
 """How long a request waits for a usable replica of its shard before it fails with `unavailable`."""
 FORWARD_WINDOW_BYTES = 256 * 1024

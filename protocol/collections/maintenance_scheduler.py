@@ -98,6 +98,8 @@ class RepairQueue(Component, MergeObserver):
         """The time up to which the collections of expired rows have been queued for repair."""
         self._finalized_ms = 0
         """The time up to which expired headers have been queued for finalization, or left to `RepairScan`."""
+        self._last_header_ms = 0
+        """The latest expiry of a header that has passed."""
         self._awaited_commit = AwaitedCommit()
         self._next_step_s = inf
         self.needs_scan = True
@@ -110,6 +112,11 @@ class RepairQueue(Component, MergeObserver):
     @property
     def has_capacity(self) -> bool:
         return self._scan_quota.has_room()
+
+    def awaits_majority(self, time_ms: int) -> bool:
+        """Return whether a collection has expired whose finalization needs heartbeats from a majority."""
+        is_deadline_past = bool(self._deadlines) and self._deadlines[0][0] <= time_ms
+        return is_deadline_past or self._finalized_ms < self._last_header_ms
 
     def is_queued(self, full_key: FullKey) -> bool:
         """Return whether a key is queued for repair, in which case its header may disagree with its rows."""
@@ -222,6 +229,7 @@ class RepairQueue(Component, MergeObserver):
         """Queue the collections whose hash fields have expired. Return whether more remain to be queued."""
         until_ms = self._time.time_ms(turn.now)
         expired, self._expired_ms = self._expired_between(self._expired_ms, until_ms)
+        self._last_header_ms = max([self._last_header_ms, *(it.expires_ms for it in expired if it.refreshes)])
         for row in (it for it in expired if it.keyspace == MEMBERS_KEYSPACE):
             # The cache counts this as a change, for WATCH.
             self._replica.staging.changed_members.append(row.key)

@@ -148,7 +148,7 @@ class ShardRequestRouter(Component):
 
     @property
     def deadline_s(self) -> float:
-        return self._deadline_s
+        return min(self._deadline_s, self.stalls.deadline_s)
 
     def tick(self, turn: Turn) -> None:
         self.stalls.tick(turn)

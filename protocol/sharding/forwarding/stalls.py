@@ -10,9 +10,13 @@ from __future__ import annotations
 from math import inf
 
 from ...core.turn import Turn
-from ...limits import PRIMARY_STALL_S
+from ...limits import IDLE_PRIMARY_STALL_S, PRIMARY_STALL_S
 from ..replicas.local_replicas import LocalReplicas
+from ..replicas.replica import next_multiple
 from ..replicas.shard_map import ShardMap
+
+TICK_S = 0.25
+"""How often the timers run while shards are in use."""
 
 
 class StallGuard:
@@ -20,7 +24,7 @@ class StallGuard:
 
     def __init__(self, shard_map: ShardMap, local: LocalReplicas) -> None:
         self._map, self._local = shard_map, local
-        self._stalled_at_s = inf
+        self._stalled_at_s = self.deadline_s = inf
 
     def has_stalled(self, now_s: float) -> bool:
         """Return whether the node has stalled since the last tick, so that its primary roles may be obsolete."""
@@ -34,4 +38,8 @@ class StallGuard:
                     replica.role.take_over(
                         self._local.turn_of(turn, replica), sorted(others & self._map.reachable)
                     )
-        self._stalled_at_s = turn.now.mono_s + PRIMARY_STALL_S
+        now_s = turn.now.mono_s
+        if self._local.replicas and now_s < self._local.awake_until_s:
+            self.deadline_s, self._stalled_at_s = next_multiple(now_s, TICK_S), now_s + PRIMARY_STALL_S
+        else:
+            self.deadline_s, self._stalled_at_s = inf, now_s + IDLE_PRIMARY_STALL_S

@@ -5,7 +5,6 @@ Only the receiving member can tell a slow copy from a stuck one, so a sender doe
 
 from __future__ import annotations
 
-from math import inf
 from typing import NamedTuple
 
 from ...core.component import Component
@@ -38,12 +37,8 @@ class MoveMonitor(Component):
         self._copied: dict[ShardId, int] = {}
         self._sample_at_s = 0.0
 
-    @property
-    def deadline_s(self) -> float:
-        return self._sample_at_s if self._sharded or self.pending else inf
-
     def tick(self, turn: Turn) -> None:
-        if (now_s := turn.now.mono_s) < self.deadline_s:
+        if (now_s := turn.now.mono_s) < self._sample_at_s or not (self._sharded or self.pending):
             return
         self._sample_at_s = now_s + SAMPLE_INTERVAL_S
         previous, self.pending = self.pending, {}

@@ -70,12 +70,13 @@ class Planner(Component):
 
     @property
     def deadline_s(self) -> float:
-        return self._check_at_s if self._placed else inf
+        return self._check_at_s if self._placed and not self._supervisor.is_idle else inf
 
     def tick(self, turn: Turn) -> None:
-        if turn.now.mono_s < self.deadline_s:
-            return
         config = self._root.config
+        rest_s = config.shard_idle_check_s if self._supervisor.is_idle and not self._unchecked else 0.0
+        if not self._placed or turn.now.mono_s < self._check_at_s + rest_s:
+            return
         self._check_at_s = turn.now.mono_s + max(
             config.shard_check_s, config.shard_tick_s / len(self._placed)
         )

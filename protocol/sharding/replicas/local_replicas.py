@@ -59,6 +59,8 @@ class LocalReplicas(Component):
         self.replicas: dict[ShardId, ShardReplica] = {}
         self.has_changed = False
         """Whether a replica has changed in a way that the supervisor should react to without delay."""
+        self.awake_until_s = 0.0
+        """The time from which no replica has been in use lately."""
         self._turns: dict[ShardReplica, Turn] = {}
         self._last_commits: dict[ShardReplica, CommitNumber] = {}
         """The replicas that wait for a commit, each with the last commit that it waits for."""
@@ -79,7 +81,13 @@ class LocalReplicas(Component):
         return not (has_rows or replica.has_waiting_clients)
 
     def turn_of(self, turn: Turn, replica: ShardReplica) -> Turn:
-        """Return a replica's own part of the node's turn."""
+        """Return a replica's own part of the node's turn, and wake the replica if it is idle."""
+        replica.wake(turn.now.mono_s)
+        self.awake_until_s = replica.awake_until_s
+        return self.background_turn_of(turn, replica)
+
+    def background_turn_of(self, turn: Turn, replica: ShardReplica) -> Turn:
+        """Like `turn_of`, for periodic work. The replica wakes only if that work commits rows."""
         own = self._turns.get(replica)
         if own is None:
             own = self._turns[replica] = Turn(turn.now, turn.commit_number)
@@ -152,7 +160,7 @@ class LocalReplicas(Component):
                 waiting.tick(self.turn_of(turn, waiting))
         for replica in [it for it, due_s in self._deadlines_s.items() if due_s <= now_s]:
             del self._deadlines_s[replica]
-            replica.tick(self.turn_of(turn, replica))
+            replica.tick(self.background_turn_of(turn, replica))
         self._deadline_s = min(self._deadlines_s.values(), default=inf)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:

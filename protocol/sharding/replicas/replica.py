@@ -51,6 +51,8 @@ FIRST_RUN_META_KEY = "first_run"
 CHECKPOINT_ORIGINS_MIN = 8
 """A shard compacts its version vector at this many closed writers, because each status carries the whole vector."""
 SESSION_ID_BITS = 32
+AWAKE_S = 12.0
+"""How long a replica runs its timers every `shard_tick_s` after it was used. This outlasts their short delays."""
 STUCK_AFTER_MANIFESTS = 12
 """A fill starts over after rejecting this many manifests in a row, which takes 10 to 20 seconds."""
 
@@ -145,6 +147,8 @@ class ShardReplica:
         """Whether this is a new replica that has stopped copying, because the disk has no room for the rest."""
         self._last_status: ShardStatus | None = None
         self._last_status_s = self._next_tick_s = -inf
+        self.awake_until_s = now.mono_s + AWAKE_S
+        self._owes_status = False
         gate = components.startup_queue.gate
         self._all = ComponentSet(components.in_order(), gate)
         self._while_frozen = ComponentSet((components.key_writer, components.key_reader), gate)
@@ -245,13 +249,29 @@ class ShardReplica:
     def deadline_s(self) -> float:
         return self._running.deadline_s(min(self._next_tick_s, self.role.deadline_s))
 
+    def wake(self, now_s: float) -> None:
+        """Run the timers at their normal rate for a while, because something has happened to the replica."""
+        if now_s >= self.awake_until_s:
+            self._next_tick_s = min(self._next_tick_s, next_multiple(now_s, self._config.shard_tick_s))
+        self.awake_until_s = now_s + AWAKE_S
+
     def tick(self, turn: Turn) -> None:
         self._running.tick(turn)
         if (now_s := turn.now.mono_s) >= self._next_tick_s:
-            # Replicas tick at the same moments, so that their statuses share a message.
-            self._next_tick_s = ((now_s + 0.001) // self._config.shard_tick_s + 1) * self._config.shard_tick_s
             self.components.store_missing_retractions(turn)
             self._send_status_if_due(turn)
+            idle_s = min(self._config.shard_idle_tick_s, self._config.tombstone_age_s / 10)
+            if now_s >= self.awake_until_s and self._has_expiry_within(idle_s):
+                self.wake(now_s)
+            # Replicas tick at the same moments, so that their statuses share a message.
+            tick_s = self._config.shard_tick_s
+            self._next_tick_s = next_multiple(
+                now_s, tick_s if now_s < self.awake_until_s else max(tick_s, idle_s)
+            )
+
+    def _has_expiry_within(self, span_s: float) -> bool:
+        swept_ms = self.components.replica.digests.swept_ms
+        return any(self.components.store.expiring(swept_ms, swept_ms + round(1000 * span_s) + 1000))
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         self._all.on_durable(turn, commit_number)
@@ -290,13 +310,16 @@ class ShardReplica:
 
     def greet(self, turn: Turn) -> None:
         """Send the status to the members that hold the shard or should, but are not connected to this replica."""
-        shard_map, membership = self._host.map, self._host.membership
-        expected = {*shard_map.holders(self.shard), *shard_map.assigned(self.shard)} & shard_map.reachable
-        links = {node: membership.link_to(node) for node in sorted(expected - {shard_map.me})}
+        links = {node: self._host.membership.link_to(node) for node in sorted(self._expected_peers())}
         if new := [
             link for node, link in links.items() if link is not None and node not in self.peers.connected
         ]:
             turn.send(new, self._status(turn))
+
+    def _expected_peers(self) -> set[NodeId]:
+        shard_map = self._host.map
+        expected = {*shard_map.holders(self.shard), *shard_map.assigned(self.shard)} & shard_map.reachable
+        return expected - {shard_map.me}
 
     def receive(self, turn: Turn, link: PeerLink, envelope: UnverifiedEnvelope, message: Payload) -> None:
         """Handle one message from the replica on the member at the other end of `link`."""
@@ -354,6 +377,8 @@ class ShardReplica:
             components.sync_sender.on_link_up(turn, own_link)
             turn.send((link.id,), self._status(turn))
         peer.status = status
+        # A peer that repeats its status needs ours. It is sent to all peers, so only one response may follow.
+        self._owes_status |= turn.now.mono_s >= self._last_status_s + self._config.shard_repeat_status_s / 2
         if peer.is_complete and link.id not in components.links:
             components.links[link.id] = peer.link
             self._all.on_link_up(turn, peer.link)
@@ -390,17 +415,33 @@ class ShardReplica:
         self._all.on_heartbeat(turn, peer.link, heartbeat)
 
     def _send_status_if_due(self, turn: Turn) -> None:
-        status = self._status(turn)
-        timeless = replace(status, time_ms=0)
+        """Send the status if it has changed. Links are reliable, so an agreeing peer needs no repetition."""
+        status, now_s = self._status(turn), turn.now.mono_s
+        timeless = replace(status, time_ms=0, vector=b"")  # the vector digest includes the current minute
+        if is_unsettled := self._is_unsettled(status):
+            self.wake(now_s)
         if (
             timeless != self._last_status
+            or self._owes_status
             or self.state is ReplicaState.FILLING  # peers ignore it until they know this member's tags
             or self.completeness is Completeness.DAMAGED  # a repair starts after several differing digests
-            or turn.now.mono_s >= self._last_status_s + self._config.shard_idle_status_s
+            or (is_unsettled and now_s >= self._last_status_s + self._config.shard_repeat_status_s)
         ):
-            self._last_status, self._last_status_s = timeless, turn.now.mono_s
+            self._last_status, self._last_status_s, self._owes_status = timeless, now_s, False
             turn.send(self.peers.links(), status)
             self.greet(turn)
+
+    def _is_unsettled(self, status: ShardStatus) -> bool:
+        """Return whether this replica needs further statuses of its peers, above all because their rows differ."""
+        components, connected = self.components, self.peers.connected
+        return (
+            self.state is not ReplicaState.READY
+            or self.completeness is not Completeness.CURRENT
+            or not self._expected_peers() <= connected.keys()
+            or any(not status.rows or it.status.rows != status.rows for it in connected.values())
+            or bool(components.divergence.divergent_peers)
+            or components.repair.awaits_majority(status.time_ms)
+        )
 
     def _status(self, turn: Turn) -> ShardStatus:
         components, replica = self.components, self.components.replica
@@ -416,3 +457,7 @@ class ShardReplica:
             rows=rows,
             retractions=components.stored_retractions() if replica.retractions.has_any else [],
         )
+
+
+def next_multiple(now_s: float, interval_s: float) -> float:
+    return ((now_s + 0.001) // interval_s + 1) * interval_s

@@ -18,6 +18,7 @@ from ...core.effects import Effect
 from ...core.rows import MetaRow, PurgeReplica, RecordRow, ReplicaRow, ShardRows
 from ...core.turn import Turn
 from ...errors import RequestError
+from ...gc.digest_scrub import CLOCK_NOISE_MS
 from ...keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition
 from ...keyspaces.placement import Placement, ShardId
 from ...keyspaces.shard_directory import HOLDINGS_PREFIX, Holding, Holdings, directory_key
@@ -54,6 +55,11 @@ class ShardSupervisor(Component):
         self._check_at_s = self._publish_at_s = self._purge_at_s = self._retry_at_s = 0.0
         self._directory_version = self._map_version = -1
         self._has_new_link = False
+        self.is_idle = False
+        """Whether the replicas match the assignment and nothing has changed lately, so that checks can be rare."""
+        self._inputs: object = None
+        self._changed_s = self._checked_s = 0.0
+        self._clock_offset_ms = 0
         self._load_table()
 
     @property
@@ -63,7 +69,8 @@ class ShardSupervisor(Component):
         if self._local.has_changed or self._directory_version != self._map.directory.version:
             return 0.0
         may_purge = self._dropped and not self._table_commit.is_pending
-        return min(self._check_at_s, max(self._purge_at_s, self._retry_at_s) if may_purge else inf)
+        check_at_s = inf if self.is_idle and self._check_at_s else self._check_at_s
+        return min(check_at_s, max(self._purge_at_s, self._retry_at_s) if may_purge else inf)
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self._has_new_link, self._check_at_s = True, 0.0
@@ -85,11 +92,54 @@ class ShardSupervisor(Component):
             self._retry_at_s = self._publish_at_s = turn.now.mono_s + self._config.redial_max_s
 
     def tick(self, turn: Turn) -> None:
-        if (now_s := turn.now.mono_s) < self.deadline_s:
+        now_s = turn.now.mono_s
+        is_due = now_s >= self.deadline_s
+        if not (is_due or (self.is_idle and self._placed and now_s >= self._check_at_s)):
             return
+        has_event = self._local.has_changed or not self._check_at_s
         self._check_at_s = now_s + self._config.shard_check_s
         self._directory_version = self._map.directory.version
         self._map.refresh(now_s)
+        if self._have_inputs_changed(turn) or has_event:
+            self._changed_s, self.is_idle = now_s, False
+        if not self.is_idle or now_s >= self._checked_s + self._config.shard_idle_check_s:
+            self._checked_s = now_s
+            self._check(turn)
+            self.is_idle = now_s >= self._changed_s + self._config.shard_idle_check_s and self._is_at_rest()
+        self._scrub_next(turn)
+
+    def _have_inputs_changed(self, turn: Turn) -> bool:
+        """Return whether anything is new that `_check` depends on. A jump of the clock also wakes all replicas."""
+        root = self._root
+        offset_ms = root.time.time_ms(turn.now) - round(1000 * turn.now.mono_s)
+        if abs(offset_ms - self._clock_offset_ms) > CLOCK_NOISE_MS:
+            self._clock_offset_ms = offset_ms
+            for replica in self._local.replicas.values():
+                self._local.turn_of(turn, replica)
+        disk = (root.disk.problem, root.disk.is_full, root.disk.has_lost_commits)
+        inputs = (
+            self._map.version,
+            root.keyspaces.version,
+            self.is_leaving,
+            root.first_sync.is_pending,
+            disk,
+        )
+        before, self._inputs = self._inputs, inputs
+        return inputs != before
+
+    def _is_at_rest(self) -> bool:
+        """Return whether exactly the assigned replicas exist, are published as current, and need no scrub."""
+        shards = ((it.id, index) for it in self._placed.values() for index in range(placement_of(it).shards))
+        assigned = {shard for shard in shards if self._map.me in self._map.assigned(shard)}
+        return (
+            not (self._dropped or self._table_commit.is_pending or self.is_leaving)
+            and assigned == self._rows.keys() == self._local.replicas.keys()
+            and all(self._map.is_current(shard, self._map.me) for shard in assigned)
+            and all(it.components.replica.digests.scrub.is_complete for it in self._local.replicas.values())
+        )
+
+    def _check(self, turn: Turn) -> None:
+        now_s = turn.now.mono_s
         is_map_new, self._map_version = self._map.version != self._map_version, self._map.version
         if is_map_new or self._local.has_changed:
             turn.emit(ShardRolesChanged())
@@ -107,7 +157,6 @@ class ShardSupervisor(Component):
         self._has_new_link = False
         if now_s >= self._publish_at_s:
             self._publish_holdings(turn)
-        self._scrub_next(turn)
 
     # The table of replicas
 
@@ -338,7 +387,7 @@ class ShardSupervisor(Component):
         self._scrub_queue = self._scrub_queue or deque(self._local.replicas)
         replica = self._local.replicas.get(self._scrub_queue.popleft()) if self._scrub_queue else None
         if replica is not None and replica.state is ReplicaState.READY:
-            replica.components.scrubber.scrub_step(self._local.turn_of(turn, replica))
+            replica.components.scrubber.scrub_step(self._local.background_turn_of(turn, replica))
 
 
 def placement_of(definition: KeyspaceDefinition) -> Placement:

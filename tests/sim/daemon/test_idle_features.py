@@ -86,7 +86,8 @@ def test_idle_primary_fails_over(tmp_path: Path) -> None:
         hosts = await idle_cluster(simulation, "primary")
         old = primary_of(hosts)
         others = [it for it in hosts if it is not old]
-        old.pause()
+        for host in others:
+            simulation.network.cut(host.ip, old.ip)
         assert await simulation.until(lambda: primary_of(others) is not None, "a failover") <= FAILOVER_S
         assert isinstance(await ask(others[0], lambda ref: Put(ref, KEYSPACE, b"key", b"2")), TxnCommitted)
 
