@@ -284,7 +284,7 @@ class Config(msgspec.Struct, frozen=True):
     state_transfer_retry_s: float = 0.1
     """The interval at which a new voter requests state from the previous voters and checks if it has caught up."""
     reconfig_check_s: float = 0.25
-    """The interval at which a node checks whether it has been appointed as a voter."""
+    """The interval at which a node checks whether it has been appointed as a voter, unless it is told."""
     forced_transfer_s: float = 1.0
     """The minimum time that voters installed by force wait for state from the previous voters."""
     replace_check_s: float = 1.0
@@ -319,6 +319,8 @@ class Config(msgspec.Struct, frozen=True):
     """How much longer each voter waits than the previous one before it tries to take over as primary."""
     outcome_ack_delay_s: float = 0.2
     """How long acknowledgements of transaction outcomes are batched before they are sent."""
+    record_deletion_delay_s: float = 10.0
+    """How long the deletion of a finished transaction's record may wait to share the disk sync of another record."""
     outcome_resend_s: float = 1.0
     """How long to wait for a voter to acknowledge a transaction outcome before resending it."""
 

@@ -80,6 +80,7 @@ class NodeQueries:
         sharding = components.sharding
         self.direct_replica = sharding.router.direct_replica
         self.leave_waits_for = sharding.departure.waits_for
+        self._unready_voter: tuple[object, bool] = (None, False)
         self.has_stalled = sharding.router.stalls.has_stalled
         self.shards = ShardQueries(components.keyspaces, sharding.map, sharding.replicas, sharding.supervisor)
 
@@ -362,7 +363,10 @@ class NodeQueries:
     @property
     def is_unready_voter(self) -> bool:
         """Whether this node is a voter that must abstain, because it has yet to confirm its store or to catch up."""
-        return self._components.is_unready_voter
+        version = (self._components.transactions.voter_sets.version, self.record.store_id)
+        if self._unready_voter[0] != version:
+            self._unready_voter = version, self._components.is_unready_voter
+        return self._unready_voter[1]
 
     def replacement_voters(self) -> dict[str, list[NodeId]]:
         """Return, by keyspace name, the nodes that should vote after this node leaves.

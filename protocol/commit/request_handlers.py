@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from math import inf
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
@@ -31,7 +31,7 @@ from ..inputs import (
     Transact,
     Vouch,
 )
-from ..keyspaces.definitions import KeyspaceDefinition, Keyspaces
+from ..keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition, Keyspaces
 from ..keyspaces.policies import COORDINATED
 from ..kv.write_validation import Write, check_item, check_request_id
 from ..limits import READ_KEYS_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, TXN_VOTER_GROUPS_MAX
@@ -59,6 +59,17 @@ if TYPE_CHECKING:
     from random import Random
 
     from ..links.peer import PeerLink
+
+
+RENEWAL_MARK = b'"renewed":'
+"""Occurs in the value of a lock after a renewal, but not after an acquisition or a release."""
+
+
+class VoterWork(NamedTuple):
+    """Whether this node has to catch up as a new voter, and whether any voters were replaced by force."""
+
+    has_transfers: bool
+    has_abandoned_groups: bool
 
 
 class Transactions(Component):
@@ -90,6 +101,7 @@ class Transactions(Component):
         self._membership = membership
         self._store = store
         self._store_id_changes = 0
+        self._known_work: tuple[object, VoterWork] = (None, VoterWork(False, False))
         self._is_started = False
         self.committed_store = ReplicaAdapter(replica, store)
         self.voter_sets = VoterSets(me, keyspaces, write_gate, store.records(ACTIVE_VOTER_RECORD))
@@ -262,7 +274,8 @@ class Transactions(Component):
     def precedes_commit(self, author: NodeId, batch: Batch) -> bool:
         """Return whether `author` coordinates a later, undecided transaction in the keyspaces of all rows of `batch`.
 
-        Such rows are durable in the voters' records, and this voter is about to sync its disk again.
+        Such rows are durable in the voters' records, and this voter is about to sync its disk again. The same is
+        true of the renewal of a lock, whose outcome follows at once, and for whose value no client waits.
         """
         header = self.commit.voter.last_prepared
         if header is None or header.txid.node != author:
@@ -271,8 +284,16 @@ class Transactions(Component):
         return (
             record is not None
             and record.outcome is None
-            and all(row.keyspace in keyspaces and row.hlc < header.timestamp for row in batch.rows)
+            and all(
+                row.keyspace in keyspaces
+                and (row.hlc < header.timestamp or self._is_lock_renewal(row.keyspace, row.value))
+                for row in batch.rows
+            )
         )
+
+    def _is_lock_renewal(self, keyspace: int, value: bytes | None) -> bool:
+        definition = self._keyspaces.by_id(keyspace)
+        return definition is not None and definition.name == LOCKS_KEYSPACE and RENEWAL_MARK in (value or b"")
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self.commit.on_link_up(link.peer)
@@ -287,6 +308,7 @@ class Transactions(Component):
             self.auto_replace.tick(turn)
         if self._is_started:
             self.commit.tick(turn)
+            self._resume_state_transfers(turn)
 
     def end_turn(self, turn: Turn) -> None:
         """Send this turn's steps. If the store id changed in the turn, first discard all votes and promises."""
@@ -301,15 +323,32 @@ class Transactions(Component):
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         self.commit.on_durable(turn, commit_number)
+        if self._is_started and self._voter_work().has_transfers:
+            self._resume_state_transfers(turn)
+
+    def _resume_state_transfers(self, turn: Turn) -> None:
+        if any(self._voter_work()) and not self.commit.state_transfers.is_polling:
+            self.commit.state_transfers.poll(turn)
+
+    def _voter_work(self) -> VoterWork:
+        """Return what the changes of voters ask of this node. It is computed only after such a change."""
+        voter_sets = self.voter_sets
+        if self._known_work[0] != (version := voter_sets.version):
+            self._known_work = (
+                version,
+                VoterWork(bool(voter_sets.pending_groups()), voter_sets.has_abandoned_groups),
+            )
+        return self._known_work[1]
 
     @property
     def _has_pending_work(self) -> bool:
         """Whether the local voter has transaction records to resolve or a state transfer to perform."""
-        return bool(self.commit.voter.records or self.voter_sets.pending_groups())
+        return bool(self.commit.voter.records) or self._voter_work().has_transfers
 
     def _ensure_started(self, turn: Turn) -> None:
         if not self._is_started:
             self._is_started = True
+            self.commit.state_transfers.polls_when_idle = False
             self.commit.start(turn)
 
     def _has_run_ended(self, txid: TxnId) -> bool:

@@ -23,6 +23,7 @@ from ...limits import (
     BLOB_SCRUB_S,
 )
 from ...store.chunk_files import CorruptChunk
+from ..time_and_random import sleep_aligned
 from .context import BlobContext
 from .disk import parse_list
 from .fetcher import Fetcher
@@ -56,7 +57,7 @@ class Auditor:
                 corrupt = self._disk.counters.chunks_corrupt
                 await self.audit()
                 due_s = started_s + max(BLOB_AUDIT_S, BLOB_AUDIT_REST * (trio.current_time() - started_s))
-            await trio.sleep(BLOB_POLL_S)
+            await sleep_aligned(BLOB_POLL_S)
 
     async def scrub_periodically(self) -> None:
         """Scrub daily, and at startup if there are blobs, because a node may never run for a whole day."""

@@ -20,6 +20,7 @@ from peernode.protocol.limits import BLOB_RESUME_S, CHUNK_BYTES_MAX
 from ...limits import BLOB_COLLECT_REST, BLOB_FILES_PER_JOB, BLOB_POLL_S
 from ...store.chunk_files import CorruptChunk
 from ...store.chunk_holds import HOLD_ALL
+from ..time_and_random import sleep_aligned
 from .context import BlobContext, batches
 from .disk import parse_list
 from .fetcher import Fetcher
@@ -78,7 +79,7 @@ class Collector:
 
     async def run(self) -> None:
         while True:
-            await trio.sleep(BLOB_POLL_S)
+            await sleep_aligned(BLOB_POLL_S)
             self._end_recovery_if_caught_up()
             for space in list(self._context.catalog.values()):
                 started_s = trio.current_time()

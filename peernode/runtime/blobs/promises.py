@@ -23,6 +23,7 @@ from peernode.protocol.types import NodeId
 from ...limits import BLOB_KEEP_WAIT_S, BLOB_POLL_S, BLOB_PROMISES_MAX, BLOB_UPLOADS_MAX
 from ...net.bulk_connection import BulkError
 from ...store.chunk_holds import Promise
+from ..time_and_random import sleep_aligned
 from .context import BlobContext, batches, decode
 from .fetcher import Fetcher
 from .types import BlobError
@@ -54,7 +55,7 @@ class Promises:
 
     async def run(self) -> None:
         while True:
-            await trio.sleep(BLOB_POLL_S)
+            await sleep_aligned(BLOB_POLL_S)
             for writer in sorted({promise.writer for promise in self.held} - self._settling):
                 self._settling.add(writer)
                 self._context.owner.nursery.start_soon(self._settle_with, writer)

@@ -58,6 +58,12 @@ class AutoReplace:
         self._config, self._me, self._keyspaces = config, me, keyspaces
         self._membership, self._voter_sets, self._begin = membership, voter_sets, begin
         self._next_check_s = 0.0
+        self._version: object = None
+        self._members: object = None
+        self._active_groups: dict[VoterGroup, KeyspaceDefinition] = {}
+        self._voters: set[NodeId] = set()
+        self._fellows: list[NodeId] = []
+        """The other voters of the groups in which this node votes."""
         self._gone_since_s: dict[NodeId, float] = {}
         """For each voter that is dead or has left, the monotonic time at which this was first noticed."""
         self._replace_at_s: dict[VoterGroup, float] = {}
@@ -66,32 +72,43 @@ class AutoReplace:
         """
 
     def tick(self, turn: Turn) -> None:
-        """Check whether any voters need replacing, if a check is due. About once a second is enough."""
-        if turn.now.mono_s >= self._next_check_s:
-            self._next_check_s = turn.now.mono_s + self._config.replace_check_s
-            self._check_all(turn)
+        """Check whether any voters need replacing, about once a second and only after a change."""
+        if (now_s := turn.now.mono_s) < self._next_check_s:
+            return
+        self._next_check_s = (now_s // self._config.replace_check_s + 1) * self._config.replace_check_s
+        if self._version != self._voter_sets.version:
+            self._find_groups()
+        self._track_gone_voters(self._voters, now_s)
+        if self._active_groups and (self._have_members_changed(now_s) or self._replace_at_s):
+            for voter_group, definition in self._active_groups.items():
+                self._check_group(turn, voter_group, definition)
 
-    def _check_all(self, turn: Turn) -> None:
-        definitions = [keyspace for keyspace in self._keyspaces.all() if keyspace.voters]
-        voter_groups = {
-            (keyspace.id, self._voter_sets.epoch(keyspace.id)): keyspace for keyspace in definitions
-        }
-        self._track_gone_voters(
-            {
-                voter.node
-                for voter_group in voter_groups
-                for voter in self._voter_sets.configured_voters(voter_group)
-            },
-            turn.now.mono_s,
+    def _find_groups(self) -> None:
+        voter_sets = self._voter_sets
+        self._version, self._members = voter_sets.version, None
+        groups = {(it.id, voter_sets.epoch(it.id)): it for it in self._keyspaces.all() if it.voters}
+        self._active_groups = {group: it for group, it in groups.items() if voter_sets.is_active_voter(group)}
+        self._voters = {node for group in groups for node in voter_sets.voters(group)}
+        self._fellows = sorted(
+            {node for it in self._active_groups for node in voter_sets.voters(it)} - {self._me}
         )
         self._replace_at_s = {
-            voter_group: due_s
-            for voter_group, due_s in self._replace_at_s.items()
-            if voter_group in voter_groups
+            it: due_s for it, due_s in self._replace_at_s.items() if it in self._active_groups
         }
-        for voter_group, definition in voter_groups.items():
-            if self._voter_sets.is_active_voter(voter_group):
-                self._check_group(turn, voter_group, definition)
+
+    def _have_members_changed(self, now_s: float) -> bool:
+        """Return whether anything that `_check_group` knows about the members is new since the last call."""
+        live = [node for node in self._fellows if self._membership.has_live_link(node, now_s)]
+        before, self._members = (
+            self._members,
+            (self._membership.voter_candidates(), live, self._lost_voters(now_s)),
+        )
+        return self._members != before
+
+    def _lost_voters(self, now_s: float) -> set[NodeId]:
+        return {
+            it for it, since_s in self._gone_since_s.items() if now_s >= since_s + self._config.voter_lost_s
+        }
 
     def _track_gone_voters(self, voters: set[NodeId], now_s: float) -> None:
         members = self._membership.table.members
@@ -104,11 +121,7 @@ class AutoReplace:
         now_s = turn.now.mono_s
         current = self._voter_sets.configured_voters(voter_group)
         is_automatic = self._is_automatic(voter_group, definition)
-        gone = {
-            node
-            for node, since_s in self._gone_since_s.items()
-            if now_s >= since_s + self._config.voter_lost_s
-        }
+        gone = self._lost_voters(now_s)
         candidates = {candidate.voter.node: candidate for candidate in self._membership.voter_candidates()}
         available = [voter.node for voter in current if self._is_available(voter, candidates, now_s)]
         desired = desired_voters(current, candidates, gone, is_automatic=is_automatic)

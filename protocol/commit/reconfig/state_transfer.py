@@ -96,6 +96,9 @@ class StateTransferManager:
         self._recover = recover
         self._abandon_unrecoverable = abandon_unrecoverable
         self._on_decided = on_decided
+        self.polls_when_idle = True
+        """Whether new appointments are found by a timer. An owner that knows of them calls `poll` instead."""
+        self.is_polling = False
         self._transfers: dict[VoterGroup, StateTransfer] = {}
         self._paged_commits: dict[int, Commits] = {}
         """For each keyspace, the snapshot of commits being sent in pages.
@@ -106,7 +109,7 @@ class StateTransferManager:
     def poll(self, turn: Turn) -> None:
         """Start or retry this node's state transfers, and activate it as a voter where one is complete.
 
-        Reschedules itself to run periodically.
+        Reschedules itself while a transfer runs, and otherwise only if `polls_when_idle`.
         """
         pending_groups = self._voter_config.pending_groups()
         self._transfers = {
@@ -131,8 +134,12 @@ class StateTransferManager:
                     self._outbox.send(voter, StateRequest(voter_group, source.after))
         if self._voter_config.has_abandoned_groups:
             self._abandon_unrecoverable(turn)
-        delay_s = self._config.state_transfer_retry_s if self._transfers else self._config.reconfig_check_s
-        self._timers.after(turn.now, delay_s, self.poll, coarse=True)
+        self.is_polling = bool(self._transfers) or self.polls_when_idle
+        if self.is_polling:
+            delay_s = (
+                self._config.state_transfer_retry_s if self._transfers else self._config.reconfig_check_s
+            )
+            self._timers.after(turn.now, delay_s, self.poll, coarse=True)
 
     def on_commit_failed(self) -> None:
         """Restart all state transfers after a failed disk commit, which may have lost received state."""

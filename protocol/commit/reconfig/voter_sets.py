@@ -37,6 +37,12 @@ class VoterSets:
         """Replace the in-memory set of activated voter groups with the persisted one."""
         self._activated = {_decoder.decode(key) for key in stored_keys}
 
+    @property
+    def version(self) -> object:
+        """A value that changes whenever the results of the other methods may have changed."""
+        gate = self._write_gate
+        return self._keyspaces.version, len(self._activated), gate.store_id, gate.is_confirmed
+
     def epoch(self, keyspace: int) -> int:
         """Return the latest locally known epoch (voter configuration number) of a keyspace."""
         return self._epochs.current(keyspace)
