@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from math import inf
 
 import msgspec
 
@@ -33,7 +34,14 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
     A record is durable before any message that depends on it is sent (see outbox.py).
     """
 
-    def __init__(self, clock: HybridClock, outbox: StepOutbox, rank: Callable[[TxnHeader], int]) -> None:
+    def __init__(
+        self,
+        clock: HybridClock,
+        outbox: StepOutbox,
+        rank: Callable[[TxnHeader], int],
+        deletion_delay_s: float,
+    ) -> None:
+        self._deletion_delay_s = deletion_delay_s
         self._clock, self._outbox, self._rank = clock, outbox, rank
         self._records: dict[TxnId, TxnRecord] = {}
         self._txid_by_request: dict[bytes, TxnId] = {}
@@ -51,6 +59,11 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
 
         They are kept encoded to save memory. They need not survive a restart, because a restart closes all links.
         """
+        self._undeleted: dict[bytes, float] = {}
+        """The keys of forgotten records that are still on disk, each with the time since when.
+
+        Their deletion shares the disk sync of the next record. After a crash, their outcomes are delivered again.
+        """
 
     def __len__(self) -> int:
         return len(self._records)
@@ -65,6 +78,7 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         """Replace the in-memory records with the persisted ones in `encoded`."""
         records = [_decode(record) for record in encoded]
         self._records = {record.header.txid: record for record in records}
+        self._undeleted.clear()
         self._txid_by_request.clear()
         self._kept_for_retries.clear()
         self._awaiting_forget = {record.header.txid: 0.0 for record in records if record.outcome is not None}
@@ -77,6 +91,7 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
 
     def clear(self, turn: Turn) -> None:
         """Delete all records."""
+        self._delete_forgotten(turn)
         for txid in self._records:
             turn.stage(RecordRow(TXN_RECORD, _key(txid), None))
         if self._records:  # otherwise nothing is staged, and steps would wait forever for a disk commit
@@ -144,12 +159,23 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         if record.outcome is not None:
             self._awaiting_forget.setdefault(txid, turn.now.mono_s)
         self._index_request_id(record)
+        self._delete_forgotten(turn)
         row = RecordRow(TXN_RECORD, _key(txid), msgspec.msgpack.encode(record))
         if record.outcome is None:
             turn.stage(row)
         else:
             turn.stage_bookkeeping(row)
         self._outbox.note_staged(turn)
+
+    def delete_old_forgotten(self, turn: Turn) -> None:
+        """Delete the forgotten records from the disk if no further record has been stored for a while."""
+        if turn.now.mono_s >= next(iter(self._undeleted.values()), inf) + self._deletion_delay_s:
+            self._delete_forgotten(turn)
+
+    def _delete_forgotten(self, turn: Turn) -> None:
+        for key in self._undeleted:
+            turn.stage_bookkeeping(RecordRow(TXN_RECORD, key, None))
+        self._undeleted.clear()
 
     def forget(self, turn: Turn, txid: TxnId) -> None:
         """Delete the record of a decided transaction whose outcome no node will request again.
@@ -219,7 +245,8 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         del self._records[txid]
         if request_id is not None and self._txid_by_request.get(request_id) == txid:
             del self._txid_by_request[request_id]
-        turn.stage_bookkeeping(RecordRow(TXN_RECORD, _key(txid), None))
+        self._undeleted[_key(txid)] = turn.now.mono_s
+        self.delete_old_forgotten(turn)
         self._forgotten[_key(txid)] = msgspec.msgpack.encode(record)
         if len(self._forgotten) > TXNS_FINISHED_MAX:
             self._forgotten.popitem(last=False)

@@ -261,6 +261,7 @@ class CommitProtocol:
         for record in self.voter.records.overdue(turn):
             if record.outcome is not None and not self.outcome_delivery.is_delivering(record.header.txid):
                 self._deliver_to_all_voters(turn, record.header, record.outcome)
+        self.voter.records.delete_old_forgotten(turn)
         self._orphaned_promises.poll(turn, self.voter.records.unvoted)
         self._timers.after(turn.now, OUTCOME_TAKEOVER_S, self._sweep_orphans, coarse=True)
 

@@ -110,7 +110,7 @@ class LocalVoter:
         self._committed_store, self._voter_config = committed_store, voter_config
         self._outbox, self._timers = outbox, timers
         self._recover, self._rank = recover, rank
-        self.records = TxnRecords(clock, outbox, rank)
+        self.records = TxnRecords(clock, outbox, rank, config.record_deletion_delay_s)
         self._cannot_store_value = cannot_store
         self.locks = LockTable()
         self.last_prepared: TxnHeader | None = None

@@ -40,8 +40,8 @@ class Model:
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._count = 0
         self._tick_due_s: dict[int, float] = {}
-        # The recorded seeds depend on this delay. The simulators of whole nodes use its default.
-        self.config = Config("n", "n:1", busy_outcome_delay_s=0.003)
+        # The recorded seeds depend on these delays. The simulators of whole nodes use their defaults.
+        self.config = Config("n", "n:1", busy_outcome_delay_s=0.003, record_deletion_delay_s=0.0)
         self.full_disk_probability = random.choice([0.0, 0.0, 0.0, 0.01])
         self.workload = Workload(random)
         self.network = Network(self, random)
