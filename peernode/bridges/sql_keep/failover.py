@@ -44,11 +44,12 @@ from .writer import PageShipper
 
 TRANSIENT_ERRORS = (OSError, sqlite3.OperationalError)
 """The errors after which the bridge retries, such as a full disk or a locked file."""
+LOCKS_KEYSPACE = "locks"
 NETWORK_FILE_SYSTEMS = ("nfs", "nfs4", "cifs", "smb3", "fuse.sshfs")
 POLL_S = 0.02
 """The interval at which the writer polls the file for new commits."""
 LOCK_RETRY_S = 0.15
-"""The interval at which a standby tries to acquire the writer lock."""
+"""The interval at which a standby checks whether it can acquire the writer lock."""
 FIRST_FILE_WAIT_S = 5.0
 """How long a node without a database file waits for a node that has one, before starting its command without a
 file.
@@ -136,6 +137,8 @@ class SqliteFailover:
         self._lock, self._name = f"sql/{bridge.keyspace}", local.file.path.name
         self._began_s, self._lock_attempt_s = time.monotonic(), -math.inf
         self._stop_timeout_s = stop_timeout_s
+        self._held: tuple[str | None, float] = None, -math.inf
+        """The version of the lock at the last refusal, and the time until which its lease lasts at least."""
         self._has_lost_lease = False
         self._exit_code: int | None = None
         """The exit code of the user's command, once it has exited on its own."""
@@ -278,12 +281,22 @@ class SqliteFailover:
         return f"standby with a read-only copy of {head.writer}'s database{suffix}"
 
     def _acquire(self) -> Lease | None:
-        self._lock_attempt_s = time.monotonic()
+        """Try to take the writer lock. Only a change of the lock or the end of its lease makes that worthwhile.
+
+        Each attempt asks the voters, whereas this node's replica shows a change without any traffic.
+        """
+        self._lock_attempt_s, version = time.monotonic(), None
+        with suppress(PeernodeError):  # the attempt reports the cause
+            item = self._node.get(self._lock, keyspace=LOCKS_KEYSPACE)
+            version = item.version if item else None
+        if version is not None and version == self._held[0] and time.monotonic() < self._held[1]:
+            return None
         try:
             return self._node.acquire(self._lock, ttl=self._ttl_s)
         except Conflict as conflict:
             if not conflict.retryable:
                 raise
+            self._held = version, self._lock_attempt_s + conflict.details.get("retry_ms", 0) / 1000
             return None
         except PeernodeError as error:
             if error.code == "unavailable":

@@ -5,15 +5,18 @@ import sqlite3
 import tracemalloc
 from contextlib import closing
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 
 from peernode.bridges import child_command
 from peernode.bridges.sql_keep.base_image import chunk_ranges
 from peernode.bridges.sql_keep.database import SqliteFile
+from peernode.bridges.sql_keep.failover import SqliteFailover
 from peernode.bridges.sql_keep.page_collections import PageMap, PageSet
 from peernode.bridges.sql_keep.tamper_detection import FileTampered
 from peernode.bridges.sql_keep.wal import checksum, running_checksums
+from peernode.client import Conflict
 
 from .keep import rows, write
 
@@ -122,3 +125,14 @@ def test_a_large_transaction_needs_no_python_object_per_page(tmp_path):
         finally:
             tracemalloc.stop()
         assert peak < 64 * len(file.changed)
+
+
+def test_a_standby_asks_for_a_held_lock_only_after_it_has_changed():
+    """Each attempt costs a round trip to the voters, so none is made while the same lease is still running."""
+    node = Mock()
+    node.acquire.side_effect = Conflict("held", retryable=True, details={"retry_ms": 3_600_000})
+    failover = SqliteFailover(Mock(node=node), Mock(), Mock(), [], 2.0, 1.0, Mock())
+    for version in "aaabbb":
+        node.get.return_value.version = version
+        assert failover._acquire() is None
+    assert node.acquire.call_count == 2
