@@ -140,12 +140,11 @@ class Keyspaces:
     """An index of the locally stored keyspace definitions, which resolves names to keyspaces.
 
     `epochs` tracks their voter changes. `holds_keys(id)` returns whether a keyspace contains any keys.
+    `version` increases whenever a definition or the voters of a keyspace may have changed.
     """
 
     def __init__(self, holds_keys: Callable[[int], bool] = lambda keyspace: False) -> None:
-        self._holds_keys = holds_keys
-        self.version = 0
-        """A number that increases whenever a definition or the voters of a keyspace may have changed."""
+        self._holds_keys, self.version = holds_keys, 0
         self._by_name: dict[str, dict[bytes, StoredDefinition]] = {}
         self._effective: dict[str, KeyspaceDefinition | RequestError] = {}
         """The definition in effect for each name without an unresolved conflict, or an error if its policy is
@@ -167,8 +166,7 @@ class Keyspaces:
         self._reserved: dict[str, RequestError] = {}
         """The errors for the names and ids of sharded keyspaces, which must never refer to the root store."""
         self.shard_directory = ShardDirectory()
-        self.epochs = Epochs()
-        self.users = UserDirectory()
+        self.epochs, self.users = Epochs(), UserDirectory()
         self.unsynced_error: RequestError | None = None
         """The error to return while this node has not yet synced with the cluster, otherwise None.
 

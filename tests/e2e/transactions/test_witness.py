@@ -134,6 +134,7 @@ def apply_unless_flagged(self, changes):
     return apply(self, changes)
 pipeline.CommitPipeline.commit = apply_unless_flagged
 VoterSets.is_active_voter = lambda self, shard: is_voter(self, shard) and fault() != {unready!r}
+VoterSets.version = property(lambda self, version=VoterSets.version.fget: (version(self), fault()))
 """
 """Makes a daemon unable to vote, for the reason that the flag file contains."""
 
