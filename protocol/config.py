@@ -284,7 +284,7 @@ class Config(msgspec.Struct, frozen=True):
     state_transfer_retry_s: float = 0.1
     """The interval at which a new voter requests state from the previous voters and checks if it has caught up."""
     reconfig_check_s: float = 0.25
-    """The interval at which a node checks whether it has been appointed as a voter."""
+    """The interval at which a node checks whether it has been appointed as a voter, unless it is told."""
     forced_transfer_s: float = 1.0
     """The minimum time that voters installed by force wait for state from the previous voters."""
     replace_check_s: float = 1.0
@@ -306,7 +306,7 @@ class Config(msgspec.Struct, frozen=True):
     primary_check_s: float = 0.1
     """The interval at which a node looks up the primary while none is known or writes are waiting for one."""
     primary_poll_s: float = 0.5
-    """The interval at which a node polls a keyspace's primary for its commit position.
+    """The interval at which a node polls a keyspace's primary for its commit position, while it needs to.
 
     Reads of the local replica may be stale by slightly more than this.
     """
@@ -319,15 +319,21 @@ class Config(msgspec.Struct, frozen=True):
     """How much longer each voter waits than the previous one before it tries to take over as primary."""
     outcome_ack_delay_s: float = 0.2
     """How long acknowledgements of transaction outcomes are batched before they are sent."""
+    record_deletion_delay_s: float = 10.0
+    """How long the deletion of a finished transaction's record may wait to share the disk sync of another record."""
     outcome_resend_s: float = 1.0
     """How long to wait for a voter to acknowledge a transaction outcome before resending it."""
 
     shard_check_s: float = 0.25
     """How often a node compares its shard replicas with the assignment, and publishes which ones it holds."""
     shard_tick_s: float = 1.0
-    """How often an idle shard replica runs its timers, and a changed one sends its status to its peers."""
-    shard_idle_status_s: float = 10.0
-    """How often a shard replica sends its status to its peers while nothing changes."""
+    """How often a shard replica in use runs its timers, and a changed one sends its status to its peers."""
+    shard_idle_tick_s: float = 60.0
+    """How often an idle shard replica runs its timers. Garbage collection starts up to this much later."""
+    shard_repeat_status_s: float = 10.0
+    """How often a shard replica repeats an unchanged status while it differs from a peer, or lacks one."""
+    shard_idle_check_s: float = 5.0
+    """Replaces `shard_check_s` while nothing changes. It bounds the reaction to the passing of time alone."""
     shard_alone_s: float = 2.0
     """How long a shard replica is given to connect to its peers before it may be handed off or passed over."""
     shard_takeover_s: float = 1.0
