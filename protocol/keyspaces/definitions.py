@@ -94,6 +94,7 @@ class VoterCandidate(msgspec.Struct, frozen=True):
     ineligible_reason: str
     is_witness: bool = False
     is_gone: bool = False
+    is_metered: bool = False
 
 
 class KeyspaceDefinition(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
 """Validates voter sets, and chooses voters automatically when the operator specifies none.
 
 A witness (a voter without a full replica) is chosen only if there are too few full members. Witnesses never form a
-majority, so every commit reaches a node that can serve it.
+majority, so every commit reaches a node that can serve it. A member on a metered link is the last choice.
 """
 
 from __future__ import annotations
@@ -57,8 +57,10 @@ def pick_voters(candidates: list[VoterCandidate]) -> Voters | RequestError:
 
 
 def prefer_full_members(candidates: list[VoterCandidate], size: int) -> list[VoterCandidate]:
-    """Return up to `size` candidates: full members in order, then at most `size // 2` witnesses."""
-    full, witnesses = (
-        [it for it in candidates if it.is_witness == is_witness] for is_witness in (False, True)
-    )
-    return (full + witnesses[: size // 2])[:size]
+    """Return up to `size` candidates: full members in order, then at most `size // 2` witnesses.
+
+    Metered members come after all others.
+    """
+    ranked = sorted(candidates, key=lambda it: (it.is_metered, it.is_witness))
+    surplus = [it for it in ranked if it.is_witness][size // 2 :]
+    return [it for it in ranked if it not in surplus][:size]

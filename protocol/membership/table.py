@@ -170,6 +170,7 @@ def voter_candidate(node: NodeId, record: MemberRecord, state: MemberState) -> V
         problem,
         record.witness,
         state in GONE_STATES,
+        record.is_metered,
     )
 
 

@@ -191,8 +191,8 @@ def desired_voters(
 
 
 def as_candidate(voter: VoterId, candidates: Mapping[NodeId, VoterCandidate]) -> VoterCandidate:
-    candidate = candidates.get(voter.node)
-    return VoterCandidate("", voter, True, "", candidate is not None and candidate.is_witness)
+    known = candidates.get(voter.node) or VoterCandidate("", voter, True, "")
+    return VoterCandidate("", voter, True, "", known.is_witness, is_metered=known.is_metered)
 
 
 def voters_after_leave(current: Voters, eligible: Mapping[NodeId, VoterCandidate]) -> Voters:
