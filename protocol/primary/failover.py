@@ -117,6 +117,8 @@ class Failover:
             return
         voters = self._voter_sets.voters(voter_group)
         reachable = [voter for voter in voters if voter == me or self._membership.has_live_link(voter, now_s)]
+        metered = {it.voter.node for it in self._membership.voter_candidates() if it.is_metered}
+        reachable.sort(key=metered.__contains__)
         since_s = self._lost_since_s.setdefault(keyspace, now_s)
         if len(reachable) < majority(
             len(voters)
