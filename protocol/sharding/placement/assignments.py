@@ -94,6 +94,7 @@ class Assignments:
         return {
             node: Candidate(
                 weight=weight_of(record),
+                is_metered=record.is_metered,
                 zone=dict(record.tags).get(ZONE_TAG, ""),
                 capacity=LOCAL_REPLICAS_MAX - used[node],
                 is_away=node not in self.map.reachable,

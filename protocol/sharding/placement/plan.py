@@ -40,6 +40,8 @@ class Candidate(msgspec.Struct, frozen=True):
 
     It is assigned another shard only if no other member can take that, and the move then waits.
     """
+    is_metered: bool = False
+    """Whether it pays for its traffic. It is the preferred primary only of shards that have no other choice."""
 
 
 def plan(previous: Sequence[Row], candidates: Mapping[NodeId, Candidate], replicas: int) -> list[Row]:
@@ -142,8 +144,9 @@ class Plan:
     def _balance_primaries(self) -> Steps:
         counts = Counter(row[0] for row in self.table if row)
 
-        def load(node: NodeId, added: int = 1) -> float:
-            return (counts[node] + added) / self._candidates[node].weight
+        def load(node: NodeId, added: int = 1) -> tuple[bool, float]:
+            candidate = self._candidates[node]
+            return candidate.is_metered, (counts[node] + added) / candidate.weight
 
         has_changed = True
         while has_changed:
