@@ -236,6 +236,13 @@ FIRST_LOCK_WAIT_S = 3.0
 """How long the first lock of a cluster waits until half of the members know the new keyspace `locks`."""
 LOCK_TTL_MS_MIN = 100
 """The shortest lease. A shorter one could expire before the response that grants it arrives."""
+LOCK_TTL_MS_DEFAULT = 10_000
+"""The default lease of a lock on a LAN."""
+KEEP_TTL_MS_DEFAULT = 5000
+"""The default lease of the writer of `sql keep` on a LAN. It survives a stall of 3 s."""
+LEASE_PER_OUTAGE = 2
+"""A default lease grows by this multiple of the outage that network profiles allow. An outage can begin when a third
+of the lease has passed, and reconnecting takes time too."""
 LOCK_TTL_MS_MAX = 24 * 3600 * 1000
 """The longest lease, and therefore the longest wait for a lock whose holder has died."""
 LOCK_GRACE_FRACTION = 0.02
@@ -538,6 +545,8 @@ SEED_LOOKUP_S = 2.0
 """The interval at which a node with a secret resolves its seeds' names while it is new or a member is missing."""
 SEED_LOOKUP_IDLE_S = 30.0
 """The interval at which a node with a secret resolves its seeds' names while all members are alive."""
+SEED_LOOKUP_METERED_S = 600.0
+"""The interval at which a metered node with a secret resolves its seeds' names while any other member is alive."""
 SEED_LOOKUP_TIMEOUT_S = 30.0
 """The time for resolving a seed's name. The C library waits 5 s for each name server that does not respond."""
 SEED_FAILURES_SHOWN_MAX = 8
@@ -590,8 +599,8 @@ DISK_STUCK_S = 5.0
 """When no commit has finished for this long, the node reports that it cannot vote: a vote would come too late."""
 DISK_ALERT_S = 60.0
 """How long a disk still counts as slow or full after the last evidence of it."""
-VOTING_CHECK_S = 0.5
-"""How often a node checks whether it can vote. A multiple of the heartbeat interval, to save wake-ups."""
+VOTING_CHECK_S = 1.0
+"""How often a node checks whether it can vote. It is an idle node's tick, to save wake-ups."""
 VOTER_UNREADY_S = 2.0
 """How long a voter may take to confirm its store or to catch up before it reports that. It is usually quick."""
 LOSSES_MAX = 10

@@ -26,6 +26,7 @@ from ..limits import OWN_ADDRESS_S, ROUTE_LOOKUPS_MAX
 from ..net.address import join_address, split_address
 from ..net.local_addresses import InterfaceAddress, own_addresses
 from ..runtime.runtime import Runtime
+from ..runtime.time_and_random import next_multiple_s
 
 LOOPBACK = "127.0.0.1"
 ROUTE_PROBE_ADDRESSES = ("192.0.2.1:9", "[2001:db8::1]:9")
@@ -75,7 +76,7 @@ async def follow_own_address(
             runtime.dispatch(AddressChanged(address))
             moved(address)
         advertised = found
-        with trio.move_on_after(OWN_ADDRESS_S):
+        with trio.move_on_at(next_multiple_s(OWN_ADDRESS_S)):
             await members_changed.wait()
 
 

@@ -7,9 +7,8 @@ import socket
 from collections import Counter
 from contextlib import suppress
 
-import trio
-
 from ..runtime.runtime import Runtime
+from ..runtime.time_and_random import sleep_aligned
 from ..text.terminal import one_line
 
 STATUS_S = 1.0
@@ -44,7 +43,7 @@ async def keep_notified(runtime: Runtime) -> None:
     period_us, last_status = watchdog_us(), status_of(runtime)
     notify(READY=1, STATUS=last_status, **({"WATCHDOG_USEC": period_us} if period_us else {}))
     while "NOTIFY_SOCKET" in os.environ:
-        await trio.sleep(min(STATUS_S, period_us / 2e6) if period_us else STATUS_S)
+        await sleep_aligned(min(STATUS_S, period_us / 2e6) if period_us else STATUS_S)
         if period_us:
             notify(WATCHDOG=1)
         if (status := status_of(runtime)) != last_status:

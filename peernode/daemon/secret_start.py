@@ -15,13 +15,13 @@ from peernode.protocol.lifecycle.known_peers import SeedsResolved
 from peernode.protocol.limits import MEMBERS_MAX
 from peernode.protocol.membership.table import MemberState
 
-from ..limits import SEED_LOOKUP_IDLE_S, SEED_LOOKUP_S, SEED_LOOKUP_TIMEOUT_S
+from ..limits import SEED_LOOKUP_IDLE_S, SEED_LOOKUP_METERED_S, SEED_LOOKUP_S, SEED_LOOKUP_TIMEOUT_S
 from ..net.address import look_up
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir
 from ..runtime.runtime import Runtime
 from ..runtime.secret_file import SecretFileError, read_secret
-from ..runtime.time_and_random import Environment
+from ..runtime.time_and_random import Environment, sleep_aligned
 from .console import print_notice, warn_if_public
 from .fatal_errors import StartError, caused_by_option
 
@@ -97,3 +97,7 @@ async def resolve_seeds(runtime: Runtime, seeds: tuple[str, ...]) -> None:
         states = {member.state for member in node.members.values()}
         is_complete = states == {MemberState.ALIVE} and not node.root_store.completeness.awaits_first_sync
         await trio.sleep(SEED_LOOKUP_IDLE_S if is_complete else SEED_LOOKUP_S)
+        if node.record.is_metered and not node.root_store.completeness.awaits_first_sync:
+            with trio.move_on_after(SEED_LOOKUP_METERED_S):
+                while any(it.state is MemberState.ALIVE for it in node.members.values()):
+                    await sleep_aligned(SEED_LOOKUP_S)

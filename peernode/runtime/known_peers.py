@@ -14,6 +14,7 @@ from peernode.protocol.core.effects import MemberChanged
 
 from .data_dir import DataDir
 from .runtime import Runtime
+from .time_and_random import next_multiple_s
 
 POLL_INTERVAL_S = 2.0
 """How often to check for changed addresses and forgotten members. A new member is saved immediately."""
@@ -33,5 +34,5 @@ async def persist_known_peers(runtime: Runtime, data_dir: DataDir) -> None:
                 saved = current
             except OSError as error:  # a full disk: the next poll retries
                 runtime.log.debug("others.not_kept", why=str(error))
-        with trio.move_on_after(POLL_INTERVAL_S):
+        with trio.move_on_at(next_multiple_s(POLL_INTERVAL_S)):
             await member_changed.wait()

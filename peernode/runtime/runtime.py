@@ -102,7 +102,7 @@ Notification = (
 N = TypeVar("N", bound=Notification)
 
 LAG_DECAY = 0.9
-"""The factor by which the reported event loop lag decays on each tick, unless a higher lag is measured."""
+"""The factor by which the reported event loop lag decays per tick, or per heartbeat interval if ticks are rarer."""
 
 
 class Halted(Exception):
@@ -336,11 +336,12 @@ class Runtime:
     async def tick_forever(self) -> None:
         """Dispatch a `Tick` whenever the core's deadline is reached, and measure the event loop's lag."""
         while True:
-            due_s = self.core.deadline_s
+            due_s, slept_s = self.core.deadline_s, trio.current_time()
             with trio.CancelScope(deadline=due_s) as self._sleep:
                 await trio.sleep_forever()
             late_ms = max(0.0, trio.current_time() - self._sleep.deadline) * 1000
-            self.lag_ms = max(late_ms, self.lag_ms * LAG_DECAY)
+            intervals = max(1, round((trio.current_time() - slept_s) / self.node.config.heartbeat_s))
+            self.lag_ms = max(late_ms, self.lag_ms * LAG_DECAY**intervals)
             self.core.components.lag_ms = round(self.lag_ms)
             if self.core.deadline_s <= trio.current_time():  # the timer may have been cancelled meanwhile
                 self.dispatch(Tick())

@@ -72,4 +72,9 @@ class RealEnvironment:
 
 async def sleep_aligned(interval_s: float) -> None:
     """Sleep until the next multiple of `interval_s`, so that periodic tasks share the wake-up of a heartbeat."""
-    await trio.sleep_until((trio.current_time() // interval_s + 1) * interval_s)
+    await trio.sleep_until(next_multiple_s(interval_s))
+
+
+def next_multiple_s(interval_s: float) -> float:
+    """Return the time at which `sleep_aligned` would wake up."""
+    return (trio.current_time() // interval_s + 1) * interval_s
