@@ -34,6 +34,10 @@ class Member(TypedDict):
     """The name of the member that relays between this node and the member, or None if none does."""
     behind_nat: NotRequired[bool]
     """Whether the member accepts no connections from a member that it has connected to."""
+    network: NotRequired[str]
+    """The profile of the member's link: lan, wan or metered."""
+    dead_after_ms: NotRequired[int]
+    """The longest outage of the member that is not a death, or 0 for the timeouts of a LAN."""
 
 
 class Clock(TypedDict):
@@ -64,6 +68,9 @@ class Status(TypedDict):
     leave_waits_for: list[str]
     """What the handoff of this node's shard replicas is waiting for, while it runs."""
     address: str
+    network: NotRequired[str]
+    dead_after_ms: NotRequired[int]
+    """This node's network profile, as in `Member`."""
     members: dict[str, int]
     """The number of members in each state."""
     keys: int
@@ -185,6 +192,8 @@ class Info(TypedDict):
     version: str
     protocol: list[int]
     methods: list[str]
+    outage_ms: NotRequired[int]
+    """The longest outage that the default leases of this node's clients survive, or 0 on a LAN."""
 
 
 class CacheStats(TypedDict):

@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from peernode.protocol.network_profile import Network
+
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
@@ -22,6 +24,9 @@ class RunOptions:
     log_level: str = "info"
     votes: bool = True
     no_relay: bool = False
+    network: Network = Network.LAN
+    dead_after_ms: int | None = None
+    """The longest outage of this node that is not a death, or None for that of `network`."""
     witness: bool = False
     socket_group: str | None = None
     """The name or id of a Unix group whose users may also use keys, events and the cache through the socket."""

@@ -228,12 +228,15 @@ class AsyncClient(DataCalls, ClusterCalls, AsyncCaller):
     # Locks
 
     @asynccontextmanager
-    async def lock(self, name: str, *, ttl: float = 10.0, wait: float = float("inf")) -> AsyncIterator[Lease]:
+    async def lock(
+        self, name: str, *, ttl: float | None = None, wait: float = float("inf")
+    ) -> AsyncIterator[Lease]:
         """Hold the lock `name` during an `async with` block, renewing its lease in the background.
 
         If the lock is taken, wait up to `wait` seconds for it, then raise `Conflict`. If the lease is lost, the
         block is cancelled and `Conflict` is raised on exit. `ttl` is the lease duration: how many seconds other
-        clients must wait if this process dies.
+        clients must wait if this process dies. The default is 10,
+        plus twice the outage that the node's network profile allows.
 
         `Lease.fence` is a fencing token, higher than that of every earlier holder. Pass it to the protected
         resource, which must reject tokens lower than the highest it has seen.
@@ -248,16 +251,15 @@ class AsyncClient(DataCalls, ClusterCalls, AsyncCaller):
                 with anyio.CancelScope(shield=True), suppress(PeernodeError):
                     await self.release(lease)
 
-    async def acquire(self, name: str, *, ttl: float = 10.0, wait: float = 0.0) -> Lease:
+    async def acquire(self, name: str, *, ttl: float | None = None, wait: float = 0.0) -> Lease:
         """Acquire the lock `name` for `ttl` seconds. Call `renew` to extend it, or use `lock`, which does so.
 
         If the lock is taken, wait up to `wait` seconds for it, then raise `Conflict`.
         """
         deadline_s = time.monotonic() + wait
         while True:
-            sent_s = boot_time_s()
             try:
-                return Lease(name, ttl, await self._channel.call(requests.acquire(name, ttl)), sent_s)
+                return await self._channel.call(requests.acquire(name, ttl, boot_time_s()))
             except PeernodeError as error:
                 await anyio.sleep(acquire_retry_delay_s(error, ttl, deadline_s))
 

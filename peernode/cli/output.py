@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import TextIO
 
+from ..responses import Member, Status
 from ..text.json_bytes import jsonable
 from ..text.terminal import display_width, padded
 from ..text.terminal import one_line as one_line
@@ -148,3 +149,9 @@ def format_age(ms: int) -> str:
         if seconds >= size:
             return f"{seconds / size:.0f}{unit}"
     return f"{seconds:.0f}s"
+
+
+def profile_text(node: Member | Status) -> str:
+    """Describe a node's network profile, or return "" for the default one."""
+    dead_after_ms = node.get("dead_after_ms")
+    return f"{node['network']}, dead after {dead_after_ms / 1000:g} s" if dead_after_ms else ""

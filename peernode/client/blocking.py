@@ -249,11 +249,12 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
     # Locks
 
     @contextmanager
-    def lock(self, name: str, *, ttl: float = 10.0, wait: float = float("inf")) -> Iterator[Lease]:
+    def lock(self, name: str, *, ttl: float | None = None, wait: float = float("inf")) -> Iterator[Lease]:
         """Hold the lock `name` during a `with` block, renewing its lease in the background.
 
         If the lock is taken, wait up to `wait` seconds for it, then raise `Conflict`. `ttl` is the lease duration:
-        how many seconds other clients must wait if this process dies.
+        how many seconds other clients must wait if this process dies. The default is 10,
+        plus twice the outage that the node's network profile allows.
 
         If the lease is lost, `Conflict` is raised only when the block exits, because blocking code cannot be
         cancelled. Check periodically that `Lease.left_s` is still positive.
@@ -266,16 +267,15 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
         with auto_renew(self._channels.path, self.timeout_s, lease, self._channels.password):
             yield lease
 
-    def acquire(self, name: str, *, ttl: float = 10.0, wait: float = 0.0) -> Lease:
+    def acquire(self, name: str, *, ttl: float | None = None, wait: float = 0.0) -> Lease:
         """Acquire the lock `name` for `ttl` seconds. Call `renew` to extend it, or use `lock`, which does so.
 
         If the lock is taken, wait up to `wait` seconds for it, then raise `Conflict`.
         """
         deadline_s = time.monotonic() + wait
         while True:
-            sent_s = boot_time_s()
             try:
-                return Lease(name, ttl, self._result_of(requests.acquire(name, ttl)), sent_s)
+                return self._result_of(requests.acquire(name, ttl, boot_time_s()))
             except PeernodeError as error:
                 time.sleep(acquire_retry_delay_s(error, ttl, deadline_s))
 

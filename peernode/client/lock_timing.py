@@ -6,6 +6,8 @@ from ..system.boot_clock import boot_time_s
 from .errors import Conflict, PeernodeError, wrong_process_error
 from .transport.fork_safety import this_process
 
+FIXED_TTL_S = 10
+"""The default lease of daemons older than 0.4, and the shortest default of newer ones."""
 RETRY_S_MAX = 0.25
 """The maximum delay between attempts to acquire a lock. It bounds how late a waiter notices a release."""
 RETRY_TTL_FRACTION = 0.1
@@ -75,7 +77,7 @@ def expire_lease(lease: Lease, failure: PeernodeError | None) -> Conflict:
     return Conflict(f"the lock {lease.name!r} was lost{reason}", hint=failure.hint if failure else "")
 
 
-def acquire_retry_delay_s(error: PeernodeError, ttl_s: float, deadline_s: float) -> float:
+def acquire_retry_delay_s(error: PeernodeError, ttl_s: float | None, deadline_s: float) -> float:
     """Return the delay before the next attempt to acquire a lock.
 
     Raises `error` if it is not retryable or `deadline_s` has passed.
@@ -84,4 +86,4 @@ def acquire_retry_delay_s(error: PeernodeError, ttl_s: float, deadline_s: float)
     if remaining_s <= 0 or not error.retryable:
         raise error
     held_s = float(error.details.get("retry_ms", 1000 * RETRY_S_MAX)) / 1000
-    return min(remaining_s, held_s, RETRY_S_MAX, max(0.01, ttl_s * RETRY_TTL_FRACTION))
+    return min(remaining_s, held_s, RETRY_S_MAX, max(0.01, (ttl_s or FIXED_TTL_S) * RETRY_TTL_FRACTION))

@@ -196,6 +196,8 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             expected_members=options.expect or 0,
             requires_user=options.require_user,
             certificate=certificate,
+            network=options.network,
+            dead_after_s=(options.dead_after_ms or 0) / 1000,
         )
         setup.socket_group, setup.redis, setup.http = group, redis, http
         setup.tags, setup.votes, setup.faults = tags, options.votes, faults

@@ -19,6 +19,7 @@ from peernode.protocol.config import Config
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Start
 from peernode.protocol.lifecycle.drain import Leave
+from peernode.protocol.network_profile import Network
 from peernode.protocol.node import Node
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_PENDING
 from peernode.protocol.replica.witness import WITNESS_SINCE
@@ -84,6 +85,8 @@ class DaemonSetup:
     votes: bool = True
     relays: bool = True
     is_witness: bool = False
+    network: Network = Network.LAN
+    dead_after_s: float = 0.0
     config: Config | None = None
     faults: FaultInjector | None = None
     on_moved: Callable[[str], None] | None = None
@@ -357,6 +360,8 @@ def config_of(setup: DaemonSetup) -> Config:
         secret_id=setup.secret_id,
         secret_created_ms=setup.secret_created_ms,
         requires_user=setup.requires_user,
+        network=setup.network,
+        dead_after_s=setup.dead_after_s,
     )
     return (
         msgspec.structs.replace(config, is_witness=True, protocol_min=WITNESS_SINCE)

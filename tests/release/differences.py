@@ -11,6 +11,20 @@ LOSSES = {
     "answers > commands > keyspace create: primary > primary: was string, is null": (
         "the answer does not wait for the first lease; 66f572b also answers null if the lease is not stored yet"
     ),
+    **dict.fromkeys(
+        (
+            *(
+                f"methods of the socket > lock.{it}: ttl_ms was 10000 if not told, is None"
+                for it in ("acquire", "renew")
+            ),
+            *(
+                f"import peernode > {client} > members > {it}: ttl was 10.0 if not told, is None"
+                for client in ("Client", "TrioClient", "AsyncClient", "Cluster")
+                for it in ("acquire", "lock")
+            ),
+        ),
+        "the default lease is still 10 s, unless a member has a network profile, which no release has",
+    ),
 }
 """Accepted incompatibilities and their reasons. A key is a line from `compatibility.py`, without "(since COMMIT)"."""
 

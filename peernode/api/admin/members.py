@@ -91,6 +91,8 @@ def own_view(api: Api) -> MemberView:
         "self": True,
         "via": None,
         "behind_nat": api.node.record.is_behind_nat,
+        "network": api.node.record.network or "lan",
+        "dead_after_ms": api.node.record.dead_after_ms,
     }
 
 
@@ -112,6 +114,8 @@ def member_view(api: Api, member: Member) -> MemberView:
         "self": False,
         "via": None if relay is None else name_of(api, relay),
         "behind_nat": member.record.is_behind_nat,
+        "network": member.record.network or "lan",
+        "dead_after_ms": member.record.dead_after_ms,
     }
 
 

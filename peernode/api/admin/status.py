@@ -12,6 +12,7 @@ from ...responses import Clock, Health, Info, Status, StoreInfo
 from ...system import python_build
 from ...version import VERSION
 from ..api import Api
+from ..data.lock_defaults import tolerated_outage_ms
 from ..diagnostics.health import unhealthy_reasons
 from ..diagnostics.witness_fault_tolerance import describe_fault_tolerance
 from ..display_names import name_of
@@ -22,7 +23,14 @@ from ..sharding.local_shards import complete_replicas, key_count
 def info(api: Api, _: NoParams, respond: Responder[Info]) -> None:
     protocol = [api.node.config.protocol_min, api.node.config.protocol_max]
     methods = METHOD_TABLE.keys() - (TEST_ONLY_METHODS if api.runtime.faults is None else ())
-    respond({"version": VERSION, "protocol": protocol, "methods": sorted(methods)})
+    respond(
+        {
+            "version": VERSION,
+            "protocol": protocol,
+            "methods": sorted(methods),
+            "outage_ms": tolerated_outage_ms(api),
+        }
+    )
 
 
 def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
@@ -47,6 +55,8 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
             else "alive",
             "leave_waits_for": node.leave_waits_for(),
             "address": node.record.address,
+            "network": node.config.network.value,
+            "dead_after_ms": node.record.dead_after_ms,
             "members": dict(states),
             "keys": api.store.queries.content.keys,
             "digest": f"{api.store.queries.content.content_digest:032x}",

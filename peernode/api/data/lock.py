@@ -25,7 +25,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from operator import itemgetter
-from typing import Annotated, NamedTuple, TypedDict
+from typing import Annotated, NamedTuple, NotRequired, TypedDict
 
 import msgspec
 import trio
@@ -47,13 +47,13 @@ from ..access.control import WRONG_CREDENTIAL, Login
 from ..api import Api, FeatureState
 from ..rpc_types import Params, Responder, T
 from ..subscriptions import NotificationSink
+from .lock_defaults import default_ttl_ms
 from .lock_lease_tracking import LockTracker
 from .txn import to_client_error
 
 LockCallback = Callable[[VersionedValue, "LockValue"], None]
 
 KEYSPACE = LOCKS_KEYSPACE
-DEFAULT_TTL_MS = 10_000
 FIRST_LOCK_POLL_S = 0.02
 HOLDS_PLAIN_KEYS = RequestError(
     "exists",
@@ -76,10 +76,10 @@ ESTABLISHED: FeatureState[set[int]] = FeatureState(lambda _: set())
 
 class LockAcquire(Params, frozen=True):
     name: bytes
-    ttl_ms: int = DEFAULT_TTL_MS
+    ttl_ms: int | None = None
 
     def __post_init__(self) -> None:
-        if not LOCK_TTL_MS_MIN <= self.ttl_ms <= LOCK_TTL_MS_MAX:
+        if self.ttl_ms is not None and not LOCK_TTL_MS_MIN <= self.ttl_ms <= LOCK_TTL_MS_MAX:
             limits = f"{LOCK_TTL_MS_MIN} to {LOCK_TTL_MS_MAX} ms"
             raise ValueError(f"the TTL of a lock must be {limits}, not {self.ttl_ms}")
 
@@ -127,6 +127,8 @@ class LockClaim(NamedTuple):
 
 class LockResponse(TypedDict):
     fence: int
+    ttl_ms: NotRequired[int]
+    """The lease that this node chose, if the request named none."""
 
 
 def acquire(api: Api, params: LockAcquire, respond: Responder[LockResponse], sink: NotificationSink) -> None:
@@ -135,7 +137,20 @@ def acquire(api: Api, params: LockAcquire, respond: Responder[LockResponse], sin
     If the lock is held, respond with a `conflict` error whose `retry_ms` is the time until the lease expires unless
     it is renewed.
     """
-    acquire_with_token(api, params.name, params.ttl_ms, "", respond, sink.login)
+    ttl_ms, respond = choose_ttl(api, params, respond)
+    acquire_with_token(api, params.name, ttl_ms, "", respond, sink.login)
+
+
+def choose_ttl(
+    api: Api, params: LockAcquire, respond: Responder[LockResponse]
+) -> tuple[int, Responder[LockResponse]]:
+    """Return the lease for a request, and a responder that tells the client the lease if it is the default."""
+    if params.ttl_ms is not None:
+        return params.ttl_ms, respond
+    ttl_ms = default_ttl_ms(api)
+    return ttl_ms, lambda it: respond(
+        {"fence": it["fence"], "ttl_ms": ttl_ms} if isinstance(it, dict) else it
+    )
 
 
 def acquire_with_token(
@@ -177,10 +192,11 @@ def acquire_with_token(
 
 def renew(api: Api, params: LockRenew, respond: Responder[LockResponse], sink: NotificationSink) -> None:
     """Extend the lease of a held lock to `ttl_ms` from now."""
+    ttl_ms, respond_with_ttl = choose_ttl(api, params, respond)
 
     def extend(current: VersionedValue, lease: LockValue) -> None:
-        extended = msgspec.structs.replace(lease, ttl_ms=params.ttl_ms, renewed=lease.renewed + 1)
-        on_committed = partial(respond, {"fence": lease.fence})
+        extended = msgspec.structs.replace(lease, ttl_ms=ttl_ms, renewed=lease.renewed + 1)
+        on_committed = partial(respond_with_ttl, {"fence": lease.fence})
         on_conflict = partial(retry, api, partial(renew, api, params, respond, sink))
         compare_and_swap(api, params.name, current, extended, on_committed, on_conflict, respond)
 

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from itertools import pairwise
 
 from peernode.protocol.core.effects import MemberChanged
+from peernode.protocol.membership.table import GONE_STATES
 from peernode.protocol.types import NodeId
 
 from ...limits import CLIENTS_MAX, RESTART_LOOP_MIN, RESTARTS_APART_S
@@ -20,6 +21,8 @@ from .findings import warning
 from .health import network_remedy
 
 CLIENTS_WARNING_FRACTION = 0.75
+PROFILES_SINCE = 7
+"""The first protocol version whose members honor network profiles."""
 
 
 MEMBER_STARTS: FeatureState[dict[NodeId, deque[tuple[int, float]]]] = FeatureState(lambda _: {})
@@ -44,16 +47,17 @@ def register_listeners(api: Api) -> None:
 def advisory_findings(api: Api) -> Iterator[NodeFinding]:
     """Yield warnings about restart loops, another cluster, poor links and a nearly exhausted connection limit."""
     yield from check_restarts(api)
+    yield from check_ignored_profile(api)
     # Only a warning: unauthenticated connections must not be able to make a working cluster unhealthy.
     dials = api.runtime.foreign_dials
     if not dials.is_alone() and (text := dials.describe()):
         yield warning("members", f"{api.node.config.name} second cluster", text, dials.remedy)
     # Only a warning: a witness may deliberately be on a slow link.
     for node, reason in api.runtime.degraded_paths().items():
-        name = api.node.label_of(node)
-        yield warning(
-            "network", name, f"the network connection to {name} is poor: {reason}", network_remedy(name)
-        )
+        name, member = api.node.label_of(node), api.node.members.get(node)
+        if not (api.node.record.network or (member and member.record.network)):  # a profile expects that
+            text = f"the network connection to {name} is poor: {reason}"
+            yield warning("network", name, text, network_remedy(name))
     limit, capacity = api.shared.connection_limit, min(CLIENTS_MAX, files_for_clients())
     total = sum(not slot.is_idle for group in limit.all.known.groups.values() for slot in group)
     if limit.recent_shortage is None and total > capacity * CLIENTS_WARNING_FRACTION:
@@ -62,6 +66,22 @@ def advisory_findings(api: Api) -> Iterator[NodeFinding]:
         )
         more = f"; if that many are needed, {RAISE_FILE_LIMIT_HINT}" if capacity < CLIENTS_MAX else ""
         yield warning("clients", api.node.config.name, text, f"check why {limit.all.busiest_client()}{more}")
+
+
+def check_ignored_profile(api: Api) -> Iterator[NodeFinding]:
+    """Warn if this node has a network profile that older members ignore. An upgrade must not make it unhealthy."""
+    old = sorted(
+        it.record.name
+        for it in api.node.members.values()
+        if it.state not in GONE_STATES and it.record.protocol_max < PROFILES_SINCE
+    )
+    if old and api.node.record.dead_after_ms:
+        name, names = api.node.config.name, ", ".join(old)
+        text = (
+            f"members older than 0.4 ignore the network profile of {name}: they can declare it dead after "
+            "an outage of seconds, and exchange four heartbeats a second with it"
+        )
+        yield warning("network", f"{name} profile", text, f"upgrade {names}")
 
 
 def check_restarts(api: Api) -> Iterator[NodeFinding]:

@@ -202,6 +202,8 @@ def check_members(api: Api) -> Iterator[NodeFinding]:
             if link_problem
             else (NO_RELAY_REMEDY if needs_relay else REMEDY_BY_STATE[member.state]).format(name=name)
         )
+        if member.state is MemberState.SUSPECT and (outage_s := member.record.dead_after_s):
+            remedy = f"its network profile allows an outage of {outage_s:g} s; if this one lasts, {remedy}"
         yield problem("members", name, f"{name} is {member.state}: {member.reason}", remedy)
     for name in sorted(name for name, count in names.items() if count > 1):
         yield problem("members", f"{name} twice", f"several members are named {name}: {RENAME_REMEDY}")

@@ -20,7 +20,13 @@ from typing import Any
 
 from ...client import Conflict, Lease, PeernodeError
 from ...client.lease_renewer import auto_renew
-from ...limits import BASE_IMAGE_FILE_BYTES_MIN, KEPT_FILE_BYTES_MAX
+from ...limits import (
+    BASE_IMAGE_FILE_BYTES_MIN,
+    KEEP_TTL_MS_DEFAULT,
+    KEPT_FILE_BYTES_MAX,
+    LEASE_PER_OUTAGE,
+    LOCK_TTL_MS_MAX,
+)
 from ...text.progress import ProgressBar
 from ..child_command import (
     LEASE_GRACE_S,
@@ -67,7 +73,7 @@ REPLACEMENTS_MAX, REPLACEMENTS_WINDOW_S = 5, 60.0
 def keep(
     bridge: Bridge,
     command: list[str],
-    ttl_s: float,
+    ttl_s: float | None,
     stop_timeout_s: float,
     bar: ProgressBar,
     *,
@@ -118,7 +124,7 @@ def check_preconditions(path: Path, command: list[str]) -> None:
 class SqliteFailover:
     """Switches one SQLite file between standby and writer, and runs `command` while it is the writer.
 
-    `ttl_s` is the duration of the writer's lease.
+    `ttl_s` is the duration of the writer's lease, or None to follow the node's network profile.
     """
 
     def __init__(
@@ -127,12 +133,13 @@ class SqliteFailover:
         local: LocalCopy,
         page_store: PageStore,
         command: list[str],
-        ttl_s: float,
+        ttl_s: float | None,
         stop_timeout_s: float,
         bar: ProgressBar,
     ) -> None:
         self._bridge, self._node, self._page_store = bridge, bridge.node, page_store
-        self._local, self._file, self._command, self._ttl_s = local, local.file, command, ttl_s
+        self._local, self._file, self._command = local, local.file, command
+        self._ttl_s, self._has_default_ttl = ttl_s or KEEP_TTL_MS_DEFAULT / 1000, ttl_s is None
         self._lock, self._name = f"sql/{bridge.keyspace}", local.file.path.name
         self._began_s, self._lock_attempt_s = time.monotonic(), -math.inf
         self._stop_timeout_s = stop_timeout_s
@@ -217,6 +224,9 @@ class SqliteFailover:
     def _run_standby(self) -> Lease | None:
         """Follow the writer until this node acquires the lock. Return the lease, or None if stopped first."""
         wait_until_s = time.monotonic() + FIRST_FILE_WAIT_S
+        if self._has_default_ttl:
+            extra_ms = LEASE_PER_OUTAGE * self._node.info().get("outage_ms", 0)
+            self._ttl_s = min(LOCK_TTL_MS_MAX, KEEP_TTL_MS_DEFAULT + extra_ms) / 1000
         with self._page_store.watch(HEAD_KEY) as heads:
             while not self._bridge.is_stopped:
                 head = self._page_store.head()

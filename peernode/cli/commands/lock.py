@@ -26,9 +26,9 @@ RETRY_DELAY_S = 0.05
 @click.option(
     "--ttl",
     type=Duration(),
-    default="10s",
     metavar="10s",
-    help="Lease duration. If this node fails, the lock becomes free after this time.",
+    help="Lease duration. If this node fails, the lock becomes free after this time. "
+    "Default: 10s, plus twice the outage that the node's network profile allows.",
 )
 @click.option(
     "--wait",
@@ -36,7 +36,7 @@ RETRY_DELAY_S = 0.05
     metavar="1m",
     help="Maximum time to wait for the lock; 0s does not wait. Default: no limit.",
 )
-def lock(context: Context, name: str, command: tuple[str, ...], ttl: int, wait: int | None) -> int:
+def lock(context: Context, name: str, command: tuple[str, ...], ttl: int | None, wait: int | None) -> int:
     """Run CMD while holding the cluster-wide lock NAME.
 
     The command waits for the lock, runs CMD, and exits with CMD's exit code. It exits with 6 if another client
@@ -59,7 +59,7 @@ def lock(context: Context, name: str, command: tuple[str, ...], ttl: int, wait: 
     lost_text = f"the lock {name!r} was lost, and the command was stopped"
     with context.connect_persistent(deadline_s - time.monotonic()) as node:
         with context.waits.waiting():
-            lease = acquire(context, node, name, ttl / 1000, deadline_s)
+            lease = acquire(context, node, name, None if ttl is None else ttl / 1000, deadline_s)
         try:
             code = run_with_lease(node, lease, list(command), context.timeout_s)
         except NotAllowed as refusal:
@@ -74,7 +74,7 @@ def lock(context: Context, name: str, command: tuple[str, ...], ttl: int, wait: 
     return code
 
 
-def acquire(context: Context, node: Client, name: str, ttl_s: float, deadline_s: float) -> Lease:
+def acquire(context: Context, node: Client, name: str, ttl_s: float | None, deadline_s: float) -> Lease:
     """Acquire the lock, retrying until `deadline_s`, even across a daemon restart.
 
     Prints a notice the first time that it has to wait.

@@ -19,7 +19,7 @@ from .. import argument_parsers
 from ..completion import MEMBERS
 from ..confirmations import call_confirmed
 from ..global_options import Context, client_command, client_group
-from ..output import format_age, one_line
+from ..output import format_age, one_line, profile_text
 from ..waiting import NOTICE_AFTER_S
 from .tags import own_tags
 from .watch_members import STATES, watch
@@ -291,7 +291,7 @@ def member_row(member: Member, now_ms: int) -> tuple[object, ...]:
     since = format_age(now_ms - member["since_ms"])
     name, state, address = member["name"], member["state"], member["address"]
     notes = ["witness"] * ("witness" in member["roles"]) + ["behind NAT"] * member.get("behind_nat", False)
-    reason = "; ".join(filter(None, (*notes, member["why"])))
+    reason = "; ".join(filter(None, (*notes, profile_text(member), member["why"])))
     return (name, state, since, address, member["id"][:8], rtt, tags, reason)
 
 

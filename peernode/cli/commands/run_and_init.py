@@ -7,11 +7,32 @@ from typing import Any
 
 import click
 
+from peernode.protocol.network_profile import DEAD_AFTER_MAX_S, DEAD_AFTER_MIN_S, Network
+
 from ...run_options import RunOptions
+from ...text.pasted_input import normalize_pasted
 from .. import argument_parsers
 from ..formats import daemon_config, daemon_environment
-from ..global_options import JSON, OUTPUT, Context, client_command
+from ..global_options import JSON, OUTPUT, Context, Duration, client_command
 from ..output import print_error
+
+
+def parse_network(context: click.Context, parameter: click.Parameter, value: str) -> Network:
+    try:
+        return Network(normalize_pasted(value).lower())
+    except ValueError:
+        text = f"{value!r} is not a network profile; use lan, wan (the internet) or metered (a mobile link)"
+        raise click.BadParameter(text, context, parameter) from None
+
+
+def check_dead_after(context: click.Context, parameter: click.Parameter, value: int | None) -> int | None:
+    if value is not None and not DEAD_AFTER_MIN_S <= value / 1000 <= DEAD_AFTER_MAX_S:
+        text = (
+            f"{value / 1000:g} s is out of range; use {DEAD_AFTER_MIN_S:g}s to {DEAD_AFTER_MAX_S / 3600:g}h, "
+            "or omit it to get the time of --network"
+        )
+        raise click.BadParameter(text, context, parameter)
+    return value
 
 
 @click.command("run", cls=daemon_environment.EnvironmentCommand, params=[OUTPUT, JSON])
@@ -191,7 +212,23 @@ from ..output import print_error
 @click.option(
     "--no-relay",
     is_flag=True,
-    help="Never carry traffic between members that cannot dial each other, as on a metered connection.",
+    help="Never carry traffic between members that cannot dial each other.",
+)
+@click.option(
+    "--network",
+    default="lan",
+    metavar="lan|wan|metered",
+    callback=parse_network,
+    help="The kind of link that this node has. An outage of 15s (wan) or 2m (metered) is not a death, and a "
+    "metered node sends as little as it can.",
+)
+@click.option(
+    "--dead-after",
+    "dead_after_ms",
+    type=Duration(),
+    metavar="T",
+    callback=check_dead_after,
+    help="The longest outage of this node that is not a death, from 2s to 24h. Default: that of --network.",
 )
 @click.option(
     "--cluster",

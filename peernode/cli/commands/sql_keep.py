@@ -40,9 +40,9 @@ A copy is seldom equal while the file is being written, so a small lag is normal
 @click.option(
     "--ttl",
     type=Duration(),
-    default="2s",
-    metavar="2s",
-    help="Duration of the writer's lease, at least 1s. Another node takes over when the lease expires.",
+    metavar="5s",
+    help="Duration of the writer's lease, at least 1s. Another node takes over when the lease expires. "
+    "Default: 5s, plus twice the outage that the node's network profile allows.",
 )
 @click.option(
     "--stop-timeout",
@@ -61,7 +61,7 @@ def keep(
     command: list[str],
     file: Path,
     keyspace: str | None,
-    ttl: int,
+    ttl: int | None,
     stop_timeout: int,
     discard: bool,
 ) -> int:
@@ -76,7 +76,7 @@ def keep(
     \b
     peernode sql keep app.db -- ./serve
     """
-    if ttl < LEASE_MS_MIN:
+    if ttl is not None and ttl < LEASE_MS_MIN:
         raise click.BadParameter(
             "must be at least 1s, because a shorter lease would keep expiring", param_hint="--ttl"
         )
@@ -86,7 +86,7 @@ def keep(
         bridge = Bridge(
             node, "keep", str(file.resolve()), keyspace or f"sql/{file.name}", context.output.notice, file
         )
-        return keep_file(bridge, command, ttl / 1000, stop_timeout / 1000, bar, may_discard=discard)
+        return keep_file(bridge, command, ttl and ttl / 1000, stop_timeout / 1000, bar, may_discard=discard)
 
 
 def progress_bar(context: Context) -> ProgressBar:

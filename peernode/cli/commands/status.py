@@ -11,7 +11,7 @@ from ...client.errors import NoDaemon, PeernodeError, TimedOut
 from ...responses import OkToStop
 from ...system.python_build import ADVICE
 from ..global_options import Context, Duration, client_command
-from ..output import format_age, one_line
+from ..output import format_age, one_line, profile_text
 from .status_all import collect_rows, show_health, show_status
 
 RECHECK_S = 0.25
@@ -51,6 +51,7 @@ def status(context: Context, of_all: bool) -> None:
         "not ready": info.get("first_sync", ""),
         "data": "" if (data := info.get("completeness", "current")) == "current" else data,
         "address": info["address"],
+        "network": profile_text(info),
         "members": members,
         "seeds": seeds,
         "keys": info["keys"],

@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import Any, Generic, Literal, NamedTuple, TypeVar
 
 from ..answers import Committed, Conflicts, Event, Info, Item, Member, Place
-from ..lock_timing import Lease
+from ..lock_timing import FIXED_TTL_S, Lease
 
 T = TypeVar("T")
 Bytes = bytes | str
@@ -178,8 +178,12 @@ def commit(params: dict[str, Any]) -> RpcRequest[Committed]:
     return RpcRequest("txn.commit", params)
 
 
-def acquire(name: str, ttl: float) -> RpcRequest[int]:
-    return RpcRequest("lock.acquire", {"name": name, "ttl_ms": milliseconds(ttl)}, itemgetter("fence"))
+def acquire(name: str, ttl: float | None, sent_s: float) -> RpcRequest[Lease]:
+    def lease(granted: dict[str, int]) -> Lease:
+        # Daemons older than 0.4 have a fixed default, which they do not report.
+        return Lease(name, ttl or granted.get("ttl_ms", 1000 * FIXED_TTL_S) / 1000, granted["fence"], sent_s)
+
+    return RpcRequest("lock.acquire", {"name": name, "ttl_ms": milliseconds(ttl)}, lease)
 
 
 def renew(lease: Lease) -> RpcRequest[object]:

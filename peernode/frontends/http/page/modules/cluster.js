@@ -54,8 +54,9 @@ function showMembers({ members, sync }, links) {
     if (lags.length && !lags.some(Boolean)) lags.push(sync.pending_blobs ? "same writes" : "in sync");
     const state = html("span", { class: member.state }, `${SIGNS[member.state]} ${member.state}`);
     const trip = !member.self && member.rtt_ms !== null && `${member.rtt_ms.toFixed(1)} ms`;
+    const profile = member.dead_after_ms > 0 && `${member.network}, dead after ${member.dead_after_ms / 1000} s`;
     return html("li", {}, line(html("strong", {}, member.name), state, faint(member.address)),
-      faint(member.behind_nat && "behind NAT", member.why !== "linked" && member.why, trip, ...lags, linksText(member, links.get(member.id), members)));
+      faint(member.behind_nat && "behind NAT", profile, member.why !== "linked" && member.why, trip, ...lags, linksText(member, links.get(member.id), members)));
   }));
 }
 
