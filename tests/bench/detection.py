@@ -28,6 +28,7 @@ from .__main__ import load_average
 from .observed_cluster import COLUMNS, ObservedCluster, add_latency_row, observed_cluster
 from .results import Table
 from .serf import compare_with_serf
+from .traffic import PROFILES
 
 LOAD_BYTES_PER_S = 10_000_000
 LOAD_VALUES, LOAD_VALUE_BYTES = 10, 50_000
@@ -222,7 +223,9 @@ SERF = "serf"
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.detection", description=__doc__)
-    parser.add_argument("--only", nargs="+", choices=[*MEASURES, SERF], help="run only these measurements")
+    parser.add_argument(
+        "--only", nargs="+", choices=[*MEASURES, SERF, *PROFILES], help="run only these measurements"
+    )
     parser.add_argument(
         "--nodes",
         type=int,
@@ -232,6 +235,9 @@ def main() -> None:
     )
     parser.add_argument(
         "--rounds", type=int, default=20, help="rounds of the kill measurement (20); slow ones run a quarter"
+    )
+    parser.add_argument(
+        "--idle", type=float, default=60.0, help="seconds over which idle costs are measured (60)"
     )
     options = parser.parse_args()
     # Exit through the cleanup code, which stops the daemons.
@@ -247,9 +253,16 @@ def main() -> None:
             MEASURES[name](plan, table)
         if table.rows:
             print(table.markdown([]), flush=True)
+        traffic = Table("Idle traffic of profiles, MB a day, n=10", "", servers=["peernode"])
+        for name in [name for name in PROFILES if name in selected]:
+            print_progress(f"{name} ...")
+            (directory := Path(home, name)).mkdir()
+            PROFILES[name](directory, options.idle, traffic)
+        if traffic.rows:
+            print(traffic.markdown([]), flush=True)
         if SERF in selected:
             print_progress(f"{SERF} ...")
-            print(compare_with_serf(Path(home), plan.rounds).markdown([]))
+            print(compare_with_serf(Path(home), plan.rounds, idle_s=options.idle).markdown([]))
     print(load_average("after"))
 
 

@@ -9,8 +9,9 @@ from __future__ import annotations
 import shutil
 import socket
 import subprocess
+import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
@@ -24,6 +25,7 @@ from .measurements import interleaved
 from .observed_cluster import TIMEOUT_S, ObservedCluster, observed_cluster
 from .results import Table
 from .servers import START_S, cpu_s, free_ports, resident_mib
+from .traffic import SETTLE_S, enter_private_network, mb_per_day, port_counter
 
 JOINED, FAILED = "serf: EventMemberJoin: ", "serf: EventMemberFailed: "
 SERF_TIMEOUT_S = 60.0
@@ -42,34 +44,43 @@ def compare_with_serf(home: Path, rounds: int, size: int = 10, idle_s: float = 6
     """Compare the failure detection, event latency and idle resource use of peernode and serf.
 
     Both clusters run at once and are measured alternately, and idle CPU covers the same interval. `rounds` is the
-    number of events. There are a quarter as many kills.
+    number of events. There are a quarter as many kills and silent machines. Traffic is counted only as root.
     """
+    if not (counts_bytes := enter_private_network()):
+        print("counting IP bytes needs root, ip and nft: those rows are missing.\n")
     with observed_cluster(size) as ours, ExitStack() as stack:
-        both: list[GossipCluster] = [PeernodeCluster(ours)]
+        both: list[GossipCluster] = [peernode := PeernodeCluster(ours)]
         if is_installed():
             both.append(Serf(stack, home / "serf", size))
         else:
             print("serf is not installed here: its column is missing.\n")
         table = Table(f"Beside serf, n={size}", "", servers=[one.name for one in both])
-        detection = table.row("a kill -9 is known everywhere, s", "0.05x")
+        detection = table.row("a kill -9 is known everywhere, s", "0.029x")
+        silence = table.row("a silent machine is known everywhere, s", "2.2 s at most")
         delivery = table.row("an event is heard everywhere, ms", "0.1x")
-        idle = table.row(f"CPU of each idle node over {idle_s:g} s, %", "1.5 % at most")
+        idle = table.row(f"CPU of each idle node over {idle_s:g} s, %", "3x")
         resident = table.row("resident, MiB")
-        for one, pid, spent_s in idle_cpu_s(both, idle_s):
-            idle.add("", one.name, 100 * spent_s / idle_s)
+        counters = [port_counter(f"sent{at}", one.ports) for at, one in enumerate(both) if counts_bytes]
+        Event().wait(SETTLE_S)
+        before = [(one, pid, cpu_s(pid)) for one in both for pid in one.pids]
+        for one, rate in zip(both, mb_per_day(counters, idle_s), strict=False):
+            table.row("IP bytes sent by an idle node, MB a day", "below 1x").add("", one.name, rate / size)
+        for one, pid, spent_s in before:
+            idle.add("", one.name, 100 * (cpu_s(pid) - spent_s) / idle_s)
             resident.add("", one.name, resident_mib(pid))
         for number, one in enumerate(interleaved(both, rounds)):
             delivery.add("", one.name, 1000 * one.publish_s(number // len(both)))
         for number, one in enumerate(interleaved(both, max(1, rounds // 4))):
             detection.add("", one.name, one.kill_s(number // len(both)))
+        for victim in ours.victims(max(1, rounds // 4)):
+            silence.add("", peernode.name, peernode.silence_s(victim))
+        if counters:
+            peernode.use_features(stack, home / "files")
+            Event().wait(SETTLE_S)
+            (rate,) = mb_per_day(counters[:1], idle_s)
+            label = "the same with a `primary` keyspace, a sharded one and `files`"
+            table.row(label, "twice the above").add("", peernode.name, rate / size)
     return table
-
-
-def idle_cpu_s(clusters: Sequence[GossipCluster], seconds: float) -> list[tuple[GossipCluster, int, float]]:
-    """Wait for `seconds`, and return (cluster, pid, CPU seconds used) for every process."""
-    before = [(one, pid, cpu_s(pid)) for one in clusters for pid in one.pids]
-    Event().wait(seconds)
-    return [(one, pid, cpu_s(pid) - spent_s) for one, pid, spent_s in before]
 
 
 class GossipCluster(Protocol):
@@ -79,6 +90,8 @@ class GossipCluster(Protocol):
     def name(self) -> str: ...
     @property
     def pids(self) -> list[int]: ...
+    @property
+    def ports(self) -> list[int]: ...
     def kill_s(self, number: int) -> float:
         """Kill a node, measure the seconds until all others have detected that, and restart the node."""
         ...
@@ -98,8 +111,38 @@ class PeernodeCluster:
     def pids(self) -> list[int]:
         return [self._cluster.pid(name) for name in self._cluster.names]
 
+    @property
+    def ports(self) -> list[int]:
+        return [int(str(it["address"]).rpartition(":")[2]) for it in self._cluster.cluster.nodes()]
+
+    def use_features(self, stack: ExitStack, directory: Path) -> None:
+        """Create a `primary` and a sharded keyspace, and run a `files` bridge until `stack` is closed."""
+        with self._cluster.cluster.connect(self._cluster.names[0], timeout_s=TIMEOUT_S) as client:
+            client.create_keyspace("led", "primary")
+            client.create_keyspace("spread", shards=16)
+            for keyspace in ("led", "spread"):
+                client.put("k", "v", keyspace=keyspace)
+            directory.mkdir()
+            (directory / "file").write_text("content")
+            command = [sys.executable, "-m", "peernode", "--socket", client.path, "files", directory]
+            bridge = stack.enter_context(subprocess.Popen(command))
+            stack.callback(bridge.terminate)
+            wait_until(lambda: any(it["name"].startswith("files") for it in client.keyspaces()))
+
+    def silence_s(self, victim: str) -> float:
+        """Drop all packets of a node of the idle cluster, and return the seconds until all others know it dead."""
+        others = self._cluster.others(victim)
+        Event().wait(SETTLE_S)
+        self._cluster.expect_death(victim)
+        cut_s = time.monotonic()
+        self._cluster.cluster.partition([[victim], others])
+        took_s = self._cluster.detection_s(others, victim, ("dead",), cut_s)
+        self._cluster.cluster.heal()
+        return max(TIMEOUT_S if each is None else each for each in took_s)
+
     def kill_s(self, number: int) -> float:
         victim = self._cluster.names[number % len(self._cluster.names)]
+        Event().wait(SETTLE_S)  # the last restart has left the cluster at its full rate
         killed_s = self._cluster.kill(victim)
         took_s = self._cluster.detection_s(self._cluster.others(victim), victim, ("dead",), killed_s)
         self._cluster.restore()
@@ -196,7 +239,7 @@ class Serf:
             Agent(f"s{number}", ports[number], ports[size + number], home / f"s{number}.log")
             for number in range(size)
         ]
-        self._events = 0
+        self.ports, self._events = ports[:size], 0
         stack.callback(self._close)
         for agent in self._agents:
             self._start(agent)
