@@ -44,6 +44,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--commit-seeds", type=int, default=60, help="number of seeds to simulate")
     parser.addoption("--scrub-writes", type=int, default=4000, help="number of writes in the scrub test")
     parser.addoption("--all-releases", action="store_true", help="replay the tests of every release")
+    parser.addoption("--full-outages", action="store_true", help="run the profiles' outages in tests/e2e/nat")
     parser.addoption(
         "--all-nat-cases", action="store_true", help="run every layout and fault of tests/e2e/nat"
     )

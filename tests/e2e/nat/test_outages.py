@@ -1,0 +1,97 @@
+"""Members ride out the outages that their network profiles allow. `--full-outages` uses the profiles' own times."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from ...waiting import DEADLINE_S, wait_until
+from ..bridges.keep import write
+from ..bridges.running import pause_for
+from ..harness.nat import Internet
+
+HUBS = ["hub", "hub2", "hub3"]
+REMOTE = ["hub4", "a"]
+"""The members that have the profile. The first can be dialed, and the second is behind NAT."""
+SHORT = {"short": (("--network", "wan", "--dead-after", "6s"), 5.0)}
+"""Options and outage. This outage leaves a second for a busy machine to restore the network."""
+FULL = {"wan": (("--network", "wan"), 15.0), "metered": (("--network", "metered"), 120.0)}
+APPLICATION = ("sh", "-c", 'echo $$ >>"$0"; exec sleep 900')
+"""A command that appends its process id to the file that follows it."""
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    cases = FULL if metafunc.config.getoption("--full-outages") else SHORT
+    metafunc.parametrize(("options", "outage_s"), cases.values(), ids=list(cases))
+
+
+@contextmanager
+def outage(net: Internet) -> Iterator[None]:
+    """Silently drop all packets from and to the remote members during the block."""
+    chains = "; ".join(
+        f"add chain inet outage {it} {{ type filter hook {it} priority 0; policy drop; }}"
+        for it in ("prerouting", "postrouting")
+    )
+    edges = [net.hosts["hub4"], net.routers["a"]]
+    for edge in edges:
+        edge.run(f"nft 'add table inet outage; {chains}'")
+    yield
+    for edge in edges:
+        edge.run("nft delete table inet outage")
+
+
+def registered(net: Internet) -> list[str]:
+    with net["hub"].connect() as hub:
+        return [it for it in REMOTE if hub.get(f"up/{it}") is not None]
+
+
+@pytest.mark.timeout(900)
+def test_outage_is_a_death_only_after_the_profiles_time(
+    net: Internet, options: tuple[str, ...], outage_s: float
+) -> None:
+    """An allowed outage loses no member, registration, lock or `sql keep` application. A lasting one is a death."""
+    net.start(*HUBS)
+    for name in REMOTE:
+        net.spawn(name, *options)
+    net.await_alive()
+    with net["hub"].connect() as hub:
+        for keyspace in ("locks", *(f"sql/{it}.db" for it in REMOTE)):
+            hub.create_keyspace(keyspace, "coordinated", voters=HUBS)
+        token = hub.token()
+    pid_files = [net.home / f"{name}.{kind}" for name in REMOTE for kind in ("lock", "keep")]
+    with ExitStack() as stack:
+        for name in REMOTE:
+            client = stack.enter_context(net[name].connect())
+            client.get("any", after=token)
+            stack.enter_context(client.register(f"up/{name}", "1"))
+            write(file := net.home / f"{name}.db", "PRAGMA journal_mode=WAL; CREATE TABLE t (a)")
+            for kind, words in (("lock", ("lock", name)), ("keep", ("sql", "keep", str(file)))):
+                command = (*words, "--", *APPLICATION, str(net.home / f"{name}.{kind}"))
+                stack.enter_context(net.background(name, *command))
+        wait_until(lambda: all(it.exists() and it.read_text() for it in pid_files), what="the applications")
+        wait_until(lambda: registered(net) == REMOTE, what="the registrations")
+        pids = [it.read_text() for it in pid_files]
+
+        with outage(net):
+            pause_for(outage_s)
+            assert registered(net) == REMOTE
+        net.await_alive()
+        before = lock_versions(net)
+        wait_until(
+            lambda: all(map(str.__ne__, lock_versions(net), before)), outage_s + DEADLINE_S, "the renewals"
+        )
+
+        assert net.deaths() == []
+        assert [it.read_text() for it in pid_files] == pids
+        assert all(Path("/proc", it.strip()).exists() for it in pids)
+        with outage(net):
+            wait_until(lambda: not registered(net), 2 * outage_s + DEADLINE_S, "the deaths")
+            net.await_states("hub", dict.fromkeys(REMOTE, "dead"))
+
+
+def lock_versions(net: Internet) -> list[str]:
+    with net["hub"].connect() as hub:
+        return [it.version for it in hub.scan("", keyspace="locks")]
