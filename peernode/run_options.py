@@ -5,8 +5,6 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from peernode.protocol.network_profile import Network
-
 
 @dataclass(frozen=True, slots=True)
 class RunOptions:
@@ -24,7 +22,7 @@ class RunOptions:
     log_level: str = "info"
     votes: bool = True
     no_relay: bool = False
-    network: Network = Network.LAN
+    network: str = "lan"
     dead_after_ms: int | None = None
     """The longest outage of this node that is not a death, or None for that of `network`."""
     witness: bool = False

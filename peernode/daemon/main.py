@@ -24,6 +24,7 @@ import trio
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.limits import NAME_CHARS_MAX
 from peernode.protocol.membership.tags import check_tags
+from peernode.protocol.network_profile import Network
 from peernode.protocol.types import NodeId, node_text
 
 from ..limits import UNAUTHENTICATED_MAX
@@ -196,7 +197,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             expected_members=options.expect or 0,
             requires_user=options.require_user,
             certificate=certificate,
-            network=options.network,
+            network=Network(options.network),
             dead_after_s=(options.dead_after_ms or 0) / 1000,
         )
         setup.socket_group, setup.redis, setup.http = group, redis, http

@@ -84,8 +84,7 @@ INTERNAL_KEYSPACES = frozenset(
 class VoterCandidate(msgspec.Struct, frozen=True):
     """A member that is considered as a voter.
 
-    `ineligible_reason` explains why it cannot vote now, and is empty if it can. `is_gone` means that it is dead or
-    has left.
+    `ineligible_reason` says why it cannot vote now, or is empty. `is_gone` means that it is dead or has left.
     """
 
     name: str
