@@ -19,10 +19,9 @@ from .identity.tickets import TicketRow
 from .keyspaces.definitions import (
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
-    VoterCandidate,
 )
 from .keyspaces.epochs import NextVoters
-from .keyspaces.voter_identity import VoterId
+from .keyspaces.voter_identity import VoterCandidate, VoterId
 from .lifecycle.removal import PreparedRevocation
 from .membership.admission.revocation import REVOCATION_RECORD
 from .membership.detector.evidence import TcpAckState

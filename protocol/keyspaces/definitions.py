@@ -81,21 +81,6 @@ INTERNAL_KEYSPACES = frozenset(
 """The ids of the keyspaces whose entries are internal rows rather than user keys."""
 
 
-class VoterCandidate(msgspec.Struct, frozen=True):
-    """A member that is considered as a voter.
-
-    `ineligible_reason` says why it cannot vote now, or is empty. `is_gone` means that it is dead or has left.
-    """
-
-    name: str
-    voter: VoterId
-    is_willing: bool
-    ineligible_reason: str
-    is_witness: bool = False
-    is_gone: bool = False
-    is_metered: bool = False
-
-
 class KeyspaceDefinition(msgspec.Struct, frozen=True):
     """The immutable name, policy and initial voters of a keyspace.
 

@@ -44,3 +44,18 @@ def check_voters(voters: Iterable[VoterId]) -> RequestError | None:
     if len(set(nodes)) < len(nodes):
         return RequestError("invalid", "a voter is named twice in the keyspace's list of voters")
     return None
+
+
+class VoterCandidate(msgspec.Struct, frozen=True):
+    """A member that is considered as a voter.
+
+    `ineligible_reason` says why it cannot vote now, or is empty. `is_gone` means that it is dead or has left.
+    """
+
+    name: str
+    voter: VoterId
+    is_willing: bool
+    ineligible_reason: str
+    is_witness: bool = False
+    is_gone: bool = False
+    is_metered: bool = False

@@ -7,8 +7,7 @@ majority, so every commit reaches a node that can serve it. A member on a metere
 from __future__ import annotations
 
 from ..errors import RequestError
-from .definitions import VoterCandidate
-from .voter_identity import VoterId, check_voters
+from .voter_identity import VoterCandidate, VoterId, check_voters
 
 Voters = tuple[VoterId, ...]
 

@@ -28,7 +28,6 @@ from ..keyspaces.definitions import (
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
     Keyspaces,
-    VoterCandidate,
     check_name,
     decode,
     define,
@@ -40,7 +39,7 @@ from ..keyspaces.epochs import automatic_voters_key
 from ..keyspaces.placement import SHARDS_SINCE, Placement
 from ..keyspaces.policies import LWW, POLICIES
 from ..keyspaces.shard_directory import PURGED_PREFIX, directory_key
-from ..keyspaces.voter_identity import VoterId
+from ..keyspaces.voter_identity import VoterCandidate, VoterId
 from ..keyspaces.voter_selection import pick_voters, validate_explicit_voters
 from ..limits import KEYSPACES_MAX
 from ..membership.cluster_view import ClusterView

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
-from ..keyspaces.definitions import VoterCandidate
+from ..keyspaces.voter_identity import VoterCandidate
 from ..types import LinkId, NodeId, node_text
 from .membership import Membership
 from .table import GONE_STATES, Member, MemberState

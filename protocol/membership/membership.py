@@ -24,7 +24,7 @@ from ..core.rows import RecordRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..inputs import AddressChanged, DialFailed, Probed
-from ..keyspaces.definitions import VoterCandidate
+from ..keyspaces.voter_identity import VoterCandidate
 from ..types import Instant, Keys, LinkId, NodeId, Payload
 from ..wire.hello import EstablishedLink
 from .admission.revocation import Revocations

@@ -12,8 +12,7 @@ from math import inf
 import msgspec
 
 from ..clock import JUMP_MS
-from ..keyspaces.definitions import VoterCandidate
-from ..keyspaces.voter_identity import VoterId
+from ..keyspaces.voter_identity import VoterCandidate, VoterId
 from ..limits import FORGOTTEN_KEPT_MS, MEMBERS_MAX
 from ..types import Instant, NodeId, node_text
 from ..wire.envelope import read_header

@@ -25,10 +25,9 @@ from ...keyspaces.definitions import (
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
     Keyspaces,
-    VoterCandidate,
 )
 from ...keyspaces.epochs import NextVoters, encode, epoch_key
-from ...keyspaces.voter_identity import FIRST_EPOCH, VoterId
+from ...keyspaces.voter_identity import FIRST_EPOCH, VoterCandidate, VoterId
 from ...keyspaces.voter_selection import AUTOMATIC_VOTER_COUNT, prefer_full_members
 from ...membership.membership import Membership
 from ...membership.table import GONE_STATES

@@ -16,10 +16,10 @@ from ...config import Config
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import SetVoters
-from ...keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces, VoterCandidate
+from ...keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces
 from ...keyspaces.epochs import ForcedChange, NextVoters, encode, epoch_key
 from ...keyspaces.policies import COORDINATED
-from ...keyspaces.voter_identity import VoterId
+from ...keyspaces.voter_identity import VoterCandidate, VoterId
 from ...keyspaces.voter_selection import check_voter_set
 from ...kv.keyspace_admin import find_members
 from ...membership.membership import Membership

@@ -14,13 +14,12 @@ from peernode.protocol.keyspaces.definitions import (
     LOCKS_KEYSPACE,
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
-    VoterCandidate,
     define,
     encode,
 )
 from peernode.protocol.keyspaces.epochs import automatic_voters_key, decode
 from peernode.protocol.keyspaces.policies import COORDINATED
-from peernode.protocol.keyspaces.voter_identity import VoterId, check_voters
+from peernode.protocol.keyspaces.voter_identity import VoterCandidate, VoterId, check_voters
 from peernode.protocol.types import NodeId
 
 from ...sim.cluster.fakes import Disk, FakeKeys
