@@ -16,7 +16,7 @@ from ..harness.nat import Internet
 HUBS = ["hub", "hub2", "hub3"]
 REMOTE = ["hub4", "a"]
 """The members that have the profile. The first can be dialed, and the second is behind NAT."""
-SHORT = {"short": (("--network", "wan", "--dead-after", "6s"), 5.0)}
+SHORT = {"short": (("--network", "wan", "--dead-after", "5s"), 4.0)}
 """Options and outage. This outage leaves a second for a busy machine to restore the network."""
 FULL = {"wan": (("--network", "wan"), 15.0), "metered": (("--network", "metered"), 120.0)}
 APPLICATION = ("sh", "-c", 'echo $$ >>"$0"; exec sleep 900')
@@ -78,8 +78,8 @@ def test_outage_is_a_death_only_after_the_profiles_time(
         with outage(net):
             pause_for(outage_s)
             assert registered(net) == REMOTE
+            before = lock_versions(net)
         net.await_alive()
-        before = lock_versions(net)
         wait_until(
             lambda: all(map(str.__ne__, lock_versions(net), before)), outage_s + DEADLINE_S, "the renewals"
         )
@@ -87,9 +87,11 @@ def test_outage_is_a_death_only_after_the_profiles_time(
         assert net.deaths() == []
         assert [it.read_text() for it in pid_files] == pids
         assert all(Path("/proc", it.strip()).exists() for it in pids)
+        # The death of a site takes 10 s even without a profile, which is too long for the short case.
+        dying = REMOTE[:1] if "--dead-after" in options else REMOTE
         with outage(net):
-            wait_until(lambda: not registered(net), 2 * outage_s + DEADLINE_S, "the deaths")
-            net.await_states("hub", dict.fromkeys(REMOTE, "dead"))
+            wait_until(lambda: not {*dying} & {*registered(net)}, 2 * outage_s + DEADLINE_S, "the deaths")
+            net.await_states("hub", dict.fromkeys(dying, "dead"))
 
 
 def lock_versions(net: Internet) -> list[str]:
