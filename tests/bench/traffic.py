@@ -34,8 +34,8 @@ class ByteCounter:
 
     def __init__(self, name: str, hook: str, conditions: Iterable[str], prefix: Sequence[str] = ()) -> None:
         self._nft, self._name = [*prefix, "nft"], name
-        rules = "".join(f"add rule ip {name} all {it} counter accept; " for it in conditions)
-        chain = f"add table ip {name}; add chain ip {name} all {{ type filter hook {hook} priority -10; }}; "
+        rules = "".join(f"add rule ip {name} seen {it} counter accept; " for it in conditions)
+        chain = f"add table ip {name}; add chain ip {name} seen {{ type filter hook {hook} priority -10; }}; "
         subprocess.run([*self._nft, chain + rules], check=True)
 
     def read(self) -> int:
