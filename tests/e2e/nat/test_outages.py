@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
+from operator import ne
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -16,8 +19,8 @@ from ..harness.nat import Internet
 HUBS = ["hub", "hub2", "hub3"]
 REMOTE = ["hub4", "a"]
 """The members that have the profile. The first can be dialed, and the second is behind NAT."""
-SHORT = {"short": (("--network", "wan", "--dead-after", "5s"), 4.0)}
-"""Options and outage. This outage leaves a second for a busy machine to restore the network."""
+SHORT = {"short": (("--network", "wan", "--dead-after", "5s"), 3.0)}
+"""Options and outage. This outage leaves time for a busy machine to restore the network."""
 FULL = {"wan": (("--network", "wan"), 15.0), "metered": (("--network", "metered"), 120.0)}
 APPLICATION = ("sh", "-c", 'echo $$ >>"$0"; exec sleep 900')
 """A command that appends its process id to the file that follows it."""
@@ -74,17 +77,18 @@ def test_outage_is_a_death_only_after_the_profiles_time(
         wait_until(lambda: all(it.exists() and it.read_text() for it in pid_files), what="the applications")
         wait_until(lambda: registered(net) == REMOTE, what="the registrations")
         pids = [it.read_text() for it in pid_files]
+        # The outage may begin at any time between two renewals.
+        wait_until(lambda: sum(it["ttl_ms"] > 2000 * outage_s for it in leases(net)) == 4, what="long leases")
 
         with outage(net):
             pause_for(outage_s)
             assert registered(net) == REMOTE
-            before = lock_versions(net)
+            before = leases(net)
         net.await_alive()
-        wait_until(
-            lambda: all(map(str.__ne__, lock_versions(net), before)), outage_s + DEADLINE_S, "the renewals"
-        )
+        wait_until(lambda: all(map(ne, leases(net), before)), outage_s + DEADLINE_S, "the renewals")
 
         assert net.deaths() == []
+        assert [it["fence"] for it in leases(net)] == [it["fence"] for it in before]
         assert [it.read_text() for it in pid_files] == pids
         assert all(Path("/proc", it.strip()).exists() for it in pids)
         # The death of a site takes 10 s even without a profile, which is too long for the short case.
@@ -94,6 +98,6 @@ def test_outage_is_a_death_only_after_the_profiles_time(
             net.await_states("hub", dict.fromkeys(dying, "dead"))
 
 
-def lock_versions(net: Internet) -> list[str]:
+def leases(net: Internet) -> list[dict[str, Any]]:
     with net["hub"].connect() as hub:
-        return [it.version for it in hub.scan("", keyspace="locks")]
+        return [json.loads(it.value) for it in hub.scan("", keyspace="locks")]
