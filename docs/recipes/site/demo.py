@@ -62,7 +62,7 @@ with nodes(3) as home, ExitStack() as machines:
     def start(name: str):
         serve = (sys.executable, home / name / "manage.py", "runserver", "--noreload", ports[name])
         return machines.enter_context(
-            program(PEERNODE, "sql", "keep", files[name], "--ttl", "5s", "--", *serve, PEERNODE_NODE=name)
+            program(PEERNODE, "sql", "keep", files[name], "--", *serve, PEERNODE_NODE=name)
         )
 
     n1 = start("n1")

@@ -38,9 +38,7 @@ with nodes(3) as home, ExitStack() as machines:
     def start(name: str) -> tuple[Program, Program]:
         (data := home / name).mkdir(exist_ok=True)
         serve = (sys.executable, "app.py", data, ports[name])
-        keep = program(
-            PEERNODE, "sql", "keep", data / "app.db", "--ttl", "5s", "--", *serve, PEERNODE_NODE=name
-        )
+        keep = program(PEERNODE, "sql", "keep", data / "app.db", "--", *serve, PEERNODE_NODE=name)
         files = program(PEERNODE, "files", data, PEERNODE_NODE=name)
         return machines.enter_context(keep), machines.enter_context(files)
 
