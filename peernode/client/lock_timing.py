@@ -7,7 +7,7 @@ from .errors import Conflict, PeernodeError, wrong_process_error
 from .transport.fork_safety import this_process
 
 FIXED_TTL_S = 10
-"""The default lease of daemons older than 0.4, and the shortest default of newer ones."""
+"""The default lease, unless the daemon reports a longer one."""
 RETRY_S_MAX = 0.25
 """The maximum delay between attempts to acquire a lock. It bounds how late a waiter notices a release."""
 RETRY_TTL_FRACTION = 0.1

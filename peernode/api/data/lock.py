@@ -42,7 +42,7 @@ from peernode.protocol.membership.table import MemberState
 from peernode.protocol.outcomes import KeyspaceCreated
 from peernode.protocol.types import node_text
 
-from ...limits import FIRST_LOCK_WAIT_S, LOCK_TTL_MS_MAX, LOCK_TTL_MS_MIN
+from ...limits import FIRST_LOCK_WAIT_S, LOCK_TTL_MS_DEFAULT, LOCK_TTL_MS_MAX, LOCK_TTL_MS_MIN
 from ..access.control import WRONG_CREDENTIAL, Login
 from ..api import Api, FeatureState
 from ..rpc_types import Params, Responder, T
@@ -128,7 +128,7 @@ class LockClaim(NamedTuple):
 class LockResponse(TypedDict):
     fence: int
     ttl_ms: NotRequired[int]
-    """The lease that this node chose, if the request named none."""
+    """The lease, if the request named none and a network profile has extended the default."""
 
 
 def acquire(api: Api, params: LockAcquire, respond: Responder[LockResponse], sink: NotificationSink) -> None:
@@ -144,10 +144,10 @@ def acquire(api: Api, params: LockAcquire, respond: Responder[LockResponse], sin
 def choose_ttl(
     api: Api, params: LockAcquire, respond: Responder[LockResponse]
 ) -> tuple[int, Responder[LockResponse]]:
-    """Return the lease for a request, and a responder that tells the client the lease if it is the default."""
-    if params.ttl_ms is not None:
-        return params.ttl_ms, respond
-    ttl_ms = default_ttl_ms(api)
+    """Return the lease for a request, and a responder that reports it if a network profile has extended it."""
+    ttl_ms = params.ttl_ms or default_ttl_ms(api)
+    if ttl_ms == (params.ttl_ms or LOCK_TTL_MS_DEFAULT):
+        return ttl_ms, respond
     return ttl_ms, lambda it: respond(
         {"fence": it["fence"], "ttl_ms": ttl_ms} if isinstance(it, dict) else it
     )

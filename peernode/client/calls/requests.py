@@ -180,7 +180,6 @@ def commit(params: dict[str, Any]) -> RpcRequest[Committed]:
 
 def acquire(name: str, ttl: float | None, sent_s: float) -> RpcRequest[Lease]:
     def lease(granted: dict[str, int]) -> Lease:
-        # Daemons older than 0.4 have a fixed default, which they do not report.
         return Lease(name, ttl or granted.get("ttl_ms", 1000 * FIXED_TTL_S) / 1000, granted["fence"], sent_s)
 
     return RpcRequest("lock.acquire", {"name": name, "ttl_ms": milliseconds(ttl)}, lease)
