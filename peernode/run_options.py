@@ -22,6 +22,9 @@ class RunOptions:
     log_level: str = "info"
     votes: bool = True
     no_relay: bool = False
+    network: str = "lan"
+    dead_after_ms: int | None = None
+    """The longest outage of this node that is not a death, or None for that of `network`."""
     witness: bool = False
     socket_group: str | None = None
     """The name or id of a Unix group whose users may also use keys, events and the cache through the socket."""

@@ -25,10 +25,9 @@ from ...keyspaces.definitions import (
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
     Keyspaces,
-    VoterCandidate,
 )
 from ...keyspaces.epochs import NextVoters, encode, epoch_key
-from ...keyspaces.voter_identity import FIRST_EPOCH, VoterId
+from ...keyspaces.voter_identity import FIRST_EPOCH, VoterCandidate, VoterId
 from ...keyspaces.voter_selection import AUTOMATIC_VOTER_COUNT, prefer_full_members
 from ...membership.membership import Membership
 from ...membership.table import GONE_STATES
@@ -204,8 +203,8 @@ def desired_voters(
 
 
 def as_candidate(voter: VoterId, candidates: Mapping[NodeId, VoterCandidate]) -> VoterCandidate:
-    candidate = candidates.get(voter.node)
-    return VoterCandidate("", voter, True, "", candidate is not None and candidate.is_witness)
+    known = candidates.get(voter.node) or VoterCandidate("", voter, True, "")
+    return VoterCandidate("", voter, True, "", known.is_witness, is_metered=known.is_metered)
 
 
 def voters_after_leave(current: Voters, eligible: Mapping[NodeId, VoterCandidate]) -> Voters:
