@@ -47,7 +47,7 @@ from .lifecycle.node_tickets import NodeTickets
 from .lifecycle.removal import MemberRemoval
 from .lifecycle.user_tickets import UserTickets
 from .lifecycle.users import AccessWriter
-from .limits import DIGEST_HISTORY_MAX, ORIGINS_MAX
+from .limits import DIGEST_HISTORY_MAX, ORIGINS_MAX, TOMBSTONE_AGE_S
 from .links import bulk_dial
 from .links.verification import EnvelopeVerifier
 from .membership import forget_messages, record, ring_messages
@@ -335,13 +335,15 @@ class Components(StoreComponents):
         # Do not scrub while a joining node is busy with its first sync.
         if self.replica.unsynced_error is None or not self.sync_receiver.is_catching_up:
             self.scrubber.scrub_step(turn)
+        # Garbage collection takes its steps at fractions of the retention period, which may be shortened.
+        is_busy = self.config.tombstone_age_s < TOMBSTONE_AGE_S or not self.replica.digests.scrub.is_complete
         return HeartbeatPayload(
             heads,
             streams,
             self.time.advertised_ms(turn.now),
             self.lag_ms,
             self.divergence.heartbeat_digests(),
-            is_busy=not self.replica.digests.scrub.is_complete or self.change_feed.has_expiry_soon,
+            is_busy=is_busy or self.change_feed.has_expiry_soon,
         )
 
     def announce_heads(self, turn: Turn, links: list[LinkId], origins: Iterable[Origin]) -> None:

@@ -83,7 +83,7 @@ class Observer:
             if member.state is MemberState.SUSPECT:
                 member.suspicion = Suspicion("the member was not reached since this node started")
 
-    def compensate_pause(self, now_s: float, due_s: float) -> float:
+    def compensate_pause(self, now_s: float, due_s: float = -inf) -> float:
         """Detect a pause of this process, and extend all members' timeouts by its length.
 
         Called for every input, with the time for which a timer was set. Returns the length of the pause in seconds,

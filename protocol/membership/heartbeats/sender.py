@@ -116,7 +116,7 @@ class HeartbeatSender:
             self.timer.expedite(now_s + self._config.report_delay_s)
 
     def on_bytes_received(self, pace: LinkPace, now_s: float) -> None:
-        """Stop waiting for a peer whose sign of life has been recorded, so that no timer fires in vain."""
+        """Stop waiting for a peer whose sign of life has been recorded, which saves a wake-up."""
         pace.active.heard_s, pace.answer_by_s = now_s, inf
         if self._check_s < self.timer.due_s:
             self._schedule_check(now_s)
@@ -178,7 +178,8 @@ class HeartbeatSender:
                 if now_s >= pace.answer_by_s:
                     pace.answer_by_s = inf
                     self.ask(pace.node, now_s, at_once=True)
-                if since_s <= pace.overdue_s <= now_s and (pace.is_metered or not self._is_full(now_s)):
+                is_asked = now_s < pace.asked_s + 2 * self._config.heartbeat_s and not pace.is_metered
+                if since_s <= pace.overdue_s <= now_s and not is_asked:
                     self.timer.expedite(now_s)
             self._schedule_check(now_s)
         return now_s >= self.timer.due_s

@@ -29,7 +29,7 @@ def test_every_option_has_help(context: click.Context) -> None:
 @pytest.mark.parametrize(
     ("command", "expected"),
     [
-        ("lock", "Default: 10s."),
+        ("lock", "Default: 10s, plus twice the outage"),
         ("logs", "Default: 50."),
         ("watch", "Default: 200ms."),
         ("cluster cut", "Default: 100%."),

@@ -12,6 +12,7 @@ from peernode.protocol.core.effects import Stage
 from peernode.protocol.inputs import Input
 from peernode.protocol.limits import TOMBSTONE_AGE_S, TOMBSTONES_KEPT
 from peernode.protocol.membership.detector.evidence import TcpAckState
+from peernode.protocol.network_profile import Network
 from peernode.protocol.node import Node
 from peernode.protocol.types import LinkId
 
@@ -63,12 +64,15 @@ class Plan:
     """The fraction of puts that write ephemeral keys, which exist only while their node runs."""
     outbound_only: tuple[str, ...] = ()
     """The nodes behind a NAT: they can dial their peers, but their advertised address refuses connections."""
+    networks: tuple[Network, ...] = ()
+    """The network profile of each node, in the order of their names. The others are on a LAN."""
 
     def config_of(self, name: str, address: str) -> Config:
         tombstones = {"tombstones_kept": self.tombstones_kept, "tombstone_age_s": self.tombstone_age_s}
         return Config(
             name,
             address,
+            network={f"n{number}": it for number, it in enumerate(self.networks, 1)}.get(name, Network.LAN),
             sync_rows_max=self.sync_rows_max,
             snapshot_keys_min=self.snapshot_keys_min,
             checkpoint_origins_min=self.fold_min,

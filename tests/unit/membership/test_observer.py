@@ -128,7 +128,7 @@ def test_member_accepting_connections_is_no_longer_unreachable() -> None:
     assert [report.evidence for report in rig.observer.reports_to_send(2.0)] == [UNREACHABLE]
     rig.fail_dial("x", DialOutcome.STALLED, now_s=3.0)
 
-    assert rig.observer.has_urgent_reports(3.0, lambda node: True)
+    assert rig.observer.has_urgent_reports(3.0)
     assert [report.evidence for report in rig.observer.reports_to_send(3.0)] == [STALLED]
 
 
@@ -140,8 +140,9 @@ def test_stall_report_is_urgent_only_if_member_may_be_declared_dead(is_threatene
     """
     rig = unlinked()
     rig.fail_dial("x", DialOutcome.STALLED, now_s=2.0)
+    rig.observer.is_reported_failed = lambda node: is_threatened
 
-    assert rig.observer.has_urgent_reports(2.0, lambda node: is_threatened) is is_threatened
+    assert rig.observer.has_urgent_reports(2.0) is is_threatened
 
 
 def test_dial_failure_at_outdated_address_is_ignored() -> None:

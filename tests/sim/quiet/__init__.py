@@ -1,0 +1,1 @@
+"""Failure detection and traffic in idle clusters, with mixed network profiles."""
