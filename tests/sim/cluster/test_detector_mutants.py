@@ -209,7 +209,7 @@ def reports_never_expire(patch):
         before = self._latest_reports.get(observer, quorum.EMPTY_REPORT).reports
         reported_again = {report.subject for report in beat.reports}
         kept = [report for report in before if report.subject not in reported_again]
-        beat = msgspec.structs.replace(beat, reports=[*kept, *beat.reports])
+        beat = msgspec.structs.replace(beat, reports=[*kept, *beat.reports], confirmed=[])
         return original(self, observer, beat, now_s)
 
     def bench(self: MeshDetector, now_s: float) -> ObserverView:

@@ -38,6 +38,7 @@ from peernode.protocol.inputs import (
     Start,
     Tick,
 )
+from peernode.protocol.membership.heartbeats.link_pace import PING
 from peernode.protocol.node import Node
 from peernode.protocol.recovery.write_gate import next_identity
 from peernode.protocol.sharding.replicas.messages import ITEM_REGISTRY, ShardBulk, ShardControl
@@ -304,6 +305,8 @@ class Network:
 
 def item_types(send: Send) -> set[type]:
     """Return the types of the shard items in a frame."""
+    if send.frame == PING:
+        return set()
     header = read_header(send.frame[HEADER.size :]).header
     payload = REGISTRY.decode(REGISTRY.find(header.type, PROTOCOL_MAX), header.payload)
     items = payload.items if isinstance(payload, ShardControl | ShardBulk) else []

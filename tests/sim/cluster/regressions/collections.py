@@ -413,6 +413,7 @@ def string_returns_first() -> None:
     """
     script = CollectionScript()
     a, b, c = script.nodes
+    script.write_everywhere()
     script.isolate(b)
     script.isolate(c)
     script.clear(b, string=b"text")

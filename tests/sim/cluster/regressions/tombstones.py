@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from math import inf
 
 from peernode.protocol.inputs import Put
 
@@ -168,7 +169,8 @@ def refreshed_on_both_sides() -> None:
     cluster.delete_and_purge(d)
     cluster.heal()
     cluster.advance(CALM_S)
-    assert not any(host.node.components.replica.observers.compared for host in cluster.nodes), (
+    syncs = [host.node.components.sync_receiver for host in cluster.nodes]
+    assert not any(it.is_catching_up or it._retry_at_s < inf for it in syncs), (
         "outcome: no manifest is ever accepted"
     )
     expect(

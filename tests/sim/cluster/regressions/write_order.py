@@ -86,6 +86,8 @@ def seen_and_deleted() -> None:
     cluster.delete_and_purge(a, KEY)
     cluster.link(a, c)
     cluster.until(lambda: cluster.value(a), 30, "it is not back")
+    cluster.link(a, d)  # if `d` met `c` first, the delete would win against both writes
+    cluster.advance(CALM_S)
     cluster.heal()
     expect(cluster.visible_values(), PRESENT)
 
