@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from math import inf
 
 from peernode.protocol.inputs import Put
 
@@ -167,12 +166,14 @@ def refreshed_on_both_sides() -> None:
     refresh_all()
     cluster.delete_and_purge(b, b"out")
     cluster.delete_and_purge(d)
+    accepted = []
+    for reconciler in (host.node.components.sync_receiver.reconciler for host in cluster.nodes):
+        reconciler.reconcile = lambda *args, run=reconciler.reconcile: (
+            accepted.append(run(*args)) or accepted[-1]
+        )
     cluster.heal()
     cluster.advance(CALM_S)
-    syncs = [host.node.components.sync_receiver for host in cluster.nodes]
-    assert not any(it.is_catching_up or it._retry_at_s < inf for it in syncs), (
-        "outcome: no manifest is ever accepted"
-    )
+    require(accepted and all(accepted), f"outcome: not every manifest is accepted: {accepted}")
     expect(
         (
             cluster.visible_values() | cluster.visible_values(b"left") | cluster.visible_values(b"right")
