@@ -218,7 +218,8 @@ def test_slow_network_is_not_mistaken_for_a_firewall_or_overload(daemons: Daemon
         with b.connect() as node:
             node.put("large", os.urandom(100_000))
         doctor = partial(daemons.command, "--node", "a", "doctor")
-        text = wait_until(lambda: "connection to b is poor" in (report := doctor().stdout) and report)
+        wait_until(lambda: "connection to b is poor" in doctor().stdout)
+        text = doctor().stdout  # the link may have become poor between two checks of the first report
         assert ("round-trip time" in text, "firewall" in text, "ps, top" in text) == (True, False, False), (
             text
         )
