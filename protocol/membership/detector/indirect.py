@@ -102,7 +102,10 @@ class IndirectRules:
     def _overdue_s(self, member: Member) -> float:
         if member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED:
             return -inf
-        return max(member.last_seen_s, member.heard_until_s) + self._unlinked_s(member)
+        heard_s = (
+            member.heard_until_s - self._config.silence_s
+        )  # a peer's contact outlasts the member by that
+        return max(member.last_seen_s, heard_s) + self._unlinked_s(member)
 
     def _unlinked_s(self, member: Member) -> float:
         return max(self._config.unlinked_s, member.record.dead_after_s)

@@ -220,6 +220,8 @@ class Observer:
         has_new = False
         for node, active in self._dialer.linked():
             member = self._table.members.get(node)
+            if member is not None and active.timestamp_ms:
+                self.probe_address(turn, member)
             if active.via is not None:
                 continue  # its silence may be the relay's
             if turn.now.mono_s < active.last_rx_s + self._config.heartbeat_s:

@@ -28,7 +28,7 @@ PACKET_BYTES = 126
 DELAY_S = {Network.LAN: 0.0, Network.WAN: 0.04, Network.METERED: 0.15}
 TOLERATED_S = DEAD_AFTER_S | {Network.LAN: 0.8}
 DEAD_WITHIN_S = {Network.LAN: 2.6, Network.WAN: 27.0, Network.METERED: 164.0}
-SLOW_OBSERVER_S = 1.5
+SLOW_OBSERVER_S = 2.2
 """How much later a death is declared if an observer with a slower profile has to check the member first."""
 SITE_DEAD_WITHIN_S = 12.0
 

@@ -94,6 +94,23 @@ def test_a_crash_that_all_have_seen_is_known_at_once():
     assert swarm.sees(victim, MemberState.DEAD)
 
 
+def test_a_site_that_loses_power_after_a_ping_is_dead_in_time():
+    """The time for which a second observer has vouched for a silent site does not add to its time without a link."""
+    swarm = quiet("H H a b")
+    swarm.advance(1.05 - swarm.now % 1)
+    swarm.power_loss(swarm.sites[0])
+
+
+def test_address_probes_are_repeated_on_a_quiet_link():
+    """A member whose port was blocked when it joined is found to be dialable without waiting for a heartbeat."""
+    swarm = quiet("H a")
+    (hub,), (site,) = swarm.hubs, swarm.sites
+    swarm.site_of[site.name] = "H"
+    swarm.until(
+        lambda: swarm.views.member(hub.name, site.name).is_dialable, 20.0, "the address is not probed"
+    )
+
+
 def test_relays_avoid_a_metered_hub():
     """Sites reach each other through the hub that does not pay for traffic."""
     for networks, relay in (("metered lan", 1), ("lan metered", 0)):
