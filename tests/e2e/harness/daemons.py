@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from peernode.client import Client, NoDaemon
+from peernode.client import Client, PeernodeError
 from peernode.sandbox.launch import has_just_started
 
 from ...waiting import DEADLINE_S, wait_until
@@ -93,9 +93,9 @@ class Daemon:
         """Wait until the daemon, if it has a link and runs in this home directory, has synced since its start.
 
         Its `ready` line does not show that. A seed that was alone stops serving when the first daemon joins, until
-        it has pulled from that daemon, and the joiner can be ready earlier.
+        it has pulled from that daemon, and the joiner can be ready earlier. A daemon that refuses clients is skipped.
         """
-        with suppress(NoDaemon), self.connect() as node:
+        with suppress(PeernodeError), self.connect() as node:
             wait_until(lambda: not has_just_started(node), what=f"{self.name} to sync with a peer")
 
     @property

@@ -154,8 +154,9 @@ class QuietSwarm(NatSwarm):
         fastest = min(theirs, key=DEAD_AFTER_S.get)
         if DEAD_AFTER_S[fastest] > DEAD_AFTER_S[own]:
             return DEAD_WITHIN_S[fastest]
-        if host in self.sites:
-            return max(DEAD_WITHIN_S[it] - DEAD_AFTER_S[it] for it in theirs)
+        if (site := self.site_of[host.name]) != "H":
+            theirs = {self.network_of(it) for it in self.others(host) if self.site_of[it.name] in ("H", site)}
+            return max((DEAD_WITHIN_S[it] - DEAD_AFTER_S[it] for it in theirs - {Network.LAN}), default=0.0)
         return SLOW_OBSERVER_S * (theirs != {Network.LAN})
 
     def until_dead(self, host, within_s):

@@ -96,7 +96,7 @@ def test_a_crash_that_all_have_seen_is_known_at_once():
 
 def test_a_site_that_loses_power_after_a_ping_is_dead_in_time():
     """The time for which a second observer has vouched for a silent site does not add to its time without a link."""
-    swarm = quiet("H H a b")
+    swarm = quiet("H a a b")
     swarm.advance(1.05 - swarm.now % 1)
     swarm.power_loss(swarm.sites[0])
 
