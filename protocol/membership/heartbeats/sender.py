@@ -68,6 +68,7 @@ class Standing(msgspec.Struct, frozen=True):
 
     table: bytes = b""
     links: list[LinkId] = []
+    """The links whose peers this node's heartbeats echo."""
     reports: list[HeartbeatReport] = []
     neighbors: list[bytes] = []
     suspected: list[bytes] = []
@@ -253,7 +254,7 @@ class HeartbeatSender:
         )
         self._standing = Standing(
             self._table.digest,
-            [*self.links],
+            [link for link, it in self.links.items() if it.active.timestamp_ms],
             reports,
             [it[:PREFIX_BYTES] for it in choose_neighbors(self._me, [members[it.node] for it in trusted])],
             [it.node[:PREFIX_BYTES] for it in suspected][:HEARTBEAT_REPORTS_MAX],
