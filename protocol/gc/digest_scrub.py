@@ -81,9 +81,10 @@ class Scrubber(Component):
         """
         digests, in_flight = self._digests, self._digests.in_flight
         time_ms = min([time_ms, *(it.content_expiry_ms - 1 for it in in_flight)])
+        is_storing = self._replica.in_flight or self._replica.value_purge.is_pending
         if time_ms > digests.swept_ms:
             digests.expire(self._store, time_ms)
-        elif time_ms < digests.swept_ms - CLOCK_NOISE_MS and not self._replica.in_flight:
+        elif time_ms < digests.swept_ms - CLOCK_NOISE_MS and not is_storing:
             digests.revive(self._store, time_ms)
             self._replica.horizons.clamp_dead_since(time_ms)
             if self._last_step_ms < digests.as_of_ms:

@@ -14,7 +14,6 @@ import msgspec
 
 from ..clock import JUMP_HOLD_S, ClusterTime
 from ..core.component import Component
-from ..core.durability_queue import AwaitedCommit
 from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
@@ -45,7 +44,7 @@ class ExpiredValuePurger(Component):
         self._cluster = cluster
         self._started_s = now.mono_s
         self._durable_ms = replica.values_purged_ms
-        self._awaited_commit = AwaitedCommit()
+        self._awaited_commit = replica.value_purge
         self._staged_s = 0.0
         self._rows_max = VALUE_PURGE_ROWS_MAX
         self._next_expiry_ms = 0

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from peernode.protocol.core.rows import Entry
-from peernode.protocol.inputs import Delete, Put
+from peernode.protocol.inputs import Delete, Put, Tick
+from peernode.protocol.limits import TOMBSTONE_AGE_S
 
 from .hosts import Plan
 from .scenarios.membership import start_cluster
+from .scripted import ScriptedCluster
 from .simulation import Swarm
 
 YEAR_MS = 365 * 24 * 3600 * 1000
@@ -38,3 +40,17 @@ def test_node_with_reset_clock_does_not_resurrect_old_values() -> None:
         assert host.node is not None
         results = [host.node.queries.root_store.get("default", key, swarm.instant(host)) for key in KEYS]
         assert [it.value if isinstance(it, Entry) else it for it in results] == [b"new"] * 5 + [None] * 5
+
+
+def test_a_value_that_is_being_purged_does_not_return_with_the_clock() -> None:
+    """Cluster time jumps past an expiry and back while the value's purge is stored. Watchers must not see it again."""
+    cluster = ScriptedCluster(tombstone_age_s=TOMBSTONE_AGE_S)
+    host = cluster.nodes[0]
+    cluster.put(host, ttl_ms=5000)
+    cluster.advance(2)
+    for step_ms in (4000, -4000):
+        host.node.components.time._base_ms += step_ms
+        cluster.handle(host, Tick())
+    cluster.advance(1)
+    assert cluster.value(host) is None
+    cluster.watchers.at_quiet()

@@ -111,6 +111,16 @@ def test_address_probes_are_repeated_on_a_quiet_link():
     )
 
 
+def test_every_link_of_a_metered_member_is_known_to_its_peers():
+    """Before it becomes quiet, a metered member has echoed each of its links to each peer, so it may object later."""
+    for seed in range(3):
+        swarm = quiet("H H H H H", "lan metered", seed)
+        metered = swarm.hubs[1]
+        for peer in swarm.others(metered):
+            reports = peer.node.components.membership._mesh_detector._latest_reports
+            assert len(reports[metered.keys.node_id].echoes) == 4
+
+
 def test_relays_avoid_a_metered_hub():
     """Sites reach each other through the hub that does not pay for traffic."""
     for networks, relay in (("metered lan", 1), ("lan metered", 0)):
