@@ -43,8 +43,8 @@ def test_node_with_reset_clock_does_not_resurrect_old_values() -> None:
 
 
 def test_a_value_that_is_being_purged_does_not_return_with_the_clock() -> None:
-    """Cluster time jumps past an expiry and back while the value's purge is stored. Watchers must not see it again."""
-    cluster = ScriptedCluster(tombstone_age_s=TOMBSTONE_AGE_S)
+    """Cluster time jumps past an expiry and back during the value's purge. Watchers must not see it again."""
+    cluster = ScriptedCluster(tombstone_age_s=TOMBSTONE_AGE_S, jump_ms=4000)
     host = cluster.nodes[0]
     cluster.put(host, ttl_ms=5000)
     cluster.advance(2)
