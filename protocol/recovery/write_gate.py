@@ -239,8 +239,10 @@ class WriteGate(Component):
 
     def on_pull(self, turn: Turn, peer: NodeId, pull: Pull) -> None:
         """Use a peer's knowledge of this node to confirm the local store or to detect a rollback."""
+        versions = self._replica.versions
         knows_more = any(
-            lineage in self._lineages_to_check and seq > self._replica.versions.last_written_seq(lineage)
+            lineage in self._lineages_to_check
+            and (seq > versions.last_written_seq(lineage) or versions.was_skipped(lineage, seq))
             for lineage, seq in pull.known_seqs
         )
         knows_later = 0 < self._identity.previous_run < pull.known_run != self._identity.run

@@ -91,8 +91,13 @@ class VersionVector:
 
     def has_lost_writes(self, heads: Mapping[Origin, int]) -> bool:
         """Return whether the vector `heads` includes writes of this node that a disk rollback has lost."""
+        origin = self._skipped[0]
+        return self.was_skipped(origin[1], self.checkpoints.head_in(heads, origin))
+
+    def was_skipped(self, lineage: int, seq: int) -> bool:
+        """Return whether this run began by passing over `seq`. A peer knows such a number only after a rollback."""
         origin, head, first = self._skipped
-        return head < self.checkpoints.head_in(heads, origin) < first
+        return lineage == origin[1] and head < seq < first
 
     def is_reserved(self, entry: Entry) -> bool:
         """Return whether a durable reservation includes the sequence number and timestamp of a local entry.

@@ -12,26 +12,30 @@ from .scenarios.membership import start_cluster
 from .simulation import Swarm
 
 
-def write(swarm: Swarm, host: Host, prefix: str, keys: int = 5) -> None:
-    puts = [Put(lambda _: None, "default", f"{prefix}/{number}".encode(), b"v") for number in range(keys)]
+def write(swarm: Swarm, host: Host, prefix: str, keys: int = 5, **options) -> None:
+    puts = [Put(lambda _: None, "default", f"{prefix}/{it}".encode(), b"v", **options) for it in range(keys)]
     swarm.handle(host, *puts)
     swarm.advance(1.0)
 
 
 @pytest.mark.fast
-@pytest.mark.parametrize(("place", "late"), [(b"restored", 5), (b"here", 3), (b"here", 5)])
-def test_writes_before_and_after_a_restore_reach_all_nodes(place: bytes, late: int) -> None:
+@pytest.mark.parametrize(
+    ("place", "late", "in_memory"),
+    [(b"restored", 5, False), (b"here", 3, False), (b"here", 5, False), (b"here", 5, True)],
+)
+def test_writes_before_and_after_a_restore_reach_all_nodes(place: bytes, late: int, in_memory: bool) -> None:
     """No write is lost when a node is restored while its only peer is too stale to detect the rollback.
 
     If the data directory is recognizable as a copy, the node reuses no sequence number that the third node holds.
     If it is not, as with a snapshot of the whole disk, the rollback is detected when the third node returns. That
-    node knows higher sequence numbers or, if equally many were reused, holds different entries under them.
+    node knows higher sequence numbers or, if equally many were reused, holds different entries under them. If
+    the backup has a reservation for writes that are acknowledged from memory, it knows numbers that were skipped.
     """
     swarm = Swarm(1, Plan(nodes=3))
     n1, n2, n3 = swarm.hosts.values()
     n1.data_dir_id = b"here"
     start_cluster(swarm)
-    write(swarm, n1, "early")
+    write(swarm, n1, "early", in_memory=in_memory)
     backup, backup_id = n1.disk.copy(), n1.disk.get_meta(STORE_ID_META_KEY)
     swarm.crash(n2)
     write(swarm, n1, "forgotten")
