@@ -20,6 +20,13 @@ DEAD_AFTER_MIN_S, DEAD_AFTER_MAX_S = 2.0, 24 * 3600.0
 """The range of `Config.dead_after_s`. The failure detector itself needs nearly the minimum."""
 
 SLACK_MAX_S = 5.0
+PING_S, PING_MAX_S = 1.0, 30.0
+"""The range of the interval between pings to a neighbor. Within it, four pings fit into a tolerated outage."""
+
+
+def ping_interval_s(dead_after_s: float) -> float:
+    """Return the interval between signs of life on a link whose slower end tolerates an outage of this length."""
+    return min(max(PING_S, dead_after_s // 4), PING_MAX_S)
 
 
 def slack_s(dead_after_s: float) -> float:

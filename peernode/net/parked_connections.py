@@ -15,18 +15,20 @@ import trio
 from ..limits import STALLED_DIALS_MAX
 from .tcp_info import enable_keepalive, read_ack_state
 
-ACK_TIMEOUT_S = 3.5
-"""The time without a TCP acknowledgement after which the remote machine may be down."""
+ACK_TIMEOUT_KEEPALIVES = 3.5
+"""The time without a TCP acknowledgement after which the remote machine may be down, in keepalive intervals."""
 
 
 class StalledDials:
     """Open connections whose peer has not responded to the handshake, by dialled address."""
 
     def __init__(self) -> None:
-        self._socks: dict[str, trio.socket.SocketType] = {}
+        self._socks: dict[str, tuple[trio.socket.SocketType, float]] = {}
+        """Each connection, with its timeout for acknowledgements."""
 
-    async def hold(self, address: str, sock: trio.socket.SocketType) -> None:
+    async def hold(self, address: str, sock: trio.socket.SocketType, keepalive_s: int) -> None:
         """Keep a connection to a stalled peer open until data arrives or it breaks, and then close it."""
+        held = sock, ACK_TIMEOUT_KEEPALIVES * keepalive_s
         try:
             if (
                 address in self._socks
@@ -34,17 +36,17 @@ class StalledDials:
                 or read_ack_state(sock) is None
             ):
                 return
-            enable_keepalive(sock)
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(ACK_TIMEOUT_S * 1000))
-            self._socks[address] = sock
+            enable_keepalive(sock, keepalive_s)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, int(held[1] * 1000))
+            self._socks[address] = held
             await trio.lowlevel.wait_readable(sock)
         finally:
             sock.close()
-            if self._socks.get(address) is sock:
+            if self._socks.get(address) is held:
                 del self._socks[address]
 
     def is_stalled(self, address: str) -> bool:
         """Return whether a held connection to `address` is still acknowledged by TCP, but has had no response."""
-        sock = self._socks.get(address)
+        sock, timeout_s = self._socks.get(address, (None, 0.0))
         acks = read_ack_state(sock) if sock is not None else None
-        return acks is not None and acks.since_ack_s < ACK_TIMEOUT_S
+        return acks is not None and acks.since_ack_s < timeout_s

@@ -15,6 +15,7 @@ from peernode.protocol.core.effects import Dial, DialOutcome
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import DialFailed, Input, Probed
+from peernode.protocol.network_profile import ping_interval_s
 from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import NodeId
 from peernode.protocol.wire.hello import Hello
@@ -84,7 +85,7 @@ class OutboundConnector:
             connection = await self._connect_and_handshake(effect)
         except HandshakeTimeout as error:
             self._report_failure(effect, error.outcome, error.detail)
-            await self.stalled_dials.hold(effect.address, error.sock)
+            await self.stalled_dials.hold(effect.address, error.sock, self._keepalive_s(effect.node))
         except DIAL_ERRORS as error:
             if isinstance(error, ProtocolViolation):
                 self._node.close_counts[error.reason] += 1
@@ -115,6 +116,12 @@ class OutboundConnector:
                 error.sock.close()
             return _classify_error(error, effect)[1]
         return ""
+
+    def _keepalive_s(self, node: NodeId | None) -> int:
+        """Return the interval between the pings of a link to `node`, which a parked connection must not undercut."""
+        member = self._node.members.get(node) if node is not None else None
+        theirs_s = member.record.dead_after_s if member is not None else 0.0
+        return int(ping_interval_s(max(self._node.record.dead_after_s, theirs_s)))
 
     async def _connect_and_handshake(self, effect: Dial) -> tuple[TlsStream, HandshakeResult] | None:
         """Connect to a peer and perform the handshake.

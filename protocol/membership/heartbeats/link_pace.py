@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from ...config import Config
-from ...network_profile import slack_s
+from ...network_profile import PING_S, ping_interval_s, slack_s
 from ...types import NodeId
 from ...wire.frames import FrameKind, frame
 from ..record import MemberRecord
@@ -15,8 +15,6 @@ from ..topology.dialer import ActiveLink
 QUIET_SINCE = 7
 PING = frame(FrameKind.ENVELOPE, b"")
 
-PING_S, PING_MAX_S = 1.0, 30.0
-"""The range of the interval between pings to a neighbor. Within it, four pings fit into a tolerated outage."""
 QUIET_HEARTBEAT_S, METERED_HEARTBEAT_S = 60.0, 600.0
 """The interval between the heartbeats on an idle link. They keep the clocks measured and the replicas compared."""
 KEEP_MAPPING_S = 55.0
@@ -49,7 +47,7 @@ class LinkPace:
         dead_after_s = max(own.dead_after_s, theirs.dead_after_s)
         self.is_metered = (own.is_metered or theirs.is_metered) and is_mesh and not self.is_old
         self.is_watched = is_chosen or self.is_chosen_by_peer
-        self.ping_s = min(max(PING_S, dead_after_s // 4), PING_MAX_S)
+        self.ping_s = ping_interval_s(dead_after_s)
         self.heartbeat_s = METERED_HEARTBEAT_S if self.is_metered else QUIET_HEARTBEAT_S
         self.credit_s = self._slack_s = slack_s(dead_after_s)
         if is_mesh and not self.is_old:

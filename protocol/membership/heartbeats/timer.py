@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import ceil
 
 from ...config import Config
-from .link_pace import PING_S
+from ...network_profile import PING_S
 
 TIMER_ERROR_S = 0.05
 
