@@ -117,7 +117,7 @@ async def _connect_first(
     if errors and not other_errors:
         raise DialError(DialOutcome.REFUSED, "connection refused")
     reason = describe_connect_error(other_errors[0]) if other_errors else "the host name has no address"
-    raise DialError(DialOutcome.UNREACHABLE, reason)
+    raise DialError(DialOutcome.UNREACHABLE, reason) from next(iter(other_errors), None)
 
 
 def describe_connect_error(error: OSError) -> str:

@@ -89,7 +89,8 @@ class OutboundConnector:
         except DIAL_ERRORS as error:
             if isinstance(error, ProtocolViolation):
                 self._node.close_counts[error.reason] += 1
-            self._report_failure(effect, *_classify_error(error, effect))
+            refusal = await self._refusal(effect, error)
+            self._report_failure(effect, *_classify_error(refusal or error, effect))
         else:
             if connection is None:
                 return
@@ -116,6 +117,21 @@ class OutboundConnector:
                 error.sock.close()
             return _classify_error(error, effect)[1]
         return ""
+
+    async def _refusal(self, effect: Dial, error: Exception) -> DialError | None:
+        """If the peer has cut a dial short, connect once more, and return the error if the port is closed now.
+
+        A dying process may close its links before its port, so that its kernel accepts the redial and then resets it.
+        The result of a probe stays as it is, because it shows that the port was open.
+        """
+        if effect.probe or not isinstance(error.__cause__, ConnectionError | ssl.SSLEOFError):
+            return None
+        on_socket = partial(self._owner.inject_faults, peer=effect.node, dialled=effect.address)
+        try:
+            (await connect(effect.address, effect.timeout_s, on_socket)).close()
+        except DialError as again:
+            return again if again.outcome is DialOutcome.REFUSED else None
+        return None
 
     def _keepalive_s(self, node: NodeId | None) -> int:
         """Return the interval between the pings of a link to `node`, which a parked connection must not undercut."""

@@ -6,7 +6,9 @@ The drills in tests/sim/cluster check the detection times in virtual time, and t
 from __future__ import annotations
 
 import os
+import re
 import signal
+import subprocess
 import time
 from typing import Any
 
@@ -14,6 +16,7 @@ import pytest
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, Daemons
+from ..harness.patched_daemon import patched
 
 
 def cluster(daemons: Daemons, size: int) -> list[Daemon]:
@@ -130,3 +133,17 @@ def uptime_ms(node: Daemon) -> int:
     with node.connect() as client:
         uptime: int = client.status()["uptime_ms"]
     return uptime
+
+
+def test_dial_that_a_crash_resets_counts_as_refused(daemons: Daemons) -> None:
+    """A dying process closes its links before its port, so the first redial is often accepted and then reset."""
+    a, b = cluster(daemons, 2)
+    address = b.address
+    os.kill(b.pid, signal.SIGSTOP)
+    a.kill()
+    patient = patched("from peernode.runtime import outbound\noutbound.HANDSHAKE_S = 600.0")
+    a.spawn("--log-level", "debug", prefix=patient)
+    wait_until(lambda: subprocess.check_output(["ss", "-Htn", "state", "established", "dst", address]))
+    b.kill()
+    outcomes = wait_until(lambda: re.findall(r"dial\.failed .* outcome=(\w+)", a.log.read_text()))
+    assert outcomes[0] == "refused"
