@@ -29,6 +29,14 @@ def ping_interval_s(dead_after_s: float) -> float:
     return min(max(PING_S, dead_after_s // 4), PING_MAX_S)
 
 
+def is_return_urgent(silent_s: float, tolerated_s: float) -> bool:
+    """Return whether a metered node dials at the usual rate, after this much of a tolerated outage.
+
+    It does so at the beginning, because most outages are short, and at the end, to be back in time.
+    """
+    return silent_s <= tolerated_s and min(silent_s, tolerated_s - silent_s) <= DEAD_AFTER_S[Network.METERED]
+
+
 def slack_s(dead_after_s: float) -> float:
     """Return how late a sign of life may be on a slow link. After an outage, it is also the time to reconnect."""
     return min(dead_after_s / 4, SLACK_MAX_S)

@@ -25,6 +25,7 @@ from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..inputs import AddressChanged, DialFailed, Probed
 from ..keyspaces.voter_identity import VoterCandidate
+from ..network_profile import is_return_urgent
 from ..types import Instant, Keys, LinkId, NodeId, Payload
 from ..wire.hello import EstablishedLink
 from .admission.revocation import Revocations
@@ -249,13 +250,17 @@ class Membership(Component):
         if member is not None and member.state is not MemberState.LEFT:
             self._observer.on_dial_failed(turn, member, failed)
             self._detector.request_evaluation()
-        if member is None or member.state in GONE_STATES:
+        # A site without links learns only from its own dials that its hub is back.
+        is_alone = self._record.is_metered and not self.dialer.by_link
+        may_return = is_alone and failed.outcome is not DialOutcome.UNEXPECTED_PEER
+        if member is None or (member.state in GONE_STATES and not may_return):
             self.dialer.schedule_dead_redial(node, now_s, self._overlay.dialer_count(node))
         else:
             backoff_max_s = self._config.redial_max_s
             if failed.outcome is DialOutcome.STALLED:
                 backoff_max_s = self._config.redial_stalled_s
-            is_long = now_s > member.last_seen_s + max(self._config.outage_s, member.record.dead_after_s)
+            tolerated_s = max(self._config.outage_s, member.record.dead_after_s)
+            is_long = not is_return_urgent(now_s - member.last_seen_s, tolerated_s)
             pause_s = METERED_REDIAL_S if is_long and self._record.is_metered else 0.0
             self.dialer.schedule_redial(
                 node, now_s, backoff_max_s, had_contact=member.had_contact, pause_s=pause_s

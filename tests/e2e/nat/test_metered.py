@@ -7,6 +7,8 @@ import re
 import signal
 import subprocess
 
+import pytest
+
 from ...waiting import wait_until
 from ..harness.nat import Internet
 from ..harness.patched_daemon import patched
@@ -14,6 +16,17 @@ from ..harness.patched_daemon import patched
 
 def start_site(net: Internet, prefix: tuple[str, ...] = ()) -> None:
     net.start("hub").spawn("a", "--network", "metered", "--log-level", "debug", prefix=prefix)
+    net.await_alive()
+
+
+@pytest.mark.parametrize("stop", ["kill", "terminate"])
+def test_site_returns_to_its_restarted_hub(net: Internet, stop: str) -> None:
+    """The hub cannot dial the site, so the site must not treat it as a dead member that will call back."""
+    start_site(net)
+    getattr(net["hub"], stop)()
+    net.await_states("a", {"hub": "dead" if stop == "kill" else "left"})
+    wait_until(lambda: net["a"].log.read_text().count("outcome=refused") > 3)
+    net.respawn("hub")
     net.await_alive()
 
 

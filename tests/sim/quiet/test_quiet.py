@@ -6,6 +6,7 @@ from math import inf
 
 import pytest
 
+from peernode.protocol.config import Config
 from peernode.protocol.membership.detector.indirect import IndirectRules
 from peernode.protocol.membership.detector.quorum import ObserverReport, ObserverView
 from peernode.protocol.membership.heartbeats import sender
@@ -60,6 +61,23 @@ def test_a_metered_site_stays_within_its_budget(layout):
         assert all(swarm.now - max(it.arrived.values()) < 57 for it in site.pipes.values())
     assert total <= 5
     assert not swarm.views.said
+
+
+def test_a_long_tolerated_outage_is_not_spent_dialing(monkeypatch):
+    """A metered site dials its lost hub rarely, and still returns in time from the longest outage that it allows."""
+    monkeypatch.setattr(Config, "outage_s", 900.0)
+    swarm = quiet("H a", "metered metered")
+    (hub,), (site,), dials = swarm.hubs, swarm.sites, []
+    dial = swarm._dial
+    monkeypatch.setattr(swarm, "_dial", lambda host, *rest: (dials.append(host), dial(host, *rest)))
+    swarm.block((hub.name, site.name), (site.name, hub.name))
+    swarm.advance(200)
+    dials.clear()
+    swarm.advance(500)
+    assert 0 < dials.count(site) * 120 / 500 * 0.0864 < 1  # in MB a day, with 120 bytes for each attempt
+    swarm.advance(200)
+    swarm.blocked.clear()
+    swarm.until(swarm.is_settled, 5.0, "the site is not back")
 
 
 def test_a_write_costs_each_node_few_messages():
