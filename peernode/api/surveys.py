@@ -10,13 +10,13 @@ from peernode.protocol.errors import Outcome
 from .api import Api
 
 
-def survey_stores(api: Api, on_survey: Callable[[Survey], None]) -> None:
+def survey_stores(api: Api, on_survey: Callable[[Survey], None], *, checks_links: bool = False) -> None:
     """Ask the members about their stores. A node that is unable to ask, as on a full disk, has reached none."""
 
     def on_outcome(outcome: Outcome) -> None:
         on_survey(outcome if isinstance(outcome, Survey) else api.node.survey_without_peers())
 
-    api.dispatch(SurveyStores(on_outcome))
+    api.dispatch(SurveyStores(on_outcome, checks_links))
 
 
 def with_indirect_peers(api: Api, proceed: Callable[[], None]) -> None:

@@ -27,15 +27,20 @@ class StoreReport(Payload, frozen=True):
 
 
 class AskStores(Payload, frozen=True):
-    """Requests `StoreReports` that cover every write which the receiver has acknowledged so far."""
+    """Requests `StoreReports` that cover every write which the receiver has acknowledged so far.
+
+    With `checks_links`, the receiver first tries its links, because an idle one may have broken unnoticed.
+    """
 
     survey: Counter
+    checks_links: bool
 
 
 class StoreReports(Payload, frozen=True):
     """Some of the `total` reports that answer a survey.
 
-    `abstains` means that the sender cannot vote at present. `unlinked` lists the members that it cannot reach.
+    `abstains` means that the sender cannot vote at present. `unlinked` lists the members that it cannot reach, and
+    `relayed` those that it reaches only through a relay. `relays` means that it relays for others.
     """
 
     survey: Counter
@@ -43,6 +48,8 @@ class StoreReports(Payload, frozen=True):
     total: Counter
     abstains: bool
     unlinked: Annotated[list[Id32], msgspec.Meta(max_length=MEMBERS_MAX)]
+    relayed: Annotated[list[Id32], msgspec.Meta(max_length=MEMBERS_MAX)]
+    relays: bool
 
 
 ROUTES = (

@@ -70,6 +70,14 @@ class StopCheck:
             verdict.reasons.append(
                 "this node awaits its first sync, and may not know all keyspaces and shards"
             )
+        if not self._has_other_relay(survey) and (
+            cut_off := [it for it in survey.paths if survey.without_other_relay(it)]
+        ):
+            names = short_list(sorted(map(self._label_of, cut_off)))
+            verdict.warnings.append(
+                f"{names} would lose their paths to each other, and any majority or shard that needs them, "
+                "because no other member can relay"
+            )
         for definition in self._root.keyspaces.all():
             if definition.id in self._root.keyspaces.sharded:
                 self._check_shards(verdict, definition, own, survey)
@@ -169,9 +177,22 @@ class StopCheck:
         return f"would be unavailable on {self._cut_off_text(cut_off, 'another replica')}" if cut_off else ""
 
     def _needing_me(self, survey: Survey, servers: Collection[NodeId], needed: int) -> list[NodeId]:
-        """Return the members that reach exactly as many of `servers` as they need, with this node among them."""
-        reached = {node: {*servers} - unlinked for node, unlinked in survey.unlinked.items()}
-        return [node for node, it in reached.items() if self._map.me in it and len(it) == needed]
+        """Return the members that reach enough of `servers` only with this node, as one of them or as a relay."""
+        needing, has_other_relay = [], self._has_other_relay(survey)
+        for node, paths in survey.paths.items():
+            reached = {*servers} - paths.unlinked
+            lost = survey.without_other_relay(node) if has_other_relay else set()
+            if len(reached - lost - {self._map.me}) < needed <= len(reached):
+                needing.append(node)
+        return needing
+
+    def _has_other_relay(self, survey: Survey) -> bool:
+        """Return whether another member relays, or may do so once it is back. If not, waiting would not help."""
+        members = self._membership.table.members
+        absent = (members[it].record for it in survey.unreached if it in members)
+        return any(it.relays for it in survey.paths.values()) or any(
+            not (it.is_behind_nat or it.departed) for it in absent
+        )
 
     def _cut_off_text(self, members: Iterable[NodeId], target: str) -> str:
         return f"{short_list(sorted(map(self._label_of, members)))}, which cannot reach {target}"

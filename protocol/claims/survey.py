@@ -3,6 +3,9 @@
 Heartbeats and the shard directory describe the past. A claim about every write that was acknowledged before a request
 needs reports that were made after it. One survey runs at a time, for all requests that arrived before it began.
 
+An idle link can be broken for minutes before its ends notice. If a request depends on the links between the other
+members, each of them first asks its peers for a heartbeat, and counts only the links on which one is echoed.
+
 A member of an earlier version cannot be asked, and is described by what it has announced. In a cluster that is too
 large for a full mesh, this node's neighbors and the holders of shards stand for all members.
 """
@@ -12,6 +15,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from math import inf
+from typing import NamedTuple
 
 from ..core.completeness import COMPLETENESS_SINCE, Completeness
 from ..core.component import Component, InputHandler, MessageHandler, by_link
@@ -45,9 +49,21 @@ TOO_MANY_SURVEYS = RequestError(
 
 
 class SurveyStores(Input, frozen=True):
-    """Ask the members about their stores. Answered by `Survey` or `RequestError`."""
+    """Ask the members about their stores. Answered by `Survey` or `RequestError`.
+
+    `checks_links` makes `Survey.paths` rest on fresh evidence, at the cost of a heartbeat on every link.
+    """
 
     ref: object
+    checks_links: bool = False
+
+
+class Paths(NamedTuple):
+    """The members that one member cannot reach, those that it reaches through a relay, and whether it is a relay."""
+
+    unlinked: set[NodeId]
+    relayed: set[NodeId]
+    relays: bool
 
 
 class Survey(Outcome, frozen=True):
@@ -61,12 +77,23 @@ class Survey(Outcome, frozen=True):
     unreached: list[NodeId]
     inferred: set[NodeId]
     voters: set[NodeId]
-    unlinked: dict[NodeId, set[NodeId]]
-    """For each member that answered, the members that it cannot reach."""
+    paths: dict[NodeId, Paths]
+    """The paths of each member that answered."""
     last_pull: int = 0
 
     def of(self, store: StoreId) -> dict[NodeId, StoreReport]:
         return self.reports.get(store, {})
+
+    def without_other_relay(self, node: NodeId) -> set[NodeId]:
+        """Return the indirect peers of a member to which no relay leads, other than the node that has asked."""
+        own = self.paths[node]
+        # For each relay that this member has a link to, the members that the relay has no link to.
+        gaps = [
+            it.unlinked | it.relayed
+            for relay, it in self.paths.items()
+            if it.relays and relay not in own.unlinked | own.relayed and node not in it.unlinked
+        ]
+        return {peer for peer in own.relayed - own.unlinked if all(peer in it for it in gaps)}
 
 
 class Surveyor(Component):
@@ -83,13 +110,16 @@ class Surveyor(Component):
         self._root, self._membership, self._map, self._local = root, membership, shard_map, local
         self._abstains = abstains
         self._number = 0
-        self._refs: list[object] = []
-        self._next_refs: list[object] = []
+        self._requests: list[SurveyStores] = []
+        self._next_requests: list[SurveyStores] = []
+        self._checks_links = False
         self._awaited: dict[NodeId, LinkId | None] = {}
         """The members that have yet to answer, each with the link on which it was asked."""
         self._parts: dict[NodeId, list[StoreReport]] = {}
         self._result = Survey({}, [], set(), set(), {})
-        self._until_s = self._deadline_s = inf
+        self._until_s = self._deadline_s = self._answer_at_s = inf
+        self._checking: dict[LinkId, tuple[AskStores, float]] = {}
+        """The surveys of peers that wait for the check of this node's links, each with the time of its arrival."""
 
     def own_reports(self) -> dict[StoreId, StoreReport]:
         """Describe this node's stores as they will be once all staged rows are durable. A witness has none."""
@@ -121,27 +151,30 @@ class Surveyor(Component):
 
     @property
     def deadline_s(self) -> float:
-        return self._deadline_s
+        return min(self._deadline_s, self._answer_at_s)
 
     def tick(self, turn: Turn) -> None:
         if turn.now.mono_s >= self._deadline_s:
             self._advance(turn)
+        if turn.now.mono_s >= self._answer_at_s:
+            self._answer_checked(turn)
 
     # The node that asks
 
     def _on_request(self, turn: Turn, request: SurveyStores) -> None:
-        if len(self._next_refs) >= SURVEY_REQUESTS_MAX:
+        if len(self._next_requests) >= SURVEY_REQUESTS_MAX:
             turn.emit(Reply(request.ref, TOO_MANY_SURVEYS))
             return
-        self._next_refs.append(request.ref)
-        if not self._refs:
+        self._next_requests.append(request)
+        if not self._requests:
             self._begin(turn)
 
     def _begin(self, turn: Turn) -> None:
-        self._refs, self._next_refs, self._number = self._next_refs, [], self._number + 1
+        self._requests, self._next_requests, self._number = self._next_requests, [], self._number + 1
+        self._checks_links = any(it.checks_links for it in self._requests)
         last_pull = self._root.sync_receiver.pulls.last_id
         self._result, self._parts = Survey(defaultdict(dict), [], set(), set(), {}, last_pull), {}
-        self._until_s = turn.now.mono_s + self._root.config.survey_s
+        self._until_s = turn.now.mono_s + self._root.config.survey_s * (2 if self._checks_links else 1)
         self._awaited = dict.fromkeys(self._members_to_ask())
         self._advance(turn)
 
@@ -174,7 +207,7 @@ class Surveyor(Component):
     def _ask(self, turn: Turn, member: Member, link: PeerLink) -> None:
         if link.established.version >= COMPLETENESS_SINCE:
             self._awaited[member.node], self._parts[member.node] = link.id, []
-            turn.send((link.id,), AskStores(self._number))
+            turn.send((link.id,), AskStores(self._number, self._checks_links))
         else:
             self._result.inferred.add(member.node)
             reports = [] if member.record.witness else list(self._infer_reports(member))
@@ -207,7 +240,8 @@ class Surveyor(Component):
                 if link.peer in self._root.sync_receiver.pulls.damaged:  # see `Claims.members_ahead`
                     self._root.sync_receiver.pull(turn, link.id)
         if len(reports) >= min(message.total, LOCAL_REPLICAS_MAX + 1):
-            self._result.unlinked[link.peer] = {*map(NodeId, message.unlinked)}
+            unlinked, relayed = {*map(NodeId, message.unlinked)}, {*map(NodeId, message.relayed)}
+            self._result.paths[link.peer] = Paths(unlinked, relayed, message.relays)
             self._accept(link.peer, reports, abstains=message.abstains)
             if not self._awaited:
                 self._advance(turn)
@@ -225,11 +259,11 @@ class Surveyor(Component):
 
     def _finish(self, turn: Turn) -> None:
         self._map.refresh(turn.now.mono_s)
-        result, refs = self._with_own(self._result), self._refs
-        self._refs, self._parts, self._result = [], {}, Survey({}, [], set(), set(), {})
-        for ref in refs:
-            turn.emit(Reply(ref, result))
-        if self._next_refs:
+        result, requests = self._with_own(self._result), self._requests
+        self._requests, self._parts, self._result = [], {}, Survey({}, [], set(), set(), {})
+        for request in requests:
+            turn.emit(Reply(request.ref, result))
+        if self._next_requests:
             self._begin(turn)
 
     def _with_own(self, survey: Survey) -> Survey:
@@ -240,7 +274,43 @@ class Surveyor(Component):
     # The members that answer
 
     def _on_ask(self, turn: Turn, link: LinkId, ask: AskStores) -> None:
-        reports, abstains, unlinked = self.own_reports(), self._abstains(), self._unlinked(turn.now.mono_s)
+        if not ask.checks_links:
+            self._answer(turn, link, ask, unconfirmed=set())
+            return
+        now_s = turn.now.mono_s
+        self._checking[link] = ask, now_s
+        for node in sorted(self._unconfirmed(link, now_s, now_s)):
+            self._membership.heartbeats.ask(node, now_s, at_once=True)
+        self._answer_checked(turn)
+
+    def _answer_checked(self, turn: Turn) -> None:
+        """Answer the surveys for which every link has been confirmed, or has had its time."""
+        now_s = turn.now.mono_s
+        for link, (ask, since_s) in list(self._checking.items()):
+            unconfirmed = self._unconfirmed(link, since_s, now_s)
+            if not unconfirmed or now_s >= since_s + self._root.config.survey_s:
+                del self._checking[link]
+                if link in self._root.links:
+                    self._answer(turn, link, ask, unconfirmed)
+        self._answer_at_s = now_s + CHECK_S if self._checking else inf
+
+    def _unconfirmed(self, asked_on: LinkId, since_s: float, now_s: float) -> set[NodeId]:
+        """Return the peers whose links count as live, but have echoed no heartbeat that was sent after `since_s`."""
+        membership = self._membership
+        return {
+            node
+            for node, active in membership.dialer.linked()
+            if active.link != asked_on
+            and active.echoed_ms < int(since_s * 1000)
+            and not membership.dialer.overlay.links_on_demand(node)
+            and membership.is_reachable(node, now_s)
+        }
+
+    def _answer(self, turn: Turn, link: LinkId, ask: AskStores, unconfirmed: set[NodeId]) -> None:
+        reports, abstains = self.own_reports(), self._abstains()
+        unlinked: list[bytes] = [*sorted({*self._unlinked(turn.now.mono_s), *unconfirmed})]
+        relayed: list[bytes] = [*sorted(self._membership.dialer.overlay.routes)]
+        relays = self._membership.routes.relays
         parts: list[list[StoreReport]] = [[]]
         size = 0
         for report in reports.values():
@@ -250,9 +320,10 @@ class Surveyor(Component):
             parts[-1].append(report)
             size += len(report.heads)
         for part in parts:
-            turn.send_after_commit((link,), StoreReports(ask.survey, part, len(reports), abstains, unlinked))
+            message = StoreReports(ask.survey, part, len(reports), abstains, unlinked, relayed, relays)
+            turn.send_after_commit((link,), message)
 
-    def _unlinked(self, now_s: float) -> list[bytes]:
+    def _unlinked(self, now_s: float) -> list[NodeId]:
         """Return the members that have not left, and that a request from this node would not reach."""
         members = sorted(self._membership.table.members.items())
         return [

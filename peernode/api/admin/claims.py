@@ -36,12 +36,16 @@ class SyncWait(Params, frozen=True):
 
 
 async def settled_survey(
-    api: Api, own: OwnReports, has_obstacle: Callable[[OwnReports, Survey], object]
+    api: Api,
+    own: OwnReports,
+    has_obstacle: Callable[[OwnReports, Survey], object],
+    *,
+    checks_links: bool = False,
 ) -> Survey:
     """Survey the members until this node could stop, or for `STOP_CHECK_S`, and return the last survey."""
     deadline_s = trio.current_time() + STOP_CHECK_S
     while True:
-        survey: Survey = await result_of(partial(survey_stores, api))
+        survey: Survey = await result_of(partial(survey_stores, api, checks_links=checks_links))
         if not has_obstacle(own, survey) or trio.current_time() >= deadline_s:
             return survey
         await trio.sleep(CLAIM_POLL_S)
@@ -52,7 +56,9 @@ def ok_to_stop(api: Api, _: NoParams, respond: Responder[OkToStop]) -> None:
     own, check = api.node.own_reports(), api.node.stop_check
 
     async def judge() -> None:
-        survey = await settled_survey(api, own, lambda *evidence: check.verdict(*evidence).reasons)
+        survey = await settled_survey(
+            api, own, lambda *evidence: check.verdict(*evidence).reasons, checks_links=True
+        )
         reasons, warnings = check.verdict(own, survey)
         if (
             not reasons

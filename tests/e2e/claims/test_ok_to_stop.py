@@ -10,10 +10,11 @@ import pytest
 
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.clusters import Cluster, WriteLoad
-from ..harness.daemons import Daemons, environment
+from ..harness.daemons import Daemons, cut, environment
 from ..harness.ordering import await_first_syncs, await_keyspaces
 
 WAIT = ("ok-to-stop", "--wait", "50s")
+ALLOWED = {"ok": True, "reasons": [], "warnings": []}
 
 
 @pytest.mark.fast
@@ -89,6 +90,53 @@ def test_remaining_members_must_reach_each_other(cluster: Cluster) -> None:
         return any("bank" in it for it in reasons) and any("big" in it for it in reasons)
 
     wait_until(has_both_reasons, what="a refusal for the majority and for the shards")
+
+
+@pytest.mark.parametrize("network", ["wan", "metered"])
+def test_idle_links_are_tried(daemons: Daemons, network: str) -> None:
+    """A link between the remaining members counts only if it works now, although it is not suspected yet."""
+    a = daemons("a").start()
+    b, c = daemons("b"), daemons("c")
+    for daemon in (b, c):
+        daemon.faults.write_text("{}")
+        daemon.start("--seed", a.address, "--network", network)
+    daemons.await_links()
+    with a.connect() as node:
+        wait_until(lambda: len(node.members()) == 3, what="all member records")
+        node.create_keyspace("bank", "coordinated", voters=["a", "b", "c"])
+        wait_until(lambda: node.call("node.ok_to_stop")["ok"], what="ok-to-stop")
+
+        cut(b, c)
+        cut(c, b)
+
+        assert "which cannot reach enough of the others" in str(node.call("node.ok_to_stop")["reasons"])
+
+
+def test_last_running_hub_is_needed(cluster: Cluster) -> None:
+    """Voters behind NAT need one of two hubs to reach each other, although the hub has no vote."""
+    cluster.up(4, behind_nat=2)
+    (node,) = cluster.clients("n1")
+    node.timeout_s = DEADLINE_S
+    node.create_keyspace("bank", "coordinated", voters=["n2", "n3", "n4"])
+    wait_until(lambda: node.call("node.ok_to_stop") == ALLOWED, what="ok-to-stop")
+
+    cluster.kill(["n2"])
+
+    refusal = "majority of its voters on n3, n4, which cannot reach"
+    wait_until(lambda: refusal in str(node.call("node.ok_to_stop")["reasons"]), what="the refusal")
+
+
+def test_only_hub_is_a_warning(cluster: Cluster) -> None:
+    """A single hub has no redundancy to wait for, so it may stop, and is told what that interrupts."""
+    cluster.up(3, behind_nat=2)
+    hub, site = cluster.clients("n1", "n2")
+    hub.timeout_s = site.timeout_s = DEADLINE_S
+    hub.create_keyspace("bank", "coordinated", voters=["n1", "n2", "n3"])
+
+    report = wait_until(lambda: (it := hub.call("node.ok_to_stop"))["ok"] and it, what="ok-to-stop")
+
+    assert "n2, n3 would lose their paths to each other" in str(report["warnings"])
+    wait_until(lambda: site.call("node.ok_to_stop") == ALLOWED, what="ok-to-stop on a site")
 
 
 def test_continuous_writes(cluster: Cluster) -> None:
