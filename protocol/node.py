@@ -119,11 +119,10 @@ class Node:
         """Undo the writes since a savepoint of the current turn. Their requests get no response."""
         self._all.on_rollback(savepoint.turn, savepoint.roll_back())
 
-    def hurry_scrubs(self) -> None:
-        """Finish the running scrubs of all stores at full pace, because the database shows signs of damage."""
-        self.components.replica.digests.hurry_scrub()
-        for shard in self.components.sharding.replicas.replicas.values():
-            shard.components.replica.digests.hurry_scrub()
+    def on_damage(self) -> None:
+        """Scrub all stores at full pace, because the database shows signs of damage. That leads to their repair."""
+        self.components.scrubber.on_damage()
+        self.components.sharding.supervisor.on_damage()
 
     def keepalive(self) -> Effect:
         """Return a message that shows all peers that this node is running. It may be sent in the middle of a turn.

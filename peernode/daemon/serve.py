@@ -175,7 +175,7 @@ async def serve(
                 nursery=nursery,
             )
             runtime.faults, runtime.integrity_checker = setup.faults, checks
-            checks.watch_for_damage(node.hurry_scrubs)
+            checks.watch_for_damage(node.on_damage)
             nursery.start_soon(checks.run)
             runtime.committer = (setup.new_committer or start_thread)(
                 writer, runtime.on_commit_outcome, nursery

@@ -463,6 +463,7 @@ class Runtime:
 
     def _store_altered(self, altered: StoreAltered) -> None:
         """Handle a mismatch between the stored rows and their digests: record data loss, and check the database."""
+        self.reader.on_altered()
         self.blobs.on_entries_lost()
         wall_ms, has_members = self.environment.now().wall_ms, self.node.root_store.collections.has_rows
         on_checked = self.losses.on_altered(altered, self.corrupt_keys, wall_ms, has_members=has_members)

@@ -56,6 +56,10 @@ class StoreReader(TableReader):
                 del self._shared.overlays[purge.replica]
                 self._cache.discard_store(purge.replica << KEYSPACE_BITS)
 
+    def on_altered(self) -> None:
+        """Empty the cache, because it may hold entries that the disk has lost, and a repair would skip those."""
+        self._cache.clear()
+
     def on_applied(self, segment: int) -> None:
         """Release the journaled rows of the segments up to this one, which the database now contains."""
         for overlay in self._shared.overlays.values():

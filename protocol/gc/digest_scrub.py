@@ -40,20 +40,37 @@ class Scrubber(Component):
         self._pause_until_s = 0.0
         self._next_scrub_s = 0.0
         """When the next scrub is due."""
+        self._has_new_damage = False
+
+    @property
+    def is_at_rest(self) -> bool:
+        """Whether no scrub is running, and no damage calls for one."""
+        return self._digests.scrub.is_complete and not self._has_new_damage
+
+    def on_damage(self) -> None:
+        """Scrub at full pace from the beginning, once the running pass has ended, which may be past the damage.
+
+        Until then the digests describe what was written, and match those of the peers that could repair it.
+        """
+        self._digests.hurry_scrub()
+        self._has_new_damage = self._digests.scrub.steps > 0
 
     def scrub_step(self, turn: Turn) -> None:
         """Hash the next part of the store, if a scrub is running or due."""
         digests = self._digests
         if digests.scrub.is_complete:
-            if turn.now.mono_s < self._next_scrub_s:
+            if turn.now.mono_s < self._next_scrub_s and not self._has_new_damage:
                 return
-            digests.restart_scrub(is_urgent=False)
+            digests.restart_scrub(is_urgent=self._has_new_damage)
+            self._has_new_damage = False
         if turn.now.mono_s < self._pause_until_s and self._may_pause:
             return
         self._pause_until_s, had_row_digest = turn.now.mono_s + SCRUB_PAUSE_S, digests.has_row_digest
+        had_new_damage = self._has_new_damage
         discrepancy = digests.scrub_step(
             self._store, self._replica.staged_entries(), self._replica.staging.dropped
         )
+        self._has_new_damage = had_new_damage  # what this pass has just found needs no further one
         if discrepancy is None:
             return
         self._next_scrub_s = turn.now.mono_s + SCRUB_INTERVAL_S

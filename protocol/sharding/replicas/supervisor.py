@@ -91,6 +91,14 @@ class ShardSupervisor(Component):
         if turn.now.mono_s >= self._retry_at_s + self._config.shard_check_s or was_pending:
             self._retry_at_s = self._publish_at_s = turn.now.mono_s + self._config.redial_max_s
 
+    def on_damage(self) -> None:
+        """Scrub all replicas again, beginning with those that are known to have corrupt rows."""
+        replicas = self._local.replicas
+        for replica in replicas.values():
+            replica.components.scrubber.on_damage()
+        self._scrub_queue = deque(shard for shard, it in replicas.items() if it.components.store.corrupt_keys)
+        self._check_at_s = 0.0
+
     def tick(self, turn: Turn) -> None:
         now_s = turn.now.mono_s
         is_due = now_s >= self.deadline_s
@@ -135,7 +143,7 @@ class ShardSupervisor(Component):
             not (self._dropped or self._table_commit.is_pending or self.is_leaving)
             and assigned == self._rows.keys() == self._local.replicas.keys()
             and all(self._map.is_current(shard, self._map.me) for shard in assigned)
-            and all(it.components.replica.digests.scrub.is_complete for it in self._local.replicas.values())
+            and all(it.components.scrubber.is_at_rest for it in self._local.replicas.values())
         )
 
     def _check(self, turn: Turn) -> None:

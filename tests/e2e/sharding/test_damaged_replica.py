@@ -1,7 +1,11 @@
-"""Backups and exports through a member that holds no shard, after the disk of the one that does has lost rows."""
+"""Repairs, backups and exports after the disk of a running member has lost or altered rows."""
 
 import sqlite3
 from contextlib import closing
+
+import pytest
+
+from peernode.client import PeernodeError
 
 from ...waiting import wait_until
 from ..harness.journal import await_applied
@@ -10,8 +14,38 @@ from ..harness.shard_deadlines import TOLERATES_STALLS
 from .zoned_cluster import is_placed
 
 
-def test_rows_lost_on_another_member_fail_a_backup(daemons, tmp_path):
-    """No file is written. The holder reports the loss after its next scrub, and the keyspace can be purged."""
+@pytest.mark.parametrize(
+    ("keyspace", "table", "is_lost"),
+    [("big", "shard_entry", False), ("big", "shard_entry", True), ("default", "entry", False)],
+)
+def test_damage_is_repaired_without_a_restart(daemons, keyspace, table, is_lost):
+    """Once a read or an integrity check has noticed the damage, the row is fetched from the other member."""
+    a, b = daemons.start("ab")
+    with a.connect() as node:
+        wait_until(lambda: len(node.members()) == 2, what="both member records")
+        node.create_keyspace("big", shards=2, replicas=2)
+        wait_until(lambda: is_placed(node, "big"), what="the replicas")
+        node.put("key", "intact", keyspace=keyspace)
+        wait_until(lambda: node.call("sync.status")["in_sync"], what="the copy")
+        primary = a if node.call("keyspace.locate", name="big", key=b"key")["primary"] == "a" else b
+    await_applied(primary)
+    file = primary.directory / "store.sqlite"
+    with primary.connect() as node, closing(sqlite3.connect(file, timeout=60)) as database:
+        with database:
+            damage = f"DELETE FROM {table}" if is_lost else f"UPDATE {table} SET value = x'00'"
+            database.execute(f"{damage} WHERE key = ?", (b"key",))
+        with pytest.raises(PeernodeError):
+            node.call("store.check", fresh=True) if is_lost else list(node.scan(keyspace=keyspace))
+
+        query = f"SELECT 1 FROM {table} WHERE value = ?"
+        wait_until(lambda: database.execute(query, (b"intact",)).fetchall(), what="the repair")
+
+
+@pytest.mark.parametrize(
+    "command", [["backup"], ["kv", "export", "--keyspace", "big"]], ids=["backup", "export"]
+)
+def test_rows_lost_on_another_member_fail_a_backup(daemons, tmp_path, command):
+    """No file is written. The holder then reports the loss, and the keyspace can be purged."""
     a = daemons("a").start("--tag", "zone=eu", prefix=TOLERATES_STALLS)
     b = daemons("b").start("--seed", a.address, prefix=TOLERATES_STALLS)
     await_first_syncs(a, b)
@@ -19,20 +53,18 @@ def test_rows_lost_on_another_member_fail_a_backup(daemons, tmp_path):
     with a.connect() as holder, b.connect() as node:
         wait_until(lambda: len(holder.members()) == 2, what="both member records")
         created = holder.create_keyspace("big", shards=1, replicas=1, on="zone=eu")
-        # An empty replica is scrubbed in the turn that opens it, so no scrub notices the loss in this run.
+        # An empty replica is scrubbed in the turn that opens it, so no scrub notices the loss before the command.
         wait_until(lambda: is_placed(node, "big"), what="the replica")
         holder.put_many({b"k%d" % number: b"v" for number in range(10)}, keyspace="big")
     await_applied(a)
     with closing(sqlite3.connect(a.directory / "store.sqlite", timeout=60)) as database, database:
         database.execute("DELETE FROM shard_entry WHERE key IN (?, ?)", (b"k1", b"k2"))
 
-    for command in (["backup"], ["kv", "export", "--keyspace", "big"]):
-        result = daemons.command("--node", "b", *command, str(file))
-        assert (result.returncode, file.exists()) == (1, False)
-        assert "'big' on the node a may be incomplete: 2 keys are missing" in result.stderr
+    result = daemons.command("--node", "b", *command, str(file))
+    assert (result.returncode, file.exists()) == (1, False)
+    assert "'big' on the node a may be incomplete: 2 keys are missing" in result.stderr
 
-    a.terminate()
-    with a.start("--tag", "zone=eu", "--seed", b.address).connect() as holder:
+    with a.connect() as holder:
         wait_until(lambda: "2 keys are gone from the disk" in str(holder.health()), what="the report")
     result = daemons.command("--node", "a", "keyspace", "drop", "big", "--id", created["id"], "--purge")
     assert result.returncode == 0, result.stderr
