@@ -33,7 +33,9 @@ class AskStores(Payload, frozen=True):
     """
 
     survey: Counter
-    checks_links: bool
+    checks_links: bool = False
+
+    later_fields = 1
 
 
 class StoreReports(Payload, frozen=True):
@@ -48,8 +50,10 @@ class StoreReports(Payload, frozen=True):
     total: Counter
     abstains: bool
     unlinked: Annotated[list[Id32], msgspec.Meta(max_length=MEMBERS_MAX)]
-    relayed: Annotated[list[Id32], msgspec.Meta(max_length=MEMBERS_MAX)]
-    relays: bool
+    relayed: Annotated[list[Id32], msgspec.Meta(max_length=MEMBERS_MAX)] = msgspec.field(default_factory=list)
+    relays: bool = False
+
+    later_fields = 2
 
 
 ROUTES = (

@@ -16,6 +16,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from peernode.protocol.claims.messages import AskStores, StoreReports
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.identity import tickets
 from peernode.protocol.identity.tickets import (
@@ -90,6 +91,8 @@ LATER_FIELDS: dict[type[Payload], dict[str, object]] = {
     Pull: {"bucket_hashes": b"hash" * 1024},
     Batch: {"refreshes": ((7, 3 << 16),)},
     Chunk: {"refreshes": (((7, 3 << 16),),)},
+    AskStores: {"checks_links": True},
+    StoreReports: {"relayed": [HEAD[0]], "relays": True},
 }
 """Fields that were added after their message was released. Older nodes ignore them."""
 GOLDEN: dict[str, Golden] = {
