@@ -430,6 +430,7 @@ class Membership(Component):
             self._mesh_detector.request_evaluation()
         if now_s < self._detector.deadline_s:
             return
+        dial_s = self.dialer.deadline_s
         for member in self._detector.closed_by_others(now_s):
             self._observer.confirm_evidence(member, now_s)
             if member.suspicion is None:
@@ -445,7 +446,9 @@ class Membership(Component):
                     turn.close_link(active.link, CloseReason.TIMEOUT, f"declared dead; {change.reason}")
         if not self._overlay.is_mesh:
             self.routes.refresh(now_s)
-        if self.dialer.deadline_s <= now_s:  # a peer has lost its last relay, or others report it as closed
+        if (
+            self.dialer.deadline_s <= now_s < dial_s
+        ):  # a peer has lost its last relay, or others report it closed
             self.dialer.dial_due(turn, self.table)
         self.routes.publish(turn, self._mesh_detector.indirect.own_contacts(now_s))
         self._observer.check_isolation(turn)
