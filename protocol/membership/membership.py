@@ -446,9 +446,8 @@ class Membership(Component):
                     turn.close_link(active.link, CloseReason.TIMEOUT, f"declared dead; {change.reason}")
         if not self._overlay.is_mesh:
             self.routes.refresh(now_s)
-        if (
-            self.dialer.deadline_s <= now_s < dial_s
-        ):  # a peer has lost its last relay, or others report it closed
+        # A peer has lost its last relay, or others report it as closed.
+        if self.dialer.deadline_s <= now_s < dial_s:
             self.dialer.dial_due(turn, self.table)
         self.routes.publish(turn, self._mesh_detector.indirect.own_contacts(now_s))
         self._observer.check_isolation(turn)
