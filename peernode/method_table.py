@@ -105,6 +105,7 @@ METHOD_TABLE = {
         on_replica="sharding.watch.serve_poll",
         http_alternative="use GET /v1/watch",
     ),
+    "catalog.list": PAGE.handled_by("data.catalog.list_page"),
     "blob.check": BLOB_QUERY.handled_by("blobs.methods.check"),
     "blob.begin": BLOB_ACTION.handled_by("blobs.methods.begin"),
     "blob.offer": BLOB_ACTION.handled_by("blobs.methods.offer", handles_chunk=True),

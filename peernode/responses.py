@@ -7,6 +7,7 @@ timestamps. Clients import this module, so it must depend only on the standard l
 from typing import Literal, NotRequired, TypedDict
 
 MemberState = Literal["alive", "stalled", "suspect", "dead", "left"]
+InstanceState = Literal["starting", "passing", "failing", "draining"]
 
 # The cluster
 
@@ -38,6 +39,22 @@ class Member(TypedDict):
     """The profile of the member's link: lan, wan or metered."""
     dead_after_ms: NotRequired[int]
     """The longest outage of the member that is not a death, or 0 for the timeouts of a LAN."""
+
+
+class ServiceInstance(TypedDict):
+    """A registered instance of a service. It should receive requests only while its state is `passing`."""
+
+    service: str
+    id: str
+    """The last part of the instance's key. It differs for each registration."""
+    member: str
+    address: str
+    """An IP address without brackets, or a host name."""
+    port: int
+    weight: int
+    state: InstanceState
+    reason: str
+    """Why the instance is not passing, or empty."""
 
 
 class Clock(TypedDict):

@@ -9,13 +9,15 @@ from typing import Any
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.blobs.format import REF_MAGIC
 from peernode.protocol.invalidation import Glob
-from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, normal_form
+from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LOCKS_KEYSPACE, normal_form
 from peernode.protocol.limits import KEY_BYTES_MAX
 
 from ...method_table import REPORT_TOPIC
+from ...service_keys import is_dns_label, service_prefix
 from ..admin.keyspace import KeyspaceCreate
 from ..api import Api
 from ..blobs.methods import BlobCheck, BlobPin
+from ..data.catalog import CatalogList
 from ..data.conflicts import KvConflicts, KvResolve
 from ..data.event import EventRequest, EventSubscribe
 from ..data.kv import KvPut, MputItem
@@ -75,6 +77,11 @@ def _pin(api: Api, params: BlobPin) -> Needs:
 
 def _range(api: Api, params: KvScan) -> Needs:
     return [key_need(api, READ, params.keyspace, params.prefix)]
+
+
+def _catalog(api: Api, params: CatalogList) -> Needs:
+    name = params.service if is_dns_label(params.service or "") else None  # the method rejects other names
+    return [key_need(api, READ, DEFAULT_KEYSPACE, service_prefix(name))]
 
 
 def _conflicts(api: Api, params: KvConflicts) -> Needs:
@@ -160,6 +167,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "kv.watch": _range,
     "kv.conflicts": _conflicts,
     "kv.token": _always(),
+    "catalog.list": _catalog,
     "blob.check": partial(_blobs, READ),
     "blob.state": partial(_blobs, READ),
     "blob.list": partial(_blobs, READ),
