@@ -105,6 +105,7 @@ METHOD_TABLE = {
         on_replica="sharding.watch.serve_poll",
         http_alternative="use GET /v1/watch",
     ),
+    "kv.keepalive": NODE_LOCAL.handled_by("data.keepalive.keepalive", http_alternative=USE_SOCKET),
     "catalog.list": PAGE.handled_by("data.catalog.list_page"),
     "blob.check": BLOB_QUERY.handled_by("blobs.methods.check"),
     "blob.begin": BLOB_ACTION.handled_by("blobs.methods.begin"),

@@ -167,6 +167,7 @@ METHOD_NEEDS: dict[str, NeedsRule] = {
     "kv.watch": _range,
     "kv.conflicts": _conflicts,
     "kv.token": _always(),
+    "kv.keepalive": _always(),  # it affects only the keys that the connection has written
     "catalog.list": _catalog,
     "blob.check": partial(_blobs, READ),
     "blob.state": partial(_blobs, READ),

@@ -1,0 +1,68 @@
+"""The method `kv.keepalive`, which deletes the ephemeral keys of a client that has stopped running.
+
+A paused process keeps its connection open, and with it a key that says that its health check passes. A keepalive
+does not pass through the store, so a client that keeps running causes no writes.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, TypedDict
+
+import msgspec
+import trio
+
+from peernode.protocol.inputs import OwnerDisconnected
+
+from ..api import Api, FeatureState
+from ..rpc_types import Params, Responder
+from ..subscriptions import NotificationSink
+
+READ_DELAY_S = 0.1
+"""How long a timer that has expired waits for a request that arrived while the daemon itself was paused."""
+
+
+class KvKeepalive(Params, frozen=True):
+    within_ms: Annotated[int, msgspec.Meta(ge=1)]
+
+
+class KeepaliveResponse(TypedDict):
+    """`renewed` is false on a connection's first call, and if its keys were deleted since its previous call."""
+
+    renewed: bool
+
+
+class KeepaliveTimer:
+    """Deletes the ephemeral keys of one connection whenever it has not been restarted in time."""
+
+    def __init__(self) -> None:
+        self.is_running = False
+        self.lifetime, self._waiting = trio.CancelScope(), trio.CancelScope()
+
+    def restart(self, within_s: float) -> None:
+        self.is_running, self._within_s = True, within_s
+        self._waiting.cancel()
+
+    async def run(self, api: Api, owner: NotificationSink) -> None:
+        with self.lifetime:
+            while True:
+                with trio.CancelScope() as self._waiting:
+                    await trio.sleep(self._within_s)
+                    await trio.sleep(READ_DELAY_S)
+                    self.is_running = False
+                    api.dispatch(OwnerDisconnected(owner))
+
+
+TIMERS: FeatureState[dict[NotificationSink, KeepaliveTimer]] = FeatureState(lambda _: {})
+
+
+def keepalive(
+    api: Api, params: KvKeepalive, respond: Responder[KeepaliveResponse], sink: NotificationSink
+) -> None:
+    timers = TIMERS.get(api)
+    if (timer := timers.get(sink)) is None:
+        timer = timers[sink] = KeepaliveTimer()
+        api.runtime.nursery.start_soon(timer.run, api, sink)
+        sink.call_on_close(KeepaliveTimer, lambda: timers.pop(sink).lifetime.cancel())
+    renewed = timer.is_running
+    timer.restart(params.within_ms / 1000)
+    respond({"renewed": renewed})
