@@ -61,6 +61,7 @@ if TYPE_CHECKING:
     from .client.answers import Keyspace as Keyspace
     from .client.answers import Member as Member
     from .client.answers import Seen as Seen
+    from .client.answers import ServiceInstance as ServiceInstance
     from .client.answers import Status as Status
     from .client.answers import SyncStatus as SyncStatus
     from .client.answers import TransactionStatus as TransactionStatus
@@ -85,6 +86,7 @@ RESPONSE_TYPES = (
     "Keyspace",
     "Member",
     "Seen",
+    "ServiceInstance",
     "Status",
     "SyncStatus",
     "TransactionStatus",

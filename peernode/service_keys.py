@@ -90,7 +90,9 @@ def service_prefix(name: str | None) -> bytes:
 
 
 def parse_instance(key: bytes, value: bytes) -> tuple[str, Registration] | None:
-    """Return the service and the registration that a key under the prefix describes, or None if it describes none."""
+    """Return the service and the registration that a key describes, or None if it describes none."""
+    if not key.startswith(SERVICES_PREFIX):
+        return None
     name, _, instance_id = key.removeprefix(SERVICES_PREFIX).decode(errors="replace").partition("/")
     if not instance_id or not is_dns_label(name) or name != name.lower() or len(value) > VALUE_BYTES_MAX:
         return None

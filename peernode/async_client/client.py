@@ -21,6 +21,7 @@ from ..client.answers import (
     Item,
     NearStats,
     Place,
+    ServiceInstance,
     Undecided,
 )
 from ..client.bulk import Pairs
@@ -330,6 +331,16 @@ class AsyncClient(DataCalls, ClusterCalls, AsyncCaller):
         finally:
             with anyio.CancelScope(shield=True):
                 await anyio.to_thread.run_sync(presence.close)
+
+    async def catalog(self, service: str | None = None, *, after: str | None = None) -> list[ServiceInstance]:
+        """Return the instances of one service or of all. See `Client.catalog`."""
+        instances: list[ServiceInstance] = []
+        cursor = None
+        while True:
+            page = await self._channel.call(requests.catalog(service, cursor, after))
+            instances += page["instances"]
+            if (cursor := page["next"]) is None:
+                return instances
 
     def members_subscribe(self) -> AbstractAsyncContextManager[AsyncNotices]:
         """Subscribe to membership changes during an `async with` block. See `Client.members_subscribe`."""

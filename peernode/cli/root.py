@@ -40,7 +40,8 @@ HELP_SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "cache": ("cache", "Use this node's TTL cache; invalidate it on all nodes"),
         "txn": ("txn", "Run, list or show atomic transactions on coordinated keys"),
         "lock": ("lock", "Hold a cluster-wide lock while a command runs"),
-        "register": ("lock", "Create a key that exists only while a command runs"),
+        "register": ("lock", "Register a service or a key while a command runs"),
+        "catalog": ("catalog", "List the instances of services and their health"),
     },
     "Files and databases": {
         "files": ("files", "Synchronize a directory across all machines"),

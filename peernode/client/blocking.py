@@ -18,6 +18,7 @@ from .answers import (
     Item,
     NearStats,
     Place,
+    ServiceInstance,
     Undecided,
 )
 from .bulk import Pairs
@@ -333,6 +334,19 @@ class Client(DataCalls, ClusterCalls, BlockingCaller):
         return Presence(
             lambda: channels.path, channels.timeout_s, key, value, keyspace, silence, channels.password
         )
+
+    def catalog(self, service: str | None = None, *, after: str | None = None) -> list[ServiceInstance]:
+        """Return the instances that `peernode register --service` has registered, of one service or of all.
+
+        Send requests only to the `address` and `port` of those whose `state` is `passing`.
+        """
+        instances: list[ServiceInstance] = []
+        cursor = None
+        while True:
+            page = self._result_of(requests.catalog(service, cursor, after))
+            instances += page["instances"]
+            if (cursor := page["next"]) is None:
+                return instances
 
     def members_subscribe(self) -> Notices:
         """Subscribe to membership changes, and return an iterable of notices.

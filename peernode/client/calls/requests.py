@@ -114,6 +114,11 @@ def get_batch(
     )
 
 
+def catalog(service: str | None, cursor: bytes | None, after: str | None) -> RpcRequest[dict[str, Any]]:
+    """Build the request for the page of instances after the key `cursor`. `after` is a session token."""
+    return RpcRequest("catalog.list", {"service": service, "after": cursor, "after_token": after})
+
+
 def scan(
     prefix: Bytes,
     cursor: bytes | None,

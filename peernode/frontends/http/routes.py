@@ -18,7 +18,7 @@ from ...method_table import METHOD_TABLE
 from ...version import VERSION
 from ..dispatch import METHODS
 from ..params import scalar_fields
-from . import kv_routes, lock_routes, metrics, node_status, rpc_routes, streams
+from . import catalog_routes, kv_routes, lock_routes, metrics, node_status, rpc_routes, streams
 from .dashboard import assets, clients, cluster, keys
 from .dashboard.grants import page_needs
 from .json_forms import SCHEMA_REFERENCE, params_schemas
@@ -103,6 +103,18 @@ ROUTES = (
     HttpRoute("GET", "/v1/health", node_status.health, needs=STATUS),
     HttpRoute("GET", "/v1/members", node_status.members, needs=STATUS),
     HttpRoute("GET", "/v1/sd/prometheus", node_status.targets, needs=STATUS),
+    HttpRoute(
+        "GET", "/v1/catalog", catalog_routes.catalog, JSON, "catalog.list", ("service",), needs=BY_METHOD
+    ),
+    HttpRoute(
+        "GET",
+        "/v1/sd/prometheus/services",
+        catalog_routes.service_targets,
+        JSON,
+        "catalog.list",
+        ("service",),
+        needs=BY_METHOD,
+    ),
     HttpRoute("GET", "/v1/keyspaces", rpc_routes.keyspaces, JSON, "keyspace.list", needs=BY_METHOD),
     HttpRoute("GET", "/v1/kv", kv_routes.list_keys, JSON, "kv.scan", PAGE_PARAMS, needs=BY_METHOD),
     HttpRoute(

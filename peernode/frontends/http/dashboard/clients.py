@@ -12,12 +12,13 @@ from typing import NotRequired, TypedDict
 
 import trio
 
-from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE
+from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LOCKS_KEYSPACE
 
 from ....api.access.control import ACCESS, Login
 from ....api.access.method_needs import BRIDGES_KEYSPACE
 from ....api.access.needs import ADMIN_STATUS
 from ....api.api import Api
+from ....api.data.catalog import instance_view
 from ....api.data.lock import decode_lock
 from ....api.display_names import name_of
 from ....limits import (
@@ -112,6 +113,8 @@ def _services(api: Api, login: Login | None) -> Listing:
                 "value": value[:DASHBOARD_PREVIEW_BYTES].decode(errors="backslashreplace"),
                 "node": name_of(api, entry.node),
             }
+            if keyspace == DEFAULT_KEYSPACE and (instance := instance_view(api, entry)) is not None:
+                rows[keyspace, entry.key]["instance"] = instance
     return _listing([rows[it] for it in sorted(rows)], more=more)
 
 

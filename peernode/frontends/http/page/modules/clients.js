@@ -26,7 +26,14 @@ const lockRow = (lock) =>
   html("li", {}, line(html("code", {}, display(bytesOf(lock, "name"))), html("span", {}, "held on ", html("strong", {}, lock.holder))),
     faint(`fencing token ${lock.fence}`, `about ${duration(lock.expires_in_ms)} left`));
 
+const STATE_COLORS = { passing: "alive", failing: "dead" };
+
+const instanceRow = ({ service, member, address, port, weight, state, reason }) =>
+  html("li", {}, line(html("strong", {}, service), html("code", {}, `${address.includes(":") ? `[${address}]` : address}:${port}`),
+    html("span", { class: STATE_COLORS[state] ?? "suspect" }, state)), faint(`on ${member}`, weight > 1 && `weight ${weight}`, reason));
+
 function serviceRow(service) {
+  if (service.instance) return instanceRow(service.instance);
   const { keyspace, node } = service, key = bytesOf(service, "key");
   return html("li", {}, line(link({ keyspace, key }, false, html("code", {}, display(key))), preview(service, "value"),
     faint(keyspace !== "default" && keyspace, `on ${node}`)));

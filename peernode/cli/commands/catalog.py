@@ -1,0 +1,44 @@
+"""The `catalog` command, which lists the instances of services."""
+
+from __future__ import annotations
+
+import click
+
+from ...service_keys import service_prefix
+from ..global_options import Context, client_command
+
+
+def service_name(context: click.Context, param: click.Parameter, name: str | None) -> str | None:
+    """The click callback that refuses a name that is not a DNS label."""
+    try:
+        service_prefix(name)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+    return name
+
+
+@client_command("catalog")
+@click.argument("name", required=False, callback=service_name)
+def catalog(context: Context, name: str | None) -> None:
+    """List the instances of the service NAME, or of all services.
+
+    `peernode register --service` adds an instance. Its state is starting, passing, failing or draining, and only
+    passing instances are offered to load balancers. The instances of dead members are not listed.
+
+    \b
+    peernode catalog web
+    """
+    with context.connect() as node:
+        instances = sorted(node.catalog(name), key=lambda it: (it["service"], it["member"], it["port"]))
+    output = context.output
+    if output.is_json:
+        for document in instances if output.form == "jsonl" else [instances]:
+            output.document(document)
+    elif instances:
+        columns = ("service", "member", "address", "port", "weight", "state", "reason")
+        output.table([*map(str.upper, columns)], [[it.get(column) for column in columns] for it in instances])
+    else:
+        output.notice(f"no instance of {name or 'any service'} is registered")
+
+
+COMMANDS = {"catalog": catalog}

@@ -1,0 +1,44 @@
+"""HTTP routes that list the instances of services, for programs and for Prometheus."""
+
+from __future__ import annotations
+
+from ...api.api import Api
+from ...net.address import join_address
+from ...responses import ServiceInstance
+from ...service_keys import offered
+from .api_adapter import call_for, params_of
+from .messages import HttpRequest, HttpResponse, encode_json
+
+
+async def catalog(api: Api, request: HttpRequest) -> HttpResponse:
+    """List the instances of one `service` or of all, in the format of `peernode catalog --json`."""
+    return HttpResponse(encode_json(await read_catalog(api, request)))
+
+
+async def service_targets(api: Api, request: HttpRequest) -> HttpResponse:
+    """List the instances of one `service` or of all, for Prometheus service discovery (`http_sd_configs`).
+    Instances that do not pass their check are included, so that Prometheus can report them as down."""
+    instances = await read_catalog(api, request)
+    # Of several registrations of one address and port, a passing one comes last and remains.
+    targets = {(it["service"], it["address"], it["port"]): it for it in instances + offered(instances)}
+    return HttpResponse(encode_json([target_group(it) for it in targets.values()]))
+
+
+def target_group(instance: ServiceInstance) -> dict[str, object]:
+    """Prometheus drops labels that begin with `__meta_`, so a change of state does not start new time series."""
+    labels = {"service": instance["service"], "node": instance["member"]}
+    return {
+        "targets": [join_address(instance["address"], instance["port"])],
+        "labels": {**labels, "__meta_peernode_state": instance["state"]},
+    }
+
+
+async def read_catalog(api: Api, request: HttpRequest) -> list[ServiceInstance]:
+    params = params_of(request, "catalog.list")
+    instances: list[ServiceInstance] = []
+    while True:
+        page = await call_for(api, request, "catalog.list", params)
+        instances += page["instances"]
+        if page["next"] is None:
+            return instances
+        params["after"] = page["next"]
