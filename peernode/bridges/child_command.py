@@ -16,7 +16,7 @@ import socket
 import struct
 import subprocess
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import FrameType
@@ -235,9 +235,13 @@ def run_watchdog(channel: socket.socket, process_tree: ProcessTree) -> None:
 
 
 class SignalForwarder:
-    """Forwards termination signals to the child command, so that the lock stays held until it exits."""
+    """Forwards termination signals to the child command, so that the lock stays held until it exits.
 
-    def __init__(self) -> None:
+    The signals in `delayed` are kept back until `release` is called.
+    """
+
+    def __init__(self, delayed: Collection[int] = ()) -> None:
+        self._delayed = delayed
         self._child: subprocess.Popen[bytes] | None = None
         self.received: list[int] = []
         self._previous_handlers: dict[int, object] = {}
@@ -256,10 +260,21 @@ class SignalForwarder:
         """Start forwarding signals to `child`, including those received while it was starting."""
         self._child = child
         for signum in self.received:
-            child.send_signal(signum)
+            if signum not in self._delayed:
+                child.send_signal(signum)
+
+    def release(self) -> None:
+        """Forward the signals that were kept back, and all later ones at once."""
+        delayed, self._delayed = self._delayed, ()
+        for signum in set(self.received).intersection(delayed):
+            self._send(signum)
 
     def _forward(self, signum: int, _: FrameType | None) -> None:
         self.received.append(signum)
+        if signum not in self._delayed:
+            self._send(signum)
+
+    def _send(self, signum: int) -> None:
         if self._child is not None and (signum != signal.SIGINT or not is_in_foreground()):
             self._child.send_signal(signum)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -15,6 +16,65 @@ from .transport.login import Password
 
 POLL_INTERVAL_S = 0.2
 """The interval between checks for a lost connection, and between attempts to reconnect."""
+
+
+class EphemeralKey:
+    """An ephemeral key and the connection that owns it. Call `set` every `POLL_INTERVAL_S` to maintain it.
+
+    With `keepalive_s`, the daemon deletes the key if `set` is not called for that long.
+    """
+
+    def __init__(
+        self,
+        connect: Callable[[], Channel],
+        key: Bytes,
+        keyspace: str | None,
+        silence: float | None,
+        keepalive_s: float | None = None,
+    ) -> None:
+        self._connect, self._keepalive_s = connect, keepalive_s
+        self._key_params = {"key": key, "keyspace": keyspace}
+        self._put_params = {**self._key_params, "while": "connection", "silence_ms": milliseconds(silence)}
+        self._channel = connect()
+        self._written: Bytes | None = None
+        self._version, self._renew_at_s = "", 0.0
+
+    def set(self, value: Bytes | None) -> bool:
+        """Give the key this value, or delete it for None. Return whether a value had to be written.
+
+        After a `PeernodeError` the connection is closed, so that the daemon deletes an outdated value.
+        """
+        if value is None and self._written is not None:
+            self.close()
+        try:
+            if self._channel.is_lost():
+                self._channel.close()
+                self._written, self._renew_at_s = None, 0.0
+                self._channel = self._connect()
+            self._keep_alive()
+            if value is None or value == self._written:
+                return False
+            put = RpcRequest[dict[str, str]]("kv.put", {**self._put_params, "value": value})
+            self._version, self._written = self._channel.call(put)["version"], value
+        except BaseException:
+            self._channel.close()
+            raise
+        return True
+
+    def close(self) -> None:
+        """Delete the key, unless another client has overwritten it, and close the connection."""
+        with suppress(PeernodeError), self._channel as channel:
+            if self._written is not None:
+                channel.call(RpcRequest("kv.delete", {**self._key_params, "if_version": self._version}))
+
+    def _keep_alive(self) -> None:
+        if self._keepalive_s is not None and time.monotonic() >= self._renew_at_s:
+            self._renew_at_s = time.monotonic() + self._keepalive_s / 4
+            request = RpcRequest[dict[str, bool]](
+                "kv.keepalive", {"within_ms": milliseconds(self._keepalive_s)}
+            )
+            if not self._channel.call(request)["renewed"]:
+                self._written = None
 
 
 class Presence:
@@ -38,14 +98,11 @@ class Presence:
         silence: float | None,
         password: Password = None,
     ) -> None:
-        self._password = password
-        self._key_params = {"key": key, "keyspace": keyspace}
-        self._put = RpcRequest[dict[str, str]](
-            "kv.put",
-            {**self._key_params, "value": value, "while": "connection", "silence_ms": milliseconds(silence)},
+        self._key = EphemeralKey(
+            lambda: Channel(find(), timeout_s=timeout_s, password=password), key, keyspace, silence
         )
-        self._resolve_path, self._timeout_s, self._process = find, timeout_s, this_process()
-        self._channel, self._version = self._write()
+        self._value, self._process = value, this_process()
+        self._key.set(value)
         self._background = BackgroundThread(self._rewrite_loop)
         self._background.ensure_started()
 
@@ -62,30 +119,17 @@ class Presence:
         """
         if self._process == this_process():
             self._background.stop()
-            with suppress(PeernodeError), self._channel as channel:
-                channel.call(RpcRequest("kv.delete", {**self._key_params, "if_version": self._version}))
-
-    def _write(self) -> tuple[Channel, str]:
-        channel = Channel(self._resolve_path(), timeout_s=self._timeout_s, password=self._password)
-        try:
-            return channel, channel.call(self._put)["version"]
-        except BaseException:
-            channel.close()
-            raise
+            self._key.close()
 
     def _rewrite_loop(self, sleep: InterruptibleSleep) -> None:
         while sleep(POLL_INTERVAL_S):
-            if self._channel.is_lost():
-                failure = self._rewrite()
-                if not sleep(0):  # `close` was called during the write
-                    self._channel.close()
-                elif self.on_rewrite is not None:
-                    self.on_rewrite(failure)
-
-    def _rewrite(self) -> PeernodeError | None:
-        try:
-            lost, (self._channel, self._version) = self._channel, self._write()
-        except PeernodeError as failure:
-            return failure
-        lost.close()
-        return None
+            failure = None
+            try:
+                if not self._key.set(self._value):
+                    continue
+            except PeernodeError as error:
+                failure = error
+            if not sleep(0):  # `close` was called during the write
+                self._key.close()
+            elif self.on_rewrite is not None:
+                self.on_rewrite(failure)

@@ -69,6 +69,8 @@ class HealthCheck:
         """The start time of each probe in flight."""
         self.took_s: float | None = None
         """The response time of the last probe, or None if it failed or no probe has finished."""
+        self.failure = ""
+        """Why the last probe failed, or empty if the service responded successfully, however slowly."""
         self._thresholds_s = healthy_s, degraded_s
         self._url = parts = urlsplit(url)
         has_port = parts.port is not None or parts.scheme in HTTP
@@ -98,8 +100,8 @@ class HealthCheck:
         probe_id, started_s = object(), time.monotonic()
         try:
             self._probes_started_s()[probe_id] = started_s
-            succeeded = self._probe(started_s + self.timeout_s)
-            self.took_s = took_s = time.monotonic() - started_s if succeeded else None
+            self.failure = failure = self._probe(started_s + self.timeout_s)
+            self.took_s = took_s = None if failure else time.monotonic() - started_s
             health = health_of(took_s, *self._thresholds_s)
             self._last_result = health, time.monotonic()
         finally:
@@ -127,25 +129,27 @@ class HealthCheck:
             if not sleep(self.every_s):
                 return
 
-    def _probe(self, deadline_s: float) -> bool:
-        """Return whether the service responds successfully. `deadline_s` also bounds a response that trickles in."""
+    def _probe(self, deadline_s: float) -> str:
+        """Return why the probe fails, or an empty string. `deadline_s` also bounds a response that trickles in."""
         parts = self._url
         try:
             if parts.scheme == "tcp":
                 socket.create_connection((parts.hostname, parts.port or 0), self.timeout_s).close()
-                return True
+                return ""
             connection_type = HTTP[parts.scheme]
             path = quote((parts.path or "/") + (f"?{parts.query}" if parts.query else ""), safe=punctuation)
             # Without a port, http.client would parse one out of the host ::1.
             port = parts.port or connection_type.default_port
             with closing(connection_type(str(parts.hostname), port, timeout=self.timeout_s)) as connection:
                 connection.request("GET", path, headers={"Connection": "close"})
-                return (
-                    read_final_status(io.BufferedReader(DeadlineReader(connection.sock, deadline_s)))
-                    < ERROR_STATUS_MIN
-                )
-        except (OSError, ValueError, http.client.HTTPException):
-            return False
+                status = read_final_status(io.BufferedReader(DeadlineReader(connection.sock, deadline_s)))
+                return "" if status < ERROR_STATUS_MIN else f"HTTP status {status}"
+        except TimeoutError:
+            return f"no response within {self.timeout_s:g} s"
+        except OSError as error:
+            return error.strerror or repr(error)
+        except (ValueError, http.client.HTTPException):
+            return "no valid HTTP response"
 
 
 class DeadlineReader(io.RawIOBase):
