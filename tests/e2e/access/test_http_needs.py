@@ -35,7 +35,11 @@ class Recording(NamedTuple):
 
 @pytest.fixture(scope="module")
 def recording(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Recording]:
-    users = {"guest": (), "app": (*PREFIX_GRANTS, "read --status"), "lister": ("read --all-keyspaces",)}
+    users = {
+        "guest": (),
+        "app": (*PREFIX_GRANTS, "read --status", "read --keyspace default --prefix services/app/"),
+        "lister": ("read --all-keyspaces",),
+    }
     with daemons_in(tmp_path_factory.mktemp("needs")) as daemons:
         web = HttpClient(daemons("a")).start("--require-user", prefix=RECORDING)
         with web.daemon.connect() as node:

@@ -28,6 +28,7 @@ FREE_METHODS = {
     "members.list",
     "members.subscribe",
     "kv.token",
+    "kv.keepalive",
     "event.reply",
     "blob.close",
 }

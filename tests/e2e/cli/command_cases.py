@@ -97,6 +97,7 @@ CASES: dict[str, CommandCase] = {
     "txn show": CommandCase("{txid}", "{other_txid}", "nonsense"),
     "lock": CommandCase("{word} -- true", None, "{held} --wait 0s -- true"),
     "register": CommandCase("{word} up -- true", None, "{word} -- nosuch"),
+    "catalog": CommandCase("", None, "not_a_label"),
     "files keep": CommandCase(None, None, "{new_file} -- nosuch"),
     "files status": CommandCase("", None, BAD_DURATION),
     "files verify": CommandCase(

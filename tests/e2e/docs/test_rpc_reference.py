@@ -101,6 +101,7 @@ def sample_responses(call: Any) -> Iterator[tuple[str, object]]:
         "kv.put_members": {"key": "h", "type": "hash", "members": [{"name": "n", "expires_ms": 1 << 50}]},
         "kv.members": {"key": "h"},
         "kv.conflicts": {},
+        "kv.keepalive": {"within_ms": 600_000},
         "kv.resolve": undecided,
         "keyspace.show": {"name": "bank"},
         "keyspace.voters": {"name": "bank"},

@@ -21,7 +21,7 @@ class RouteExample(NamedTuple):
 
 
 def prepare_example(node: Client, route: HttpRoute) -> RouteExample:
-    """Create what a route works on, and return a request that uses only names that begin with `app/`."""
+    """Create what a route works on, and return a request that uses only names that begin with `app`."""
     node.put("app/k", "v")
     target, body = route.path.replace(KEY, "app/k"), b"v"
     match route.name:
@@ -34,6 +34,8 @@ def prepare_example(node: Client, route: HttpRoute) -> RouteExample:
         case "GET /v1/conflicts":
             node.create_keyspace(DRAFTS, "manual")
             target += f"?keyspace={DRAFTS}&prefix=app/"
+        case "GET /v1/catalog" | "GET /v1/sd/prometheus/services":
+            target += "?service=app"
         case "GET /v1/locks":
             target += "?prefix=app/"
         case "GET /v1/events":

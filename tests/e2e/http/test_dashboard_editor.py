@@ -187,6 +187,14 @@ def test_locks_and_services_are_shown_but_not_edited(browser: Browser, node: Cli
     assert browser("page.locator('#keyspace optgroup option').allTextContents()") == ["locks"]
 
 
+def test_an_instance_is_shown_with_its_reason_as_text(browser: Browser, node: Client) -> None:
+    """A failing instance has its address, state and reason, and markup in the reason stays text."""
+    with node.register("services/web/1", json.dumps({"port": 80, "state": "failing", "reason": MARKUP})):
+        browser.reload()
+        browser.wait_for_text("#services", MARKUP)
+        assert browser.texts("#services .line > *") == ["web", "127.0.0.1:80", "failing"]
+
+
 def test_tree_is_paged(browser: Browser, node: Client) -> None:
     """The next page of a wide level replaces the first."""
     node.put_many(((f"user:{it:03}:name", "v") for it in range(DASHBOARD_SCANS_MAX + 1)), keyspace="wide")

@@ -1,0 +1,1 @@
+"""Tests of services: registration, health checks and the catalog."""

@@ -1,0 +1,186 @@
+"""Tests of `register` with health checks and draining, as real processes."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+from peernode.bridges.child_command import running_pids
+from peernode.cli.root import run
+from peernode.client import Client
+
+from ...waiting import DEADLINE_S, wait_until
+from ..harness.daemons import Daemons, environment
+from ..redis.servers import free_port
+
+Register = Callable[..., subprocess.Popen[str]]
+WEB = ("--service", "web", "--port", "80")
+FAST = ("--check-interval", "50ms")
+SERVER = (
+    *("--", sys.executable, "-Suc"),
+    "import signal; signal.signal(signal.SIGHUP, lambda *_: print('reloaded')); print('started')\n"
+    "while True: signal.pause()",
+)
+
+
+@pytest.fixture
+def node(daemons: Daemons) -> Iterator[Client]:
+    with daemons("a").start().connect() as client:
+        yield client
+
+
+@pytest.fixture
+def register(daemons: Daemons, tmp_path: Path) -> Iterator[Register]:
+    """Yield a function that starts `register` in `tmp_path`, with a proxy in its environment that refuses."""
+    env = {**environment(daemons.home), "http_proxy": f"http://127.0.0.1:{free_port()}", "no_proxy": ""}
+    with ExitStack() as stack:
+
+        def start(*arguments: str) -> subprocess.Popen[str]:
+            command = [sys.executable, "-P", "-m", "peernode", "register", *arguments]
+            process = subprocess.Popen(command, env=env, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
+            stack.enter_context(process)
+            stack.callback(process.kill)
+            return process
+
+        yield start
+
+
+def await_states(node: Client, *states: str) -> str:
+    """Wait until the instances have these states, and return their reasons."""
+
+    def matching() -> list[str] | None:
+        instances = node.catalog()
+        is_match = sorted(it["state"] for it in instances) == sorted(states)
+        return ["", *(it["reason"] for it in instances)] if is_match else None
+
+    return "".join(wait_until(matching, what=f"the states {states}"))
+
+
+def test_an_http_check_decides_the_state(node: Client, register: Register) -> None:
+    """An instance is offered only after it passes, survives two failures, and is withdrawn after three."""
+    statuses = iter([503, 200, 500, 500, 200, 502, 502, 503])
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            status = next(statuses, 404)
+            if status == 500:
+                wait_until(lambda: seen)
+            self.send_response(status)
+            self.end_headers()
+
+    seen: list[str] = []
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server, node.watch("services/") as watch:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        register(*WEB, *FAST, "--check", f"http://127.0.0.1:{server.server_port}/healthz")
+        changes = (it.value for it in watch if it.value)
+        assert b'"starting"' in next(changes)
+        assert b'"passing"' in next(changes)
+        seen.append("passing")
+        assert b'"failing","reason":"HTTP status 503"' in next(changes)
+        server.shutdown()
+
+
+def test_only_changes_are_written(daemons: Daemons, node: Client, register: Register, tmp_path: Path) -> None:
+    """A reason that varies causes no write, and a daemon restart does not offer a failing instance."""
+    runs = tmp_path / "runs"
+    register(*WEB, *FAST, "--check-command", r"printf x >>runs; printf 'a\n\033%s\n' $$; test -e up")
+    assert await_states(node, "failing").startswith("exit code 1: ")
+    (written,), count = node.scan("services/"), runs.stat().st_size
+    wait_until(lambda: runs.stat().st_size > count + 5)
+    assert list(node.scan("services/")) == [written]
+
+    daemons.all[0].kill()
+    daemons.all[0].start()
+    assert [it["state"] for it in wait_until(node.catalog)] == ["failing"]
+    (tmp_path / "up").touch()
+    await_states(node, "passing")
+
+
+def test_a_key_exists_while_its_check_passes(node: Client, register: Register, tmp_path: Path) -> None:
+    """`register KEY` writes and deletes its key as the check passes and fails."""
+    register("k", "v", *FAST, "--check-command", "touch ran; test -e up")
+    wait_until((tmp_path / "ran").exists)
+    assert node.get("k") is None
+    for _ in range(2):
+        (tmp_path / "up").touch()
+        assert wait_until(lambda: node.get("k")).value == b"v"
+        (tmp_path / "up").unlink()
+        wait_until(lambda: node.get("k") is None)
+
+
+@pytest.mark.parametrize("ending", [signal.SIGTERM, signal.SIGKILL])
+def test_a_hung_check_leaves_no_process(
+    node: Client, register: Register, tmp_path: Path, ending: int
+) -> None:
+    """A check's processes, even in another session, end at its timeout and with `register`."""
+    mark = f"{tmp_path}-check"
+    process = register(*WEB, "--check-command", f"MARK={mark} setsid tail -f /dev/null & wait")
+    first = wait_until(lambda: running_pids(mark, None))
+    wait_until(lambda: (pids := running_pids(mark, None)) and not pids & first)
+    if ending == signal.SIGTERM:
+        assert await_states(node, "failing") == "the check did not finish within 1 s"
+    process.send_signal(ending)
+    assert process.wait(DEADLINE_S) == -ending
+    wait_until(lambda: not running_pids(mark, None))
+    await_states(node)
+
+
+def test_an_overlapping_restart_drains_only_the_old_instance(node: Client, register: Register) -> None:
+    """SIGTERM withdraws an instance while its command runs on. SIGHUP does not, and a second SIGTERM stops it."""
+    old = register(*WEB, "--drain", "1h", *SERVER)
+    assert old.stdout.readline() == "started\n"
+    old.send_signal(signal.SIGHUP)
+    assert old.stdout.readline() == "reloaded\n"
+    new = register(*WEB, "--drain", "100ms", *SERVER)
+    await_states(node, "passing", "passing")
+    old.terminate()
+    await_states(node, "draining", "passing")
+    old.send_signal(signal.SIGHUP)
+    assert old.stdout.readline() == "reloaded\n"
+    old.terminate()
+    assert old.wait(DEADLINE_S) == 128 + signal.SIGTERM
+    await_states(node, "passing")
+    new.terminate()
+    assert new.wait(DEADLINE_S) == 128 + signal.SIGTERM
+    assert node.catalog() == []
+
+
+def test_a_paused_register_is_withdrawn(node: Client, register: Register, tmp_path: Path) -> None:
+    """Without checks there is no evidence. After the pause, the old result is not published again."""
+    (tmp_path / "up").touch()
+    process = register(*WEB, "--check-command", "test -e up")
+    await_states(node, "passing")
+    process.send_signal(signal.SIGSTOP)
+    await_states(node)
+    (tmp_path / "up").unlink()
+    process.send_signal(signal.SIGCONT)
+    assert [it["state"] for it in wait_until(node.catalog)] == ["failing"]
+    (tmp_path / "up").touch()
+    await_states(node, "passing")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        ("--service a_b --port 80", "not a DNS label"),
+        ("--service web", "requires --port"),
+        ("--service web --port 0", "from 1 to 65535"),
+        ("--service web --port 80 --address 0.0.0.0", "not an address"),
+        ("--service web --port 80 --address host:80", "without a port"),
+        ("--service web --port 80 ./serve", "goes after --"),
+        ("k --port 80", "requires --service"),
+        ("", "Missing argument"),
+    ],
+)
+def test_bad_options_are_refused(arguments: str, message: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """A registration that readers would skip is refused with the reason."""
+    assert run(["register", *arguments.split()]) == 2
+    assert message in capsys.readouterr().err
