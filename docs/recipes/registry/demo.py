@@ -60,14 +60,19 @@ port = reserve_port()
 with nodes(3) as home, ExitStack() as stack:
 
     def backend(name: str) -> Program:
-        return stack.enter_context(program(sys.executable, "backend.py", name, PEERNODE_NODE=name))
+        (site := home / f"site-{name}").mkdir(exist_ok=True)
+        (site / "index.html").write_text(name)
+        own = reserve_port()
+        options = ("--service", "web", "--port", own, "--check", f"http://127.0.0.1:{own}/")
+        serve = (sys.executable, "-m", "http.server", own, "--bind", "127.0.0.1", "--directory", site)
+        return stack.enter_context(program(PEERNODE, "register", *options, "--", *serve, PEERNODE_NODE=name))
 
     backends = {name: backend(name) for name in ALL}
     (home / "backends.cfg").write_text("backend registered\n")
     files = ("-f", "haproxy.cfg", "-f", home / "backends.cfg", "-p", home / "haproxy.pid")
     stack.enter_context(program("haproxy", "-W", *files, PORT=port))
     until(listens, "haproxy accepts connections")
-    watch = (PEERNODE, "watch", "backends/", "--settle", "50ms", "--", "./write-config", home)
+    watch = (PEERNODE, "watch", "services/web/", "--settle", "50ms", "--", "./write-config", home)
     stack.enter_context(program(*watch, PEERNODE_NODE="n1"))
     until(lambda: {ask() for _ in ALL} == ALL, "all backends are registered")
 
