@@ -5,7 +5,7 @@ Each one is either outside the compatibility promise or the fix of an incorrect 
 
 from typing import NamedTuple
 
-from . import BEFORE_0_3, SCHEMA_3, SCHEMA_4
+from . import BEFORE_0_3, SCHEMA_3, SCHEMA_4, SCHEMA_6
 
 LOSSES = {
     "answers > commands > keyspace create: primary > primary: was string, is null": (
@@ -42,7 +42,12 @@ TESTS = {
         "tests/e2e/test_cli_keys.py::test_what_is_no_duration": (
             "`5` and `1h30m` were refused, and are what they say now"
         ),
-    }
+    },
+    SCHEMA_6: {
+        "tests/e2e/cli/test_conventions.py::test_help_lists_one_command_per_line": (
+            "it expects exactly the commands of 0.3, and `catalog` is new; today's test has the same promise"
+        ),
+    },
 }
 """For each release, the tests that are not replayed against the current code, with the reasons."""
 
