@@ -164,6 +164,40 @@ METRICS_MEMBERS_MAX = 64
 """The most members for which `/metrics` has per-member series. The number of these series in a cluster grows with the
 square of its size."""
 
+# DNS
+
+DNS_TTL_S = 1
+"""How long a resolver may keep a record, or the fact that there is none. Some resolvers mishandle 0."""
+DNS_CACHE_S = 0.1
+"""How long a node reuses what it has read about a name, so that most queries do not read the store."""
+DNS_DATAGRAM_BYTES_MAX = 1232
+"""The size of a response over UDP, which fits IPv6's smallest MTU, and of any query."""
+DNS_ANSWERS_MAX = 1000
+"""The records in one answer. About as many SRV records fit into the largest message."""
+DNS_DOMAIN_CHARS_MAX = 160
+"""The length of `--dns-domain`, which leaves room for the longest name of a service."""
+DNS_QUEUED_MAX = 256
+"""UDP queries that wait for an answer. A quarter as many again are kept for hosts that have hardly any waiting.
+Further queries are dropped."""
+DNS_READS_PER_PASS = 256
+"""The datagrams that the daemon reads before peers and timers get their turn."""
+DNS_CLIENTS_MAX = 128
+"""Simultaneous TCP connections to the DNS port. A further one replaces the oldest of the host that has the most."""
+DNS_IDLE_S = 10.0
+"""How long a TCP connection has to send its next query and to take the response."""
+DNS_SEND_BUFFER_BYTES = 64 * 1024
+"""The kernel's send buffer for a DNS client, which holds the largest response."""
+DNS_NAMES_KEPT = 4096
+"""The host names whose addresses are cached, and likewise the encoded records."""
+DNS_LOOKUPS_MAX = 4
+"""Simultaneous lookups of host names. Each one occupies a thread that the rest of the daemon could use."""
+DNS_HOST_REFRESH_S = 5.0
+"""The age at which a query makes the node look up a host name again, in the background."""
+DNS_HOST_STALE_S = 30.0
+"""The age of a host name's addresses at which a query waits for the new lookup."""
+DNS_HOST_WAIT_S = 0.8
+"""How long queries wait for that lookup. Resolvers commonly ask again after a second."""
+
 # The dashboard
 
 DASHBOARD_ROWS_MAX = 100

@@ -45,6 +45,9 @@ class RunOptions:
     http_token_file: Path | None = None
     http_hosts: tuple[str, ...] = ()
     """Additional names that the HTTP frontend accepts in the Host header."""
+    dns: str | None = None
+    """The listen address of the DNS frontend, or None to disable it."""
+    dns_domain: str | None = None
     secret_file: Path | None = None
     expect: int | None = None
     """The number of nodes that form a new cluster from the secret, or None if this node only joins."""

@@ -1,18 +1,21 @@
-"""Opens the listening ports for Redis and HTTP clients, according to the options of `peernode run`."""
+"""Opens the listening ports for Redis, HTTP and DNS clients, according to the options of `peernode run`."""
 
 from __future__ import annotations
 
+import errno
 import socket
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from peernode.protocol.limits import ADDRESS_CHARS_MAX
 
+from ..frontends.dns import config as dns
 from ..frontends.http import config as http
 from ..frontends.redis import config as redis
+from ..limits import DNS_DOMAIN_CHARS_MAX
 from ..log import Log
 from ..net.address import is_own_machine, join_address, split_address
 from ..net.certificate_files import CertificateFileError
@@ -20,6 +23,7 @@ from ..net.local_addresses import WILDCARD_HOSTS
 from ..net.server_certificate import ServerCertificate
 from ..run_options import RunOptions
 from ..runtime.time_and_random import Environment, RealEnvironment
+from ..service_keys import is_dns_label
 from ..text.file_names import shown_name
 from ..text.pasted_input import as_utf8
 from .console import print_notice, warn_if_public
@@ -43,6 +47,11 @@ class PortOptions(NamedTuple):
 REDIS = PortOptions("--redis", "password", redis.DEFAULT_PORT, "Redis", "--redis-password-file")
 REDIS_CLUSTER = REDIS._replace(option="--redis-cluster", default=redis.DEFAULT_CLUSTER_PORT)
 HTTP = PortOptions("--http", "token", http.DEFAULT_PORT, "another node", "--http-token-file")
+DNS_HINTS: dict[int | None, str] = {
+    errno.EADDRINUSE: "another program uses that TCP or UDP port, perhaps another node, Consul or a resolver; "
+    "choose a free port: --dns {}",
+    errno.EACCES: "a port below 1024 needs the capability CAP_NET_BIND_SERVICE; grant it, or use: --dns {}",
+}
 
 
 @caused_by_option("tls_cert", "tls_key", "no_tls")
@@ -161,6 +170,49 @@ def reopened_http(options: RunOptions) -> Iterator[http.HttpConfig | None]:
         config = open_http(options, load_tls(options, log, RealEnvironment()))
     with nullcontext() if config is None else config.listener:
         yield config
+
+
+@caused_by_option("dns", "dns_domain")
+def open_dns(options: RunOptions) -> dns.DnsConfig | None:
+    """Open the DNS port for TCP and UDP, or return None if `--dns` was not given. Raises `StartError`."""
+    if options.dns is None:
+        if options.dns_domain is not None:
+            raise StartError("--dns is missing, but --dns-domain was given", "add --dns to serve DNS", code=2)
+        return None
+    domain = dns_domain(options)
+    try:
+        host, port = split_address(options.dns, dns.DEFAULT_PORT)
+    except ValueError as error:
+        raise StartError(f"--dns: {error}", code=2) from None
+    with ExitStack() as opened:
+        try:
+            listener = opened.enter_context(open_listener(host, port))
+            datagrams = opened.enter_context(socket.socket(listener.family, socket.SOCK_DGRAM))
+            datagrams.bind(listener.getsockname())
+        except OSError as error:
+            why = f"cannot listen for DNS on {join_address(host, port)}: {error.strerror}"
+            hint = DNS_HINTS.get(error.errno, "specify an address of this machine: --dns HOST:PORT")
+            raise StartError(why, hint.format(join_address(host, max(port + 1, dns.DEFAULT_PORT)))) from None
+        opened.pop_all()
+    datagrams.setblocking(False)
+    if options.require_user or not is_own_machine(host):
+        print_notice(
+            f"warning: DNS has no login: whoever can reach {join_address(host, port)} "
+            "can look up the addresses of services and members"
+        )
+    return dns.DnsConfig(listener, datagrams, domain)
+
+
+@caused_by_option("dns_domain")
+def dns_domain(options: RunOptions) -> str:
+    domain = dns.DEFAULT_DOMAIN if options.dns_domain is None else options.dns_domain.removesuffix(".")
+    if len(domain) > DNS_DOMAIN_CHARS_MAX or not all(map(is_dns_label, domain.split("."))):
+        raise StartError(
+            f"--dns-domain: {options.dns_domain!r} is not a domain name of at most {DNS_DOMAIN_CHARS_MAX} characters",
+            f"use letters, digits and hyphens, separated by dots, as in {dns.DEFAULT_DOMAIN}",
+            code=2,
+        )
+    return domain.lower()
 
 
 def open_port(

@@ -43,7 +43,7 @@ from ..system.socket_group import group_id, shared_path
 from ..text.file_names import path_variable
 from .advertise import LOOPBACK, own_host
 from .bootstrap import JoinRefused, change_cluster, create_cluster, join_cluster, read_ticket, ticket_for
-from .client_ports import check_no_shared_passwords, load_tls, open_http, open_redis, reopened_http
+from .client_ports import check_no_shared_passwords, load_tls, open_dns, open_http, open_redis, reopened_http
 from .console import notice_if_slow, print_line, print_notice
 from .existing_cluster_hint import confirm_second_cluster, suggest_existing_nodes
 from .fatal_errors import StartError, caused_by_option, describe_fatal_error, is_corruption
@@ -181,7 +181,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         keys = Ed25519Keys(data_dir.node_key(b""), data_dir.grant())
         default = daemon_registry.socket_path(path) if group is None else shared_path(options.cluster, name)
         local_path = (options.socket or default).absolute()
-        redis = open_redis(options)
+        redis, dns = open_redis(options), open_dns(options)
         local = open_socket_or_spare(local_path, group)
         setup = DaemonSetup(
             data_dir=data_dir,
@@ -200,7 +200,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             network=Network(options.network),
             dead_after_s=(options.dead_after_ms or 0) / 1000,
         )
-        setup.socket_group, setup.redis, setup.http = group, redis, http
+        setup.socket_group, setup.redis, setup.http, setup.dns = group, redis, http, dns
         setup.tags, setup.votes, setup.faults = tags, options.votes, faults
         setup.has_lost_store, setup.is_witness, setup.relays = (
             has_lost_store,

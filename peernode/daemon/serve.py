@@ -29,6 +29,7 @@ from ..api.api import Api, DaemonState
 from ..api.connection_limit import files_max, files_reserved
 from ..api.diagnostics.metrics import NodeMetrics
 from ..api.diagnostics.transfers import answer_surveys
+from ..frontends.dns.config import DnsConfig
 from ..frontends.http.config import HttpConfig as HttpSetup
 from ..frontends.redis.config import RedisConfig as RedisSetup
 from ..frontends.remote_clients import serve_remote_client
@@ -98,6 +99,7 @@ class DaemonSetup:
     """The id of the Unix group that may use the local socket, besides its owner."""
     redis: RedisSetup | None = None
     http: HttpSetup | None = None
+    dns: DnsConfig | None = None
     certificate: ServerCertificate | None = None
     restore: Callable[[], sockets.socket | None] | None = None
     """A callback that recreates and returns the local Unix socket if its file was deleted."""
@@ -141,6 +143,7 @@ async def serve(
             api = open_api(read_only, setup, READ_ONLY_SERVICES)
             nursery.start_soon(serve_clients, setup.local, api, log, setup.socket_group)
             start_http(nursery, setup.http, api)
+            start_dns(nursery, setup.dns, api, is_offline=True)
         return read_only
 
     try:
@@ -190,6 +193,8 @@ async def serve(
         setup.listener.close()
         if setup.redis is not None:
             setup.redis.close()
+        if setup.dns is not None:
+            setup.dns.close()
         reader.close()
         with (
             nullcontext() if setup.http is None else setup.http.listener,
@@ -236,6 +241,7 @@ def start_tasks(
 
             nursery.start_soon(serve_redis, setup.redis, api, runtime.log)
         start_http(nursery, setup.http, api)
+        start_dns(nursery, setup.dns, api, is_offline=False)
     runtime.dispatch(start_input(setup))
     if setup.secret_id or setup.data_dir.is_from_secret:
         nursery.start_soon(resolve_seeds, runtime, setup.seeds)
@@ -247,6 +253,13 @@ def start_tasks(
     others = tuple(seed for seed in setup.seeds if seed != setup.address)
     nursery.start_soon(show_join_progress, runtime)
     nursery.start_soon(report_ready, runtime, others, on_ready)
+
+
+def start_dns(nursery: trio.Nursery, config: DnsConfig | None, api: Api, *, is_offline: bool) -> None:
+    if config is not None:
+        from ..frontends.dns import server  # imported late, to save memory and startup time without --dns
+
+        nursery.start_soon(server.serve, config, api, is_offline)
 
 
 def start_input(setup: DaemonSetup) -> Start:

@@ -25,6 +25,10 @@ def is_witness(options: RunOptions, data_dir: DataDir) -> bool:
             "leave out --redis, --redis-cluster and --no-voter",
             code=2,
         )
+    if options.dns is not None:
+        raise StartError(
+            "a witness cannot serve DNS: it does not store the services", "leave out --dns", code=2
+        )
     if not (data_dir.is_member or options.seeds or options.ticket):
         raise StartError(
             "a witness can join a cluster, but cannot create one", "add --ticket or --seed", code=2

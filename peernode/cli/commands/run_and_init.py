@@ -173,6 +173,17 @@ def check_dead_after(context: click.Context, parameter: click.Parameter, value: 
     help="Also accept HTTP requests with this name in the Host header.",
 )
 @click.option(
+    "--dns",
+    is_flag=False,
+    flag_value="127.0.0.1",
+    metavar="[HOST:PORT]",
+    help="Answer DNS queries for services and members on this address, or on 127.0.0.1:8600 if it is omitted. "
+    "The port has no login. Default: off.",
+)
+@click.option(
+    "--dns-domain", metavar="DOMAIN", help="The zone that --dns serves. Default: peernode.internal."
+)
+@click.option(
     "--tls-cert",
     type=argument_parsers.FileName(path_type=Path),
     metavar="FILE",

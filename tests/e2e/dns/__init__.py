@@ -1,0 +1,1 @@
+"""Tests of the DNS port, with real daemons, resolvers and proxies."""
