@@ -174,6 +174,8 @@ DNS_DATAGRAM_BYTES_MAX = 1232
 """The size of a response over UDP, which fits IPv6's smallest MTU, and of any query."""
 DNS_ANSWERS_MAX = 1000
 """The records in one answer. About as many SRV records fit into the largest message."""
+DNS_PAGES_MAX = 20
+"""The pages of a scan that are read for one service. A service that needs more, or about 20,000 keys, gets SERVFAIL."""
 DNS_DOMAIN_CHARS_MAX = 160
 """The length of `--dns-domain`, which leaves room for the longest name of a service."""
 DNS_QUEUED_MAX = 256

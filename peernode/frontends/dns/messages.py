@@ -65,10 +65,10 @@ def parse_query(wire: bytes) -> Query | None:
         records = [_parse_record(parser) for _ in range(sum(counts))]
     except DNSException:
         return None
-    edns, *repeated = [it for it in records if it is not None] or [None]
-    if repeated or parser.remaining():
+    edns = [it for it in records if it is not None]
+    if len(edns) > 1 or parser.remaining():
         return None
-    return Query(query_id, bits, name, RdataType(rdtype), rdclass, edns)
+    return Query(query_id, bits, name, RdataType(rdtype), rdclass, edns[0] if edns else None)
 
 
 def _parse_record(parser: Parser) -> Edns | None:
@@ -112,4 +112,4 @@ def render(query: Query, response: Response, *, is_tcp: bool) -> bytes:
     if query.edns is not None:
         output.add_edns(0, edns_flags | query.edns.flags & flags.DO.value, DNS_DATAGRAM_BYTES_MAX)
     output.write_header()
-    return output.get_wire()
+    return output.output.getvalue()

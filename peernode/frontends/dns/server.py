@@ -123,12 +123,12 @@ class DnsServer:
         async with sender_turn, self._turn:
             if (query := parse_query(wire)) is None:
                 return None
-            found = self._zone.find(query)
+            found = await self._zone.find(query)
             if not (isinstance(found, Found) and found.host_names):
                 return render(query, self._zone.respond(query, found), is_tcp=is_tcp)
         await self._hosts.refresh(found.host_names)  # other queries go ahead meanwhile
         async with sender_turn, self._turn:
-            return render(query, self._zone.respond(query, self._zone.find(query)), is_tcp=is_tcp)
+            return render(query, self._zone.respond(query, found), is_tcp=is_tcp)
 
 
 async def receive_exactly(stream: trio.SocketStream, size: int) -> bytes:

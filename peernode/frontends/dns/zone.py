@@ -31,9 +31,10 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.membership.table import GONE_STATES
 
 from ...api.api import Api
-from ...api.data.catalog import read_instances
-from ...limits import DNS_ANSWERS_MAX, DNS_CACHE_S, DNS_NAMES_KEPT, DNS_TTL_S
+from ...api.data.catalog import read_page
+from ...limits import DNS_ANSWERS_MAX, DNS_CACHE_S, DNS_NAMES_KEPT, DNS_PAGES_MAX, DNS_TTL_S
 from ...net.address import split_address
+from ...responses import ServiceInstance
 from ...service_keys import is_dns_label, offered
 from .host_names import Address, HostNames, parse_address
 from .messages import Query, Response
@@ -41,6 +42,8 @@ from .messages import Query, Response
 T = TypeVar("T")
 ADDRESS_TYPES = {4: A, 6: AAAA}
 """The record type for each version of IP."""
+READ_REUSE = 4
+"""The result of a slow read is kept this many times as long as the read took, up to the TTL."""
 
 
 class Endpoint(NamedTuple):
@@ -71,7 +74,7 @@ class Zone:
         self._cache: OrderedDict[Name, tuple[float, Found | rcode.Rcode]] = OrderedDict()
         self._target = lru_cache(DNS_NAMES_KEPT)(self._target_of)
 
-    def find(self, query: Query) -> Found | rcode.Rcode:
+    async def find(self, query: Query) -> Found | rcode.Rcode:
         """Return what the name of a query stands for, or the error code with which to respond."""
         if query.edns is not None and query.edns.version != 0:
             return rcode.BADVERS
@@ -84,11 +87,15 @@ class Zone:
         now_s = trio.current_time()
         while self._cache and next(iter(self._cache.values()))[0] <= now_s:
             self._cache.popitem(last=False)
-        if (cached := self._cache.get(query.name)) is None:
+        expires_s, found = self._cache.get(query.name, (now_s, rcode.SERVFAIL))
+        if expires_s <= now_s:
             labels = query.name.labels[: -len(self._origin)]
-            found = self._read([it.lower().decode("latin-1") for it in labels])
-            cached = self._cache[query.name] = (trio.current_time() + DNS_CACHE_S, found)
-        return cached[1]
+            found = await self._read([it.lower().decode("latin-1") for it in labels])
+            took_s = trio.current_time() - now_s
+            kept_s = min(DNS_TTL_S, max(DNS_CACHE_S, READ_REUSE * took_s))
+            self._cache.pop(query.name, None)
+            self._cache[query.name] = (now_s + took_s + kept_s, found)
+        return found
 
     def respond(self, query: Query, found: Found | rcode.Rcode) -> Response:
         """Return the response to a query, given the result of `find`."""
@@ -102,27 +109,42 @@ class Zone:
         response = self._services(query, located) if query.rdtype == SRV else self._addresses(query, located)
         return response or Response(rcode.NOERROR, authority=[self._soa])
 
-    def _read(self, labels: list[str]) -> Found | rcode.Rcode:
+    async def _read(self, labels: list[str]) -> Found | rcode.Rcode:
         match labels:
             case [] | ["service"] | ["_tcp", "service"] | ["node"] | ["addr"]:
                 return Found([], [])
             case [service, "service"]:
-                return self._read_service(service)
+                return await self._read_service(service)
             case [service, "_tcp", "service"] if service.startswith("_"):
-                return self._read_service(service[1:])
+                return await self._read_service(service[1:])
             case [member, "node"]:
                 return self._read_member(member)
             case [label, "addr"] if (address := address_of(label)) is not None:
                 return found_at([Endpoint(str(address))])
         return rcode.NXDOMAIN
 
-    def _read_service(self, service: str) -> Found | rcode.Rcode:
-        instances = read_instances(self._api, service) if is_dns_label(service) else []
+    async def _read_service(self, service: str) -> Found | rcode.Rcode:
+        instances = await self._read_instances(service) if is_dns_label(service) else []
         if isinstance(instances, RequestError):
             self._api.runtime.log.repeated("dns.not_answered", service=service, why=instances.message)
             return rcode.SERVFAIL
-        endpoints = [Endpoint(it["address"], it["port"], it["weight"]) for it in offered(instances)]
+        passing = offered(instances)
+        chosen = self._random.sample(passing, min(len(passing), DNS_ANSWERS_MAX))
+        endpoints = [Endpoint(it["address"], it["port"], it["weight"]) for it in chosen]
         return found_at(endpoints) if instances else rcode.NXDOMAIN
+
+    async def _read_instances(self, service: str) -> list[ServiceInstance] | RequestError:
+        """Read all instances of a service, and let the daemon's other tasks run after each page."""
+        instances: list[ServiceInstance] = []
+        after = None
+        for _ in range(DNS_PAGES_MAX):
+            if isinstance(page := read_page(self._api, service, after), RequestError):
+                return page
+            await trio.lowlevel.checkpoint()
+            instances += page["instances"]
+            if (after := page["next"]) is None:
+                return instances
+        return RequestError("too_large", "the service has too many keys")
 
     def _read_member(self, name: str) -> Found | rcode.Rcode:
         node = self._api.node

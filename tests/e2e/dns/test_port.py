@@ -57,7 +57,8 @@ def test_filling_node_fails(daemons):
         for file in b.daemon.directory.glob("store.sqlite*"):
             file.unlink()
         with paused(a.daemon.pid):
-            b.daemon.start(*b.options[:2])
+            b.daemon.spawn(*b.options[:2])
+            wait_until(lambda: b.daemon.log.read_text().count("daemon.started") == 2)
             assert {b.records(it) for it in ("web.service", "no.service", "a.node", "no.node")} == {
                 "SERVFAIL"
             }
@@ -190,3 +191,23 @@ def test_query_reads_only_its_own_service(tmp_path):
 
         lines = server.daemon.log.read_text().splitlines()
         assert [it for it in lines if it.startswith("scan")] == ["scan b'services/web/'"]
+
+
+def test_large_service_is_read_in_pages(tmp_path):
+    """The daemon does its other work between the pages of a service, and the answer has the instances of all."""
+    spy = """
+import sys, trio
+from peernode.api.data import catalog
+from peernode.protocol.store_queries import StoreQueries
+catalog.SCAN_ITEMS_MAX, scan = 10, StoreQueries.scan
+def spy(*args, **settings):
+    print("page", file=sys.stderr, flush=True)
+    trio.lowlevel.current_trio_token().run_sync_soon(lambda: print("other", file=sys.stderr, flush=True))
+    return scan(*args, **settings)
+StoreQueries.scan = spy
+"""
+    with name_server(tmp_path, prefix=patched(spy)) as server:
+        server.register("big", *many(55))
+
+        assert len(server.records("big.service")) == 55
+        assert "page\n" * 6 not in (log := server.daemon.log.read_text()) and log.count("page\n") == 6
