@@ -175,7 +175,7 @@ DNS_DATAGRAM_BYTES_MAX = 1232
 DNS_ANSWERS_MAX = 1000
 """The records in one answer. About as many SRV records fit into the largest message."""
 DNS_PAGES_MAX = 20
-"""The pages of a scan that are read for one service. A service that needs more, or about 20,000 keys, gets SERVFAIL."""
+"""The pages of a scan that are read for one service. They hold about 20,000 keys, and more get SERVFAIL."""
 DNS_DOMAIN_CHARS_MAX = 160
 """The length of `--dns-domain`, which leaves room for the longest name of a service."""
 DNS_QUEUED_MAX = 256
