@@ -21,7 +21,7 @@ import pytest
 from peernode.service_keys import Registration
 
 from ...waiting import DEADLINE_S, wait_until
-from ..docs.machines import ROOT, Machine, check_sections, examples_in, write_program
+from ..docs.machines import ROOT, Machine, check_sections, examples_in, explained, write_program
 from ..redis.servers import free_port, require_program
 from .name_server import DOMAIN, NameServer, many, name_server
 
@@ -185,23 +185,16 @@ class Load:
 
     def _send(self) -> None:
         while not self._stop.wait(1 / 30):
-            self.requests.append((time.monotonic(), self._pool.submit(self._get)))
-
-    def _get(self) -> int | None:
-        with (
-            closing(HTTPConnection("127.0.0.1", self._port, DEADLINE_S)) as it,
-            suppress(OSError, HTTPException),
-        ):
-            it.request("GET", "/")
-            with it.getresponse() as response:
-                return int(response.read()) if response.status == 200 else None
-        return None
+            self.requests.append((time.monotonic(), self._pool.submit(backend_at, "127.0.0.1", self._port)))
 
 
-def backend_of(register: subprocess.Popen[bytes]) -> int:
-    """Return the pid of the command that a `register` process runs."""
-    children = Path(f"/proc/{register.pid}/task").glob("*/children")
-    return next((int(pid) for file in children for pid in file.read_text().split()), 0)
+def backend_at(host: str, port: int) -> int | None:
+    """Return the pid of the backend that responds, or None if the request fails."""
+    with closing(HTTPConnection(host, port, DEADLINE_S)) as it, suppress(OSError, HTTPException):
+        it.request("GET", "/")
+        with it.getresponse() as response:
+            return int(response.read()) if response.status == 200 else None
+    return None
 
 
 def test_proxies_follow_the_instances(tmp_path):
@@ -213,18 +206,21 @@ def test_proxies_follow_the_instances(tmp_path):
     with name_server(tmp_path) as server, ExitStack() as stack:
         machine, loads = machine_of(server, stack), {}
 
-        def start(host: str) -> tuple[subprocess.Popen[bytes], int]:
+        def start(host: str) -> tuple[subprocess.Popen[bytes], int | None]:
             options = f"--service web --address {host} --port {port} --check http://{host}:{port}/healthz"
             process = machine.start(
                 f"peernode register {options} --drain 4s -- ./serve", HOST=host, PORT=str(port)
             )
             wait_until(lambda: host in server.records("web.service"), what=f"{host} to pass its check")
-            return process, backend_of(process)
+            return process, backend_at(host, port)
 
         def await_only(*used: str) -> None:
             pids = {instances[it][1] for it in used}
             for name, load in loads.items():
-                wait_until(lambda it=load: it.latest_backends() == pids, what=f"{name} to use only {used}")
+                with explained(lambda it=load: f"expected {pids}, and got {it.results(-STREAK)}"):
+                    wait_until(
+                        lambda it=load: it.latest_backends() == pids, what=f"{name} to use only {used}"
+                    )
 
         instances = {host: start(host) for host in hosts}
         for command, language, head, tail in (
