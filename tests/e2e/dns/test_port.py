@@ -14,6 +14,7 @@ from peernode.service_keys import Registration
 
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import cut
+from ..harness.full_disk import enlarge, fill_up, small_disk
 from ..harness.ordering import paused
 from ..harness.patched_daemon import patched
 from ..redis.servers import free_port
@@ -63,6 +64,24 @@ def test_filling_node_fails(daemons):
                 "SERVFAIL"
             }
         assert wait_until(lambda: (it := b.records("web.service")) != "SERVFAIL" and it) == ["127.0.0.1"]
+
+
+def test_start_on_a_full_disk(daemons):
+    """A node that cannot contact its cluster for lack of space answers SERVFAIL, until it has space."""
+    with small_disk((daemon := daemons("a")).directory, 8), closing(NameServer(daemon)) as a:
+        try:
+            daemon.terminate()
+            (daemon.directory / "reserve").unlink(missing_ok=True)
+            fill_up(daemon.directory / "ballast")
+            daemon.spawn(*a.options)
+            wait_until(lambda: "store.full" in daemon.log.read_text())
+            assert a.records("web.service") == "SERVFAIL"
+
+            enlarge(daemon.directory)
+            daemon.await_ready()
+            assert a.records("a.node") == outcome(a.ask("a.node")) == ["127.0.0.1"]
+        finally:
+            daemon.kill()
 
 
 @pytest.mark.parametrize(("bind", "hosts"), [("0.0.0.0", ["127.0.0.5"]), ("[::]", ["127.0.0.5", "::1"])])
