@@ -197,7 +197,7 @@ def open_dns(options: RunOptions) -> dns.DnsConfig | None:
     datagrams.setblocking(False)
     if options.require_user or not is_own_machine(host):
         print_notice(
-            f"warning: DNS has no login: whoever can reach {join_address(host, port)} "
+            f"warning: DNS has no login: any client that reaches {join_address(host, port)} "
             "can look up the addresses of services and members"
         )
     return dns.DnsConfig(listener, datagrams, domain)
