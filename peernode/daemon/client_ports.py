@@ -188,6 +188,7 @@ def open_dns(options: RunOptions) -> dns.DnsConfig | None:
         try:
             listener = opened.enter_context(open_listener(host, port))
             datagrams = opened.enter_context(socket.socket(listener.family, socket.SOCK_DGRAM))
+            datagrams.setsockopt(*dns.RECEIVE_DESTINATION[listener.family], 1)
             datagrams.bind(listener.getsockname())
         except OSError as error:
             why = f"cannot listen for DNS on {join_address(host, port)}: {error.strerror}"

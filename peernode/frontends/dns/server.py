@@ -31,8 +31,6 @@ from .host_names import HostNames
 from .messages import parse_query, render
 from .zone import Found, Zone
 
-IP_PKTINFO = 8
-"""Linux's number for the option, which the module `socket` has only from Python 3.12."""
 PKTINFO_SPACE = socket.CMSG_SPACE(20)
 
 Ancillary = list[tuple[int, int, bytes]]
@@ -58,10 +56,6 @@ class DnsServer:
         self._sender_turns = WeakValueDictionary[str, trio.Lock]()
 
     async def serve_udp(self, sock: socket.socket) -> None:
-        if sock.family == socket.AF_INET:
-            sock.setsockopt(socket.IPPROTO_IP, IP_PKTINFO, 1)
-        else:
-            sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
         while True:
             await trio.lowlevel.wait_readable(sock)
             with suppress(OSError):  # the socket is empty, or reports the failure of an earlier response

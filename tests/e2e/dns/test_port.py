@@ -93,6 +93,21 @@ def test_reply_comes_from_the_address_asked(tmp_path, bind, hosts):
         assert "warning: DNS has no login" in server.daemon.log.read_text()
 
 
+def test_query_that_arrives_during_the_start(tmp_path):
+    """A query that is queued before the server reads the socket is also answered from the address asked."""
+    late = """
+import trio
+from peernode.frontends.dns.server import DnsServer
+serve = DnsServer.serve_udp
+async def serve_late(self, sock):
+    await trio.lowlevel.wait_readable(sock)
+    await serve(self, sock)
+DnsServer.serve_udp = serve_late
+"""
+    with name_server(tmp_path, bind="0.0.0.0", prefix=patched(late)) as server:
+        assert outcome(ask(server.port, query("a.node"), host="127.0.0.5")) == ["127.0.0.1"]
+
+
 def test_require_user_does_not_cover_dns(tmp_path):
     """With `--require-user`, the port answers without a login, and the start says so."""
     with name_server(tmp_path, "--require-user") as server:
@@ -152,7 +167,7 @@ def test_port_in_use(daemons, kind):
     assert f"DNS on 127.0.0.1:{port}: Address already in use" in log and "choose a free port: --dns " in log
 
 
-def test_idle_connections_keep_nobody_out(tmp_path):
+def test_idle_connections_keep_no_client_out(tmp_path):
     """A host that fills the port loses its own oldest connections, and `health` names it."""
     with name_server(tmp_path) as server, ExitStack() as stack:
         other = stack.enter_context(server.connect())
