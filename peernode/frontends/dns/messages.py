@@ -11,8 +11,10 @@ from typing import NamedTuple
 
 from dns import flags, opcode, rcode, renderer
 from dns.exception import DNSException, FormError, TooBig
-from dns.name import Name
-from dns.rdataset import Rdataset
+from dns.name import Name, root
+from dns.rdata import GenericRdata
+from dns.rdataclass import RdataClass
+from dns.rdataset import Rdataset, from_rdata
 from dns.rdatatype import RdataType
 from dns.wire import Parser
 
@@ -22,6 +24,8 @@ CLASSIC_DATAGRAM_BYTES, MESSAGE_BYTES_MAX, OPT_BYTES = 512, 65535, 11
 QUERY_RECORDS_MAX = 4
 """The records that a query may have besides its question: OPT, TSIG, and the SOA of an incremental transfer fit."""
 ECHOED_FLAGS = int(flags.RD | flags.CD) | opcode.to_flags(opcode.Opcode(15))
+OPT = GenericRdata(RdataClass(DNS_DATAGRAM_BYTES_MAX), RdataType.OPT, b"")
+"""The OPT record of responses. Its class is the payload size, and its TTL holds the flags."""
 
 Record = tuple[Name, Rdataset]
 
@@ -110,6 +114,7 @@ def render(query: Query, response: Response, *, is_tcp: bool) -> bytes:
             break
     output.release_reserved()
     if query.edns is not None:
-        output.add_edns(0, edns_flags | query.edns.flags & flags.DO.value, DNS_DATAGRAM_BYTES_MAX)
+        opt = from_rdata(edns_flags | query.edns.flags & flags.DO.value, OPT)
+        output.add_rdataset(renderer.ADDITIONAL, root, opt)
     output.write_header()
     return output.output.getvalue()
