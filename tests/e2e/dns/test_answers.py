@@ -177,7 +177,7 @@ def test_edns(server):
     newer = server.ask("a.node", use_edns=1)
     option = dns.edns.GenericOption(65001, b"x")
     unknown = server.ask(
-        "a.node", use_edns=0, ednsflags=flags.DO | 0x40, options=[option], flags=flags.AD | 0x40
+        "a.node", use_edns=0, want_dnssec=True, ednsflags=0x40, options=[option], flags=flags.AD | 0x40
     )
 
     assert (newer.rcode(), newer.edns, newer.answer) == (rcode.BADVERS, 0, [])
