@@ -20,13 +20,15 @@ class AnnouncedHead(msgspec.Struct, frozen=True):
 
     It is tracked even while its entries are staged, because their commit may fail. `tried_link` is the link from
     which it was last pulled without success. `relay_link` has passed on an entry with that number, and is tried
-    once if no peer has announced the head.
+    once if no peer has announced the head. A head that a full disk has had to omit is pulled only if it advances,
+    and not before `omitted_until_s`.
     """
 
     head: int
     since_s: float
     tried_link: LinkId | None = None
     relay_link: LinkId | None = None
+    omitted_until_s: float = inf
 
 
 class MissingHeads(dict[Origin, AnnouncedHead]):
@@ -52,6 +54,8 @@ class MissingHeads(dict[Origin, AnnouncedHead]):
     def add(self, origin: Origin, head: int, now_s: float, relay_link: LinkId | None = None) -> None:
         if head > self._versions.checkpoints.head_of(origin) and len(self) < ORIGINS_MAX:
             missing = self.get(origin, AnnouncedHead(head, now_s))
+            if head > missing.head and missing.since_s == inf:
+                missing = replace(missing, since_s=max(now_s, missing.omitted_until_s))
             self[origin] = replace(
                 missing, head=max(head, missing.head), relay_link=relay_link or missing.relay_link
             )
@@ -59,6 +63,12 @@ class MissingHeads(dict[Origin, AnnouncedHead]):
     def postpone(self, until_s: float) -> None:
         for origin, missing in self.items():
             self[origin] = replace(missing, since_s=until_s)
+
+    def on_omitted(self, cut: Mapping[Origin, int], until_s: float) -> None:
+        """Stop pulling the heads up to `cut`, of which a full disk has taken all that it can. Postpone the others."""
+        for origin, missing in self.items():
+            since_s = inf if missing.head <= cut.get(origin, 0) else max(missing.since_s, until_s)
+            self[origin] = replace(missing, since_s=since_s, omitted_until_s=until_s)
 
     def links_to_pull(self, now_s: float) -> Iterator[LinkId]:
         """Drop the heads that have been reached, and yield a link for each one that gossip has not delivered."""

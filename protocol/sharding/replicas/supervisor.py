@@ -60,6 +60,7 @@ class ShardSupervisor(Component):
         self._inputs: object = None
         self._changed_s = self._checked_s = 0.0
         self._clock_offset_ms = 0
+        self._was_full = False
         self._load_table()
 
     @property
@@ -117,10 +118,11 @@ class ShardSupervisor(Component):
         self._scrub_next(turn)
 
     def _have_inputs_changed(self, turn: Turn) -> bool:
-        """Return whether anything is new that `_check` depends on. A jump of the clock also wakes all replicas."""
+        """Return whether anything is new that `_check` depends on. A clock jump or new space wakes all replicas."""
         root = self._root
         offset_ms = root.time.time_ms(turn.now) - round(1000 * turn.now.mono_s)
-        if abs(offset_ms - self._clock_offset_ms) > CLOCK_NOISE_MS:
+        has_new_space, self._was_full = self._was_full and not root.disk.is_full, root.disk.is_full
+        if has_new_space or abs(offset_ms - self._clock_offset_ms) > CLOCK_NOISE_MS:
             self._clock_offset_ms = offset_ms
             for replica in self._local.replicas.values():
                 self._local.turn_of(turn, replica)
