@@ -553,12 +553,13 @@ A process that is paused until its backlog is full looks like a lost host: see n
 STALLED_DIALS_MAX = 64
 """Connections that are kept open to processes that do not respond. It equals the size of the largest mesh."""
 HANDSHAKE_S = 5.0
-"""The time from the first byte of a connection to an established link. A slower handshake fails with `timeout`."""
+"""The time from the first byte of a connection to an established link. A slower handshake fails with `timeout`.
+The dialing end waits up to 5 s longer if either end has a network profile."""
 CONNECT_S = 3.0
 """The time for a joining node's TCP connect. On the networks that peernode is designed for, a slower connect will not
 succeed."""
 JOIN_ATTEMPT_S = 5.0
-"""The time for one whole attempt to join."""
+"""The time for one whole attempt to join, besides four round trips."""
 ISSUER_WAIT_S = 15.0
 """How long a joining node waits for its ticket's issuer, if the members that answer do not have the ticket."""
 JOIN_CATCH_UP_S = 2.5

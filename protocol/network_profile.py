@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from enum import StrEnum
+from math import inf
 
 
 class Network(StrEnum):
@@ -19,6 +20,9 @@ DEAD_AFTER_S = {Network.LAN: 0.0, Network.WAN: 15.0, Network.METERED: 120.0}
 DEAD_AFTER_MIN_S, DEAD_AFTER_MAX_S = 2.0, 24 * 3600.0
 """The range of `Config.dead_after_s`. The failure detector itself needs nearly the minimum."""
 
+METERED_REDIAL_S, REJECTED_REDIAL_S = 30.0, 300.0
+"""The pause between dials on a metered path that has been down for long, and on one whose handshakes fail."""
+
 SLACK_MAX_S = 5.0
 PING_S, PING_MAX_S = 1.0, 30.0
 """The range of the interval between pings to a neighbor. Within it, four pings fit into a tolerated outage."""
@@ -29,12 +33,18 @@ def ping_interval_s(dead_after_s: float) -> float:
     return min(max(PING_S, dead_after_s // 4), PING_MAX_S)
 
 
-def is_return_urgent(silent_s: float, tolerated_s: float) -> bool:
-    """Return whether a metered node dials at the usual rate, after this much of a tolerated outage.
+def redial_pause_s(silent_s: float, tolerated_s: float, *, is_rejected: bool) -> float:
+    """Return the pause between dials on a metered path to a member that has been silent for this long.
 
-    It does so at the beginning, because most outages are short, and at the end, to be back in time.
+    There is none at the beginning of a tolerated outage, because most are short, nor at its end, to be back in time.
+    `is_rejected` is whether the last dial has paid for a handshake.
     """
-    return silent_s <= tolerated_s and min(silent_s, tolerated_s - silent_s) <= DEAD_AFTER_S[Network.METERED]
+    urgent_s, left_s = DEAD_AFTER_S[Network.METERED], tolerated_s - silent_s
+    if left_s >= 0 and min(silent_s, left_s) <= urgent_s:
+        return 0.0
+    if not is_rejected:
+        return METERED_REDIAL_S
+    return min(max(silent_s, METERED_REDIAL_S), REJECTED_REDIAL_S, left_s - urgent_s if left_s > 0 else inf)
 
 
 def slack_s(dead_after_s: float) -> float:

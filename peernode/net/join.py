@@ -103,8 +103,10 @@ async def join(
     `IssuerUnreachable`.
     """
     try:
-        with trio.move_on_after(JOIN_ATTEMPT_S):
+        began_s = trio.current_time()
+        with trio.move_on_after(JOIN_ATTEMPT_S) as attempt:
             sock = await connect(address)
+            attempt.deadline += 4 * (trio.current_time() - began_s)  # the connect took one round trip
             stream = TlsStream(sock, joiner_context())
             try:
                 await sock.send(JOIN_PREFIX)

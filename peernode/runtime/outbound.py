@@ -15,7 +15,7 @@ from peernode.protocol.core.effects import Dial, DialOutcome
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import DialFailed, Input, Probed
-from peernode.protocol.network_profile import ping_interval_s
+from peernode.protocol.network_profile import ping_interval_s, slack_s
 from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import NodeId
 from peernode.protocol.wire.hello import Hello
@@ -85,7 +85,10 @@ class OutboundConnector:
             connection = await self._connect_and_handshake(effect)
         except HandshakeTimeout as error:
             self._report_failure(effect, error.outcome, error.detail)
-            await self.stalled_dials.hold(effect.address, error.sock, self._keepalive_s(effect.node))
+            keepalive_s = int(
+                ping_interval_s(self._dead_after_s(effect.node))
+            )  # no more often than a link's pings
+            await self.stalled_dials.hold(effect.address, error.sock, keepalive_s)
         except DIAL_ERRORS as error:
             if isinstance(error, ProtocolViolation):
                 self._node.close_counts[error.reason] += 1
@@ -133,11 +136,11 @@ class OutboundConnector:
             return again if again.outcome is DialOutcome.REFUSED else None
         return None
 
-    def _keepalive_s(self, node: NodeId | None) -> int:
-        """Return the interval between the pings of a link to `node`, which a parked connection must not undercut."""
+    def _dead_after_s(self, node: NodeId | None) -> float:
+        """Return the outage that the slower end of a link to `node` tolerates."""
         member = self._node.members.get(node) if node is not None else None
         theirs_s = member.record.dead_after_s if member is not None else 0.0
-        return int(ping_interval_s(max(self._node.record.dead_after_s, theirs_s)))
+        return max(self._node.record.dead_after_s, theirs_s)
 
     async def _connect_and_handshake(self, effect: Dial) -> tuple[TlsStream, HandshakeResult] | None:
         """Connect to a peer and perform the handshake.
@@ -155,7 +158,9 @@ class OutboundConnector:
             return None
         stream = TlsStream(sock, self._contexts.dial)
         try:
-            handshake_s = effect.timeout_s if effect.probe else HANDSHAKE_S
+            handshake_s = (
+                effect.timeout_s if effect.probe else HANDSHAKE_S + slack_s(self._dead_after_s(effect.node))
+            )
             with trio.move_on_after(handshake_s):
                 await stream.do_handshake()
                 peer = peer_of(stream, self._keys.cluster_id)

@@ -75,9 +75,10 @@ class LinkManager:
     def _redial_later(self, turn: Turn, event: LinkUp) -> None:
         """Schedule another dial to a rejected peer, because its own dials may not reach this node."""
         if event.dialled is not None:
-            backoff_max_s = self._components.config.redial_max_s
-            self._components.membership.dialer.schedule_redial(
-                event.established.peer, turn.now.mono_s, backoff_max_s
+            membership, peer, now_s = self._components.membership, event.established.peer, turn.now.mono_s
+            pause_s = membership.redial_pause_s(peer, now_s, is_rejected=True)
+            membership.dialer.schedule_redial(
+                peer, now_s, self._components.config.redial_max_s, pause_s=pause_s
             )
 
     def _refuse_older_run(self, turn: Turn, event: LinkUp, later_record: bytes) -> None:

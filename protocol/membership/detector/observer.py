@@ -148,7 +148,7 @@ class Observer:
             return
         active.probe_started_s = None
         if active.via is not None:  # a direct link replaces the relayed one
-            turn.emit(Dial(address, member.node, self._dialer.connect_timeout_s(member.rtt_ms)))
+            turn.emit(Dial(address, member.node, self._dialer.connect_timeout_s(member)))
         if not is_silent or active.via is not None:
             return
         active.answered_probes += 1
@@ -156,7 +156,7 @@ class Observer:
             member.silent_answers <= SILENT_ANSWERS_MAX and (active.answered_probes > 1 or had_evidence)
         ):
             active.answered_probes = 0
-            turn.emit(Dial(address, member.node, self._dialer.connect_timeout_s(member.rtt_ms)))
+            turn.emit(Dial(address, member.node, self._dialer.connect_timeout_s(member)))
 
     def note_reached(self, member: Member, run: int, address: str | None) -> None:
         """Remember that the member's current run has answered at its advertised address, if both match."""
@@ -384,5 +384,5 @@ class Observer:
     def _probe(self, turn: Turn, member: Member, active: ActiveLink) -> None:
         if active.probe_started_s is None:
             active.probe_started_s = turn.now.mono_s
-            timeout_s = self._dialer.connect_timeout_s(member.rtt_ms)
+            timeout_s = self._dialer.connect_timeout_s(member)
             turn.emit(Dial(member.record.address, member.node, timeout_s, probe=True))

@@ -174,7 +174,9 @@ class RelayedLinks(Component):
         if relay is not None and active is not None and offer.peer not in self._dialer.banned:
             turn.emit(JoinRelay(link.peer, active.address or relay.record.address, offer))
             if not offer.is_bulk:
-                self._joining[NodeId(offer.peer)] = link.id, turn.now.mono_s + self._config.relay_join_s
+                ends = relay, self._membership.table.members.get(NodeId(offer.peer))
+                join_s = self._config.relay_join_s + 2 * max(map(self._dialer.slack_s, ends))
+                self._joining[NodeId(offer.peer)] = link.id, turn.now.mono_s + join_s
 
     def _on_join_failed(self, _: Turn, failed: RelayJoinFailed) -> None:
         self._joining.pop(failed.peer, None)

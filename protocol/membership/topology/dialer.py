@@ -25,12 +25,12 @@ from ...core.effects import Dial
 from ...core.turn import Turn
 from ...errors import CloseReason
 from ...limits import HEARTBEAT_ECHOES_MAX
-from ...network_profile import Network
+from ...network_profile import METERED_REDIAL_S, SLACK_MAX_S, Network, slack_s
 from ...types import LinkId, NodeId
 from ...wire.hello import EstablishedLink
 from ..detector.evidence import TcpAckState
 from ..record import PREFIX_BYTES, Echo, Heartbeat
-from ..table import MemberState, MemberTable
+from ..table import Member, MemberState, MemberTable
 from .dial_throttle import DialThrottle
 from .overlay import Overlay
 
@@ -46,9 +46,6 @@ YIELD_PER_MEMBER_S = 0.1
 
 The wait scales because dials take longer when many nodes connect at once.
 """
-
-METERED_REDIAL_S = 30.0
-"""The pause between a metered node's dials to a seed or member that has been unreachable for long."""
 
 DEAD_DIAL_GAP_S = 0.02
 """The minimum average interval between dials across all dead members. A cluster with high churn has many of them."""
@@ -100,12 +97,13 @@ class Seed(msgspec.Struct):
     """The dial state of a seed address. `node` is the node that last answered there.
 
     `dialed_as_member` is true if the last attempt dialed the known member at that address instead of accepting any
-    node.
+    node. `rejections` counts the consecutive attempts that ended in a failed handshake.
     """
 
     contact: ScheduledDial | DialInFlight
     node: NodeId | None = None
     dialed_as_member: bool = False
+    rejections: int = 0
 
 
 class Dialer:
@@ -310,12 +308,14 @@ class Dialer:
                 backoff_s += min(2.0 ** min(contact.attempts, 16), self._config.redial_indirect_max_s)
             self._schedule_dial(node, now_s + backoff_s, contact.attempts + 1)
 
-    def schedule_dead_redial(self, node: NodeId, now_s: float, dialer_count: int) -> None:
+    def schedule_dead_redial(
+        self, node: NodeId, now_s: float, dialer_count: int, pause_s: float = 0.0
+    ) -> None:
         """Schedule a retry of a failed dial to a dead member, sharing one rate among `dialer_count` nodes."""
         contact = self.by_node.get(node)
         if isinstance(contact, DialInFlight):
             shared_s = min(self._config.redial_dead_max_s, self._config.redial_dead_s * dialer_count)
-            shared_s = max(shared_s, DEAD_DIAL_GAP_S * len(self.by_node))
+            shared_s = max(shared_s, DEAD_DIAL_GAP_S * len(self.by_node), pause_s)
             if self._config.network is Network.METERED:
                 shared_s = self._config.redial_indirect_max_s
             self._schedule_dial(node, now_s + shared_s * self._rng.uniform(0.75, 1.25), contact.attempts + 1)
@@ -327,10 +327,13 @@ class Dialer:
             seed.node, seed.contact = None, ScheduledDial(now_s, seed.contact.attempts)
             self.deadline_s = min(self.deadline_s, now_s)
 
-    def on_seed_result(self, address: str, node: NodeId | None, now_s: float) -> None:
+    def on_seed_result(
+        self, address: str, node: NodeId | None, now_s: float, *, is_rejected: bool = False
+    ) -> None:
         """Record the result of dialing a seed, and schedule the next attempt.
 
-        `node` is the node that answered, possibly this node itself, or None if the dial failed.
+        `node` is the node that answered, possibly this node itself, or None if the dial failed. `is_rejected` is
+        whether it failed in the handshake, which costs fifty times as much as a refused connection.
         """
         seed = self.seeds.get(address)
         if seed is None:
@@ -338,17 +341,31 @@ class Dialer:
         attempts = seed.contact.attempts if node in (None, self._me) else 0
         seed.node = node or seed.node
         backoff_s = self._backoff_s(attempts)
+        seed.rejections = seed.rejections + 1 if is_rejected else 0
         if self._config.network is Network.METERED:
-            backoff_s += min(
-                attempts, self._config.redial_indirect_max_s if self.by_link else METERED_REDIAL_S
-            )
+            limit_s = self._config.redial_indirect_max_s if self.by_link or is_rejected else METERED_REDIAL_S
+            backoff_s += min(2.0 ** min(seed.rejections, 16) if is_rejected else attempts, limit_s)
         seed.contact = ScheduledDial(now_s + backoff_s, attempts + 1)
         self.deadline_s = min(self.deadline_s, self._seed_due_s(seed))
 
-    def connect_timeout_s(self, rtt_ms: float | None, attempts: int = 0) -> float:
+    def connect_timeout_s(self, member: Member, attempts: int = 0) -> float:
         """Return a dial's connect timeout, based on the peer's minimum round-trip time and doubled per attempt."""
-        first_s = max(self._config.probe_s, 4 * (rtt_ms or 0.0) / 1000)
-        return min(self._config.connect_timeout_max_s, first_s * 2.0 ** min(attempts, 16))
+        first_s = max(self._config.probe_s, 4 * (member.rtt_ms or 0.0) / 1000)
+        limit_s = self._config.connect_timeout_max_s + self.slack_s(member)
+        return min(limit_s, first_s * 2.0 ** min(attempts, 16))
+
+    def has_waited_long(self, member: Member, now_s: float) -> bool:
+        """Return whether the dial in flight has used its slack. The kernel's retries have backed off by then."""
+        since_s, slack = self.dial_started_s(member.node), self.slack_s(member)
+        return (
+            slack > 0
+            and since_s is not None
+            and now_s - since_s > self._config.connect_timeout_max_s + slack / 2
+        )
+
+    def slack_s(self, member: Member | None) -> float:
+        """Return the extra time that the profiles of both ends allow for each step towards a link."""
+        return slack_s(max(self._config.outage_s, member.record.dead_after_s if member else 0.0))
 
     def dial_due(self, turn: Turn, table: MemberTable) -> None:
         """Start the dials to members and seeds that are due, as far as the throttle allows."""
@@ -382,9 +399,7 @@ class Dialer:
                     continue
                 capacity -= 1
             self.by_node[node] = DialInFlight(contact.attempts, now_s)
-            turn.emit(
-                Dial(member.record.address, node, self.connect_timeout_s(member.rtt_ms, contact.attempts))
-            )
+            turn.emit(Dial(member.record.address, node, self.connect_timeout_s(member, contact.attempts)))
         idle = (contact for contact in self.by_node.values() if isinstance(contact, ScheduledDial))
         waiting = [contact.dial_s for contact in idle if contact.dial_s > now_s]
         waiting += [self._seed_due_s(seed) for seed in self.seeds.values()]
@@ -405,7 +420,10 @@ class Dialer:
         for address, seed in due:
             if not self._dial_as_member(address, seed, table, now_s):
                 seed.contact = DialInFlight(seed.contact.attempts, now_s)
-                turn.emit(Dial(address, None, self._config.connect_timeout_max_s))
+                # A node that knows no member cannot know the seed's profile, so it sometimes allows for the slowest.
+                is_patient = not table.members and seed.contact.attempts % 4 == 3
+                extra_s = SLACK_MAX_S if is_patient else self.slack_s(table.find_by_address(address))
+                turn.emit(Dial(address, None, self._config.connect_timeout_max_s + extra_s))
 
     def close_unused_links(self, turn: Turn) -> None:
         """Close links to members that are not overlay neighbors and have not been needed recently."""

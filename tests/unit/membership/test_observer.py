@@ -409,9 +409,10 @@ def test_rtt_outlier_barely_affects_probe_timeout() -> None:
         rig.observer.on_heartbeat(rig["x"], up)
 
     assert rig["x"].rtt_ms == pytest.approx(12.6)
-    assert rig.dialer.connect_timeout_s(rig["x"].rtt_ms) == CONFIG.probe_s
-    assert rig.dialer.connect_timeout_s(200.0) == 0.8
-    assert rig.dialer.connect_timeout_s(5000.0) == CONFIG.connect_timeout_max_s
+    assert rig.dialer.connect_timeout_s(rig["x"]) == CONFIG.probe_s
+    for rtt_ms, timeout_s in ((200.0, 0.8), (5000.0, CONFIG.connect_timeout_max_s)):
+        rig["x"].rtt_ms = rtt_ms
+        assert rig.dialer.connect_timeout_s(rig["x"]) == timeout_s
 
 
 def test_dead_redial_interval_scales_with_cluster_size() -> None:
