@@ -31,6 +31,7 @@ from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.identity.tickets import Ticket, id_of
 from peernode.protocol.inputs import Input, Put
 from peernode.protocol.membership.admission.invitations import CreateTicket
+from peernode.protocol.network_profile import Network as Profile
 from peernode.protocol.outcomes import TicketCreated, Written
 from peernode.protocol.types import Instant, NodeId
 from peernode.runtime.data_dir import DataDir
@@ -126,6 +127,7 @@ class Host:
         self.secret: ClusterSecret | None = None
         self.seeds: tuple[str, ...] = ()
         self.expected_members = 0
+        self.profile = Profile.LAN
         self._has_runtime = False
         self.is_up = self.is_witness = False
         self.fails_sync = False
@@ -278,7 +280,7 @@ class Host:
         listener = await open_listener(self.ip, PORT)
         keys = Ed25519Keys(directory.node_key(b""), directory.grant())
         setup = DaemonSetup(directory, keys, self.name, join_address(self.ip, PORT), listener)
-        setup.is_witness = self.is_witness
+        setup.is_witness, setup.network = self.is_witness, self.profile
         setup.secret_id = self.secret.id if self.secret is not None else b""
         setup.seeds, setup.expected_members = self.seeds or directory.seeds(), self.expected_members
         setup.new_committer = self._committer

@@ -80,6 +80,26 @@ def test_a_long_tolerated_outage_is_not_spent_dialing(monkeypatch):
     swarm.until(swarm.is_settled, 5.0, "the site is not back")
 
 
+def count_dials(swarm, target, for_s):
+    """Return the MB a day that dials to `target` cost it, at 100 bytes each."""
+    dials, dial = [], swarm._dial
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(swarm, "_dial", lambda *args: (dials.append(args[2].address), dial(*args)))
+        swarm.advance(for_s)
+    return dials.count(target.address) * 100 / for_s * 0.0864
+
+
+@pytest.mark.parametrize(("layout", "back_s"), [("H H H", 3.0), ("H H", 3.0), ("H a", 40.0)])
+def test_a_dead_metered_member_is_dialed_rarely(layout, back_s):
+    """Dials cost a dead metered member little. It is back at once, or soon if it cannot dial its peer."""
+    swarm = quiet(layout, "metered")
+    swarm.crash(metered := swarm.hubs[0])
+    swarm.advance(240)
+    assert 0 < count_dials(swarm, metered, 300) < 0.5
+    swarm.boot(metered)
+    swarm.until(swarm.is_settled, back_s, "the member is not back")
+
+
 def test_a_write_costs_each_node_few_messages():
     """Besides pings, a node that only receives a write sends three heartbeats at once, and one batch of heads."""
     swarm = quiet("H H H H H H H H")
