@@ -127,9 +127,10 @@ class QuietSwarm(NatSwarm):
         self.heal()
         require_none_declared_dead(self)
 
-    def heard_by_one(self, host):
+    def heard_by_one(self, host, observer=None):
         """Cut a member off from all but one. That one must keep it alive for the others, also once all is quiet."""
-        _, *cut = self.rng.sample(self.others(host), len(self.hosts) - 1)
+        others = self.rng.sample(self.others(host), len(self.hosts) - 1)
+        cut = [it for it in others if it.name != (observer or others[0].name)]
         partition(self, [host.name], [it.name for it in cut])
         for it in (host, *cut):
             self.put(it)

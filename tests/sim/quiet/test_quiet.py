@@ -132,6 +132,12 @@ def test_a_crash_that_all_have_seen_is_known_at_once():
     assert swarm.sees(victim, MemberState.DEAD)
 
 
+def test_a_metered_observer_has_time_to_object():
+    """A member that only a metered peer hears stays alive, although that peer has to ask it first."""
+    swarm = quiet("H H H H H", "metered")
+    swarm.heard_by_one(swarm.hubs[-1], "n1")
+
+
 def test_a_site_that_loses_power_after_a_ping_is_dead_in_time():
     """The time for which a second observer has vouched for a silent site does not add to its time without a link."""
     swarm = quiet("H a a b")
@@ -198,7 +204,7 @@ def confirmation_is_ignored(patch):
     )
 
 
-@caught_by(fault("heard_by_one", "H H H H H", "metered"), "I9")
+@caught_by(fault("heard_by_one", "H H H H H", "metered", "n1"), "I9")
 def quiet_observer_gets_no_time(patch):
     """A quorum takes effect before a quiet observer has had the time to ask the member."""
     patch.setattr(ObserverView, "may_object", lambda self, subject: False)
