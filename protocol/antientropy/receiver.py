@@ -43,7 +43,6 @@ from ..replica.store import Origin, Store
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
 from ..wire.fields import Head
 from .chunk_timeouts import ChunkTimeouts
-from .full_disk import SpaceWait
 from .missing_heads import MissingHeads
 from .peer_vectors import PeerVectors
 from .pre_horizon import PreHorizonEntries
@@ -60,6 +59,7 @@ from .pull_session import (
 from .reconcile import Reconciler
 from .snapshot.blocks import SNAPSHOTS_SINCE
 from .snapshot.transfer import BlockFetched, SnapshotReceiver
+from .space_wait import SpaceWait
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
@@ -112,7 +112,7 @@ class SyncReceiver(Component):
         The next session waits for it, or it would fetch those rows again.
         """
         self._retry_at_s = float("inf")
-        self.pulls, self._disk, self._space = pulls, disk, SpaceWait(config, disk)
+        self.pulls, self._disk, self._space = pulls, disk, SpaceWait(config, disk, self.missing_heads)
         self._refetched_peers: set[NodeId] = set()
         """The peers that have completed a re-fetch session since the last call of `refetch`."""
         self._resume = ResumePoint.load(self._store)
@@ -196,15 +196,13 @@ class SyncReceiver(Component):
     def tick(self, turn: Turn) -> None:
         """Pull announced entries that have not arrived in time, and abort a stalled session."""
         now_s = turn.now.mono_s
-        session = self._session
-        if session is not None and now_s >= self._timeouts.deadline_s(session):
+        if (session := self._session) is not None and now_s >= self._timeouts.deadline_s(session):
             self._timeouts.on_timeout(session.link)
             self._abort_and_requeue(turn, session)
-        if self._space.poll():
-            self._retry_at_s = now_s
         for link in self.missing_heads.links_to_pull(now_s):
             self._enqueue(turn, QueuedPull(link))
-        if self._replica.future.release_deferred(turn.now) or now_s >= self._retry_at_s:
+        is_due = self._space.poll(now_s) or now_s >= self._retry_at_s
+        if self._replica.future.release_deferred(turn.now) or is_due:
             self._retry_at_s = float("inf")
             self.missing_heads.clear()  # the pulls below request all of them
             for link in self._links:
@@ -227,10 +225,7 @@ class SyncReceiver(Component):
         """Abandon the session, whose staged rows are lost, and schedule a new pull from all peers."""
         self._resume = ResumePoint.load(self._store)
         if self.is_busy:
-            delay_s = self._space.retry_delay_s(turn.now.mono_s)
-            self._retry_at_s = turn.now.mono_s + delay_s
-            if delay_s > self._config.sync_idle_s:
-                self.missing_heads.postpone(self._retry_at_s)
+            self._retry_at_s = self._space.on_commit_failed(turn.now.mono_s)
         self._session = self._staged_from_stale = None
         self._awaited_commit.cancel()
         self._synced_runs.clear()
@@ -427,13 +422,9 @@ class SyncReceiver(Component):
 
     def _end_partial_session(self, turn: Turn, session: PullSession) -> None:
         """End a session that brought only what a full disk can store. It proves nothing, and is repeated later."""
-        pause_s = session.pause_after_omission_s(turn.now.mono_s, self._config)
         self.on_heads_announced(turn, session.link, as_heads(session.cut))
-        self.missing_heads.on_omitted(session.cut, turn.now.mono_s + pause_s)
-        self._space.is_waiting = True
-        if session.source.awaits_first_sync:
-            self._schedule_retry(turn, pause_s)
-        else:
+        self._space.on_omitted(session, turn.now.mono_s)
+        if not session.source.awaits_first_sync:
             self._first_sync.on_system_keyspace_fetched()
         self._close_session(turn)
 
