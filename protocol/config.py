@@ -129,8 +129,8 @@ class Config(msgspec.Struct, frozen=True):
     connect_timeout_max_s: float = 1.5
     """The limit to which the connect timeout grows after failed dials, so that slow networks connect eventually.
 
-    It also bounds how much round trips can delay failure detection. If either end has a network profile, its
-    slack is added.
+    It also bounds how much round trips can delay failure detection. A network profile at either end
+    extends it.
     """
     reprobe_s: float = 0.5
     """The initial interval between probes of a linked member whose address did not respond. It then doubles."""

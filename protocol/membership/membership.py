@@ -25,7 +25,6 @@ from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..inputs import AddressChanged, DialFailed, Probed
 from ..keyspaces.voter_identity import VoterCandidate
-from ..network_profile import METERED_REDIAL_S, redial_pause_s
 from ..types import Instant, Keys, LinkId, NodeId, Payload
 from ..wire.hello import EstablishedLink
 from .admission.revocation import Revocations
@@ -255,39 +254,17 @@ class Membership(Component):
         is_alone = self._record.is_metered and not self.dialer.by_link
         may_return = is_alone and failed.outcome is not DialOutcome.UNEXPECTED_PEER
         if member is None or (member.state in GONE_STATES and not may_return):
-            pause_s = self._dead_pause_s(node, now_s, is_rejected=is_rejected)
+            must_find = not is_rejected and (self._record.is_behind_nat or not self.dialer.by_link)
+            pause_s = self.dialer.dead_pause_s(self.table.find(node), now_s, must_find=must_find)
             self.dialer.schedule_dead_redial(node, now_s, self._overlay.dialer_count(node), pause_s)
         else:
             backoff_max_s = self._config.redial_max_s
             if failed.outcome is DialOutcome.STALLED:
                 backoff_max_s = self._config.redial_stalled_s
-            elif failed.outcome is DialOutcome.UNREACHABLE and self.dialer.has_waited_long(member, now_s):
-                backoff_max_s = self._config.redial_min_s
-            pause_s = self.redial_pause_s(node, now_s, is_rejected=is_rejected)
+            pause_s = self.dialer.redial_pause_s(member, now_s, is_rejected=is_rejected)
             self.dialer.schedule_redial(
                 node, now_s, backoff_max_s, had_contact=member.had_contact, pause_s=pause_s
             )
-
-    def redial_pause_s(self, node: NodeId, now_s: float, *, is_rejected: bool) -> float:
-        """Return the extra pause after a failed dial, if either end pays for it."""
-        member = self.table.find(node)
-        if member is None or not (self._record.is_metered or member.record.is_metered):
-            return 0.0
-        tolerated_s = max(self._config.outage_s, member.record.dead_after_s)
-        return redial_pause_s(now_s - member.last_seen_s, tolerated_s, is_rejected=is_rejected)
-
-    def _dead_pause_s(self, node: NodeId, now_s: float, *, is_rejected: bool) -> float:
-        """Return the least pause between dials to a dead metered member, which grows with its absence.
-
-        The member dials when it returns. A node that it may be unable to dial has to find it, and pauses less.
-        """
-        member = self.table.find(node)
-        if member is None or not member.record.is_metered:
-            return 0.0
-        absent_s = now_s - member.last_seen_s
-        if is_rejected or (self.dialer.by_link and not self._record.is_behind_nat):
-            return min(self._config.redial_indirect_max_s, absent_s / 2)
-        return min(METERED_REDIAL_S, absent_s / 10)
 
     def link_to(self, node: NodeId) -> LinkId | None:
         """Return the link for a direct message to a member. If None is returned, the caller must retry later."""

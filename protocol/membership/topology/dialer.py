@@ -25,7 +25,7 @@ from ...core.effects import Dial
 from ...core.turn import Turn
 from ...errors import CloseReason
 from ...limits import HEARTBEAT_ECHOES_MAX
-from ...network_profile import METERED_REDIAL_S, SLACK_MAX_S, Network, slack_s
+from ...network_profile import METERED_REDIAL_S, Network, redial_pause_s, slack_s
 from ...types import LinkId, NodeId
 from ...wire.hello import EstablishedLink
 from ..detector.evidence import TcpAckState
@@ -46,6 +46,9 @@ YIELD_PER_MEMBER_S = 0.1
 
 The wait scales because dials take longer when many nodes connect at once.
 """
+
+CONNECT_SLACK_S = 0.5
+"""What a profile adds to the connect timeout unless round trips are known to be slow. More would cost SYNs."""
 
 DEAD_DIAL_GAP_S = 0.02
 """The minimum average interval between dials across all dead members. A cluster with high churn has many of them."""
@@ -348,20 +351,31 @@ class Dialer:
         seed.contact = ScheduledDial(now_s + backoff_s, attempts + 1)
         self.deadline_s = min(self.deadline_s, self._seed_due_s(seed))
 
+    def redial_pause_s(self, member: Member | None, now_s: float, *, is_rejected: bool) -> float:
+        """Return the extra pause after a failed dial, if either end pays for it."""
+        if member is None or not (self._config.network is Network.METERED or member.record.is_metered):
+            return 0.0
+        tolerated_s = max(self._config.outage_s, member.record.dead_after_s)
+        return redial_pause_s(now_s - member.last_seen_s, tolerated_s, is_rejected=is_rejected)
+
+    def dead_pause_s(self, member: Member | None, now_s: float, *, must_find: bool) -> float:
+        """Return the least pause between dials to a dead metered member, which grows with its absence.
+
+        The member dials when it returns. `must_find` is whether it may be unable to dial this node.
+        """
+        if member is None or not member.record.is_metered:
+            return 0.0
+        absent_s = now_s - member.last_seen_s
+        if must_find:
+            return min(METERED_REDIAL_S, absent_s / 10)
+        return min(self._config.redial_indirect_max_s, absent_s / 2)
+
     def connect_timeout_s(self, member: Member, attempts: int = 0) -> float:
         """Return a dial's connect timeout, based on the peer's minimum round-trip time and doubled per attempt."""
         first_s = max(self._config.probe_s, 4 * (member.rtt_ms or 0.0) / 1000)
-        limit_s = self._config.connect_timeout_max_s + self.slack_s(member)
-        return min(limit_s, first_s * 2.0 ** min(attempts, 16))
-
-    def has_waited_long(self, member: Member, now_s: float) -> bool:
-        """Return whether the dial in flight has used its slack. The kernel's retries have backed off by then."""
-        since_s, slack = self.dial_started_s(member.node), self.slack_s(member)
-        return (
-            slack > 0
-            and since_s is not None
-            and now_s - since_s > self._config.connect_timeout_max_s + slack / 2
-        )
+        limit_s = self._config.connect_timeout_max_s
+        grown_s = min(limit_s + CONNECT_SLACK_S, first_s * 2.0 ** min(attempts, 16))
+        return min(limit_s + self.slack_s(member), max(first_s, grown_s))
 
     def slack_s(self, member: Member | None) -> float:
         """Return the extra time that the profiles of both ends allow for each step towards a link."""
@@ -422,7 +436,8 @@ class Dialer:
                 seed.contact = DialInFlight(seed.contact.attempts, now_s)
                 # A node that knows no member cannot know the seed's profile, so it sometimes allows for the slowest.
                 is_patient = not table.members and seed.contact.attempts % 4 == 3
-                extra_s = SLACK_MAX_S if is_patient else self.slack_s(table.find_by_address(address))
+                is_slow = is_patient or self.slack_s(table.find_by_address(address)) > 0
+                extra_s = CONNECT_SLACK_S if is_slow else 0.0
                 turn.emit(Dial(address, None, self._config.connect_timeout_max_s + extra_s))
 
     def close_unused_links(self, turn: Turn) -> None:

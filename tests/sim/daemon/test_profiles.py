@@ -181,14 +181,14 @@ def test_address_of_another_cluster_is_dialed_rarely(tmp_path, traffic) -> None:
         hub, site = await start_cluster(simulation, "lan metered")
         await site.kill()
         await hub.kill()
-        stranger = simulation.host("stranger")
-        stranger.ip, site.seeds = hub.ip, (f"{hub.ip}:7755",)
+        foreigner = simulation.host("foreigner")
+        foreigner.ip, site.seeds = hub.ip, (f"{hub.ip}:7755",)
         simulation.network.behind_nat.add(site.ip)
-        await stranger.start()
+        await foreigner.start()
         site.launch()
         await trio.sleep(600)
         assert 0 < await megabytes_a_day(traffic, site, 600) <= 3
-        await stranger.kill()
+        await foreigner.kill()
         await hub.start()
         await trio.sleep(400)
         assert hub.state_of(site) == "alive"
