@@ -117,6 +117,10 @@ TXN_RECORDS_MAX = 200_000
 TXNS_FINISHED_MAX = 50_000
 """Outcomes of finished transactions that are kept to answer late messages. This covers ten seconds of a very busy
 cluster."""
+TXNS_FINISHED_MIN = 5_000
+"""Outcomes of finished transactions that are kept however old they are, for `txn status`."""
+TXNS_FINISHED_KEPT_MS = 60_000
+"""How long further outcomes are kept. No transaction has a longer timeout."""
 OUTCOMES_UNACKED_MAX = 20_000
 """Outcomes that a node still has to deliver to voters. Older ones are dropped, and a voter delivers them instead."""
 OUTCOME_TAKEOVER_S = 10.0
@@ -426,6 +430,12 @@ VALUE_PURGE_PER_S = 10_000
 """The minimum rate at which expired values are dropped. If commits are slow, each one drops more values."""
 VALUE_PURGE_BYTES_MAX = 1 << 20
 """The total size of the expired values that are dropped in one commit. They have to be read first."""
+FORWARDED_RESULTS_MAX = 10_000
+"""The number of failed writes whose results a primary remembers, in case their senders repeat them."""
+
+LAPSED_LOCKS_MAX = 10_000
+"""The number of expired locks that a voter times at once before it deletes their keys. Others wait their turn."""
+
 GC_ROWS_MIN = 300
 """Tombstones that are purged in one commit, four times a second, which takes 5 ms. Two more are purged for each write
 since the last commit."""

@@ -30,6 +30,8 @@ from .collections.sweeper import CollectionSweeper
 from .collections.urgent_header_repair import SupersededHeaders
 from .collections.whole_key_writes import CollectionKeys
 from .collections.writer import CollectionWriter
+from .commit.idle_locks import IdleLockSweeper
+from .commit.request_types import TxnTask
 from .config import Config
 from .core.component import Component
 from .core.disk import DiskCondition
@@ -40,6 +42,7 @@ from .gc.digest_scrub import Scrubber
 from .gc.expired_values import ExpiredValuePurger
 from .gc.orphan_entry_rewrite import OrphanRewriter
 from .gc.vector_compaction import VectorCompactor
+from .gc.voted_tombstones import VotedTombstones
 from .keyspaces.definitions import KeyspaceDefinition, Keyspaces
 from .kv.change_feed import ChangeFeed
 from .kv.conflicts.lww_log import ConflictLog
@@ -264,21 +267,32 @@ class StoreComponents(ABC):
 
     def _build_garbage_collector(self, now: Instant) -> None:
         config, replica, store = self.config, self.replica, self.store
+        voted = VotedTombstones(
+            config, replica, self.cluster, self.sync_receiver.peer_heads, self._raise_floor
+        )
+        self.purger = TombstonePurger(config, replica, store, voted, self.counter_reset.delete_idle_rows)
         tasks: tuple[GcTask, ...] = (
-            TombstonePurger(config, replica, self.keyspaces, store, self.counter_reset.delete_idle_rows),
+            self.purger,
             OrphanRewriter(replica, store, self.cluster),
             StrayCounterRowsTask(replica, store, self.counter_reset),
             DeadEphemeralKeysTask(replica, store, self.ephemeral_owners),
             RepairScan(store, self.repair, self.collection_gate, config.tombstone_age_s),
+            IdleLockSweeper(config, replica, store, self.cluster, voted, self._transact),
         )
         self.garbage_collector = GarbageCollector(
-            config, replica, tasks, now, self.value_purger, self.readiness
+            config,
+            replica,
+            (self.purger,) if config.is_witness else tasks,
+            now,
+            self.value_purger,
+            self.readiness,
         )
 
     # The phases in which hooks are called
 
     def _derived_state(self) -> tuple[Component, ...]:
         return (
+            self.replica.floors,
             self.collection_gate,
             self.collection_cache,
             self.renderer,
@@ -335,6 +349,12 @@ class StoreComponents(ABC):
 
     def _precedes_commit(self, author: NodeId, batch: Batch) -> bool:
         return False
+
+    def _raise_floor(self, turn: Turn, keyspace: int, timestamp: int) -> None:
+        raise NotImplementedError("only the root store has keyspaces with voters")
+
+    def _transact(self, turn: Turn, task: TxnTask) -> None:
+        raise NotImplementedError("only the root store has keyspaces with voters")
 
     def _new_lineage(self) -> int:
         return fresh_lineage(self.identity.run, self._rng, self.replica.versions.lineage)

@@ -105,6 +105,15 @@ class Payload(msgspec.Struct, frozen=True, array_like=True):
     Empty ones at the end are not sent.
     """
 
+    def as_sent(self) -> object:
+        """Return what to encode for this payload."""
+        if not (optional_count := self.later_fields):
+            return self
+        fields, tag = msgspec.structs.astuple(self), self.__struct_config__.tag
+        while optional_count and not fields[-1]:
+            fields, optional_count = fields[:-1], optional_count - 1
+        return fields if tag is None else (tag, *fields)
+
 
 def parse_node_id(text: str) -> NodeId:
     """Parse a node id in the format of `node_text`. Raises ValueError if the text is invalid."""

@@ -311,6 +311,12 @@ class Components(StoreComponents):
     def _coordinate(self, turn: Turn, write: Write, keyspace: KeyspaceDefinition) -> None:
         self.transactions.write(turn, write, keyspace)
 
+    def _raise_floor(self, turn: Turn, keyspace: int, timestamp: int) -> None:
+        self.transactions.raise_floor(turn, keyspace, timestamp)
+
+    def _transact(self, turn: Turn, task: TxnTask) -> None:
+        self.transactions.begin(turn, task)
+
     def _create_sharded(self, turn: Turn, create: CreateKeyspace, definition: KeyspaceDefinition) -> None:
         self.sharding.creation.create(turn, create, definition)
 

@@ -81,7 +81,7 @@ class PeerWatermarks(Component):
         An entry that arrives with an old timestamp may be new to all other members too. So is every write after the
         clock has been moved back.
         """
-        oldest_new_hlc = self._replica.take_oldest_new_hlc()
+        oldest_new_hlc = self._replica.new_writes.take_oldest_hlc()
         if not oldest_new_hlc and self._sampled_hlc <= self._clock.last:
             return
         bound = min(self._clock.last, (oldest_new_hlc or self._sampled_hlc) - 1)

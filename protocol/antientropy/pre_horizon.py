@@ -189,7 +189,7 @@ class PreHorizonEntries:
         lifted = replace(entry, hlc=entry.write_hlc, refreshes=entry.refreshes_for(rank), source=source)
         self._replica.rewrite(turn, lifted)
         if lifted.value is not None:
-            self._replica.record_new_write(lifted)
+            self._replica.new_writes.record(lifted)
 
     def _resolve_entry(self, turn: Turn, entry: Entry, synced_until: int) -> None:
         if not self._is_live(entry):

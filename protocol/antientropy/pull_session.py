@@ -15,7 +15,7 @@ from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
 from ..limits import CHECKPOINTS_ADVERTISED_MAX, SYNC_STAGED_MAX
 from ..replica.manifest import Manifest
-from ..replica.messages import Chunk, ChunkRequest, Pull, ResumeVector, as_truncated_heads, as_vector
+from ..replica.messages import Chunk, ChunkRequest, Floor, Pull, ResumeVector, as_truncated_heads, as_vector
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
 from ..replica.vector_checkpoints import CHECKPOINT_LINEAGE, VectorCheckpoints, is_checkpoint
@@ -158,6 +158,7 @@ class PullSession(msgspec.Struct):
     source: Completeness = Completeness.CURRENT
     """The state of the sender's store when the session began, if that awaited its own first sync."""
     lost_keys: tuple[FullKey, ...] = ()
+    floors: tuple[Floor, ...] = ()
     is_repair: bool = False
     position: Head | None = None
     """The scan position up to which the vector checkpoints in `resume_vector` are valid."""

@@ -168,9 +168,8 @@ class SyncReceiver(Component):
         self._enqueue(turn, QueuedPull(link, is_repair=True))
 
     def on_link_down(self, turn: Turn, link: PeerLink) -> None:
-        self._links.pop(link.id, None)
-        self._established.pop(link.id, None)
-        self.received_from_stale.pop(link.id, None)
+        for of_links in (self._links, self._established, self.received_from_stale):
+            of_links.pop(link.id, None)
         self._queue.suspended.discard(link.id)
         self._cancel_pulls(turn, link)
 
@@ -273,10 +272,8 @@ class SyncReceiver(Component):
 
     def forget(self, node: NodeId) -> None:
         """Discard the sync state of a node that is no longer a member."""
-        self.peer_heads.pop(node, None)
-        self.last_sync_ms.pop(node, None)
-        self.compared.pop(node, None)
-        self._synced_runs.pop(node, None)
+        for by_peer in (self.peer_heads, self.last_sync_ms, self.compared, self._synced_runs):
+            by_peer.pop(node, None)
         self.pulls.forget(node)
         self._refetched_peers.discard(node)
 
@@ -339,7 +336,9 @@ class SyncReceiver(Component):
             return
         if chunk.cut is not None:
             session.cut, session.synced_until = as_vector(chunk.cut), chunk.synced_until
-            session.source = chunk.source
+            session.source, session.floors = chunk.source, chunk.floors
+            if self._replica.floors.may_be_too_high(chunk.floors):
+                self._defer(turn, session)  # the next session must repeat the rows that this one discards
             has_manifest = chunk.has_manifest and not session.refetch_above
             session.manifest = self.reconciler.expect_manifest(chunk.gc_keyspaces) if has_manifest else None
             if not (chunk.last or session.sent_checkpoints <= session.cut.keys()):
@@ -416,9 +415,13 @@ class SyncReceiver(Component):
                 EntriesFetched(session.node, tuple(row for row in turn.rows[staged:] if type(row) is Entry))
             )
         if self._replica.set_aside and not self.pre_horizon.resolve_set_aside(turn, session):
-            session.has_deferred = True  # prevents adopting the cut
-            self._schedule_retry(turn)
+            self._defer(turn, session)
         session.has_deferred = session.has_deferred or origin in self._replica.future.deferred
+
+    def _defer(self, turn: Turn, session: PullSession) -> None:
+        """Keep a session's cut from being adopted, and pull again."""
+        session.has_deferred = True
+        self._schedule_retry(turn)
 
     def _end_partial_session(self, turn: Turn, session: PullSession) -> None:
         """End a session that brought only what a full disk can store. It proves nothing, and is repeated later."""
@@ -452,7 +455,7 @@ class SyncReceiver(Component):
         self.on_heads_announced(turn, session.link, as_heads(session.cut))
         if not (
             self.reconciler.is_plausible(chunk.manifest_trailer)
-            and self.reconciler.reconcile(turn, manifest, session.cut, chunk.manifest_trailer, complete)
+            and self.reconciler.reconcile(turn, manifest, session, chunk.manifest_trailer, complete)
         ):
             self._save_resume_point(turn, session, END_POSITION, chunk.lineage)
             if self._counts_as_full_sync(session):
@@ -491,10 +494,9 @@ class SyncReceiver(Component):
 
     def _close_session(self, turn: Turn) -> None:
         self._session = None
+        self._awaited_commit.cancel()
         if turn.rows:
             self._awaited_commit.wait_for(turn.commit_number)
-        else:
-            self._awaited_commit.cancel()
         self._start_next(turn)
 
     def _adopt_cut(self, turn: Turn, session: PullSession) -> None:

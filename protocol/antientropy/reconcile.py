@@ -46,6 +46,7 @@ from ..replica.store import Origin, Store
 from ..replica.vector_checkpoints import Vector
 from ..types import CommitNumber, FullKey
 from .pre_horizon import PreHorizonEntries
+from .pull_session import PullSession
 
 Dot = tuple[Origin, int]
 
@@ -62,6 +63,8 @@ class Reconciliation(msgspec.Struct):
     manifest: Manifest
     cut: Vector
     """The version vector of all entries that the manifest's sender covered or had received from this node."""
+    floors: Mapping[int, int]
+    """The sender's floor in each keyspace with voters. It cannot have purged the delete of a later entry."""
     on_done: Callable[[Turn, int], None]
     origins: list[Origin]
     """The origins that remain to be scanned. The last one has been scanned up to `after_seq`."""
@@ -141,7 +144,7 @@ class Reconciler(Component, MergeObserver):
         self,
         turn: Turn,
         manifest: Manifest,
-        cut: Vector,
+        session: PullSession,
         end: ManifestTrailer,
         on_done: Callable[[Turn, int], None],
     ) -> bool:
@@ -152,19 +155,22 @@ class Reconciler(Component, MergeObserver):
         """
         expand = self._replica.versions.checkpoints.expand
         horizons = {horizon.keyspace: horizon for horizon in end.horizons}
-        cut = expand(cut)
+        floors = {it.keyspace: self._replica.floors.capped(it) for it in session.floors}
+        cut = expand(session.cut)
         cut |= {
             it: seq for it, seq in expand(as_vector(end.received_from_stale)).items() if seq > cut.get(it, 0)
         }
-        if self._holds_unseen(manifest, cut, horizons):
+        if self._holds_unseen(manifest, cut, horizons, floors):
             return False
+        for floor in session.floors:
+            self._replica.floors.raise_to(turn, floor.keyspace, floor.epoch, floor.timestamp)
         self._replica.reject_batches_within(cut)
         purged_seqs = {
             origin: seq for origin, seq in expand(as_vector(end.purged_seqs)).items() if origin in cut
         }
         self._replica.advance_gc_horizon(turn, purged_seqs, end.horizons)
         self._active = Reconciliation(
-            manifest, cut, on_done, [origin for origin in manifest.origins if origin in cut]
+            manifest, cut, floors, on_done, [origin for origin in manifest.origins if origin in cut]
         )
         self._schedule_step(turn)
         return True
@@ -225,6 +231,10 @@ class Reconciler(Component, MergeObserver):
                 # Without GC a delete would have arrived as a tombstone, so the sender's disk must have lost the
                 # entry.
                 continue
+            if replica.keyspaces.has_voters(entry.keyspace) and entry.hlc > state.floors.get(
+                entry.keyspace, 0
+            ):
+                continue
             if state.postponed is not None and replica.horizons.hides_rows(entry):
                 state.postponed.append((origin, seq))
                 continue
@@ -273,16 +283,18 @@ class Reconciler(Component, MergeObserver):
             ):
                 yield entry
 
-    def _holds_unseen(self, manifest: Manifest, seen: Vector, horizons: Mapping[int, Horizon]) -> bool:
-        """Return whether this node holds an entry from before the sender's GC horizon that it has not seen.
+    def _holds_unseen(
+        self, manifest: Manifest, seen: Vector, horizons: Mapping[int, Horizon], floors: Mapping[int, int]
+    ) -> bool:
+        """Return whether this node holds an entry from before the sender's GC horizon or floor that it has not seen.
 
-        `seen` and `horizons` are the version vector and GC horizons of the manifest's sender. Also return True if
-        there are too many entries to check.
+        `seen` is the sender's version vector. Also return True if there are too many entries to check.
         """
         for scanned, entry in enumerate(self._entries_beyond(seen)):
             if scanned > SYNC_SCANNED_MAX:
                 return True
-            if self._may_be_deleted(entry, horizons):
+            is_below_floor = entry.value is not None and entry.hlc <= floors.get(entry.keyspace, 0)
+            if is_below_floor or self._may_be_deleted(entry, horizons):
                 dots = self._refresh_dots.get(_write_id(entry), {(entry.origin, entry.seq): True})
                 if not (_covers_held_version(seen, dots) or any(manifest.lists(*dot) for dot in dots)):
                     return True

@@ -12,14 +12,15 @@ session ends before the corrupt row. The receiver's resume point does not pass t
 receiver is told the row's key (replica/lost_keys.py).
 
 A receiver that is behind the GC horizon gets a manifest after the rows (replica/manifest.py), or is disconnected if
-its protocol version has no manifests. A witness gets only the keyspaces that it stores, and their tombstones are
-never purged.
+its protocol version has no manifests. A witness gets only the keyspaces that it stores, and neither gets nor sends
+a manifest. A receiver that is behind a witness's horizon must reach the witness's head through another member.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -38,6 +39,7 @@ from ..replica.messages import (
     MANIFESTS_SINCE,
     Chunk,
     ChunkRequest,
+    Floor,
     ManifestTrailer,
     Pull,
     ResumeVector,
@@ -71,6 +73,7 @@ class SendSession(msgspec.Struct):
     received_from_stale: list[Head] = []
     skipped: SkippedRows = SkippedRows.NONE
     offers_snapshot: bool = False
+    floors: tuple[Floor, ...] = ()
 
 
 class SyncSender(Component):
@@ -220,14 +223,22 @@ class SyncSender(Component):
         scan = self._replica.start_scan(link, receiver_heads, pull.refetch_above)
         self._last_intact_seqs = {it for it in self._last_intact_seqs if self._is_next_row_corrupt(*it)}
         limits = self._cut_limits(scan)
+        if self._config.is_witness and self._is_behind_horizon(pull) and not self._is_forced_voter(link):
+            limits = {self._replica.origin: 0}
         scan.cut |= {origin: min(seq, scan.cut.get(origin, 0)) for origin, seq in limits.items()}
         self._sessions[link] = SendSession(pull.session, scan, self._cut_of(scan, limits))
+        self._sessions[link].floors = self._replica.floors.describe()
         self._sessions[link].offers_snapshot = pull.accepts_snapshot and self._may_offer_snapshot(link)
         scan.fits_receiver = self._fits_full_disk if pull.is_disk_full else None
         if link in self._links and self._links[link].established.is_witness:
             scan.includes_keyspace = self._is_for_witnesses
-        elif not pull.refetch_above and self._supports_manifests(link) and self._is_behind_horizon(pull):
+        elif (
+            not (pull.refetch_above or self._config.is_witness)
+            and self._supports_manifests(link)
+            and self._is_behind_horizon(pull)
+        ):
             scan.manifest = ManifestBuilder(self._replica.versions.staged_coverage)
+            scan.is_below_floor = partial(self._is_below, self._sessions[link].floors)
             self._sessions[link].received_from_stale = as_truncated_heads(self._received_from_stale(link))
             for entry in self._entries_in_flux():
                 scan.manifest.include(entry)
@@ -254,6 +265,17 @@ class SyncSender(Component):
 
     def _supports_manifests(self, link: LinkId) -> bool:
         return link in self._links and self._links[link].established.version >= MANIFESTS_SINCE
+
+    def _is_below(self, floors: tuple[Floor, ...], entry: Entry) -> bool:
+        return not self._replica.keyspaces.has_voters(entry.keyspace) or any(
+            it.keyspace == entry.keyspace and entry.hlc <= it.timestamp for it in floors
+        )
+
+    def _is_forced_voter(self, link: LinkId) -> bool:
+        """Return whether the peer was made a voter by force, and so may have no other source than this store."""
+        epochs, peer = self._replica.keyspaces.epochs, self._links[link].peer
+        changes = (epochs.voter_change(*it) for it in epochs.reconfigured())
+        return any(it and it.forced and peer in (voter.node for voter in it.voters) for it in changes)
 
     def _is_behind_horizon(self, pull: Pull) -> bool:
         horizons = self._replica.horizons  # a rebuilt store may have lost either the GC flags or the horizons
@@ -343,7 +365,11 @@ class SyncSender(Component):
         """Add the fields that only the first chunk of a session has."""
         synced_until = self._synced_until(self._links[link].peer) if self._supports_manifests(link) else 0
         chunk = replace(
-            chunk, cut=session.cut, synced_until=synced_until, source=self._first_sync.completeness
+            chunk,
+            cut=session.cut,
+            synced_until=synced_until,
+            source=self._first_sync.completeness,
+            floors=session.floors,
         )
         if session.scan.manifest is None:
             return chunk

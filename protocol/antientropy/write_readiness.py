@@ -48,8 +48,8 @@ class Readiness:
         return not self._is_witness and self.is_caught_up(turn)
 
     def may_collect(self, turn: Turn) -> bool:
-        """Return whether tombstones may be purged: maintenance may run, and every member can sync without them."""
-        return not self._cluster.replicas_below(MANIFESTS_SINCE) and self.may_run_maintenance(turn)
+        """Return whether tombstones may be purged: this node has caught up, and all members accept manifests."""
+        return not self._cluster.replicas_below(MANIFESTS_SINCE) and self.is_caught_up(turn)
 
     def has_all_of_run(self, node: NodeId, run: int) -> bool:
         """Return whether a run (one start) of a node has ended, and this node holds all its surviving writes."""

@@ -28,8 +28,20 @@ class UnreadableEntry(Exception):
     """Raised when a key's stored entry is corrupt. Callers must not treat the key as absent."""
 
 
+class FloorStore(Protocol):
+    """The interface to this node's floors and closed timestamps. See replica/floors.py."""
+
+    def of(self, keyspace: int) -> int: ...
+    def raise_to(self, turn: Turn, keyspace: int, epoch: int, timestamp: int) -> None: ...
+    def closed(self, keyspace: int, epoch: int) -> int: ...
+    def close(self, turn: Turn, keyspace: int, timestamp: int) -> bool: ...
+
+
 class CommittedStore(Protocol):
     """The interface to committed values, which are stored as entries of the local replica."""
+
+    @property
+    def floors(self) -> FloorStore: ...
 
     def newest(self, full_key: FullKey) -> Entry | None:
         """Return a key's newest entry, whether durable or staged, including a tombstone.
@@ -51,6 +63,10 @@ class CommittedStore(Protocol):
 
         Returns None if there are too many to send in one message.
         """
+        ...
+
+    def purges_tombstones(self, keyspace: int) -> bool:
+        """Return whether any node has enabled tombstone GC for a keyspace."""
         ...
 
     def covers(self, heads: Heads) -> bool:

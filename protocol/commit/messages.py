@@ -29,6 +29,11 @@ GroupIndex = Annotated[int, msgspec.Meta(ge=0, le=255)]
 """An index into the `voter_groups` of a transaction's header."""
 
 
+Values = Annotated[
+    list[tuple[KeyBytes, Timestamp, ValueBytes | None]], msgspec.Meta(max_length=TRANSFER_VALUES_MAX)
+]
+
+
 class Prepare(Payload, frozen=True, tag=1):
     """Asks a voter to lock a transaction's keys and vote on it.
 
@@ -164,7 +169,7 @@ class ReadRequest(Payload, frozen=True, tag=13):
 class ReadResponse(Payload, frozen=True, tag=14):
     """A voter's response to `ReadRequest`: (timestamp, value) for as many keys as fit, in order.
 
-    A timestamp of 0 means that the key was never written. Otherwise a value of None means that it was deleted.
+    A value of None means that the key is absent. Its timestamp is then that of its delete, the voter's floor, or 0.
     `has_duplicate` is set if a transaction with the reader's request id is in doubt on the voter or has committed.
     If it has committed, the voter sends its `TxnOutcome` before this response.
     """
@@ -226,16 +231,22 @@ class StateResponse(Payload, frozen=True, tag=18):
     entries in the keyspace that the vector does not cover. A receiver that covers `heads` and stores `values` has
     everything that the sender has. `is_active` means that the sender already votes in `voter_group`, and therefore
     has the complete state.
+
+    `closed` is the timestamp that the sender has closed (closing.py). A witness of a keyspace with tombstone GC
+    sets `lacks_deletes`. The receiver then also needs a response with `has_all_deletes`, which a full replica sets
+    if it has voted in the previous epoch or votes in `voter_group`.
     """
 
+    later_fields = 3
     voter_group: VoterGroup
     commits: Annotated[list[tuple[TxnHeader, bool]], msgspec.Meta(max_length=TRANSFER_COMMITS_MAX)]
     cursor: TxnId | None
     heads: Heads
-    values: Annotated[
-        list[tuple[KeyBytes, Timestamp, ValueBytes | None]], msgspec.Meta(max_length=TRANSFER_VALUES_MAX)
-    ]
+    values: Values
     is_active: bool = False
+    closed: Timestamp = 0
+    lacks_deletes: bool = False
+    has_all_deletes: bool = False
 
 
 class EpochEnded(Payload, frozen=True, tag=19):
@@ -243,6 +254,25 @@ class EpochEnded(Payload, frozen=True, tag=19):
 
     txid: TxnId
     group_index: GroupIndex
+
+
+class CloseRequest(Payload, frozen=True, tag=20):
+    """Asks a voter to vote for no transaction at or before `timestamp`. Sent from protocol version 7 on."""
+
+    voter_group: VoterGroup
+    timestamp: Timestamp
+
+
+class CloseResponse(Payload, frozen=True, tag=21):
+    """Confirms a `CloseRequest` once the promise is durable, and no YES vote up to `timestamp` is in doubt.
+
+    `heads` and `values` describe the voter's data, as in `StateResponse`.
+    """
+
+    voter_group: VoterGroup
+    timestamp: Timestamp
+    heads: Heads
+    values: Values
 
 
 Step = (
@@ -265,6 +295,8 @@ Step = (
     | StateRequest
     | StateResponse
     | EpochEnded
+    | CloseRequest
+    | CloseResponse
 )
 
 
@@ -273,6 +305,9 @@ class Steps(Payload, frozen=True):
 
     steps: Annotated[list[Step], msgspec.Meta(max_length=COMMIT_STEPS_MAX)]
 
+    def as_sent(self) -> object:
+        return ([it.as_sent() if it.later_fields else it for it in self.steps],)
+
 
 ROUTES = (MessageRoute(50, Steps, MessageStream.LINK),)
 
@@ -280,7 +315,7 @@ NoVoteReason = Literal["conflict", "stale", "locked", "repeated", "ballot", "epo
 """The reason for a NO vote.
 
 - conflict: a key has a newer version than the transaction read
-- stale: the transaction's timestamp is not above that of a key it writes
+- stale: the transaction's timestamp is not above that of a key it writes, or is closed
 - locked: another transaction holds a conflicting lock
 - repeated: another transaction has the same request id
 - ballot: the voter has already promised a higher ballot

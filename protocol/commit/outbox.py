@@ -14,6 +14,7 @@ from ..core.turn import Turn
 from ..limits import COMMIT_STEPS_BYTES_MAX, COMMIT_STEPS_MAX
 from ..types import CommitNumber, LinkId, NodeId
 from .messages import (
+    CloseResponse,
     Forget,
     OutcomeAck,
     Prepare,
@@ -119,9 +120,10 @@ def max_step_bytes(step: Step) -> int:
         return 512 + sum(len(op.key) + len(op.value or b"") + 32 for ops in step.ops for op in ops)
     if isinstance(step, StatusResponse):
         return 64 + 1024 * len(step.states) + sum(len(key) for state in step.states for _, key in state.keys)
-    if isinstance(step, StateResponse):
+    if isinstance(step, StateResponse | CloseResponse):
         values = sum(len(key) + len(value or b"") + 32 for key, _, value in step.values)
-        return 512 + 512 * len(step.commits) + 64 * len(step.heads) + values
+        commits = len(step.commits) if isinstance(step, StateResponse) else 0
+        return 512 + 512 * commits + 64 * len(step.heads) + values
     if isinstance(step, ReadResponse):
         return 64 + sum(len(value or b"") + 16 for _, value in step.values)
     if isinstance(step, ReadRequest):

@@ -13,6 +13,7 @@ from math import inf
 import msgspec
 
 from ..clock import HybridClock, timestamp_ms
+from ..config import Config
 from ..core.rows import RecordRow
 from ..core.turn import Turn
 from ..limits import (
@@ -20,7 +21,9 @@ from ..limits import (
     REQUEST_ITEMS_KEPT_MAX,
     REQUESTS_KEPT_MS,
     STATE_KEYS_MAX,
+    TXNS_FINISHED_KEPT_MS,
     TXNS_FINISHED_MAX,
+    TXNS_FINISHED_MIN,
 )
 from .messages import TxnState
 from .outbox import StepOutbox
@@ -39,9 +42,11 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         clock: HybridClock,
         outbox: StepOutbox,
         rank: Callable[[TxnHeader], int],
-        deletion_delay_s: float,
+        config: Config,
     ) -> None:
-        self._deletion_delay_s = deletion_delay_s
+        self._deletion_delay_s = config.record_deletion_delay_s
+        self._retries_ms = min(REQUESTS_KEPT_MS, max(TXNS_FINISHED_KEPT_MS, 1000 * config.tombstone_age_s))
+        """How long a commit is kept to detect retries. It is shortened together with the age of tombstones."""
         self._clock, self._outbox, self._rank = clock, outbox, rank
         self._records: dict[TxnId, TxnRecord] = {}
         self._txid_by_request: dict[bytes, TxnId] = {}
@@ -236,8 +241,13 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         self._outbox.note_staged(turn)
 
     def _should_evict(self, turn: Turn, header: TxnHeader) -> bool:
-        age_ms = self._clock.time.time_ms(turn.now) - timestamp_ms(header.timestamp)
-        return age_ms > REQUESTS_KEPT_MS or len(self._kept_for_retries) > REQUEST_ITEMS_KEPT_MAX
+        return (
+            self._age_ms(turn, header) > self._retries_ms
+            or len(self._kept_for_retries) > REQUEST_ITEMS_KEPT_MAX
+        )
+
+    def _age_ms(self, turn: Turn, header: TxnHeader) -> int:
+        return self._clock.time.time_ms(turn.now) - timestamp_ms(header.timestamp)
 
     def _drop(self, turn: Turn, record: TxnRecord) -> None:
         txid, request_id = record.header.txid, record.header.request_id
@@ -248,7 +258,11 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         self._undeleted[_key(txid)] = turn.now.mono_s
         self.delete_old_forgotten(turn)
         self._forgotten[_key(txid)] = msgspec.msgpack.encode(record)
-        if len(self._forgotten) > TXNS_FINISHED_MAX:
+        while len(self._forgotten) > TXNS_FINISHED_MIN and (
+            len(self._forgotten) > TXNS_FINISHED_MAX
+            or self._age_ms(turn, _decode(next(iter(self._forgotten.values()))).header)
+            > TXNS_FINISHED_KEPT_MS
+        ):
             self._forgotten.popitem(last=False)
 
     def _find_forgotten(self, txid: TxnId) -> TxnRecord | None:

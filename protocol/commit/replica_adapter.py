@@ -25,19 +25,23 @@ class ReplicaAdapter:
 
     def __init__(self, replica: Replica, store: Store) -> None:
         self._replica, self._store = replica, store
-        self.record = replica.put_decided
+        self.record, self.floors = replica.put_decided, replica.floors
 
     def newest(self, full_key: FullKey) -> Entry | None:
         """Return a key's newest entry, whether durable or staged, including a tombstone.
 
-        Returns None if the key has no entry. Raises `UnreadableEntry` if the entry is corrupt.
+        Returns None if the key has no entry. Raises `UnreadableEntry` if the entry is corrupt, or if it is lost
+        and the floor would pass it off as deleted.
         """
         if self._replica.is_staged(full_key):
             return self._replica.newest(full_key)
         try:
-            return self._store.get(*full_key)
+            entry = self._store.get(*full_key)
         except CorruptRow as error:
             raise UnreadableEntry(*error.args) from None
+        if entry is None and self.floors.of(full_key[0]) and self._replica.lost_keys.error_for(full_key):
+            raise UnreadableEntry(full_key)
+        return entry
 
     def heads(self) -> Heads:
         """Return the local version vector as it will be once all staged entries are durable."""
@@ -60,6 +64,9 @@ class ReplicaAdapter:
         entries += [entry for entry in stored if entry.keyspace == keyspace]
         is_small = sum(map(row_bytes, entries)) <= TRANSFER_VALUES_BYTES_MAX
         return entries if is_small and max(len(stored), len(entries)) <= TRANSFER_VALUES_MAX else None
+
+    def purges_tombstones(self, keyspace: int) -> bool:
+        return keyspace in self._replica.horizons.gc_keyspaces
 
     def covers(self, heads: Heads) -> bool:
         """Return whether the local replica durably covers every entry in the version vector `heads`."""

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from ..clock import HybridClock
+from ..clock import HybridClock, timestamp_ms
 from ..config import Config
 from ..core.component import Component, InputHandler, MessageHandler, by_peer
 from ..core.turn import Turn
@@ -39,6 +39,7 @@ from ..membership.membership import Membership
 from ..membership.table import MemberState
 from ..outcomes import Done
 from ..recovery.write_gate import RunIdentity, WriteGate
+from ..replica.floors import floor_at
 from ..replica.messages import Batch
 from ..replica.replica import Replica
 from ..replica.store import Store
@@ -230,9 +231,19 @@ class Transactions(Component):
         self._ensure_started(turn)
         self.commit.begin(turn, task)
 
+    def raise_floor(self, turn: Turn, keyspace: int, timestamp: int) -> None:
+        self._ensure_started(turn)
+        self.commit.closing.begin(turn, keyspace, timestamp)
+
     def apply_committed(self, turn: Turn, full_key: FullKey, timestamp: int, value: bytes | None) -> None:
         """Stage a value committed by the voters, unless the local replica has that version or a newer one."""
         newest = self._replica.newest(full_key)
+        if (
+            value is None
+            and timestamp == floor_at(timestamp_ms(timestamp))
+            and (newest is None or newest.value is None or newest.hlc <= self._replica.floors.of(full_key[0]))
+        ):
+            return  # a voter's floor need only replace a value for which the local floor cannot vouch
         if timestamp > (newest.hlc if newest is not None else 0):
             self._replica.put_decided(turn, full_key, value, timestamp)
 

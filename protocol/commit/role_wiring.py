@@ -24,6 +24,7 @@ from ..keyspaces.epochs import decode as decode_successor
 from ..keyspaces.epochs import epoch_key
 from ..limits import OUTCOME_TAKEOVER_S, STEPS_KEYS_MAX
 from ..types import CommitNumber, FullKey, LinkId, NodeId
+from .closing import Closing
 from .coordinator import COORDINATOR_BALLOT, Coordinator
 from .coordinator_txn_state import Attempt
 from .interfaces import CommittedStore, StorageCheck, Timers, VoterConfig
@@ -31,6 +32,8 @@ from .messages import (
     Abstain,
     Accept,
     Accepted,
+    CloseRequest,
+    CloseResponse,
     EpochEnded,
     Forget,
     LockWait,
@@ -136,6 +139,16 @@ class CommitProtocol:
             abandon_unrecoverable=self._abandon_unrecoverable,
             on_decided=self._on_recovered,
         )
+        self.closing = Closing(
+            config,
+            clock,
+            committed_store,
+            voter_config,
+            self.outbox,
+            self._timers,
+            self.voter.records,
+            self.state_transfers.apply_values,
+        )
         self.status_queries = StatusQueries(self.outbox, self._timers, self._states)
         self._unannounced: DurabilityQueue[tuple[TxnHeader, OutcomeRecipients, set[FullKey]]] = (
             DurabilityQueue()
@@ -164,6 +177,8 @@ class CommitProtocol:
             StateRequest: self.state_transfers.on_state_request,
             StateResponse: self.state_transfers.on_state_response,
             EpochEnded: self._on_epoch_ended,
+            CloseRequest: self.closing.on_request,
+            CloseResponse: self.closing.on_response,
         }
 
     @property
@@ -226,6 +241,7 @@ class CommitProtocol:
         self.outbox.on_commit_failed()
         self.outcome_delivery.on_commit_failed()
         self.state_transfers.on_commit_failed()
+        self.closing.on_commit_failed()
         self.voter.load(stored_records)
         self.voter.start(turn)
         for header, recipients, full_keys in self._unannounced.on_commit_failed():

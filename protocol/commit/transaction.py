@@ -55,8 +55,8 @@ class TxnId(NamedTuple):
 class Op(Payload, frozen=True, gc=False):
     """A transaction's operation on one key: a check, a write, or both.
 
-    The check fails if the key's version is newer than the timestamp `base`. A `base` of 0 thus requires that the
-    key was never written, and None means no check. If `writes` is set, a `value` of None deletes the key.
+    The check fails if the key's version is newer than the timestamp `base`. A `base` of 0 requires that the key
+    has no entry, and None means no check. If `writes` is set, a `value` of None deletes the key.
     """
 
     key: KeyBytes

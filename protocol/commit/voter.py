@@ -110,7 +110,7 @@ class LocalVoter:
         self._committed_store, self._voter_config = committed_store, voter_config
         self._outbox, self._timers = outbox, timers
         self._recover, self._rank = recover, rank
-        self.records = TxnRecords(clock, outbox, rank, config.record_deletion_delay_s)
+        self.records = TxnRecords(clock, outbox, rank, config)
         self._cannot_store_value = cannot_store
         self.locks = LockTable()
         self.last_prepared: TxnHeader | None = None
@@ -210,7 +210,12 @@ class LocalVoter:
         if no_vote is not None:
             return no_vote
         full_keys = [header.full_key(index, op) for op in step.ops[index]]
-        newest = [self.timestamp_of(full_key) for full_key in full_keys]
+        # A check that the key has no entry holds whatever the floor is. Any other base may be that of a purged write.
+        floor = self._committed_store.floors.of
+        newest = [
+            self.timestamp_of(full_key) or (0 if op.base == 0 else floor(full_key[0]))
+            for full_key, op in zip(full_keys, step.ops[index], strict=True)
+        ]
         key_timestamps = tuple(enumerate(newest))
         if any(
             op.base is not None and timestamp > op.base
@@ -222,6 +227,8 @@ class LocalVoter:
             for op, timestamp in zip(step.ops[index], newest, strict=True)
         ):
             return NoVote("stale", key_timestamps)
+        if header.timestamp <= (closed := self._committed_store.floors.closed(*header.voter_groups[index])):
+            return NoVote("stale", ((len(full_keys), closed),))
         for full_key, op in zip(full_keys, step.ops[index], strict=True):
             holder = self.locks.conflicting_holder(full_key, writes=op.writes)
             if holder is not None and holder != header.txid:
@@ -254,7 +261,8 @@ class LocalVoter:
         This can be in the future, if the keys were written while all clocks were ahead.
         """
         full_keys = [step.header.full_key(i, op) for i, ops in enumerate(step.ops) for op in ops]
-        return max(map(self.timestamp_of, full_keys), default=0) + TIMESTAMP_SLACK
+        closed = (self._committed_store.floors.closed(*it) for it in step.header.voter_groups)
+        return max([*map(self.timestamp_of, full_keys), *closed]) + TIMESTAMP_SLACK
 
     def _has_epoch_ended(self, voter_group: VoterGroup) -> bool:
         """Return whether a group's voters were replaced, which ends YES votes and reads in that group."""
@@ -432,13 +440,13 @@ class LocalVoter:
         if sent.setdefault(queued.sender, 0) >= READ_TURN_BYTES_MAX:
             return
         values: list[tuple[int, bytes | None]] = []
-        size = 0
+        size, absent = 0, (self._committed_store.floors.of(step.voter_group[0]), None)
         try:
             for entry in map(self._committed_store.newest, full_keys):
                 size += len(entry.value or b"") + 16 if entry is not None else 16
                 if values and size > COMMIT_STEPS_BYTES_MAX:
                     break
-                values.append((entry.hlc, entry.value) if entry is not None else (0, None))
+                values.append((entry.hlc, entry.value) if entry is not None else absent)
                 sent[queued.sender] += len(values[-1][1] or b"")
         except UnreadableEntry:
             return  # the other voters can still form a majority

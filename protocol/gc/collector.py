@@ -2,8 +2,8 @@
 
 Each node retains the newest tombstones of each keyspace, all tombstones below a minimum age, and those that a sync
 session has yet to send. It purges the others on its own, even if some peers have not received them (see
-replica/gc_horizon.py). Tombstones are purged only in keyspaces with the `lww` policy, and only while every listed
-member supports manifests.
+replica/gc_horizon.py). Tombstones are purged only while every listed member supports manifests. Keyspaces with
+voters have a further condition (voted_tombstones.py).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ..core.durability_queue import AwaitedCommit
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
-from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SYSTEM_KEYSPACE, Keyspaces
+from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SYSTEM_KEYSPACE
 from ..limits import GC_ROWS_MAX, GC_ROWS_MIN, TOMBSTONES_SCANNED_MAX
 from ..replica.entry import dead_since_ms
 from ..replica.gc_horizon import gc_flag_key
@@ -28,6 +28,7 @@ from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import CommitNumber, Instant
 from .expired_values import ExpiredValuePurger
+from .voted_tombstones import VotedTombstones
 
 STEP_INTERVAL_S = 0.25
 """The delay from the commit of one GC step to the next step. Even a short step holds up a few requests."""
@@ -43,8 +44,8 @@ STARTUP_DELAY_AGES = 0.1
 A key that looks expired at startup may have had its TTL refreshed while this node was down.
 """
 
-COUNTER_RETENTION_DIVISOR = 4
-"""The keyspace of counter rows retains fewer tombstones than others, by this factor.
+RETENTION_DIVISOR = 4
+"""Counter rows and keyspaces with voters retain fewer tombstones than others, by this factor.
 
 They are not needed to judge pre-horizon rows.
 """
@@ -144,7 +145,8 @@ class TombstonePurger:
     """The GC task that purges old tombstones, one keyspace at a time.
 
     `delete_counter_rows` deletes the rows of a deleted or expired counter, and returns False if some are not old
-    enough yet.
+    enough yet. `sharers` returns the purgers of this node's replicas of the same sharded keyspace, which retain
+    `Config.tombstones_kept` between them.
     """
 
     interval_ages = 0.05
@@ -153,15 +155,20 @@ class TombstonePurger:
         self,
         config: Config,
         replica: Replica,
-        keyspaces: Keyspaces,
         store: Store,
+        voted: VotedTombstones,
         delete_counter_rows: Callable[[Turn, Entry, int], bool],
     ) -> None:
-        self._retained_count, self._replica, self._keyspaces = config.tombstones_kept, replica, keyspaces
-        self._store, self._delete_counter_rows = store, delete_counter_rows
+        self._config, self._replica, self._keyspaces = config, replica, replica.keyspaces
+        self._store, self._voted, self._delete_counter_rows = store, voted, delete_counter_rows
+        self.sharers: Callable[[], Iterable[TombstonePurger]] = tuple
+        self._retained: dict[int, int] = {}
+        """For each keyspace, how many tombstones the latest pass has found to retain."""
         self._keyspace = SYSTEM_KEYSPACE
         self._from_ms, self._until_ms = 1, 0
         """The range of `dead_since_ms` in which tombstones of the current keyspace remain to be purged."""
+        self._share = 0
+        """How many tombstones of the current keyspace this store may retain."""
         self._to_skip: int | None = None
         """How many of the newest tombstones, which are retained, have yet to be skipped.
 
@@ -171,8 +178,11 @@ class TombstonePurger:
     def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
         if self._from_ms > self._until_ms and not self._next_keyspace():
             return True
-        if self._to_skip is not None and not self._skip_newest(self._to_skip, cutoff_ms):
-            return False
+        if self._to_skip is not None:
+            if not self._skip_newest(self._to_skip, cutoff_ms):
+                return False
+            if self._keyspaces.has_voters(self._keyspace) and self._has_tombstones:
+                self._until_ms = self._voted.purgeable_until_ms(turn, self._keyspace, self._until_ms)
         tombstones = list(
             islice(self._store.tombstones(self._keyspace, self._from_ms, self._until_ms), rows_max)
         )
@@ -190,16 +200,19 @@ class TombstonePurger:
         keyspace = self._store.next_tombstone_keyspace(self._keyspace)
         self._keyspace = SYSTEM_KEYSPACE if keyspace is None else keyspace
         self._from_ms, self._until_ms, self._to_skip = 0, -1, None
-        if keyspace is not None and (
-            keyspace in (COUNTERS_KEYSPACE, MEMBERS_KEYSPACE) or self._keyspaces.is_lww(keyspace)
-        ):
-            self._to_skip = (
-                self._retained_count // COUNTER_RETENTION_DIVISOR
-                if keyspace == COUNTERS_KEYSPACE
-                else self._retained_count
-            )
+        if keyspace is None:
+            return False
+        is_lww = keyspace in (COUNTERS_KEYSPACE, MEMBERS_KEYSPACE) or self._keyspaces.is_lww(keyspace)
+        if (is_lww and not self._config.is_witness) or self._voted.applies_to(keyspace):
+            divisor = 1 if is_lww and keyspace != COUNTERS_KEYSPACE else RETENTION_DIVISOR
+            others = [it._retained.get(keyspace, 0) for it in self.sharers() if it is not self]
+            self._to_skip = self._share = fair_share(self._config.tombstones_kept // divisor, others)
             self._until_ms = self._replica.digests.swept_ms
-        return keyspace is not None
+        return True
+
+    @property
+    def _has_tombstones(self) -> bool:
+        return next(iter(self._store.tombstones(self._keyspace, 0, self._until_ms)), None) is not None
 
     def _skip_newest(self, to_skip: int, cutoff_ms: int) -> bool:
         """Skip a batch of the newest tombstones, which are retained. Return whether all are skipped."""
@@ -210,6 +223,8 @@ class TombstonePurger:
             if to_skip >= 0:  # otherwise the newest purgeable tombstone is in that same millisecond
                 self._until_ms, self._to_skip = last_ms - 1, to_skip
                 return False
+        unused = to_skip - store.count_tombstones(keyspace, 0, until_ms) if last_ms is None else 0
+        self._retained[keyspace] = self._share - unused
         self._until_ms, self._to_skip = -1 if last_ms is None else min(last_ms, cutoff_ms), None
         return True
 
@@ -221,8 +236,19 @@ class TombstonePurger:
             tombstone
         ):
             return False
+        if self._voted.is_needed(tombstone):
+            return False
         if tombstone.is_counter and not self._delete_counter_rows(turn, tombstone, cutoff_ms):
             return False
         replica.drop(turn, tombstone)
         replica.record_purged(turn, tombstone)
         return True
+
+
+def fair_share(budget: int, others: list[int]) -> int:
+    """Return the largest part of `budget` that one store can get, if others that use more are cut to the same."""
+    sharing = len(others) + 1
+    for used in sorted(others):
+        if used * sharing <= budget:
+            budget, sharing = budget - used, sharing - 1
+    return budget // sharing

@@ -57,6 +57,9 @@ class OrphanRewriter:
         replica = self._replica
         if (
             entry.keyspace not in replica.horizons.gc_keyspaces
+            or replica.keyspaces.has_voters(
+                entry.keyspace
+            )  # its timestamp is the version that clients compare
             or entry.is_ephemeral
             or replica.retractions.is_retracted(entry)
         ):

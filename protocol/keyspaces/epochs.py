@@ -76,6 +76,16 @@ class Epochs:
         """Return the voter set that started an epoch, or None for the first epoch or an unknown one."""
         return self._changes.get(keyspace, {}).get(epoch)
 
+    def latest_voters(self, keyspace: int) -> tuple[VoterId, ...]:
+        """Return the voters of a keyspace's current epoch, or () if it is still in the first."""
+        change = self.voter_change(keyspace, self.current(keyspace))
+        return change.voters if change is not None else ()
+
+    def forced_at_ms(self, keyspace: int) -> dict[int, int]:
+        """Return, for each epoch of a keyspace whose voters were installed by force, when that happened."""
+        changes = self._changes.get(keyspace)
+        return {epoch: it.forced.at_ms for epoch, it in changes.items() if it.forced} if changes else {}
+
     def after(self, voter_group: tuple[int, int]) -> list[tuple[int, int]]:
         """Return (keyspace, epoch) for each known later epoch of the group's keyspace. There may be gaps."""
         keyspace, epoch = voter_group

@@ -72,6 +72,11 @@ class ClusterView:
         member = self._table.members.get(node)
         return member is not None and member.state in GONE_STATES
 
+    def is_witness(self, node: NodeId) -> bool:
+        """Return whether another member is known to be a witness."""
+        member = self._table.find(node)
+        return member is not None and member.record.witness
+
     def name_of(self, node: NodeId) -> str:
         """Return a member's name, or the start of its id if the member is unknown."""
         if node == self._me:

@@ -12,10 +12,12 @@ import msgspec
 from ..core.effects import EntrySuperseded
 from ..core.rows import Entry
 from ..core.turn import Turn
+from ..expiry_encoding import EARLIEST_HLC
 from ..keepalive_hook import ProgressReporter
 from ..limits import LOOKUP_KEYS_MAX
 from .digests import StoreDigests
-from .entry import has_purgeable_value, is_inverted, outranks
+from .entry import NEVER_MS, has_purgeable_value, is_inverted, outranks
+from .floors import Floors
 from .gc_horizon import GcHorizons
 from .observers import MergeObservers
 from .pending_writes import CommitQueue, PendingCommit, StagedEntries
@@ -24,12 +26,31 @@ from .retractions import Retractions
 _keyspace_of = attrgetter("keyspace")
 
 
+class NewWrites:
+    """Tracks the oldest of the writes that arrive for absent keys (see antientropy/peer_watermarks.py)."""
+
+    def __init__(self) -> None:
+        self._oldest_hlc = 0
+
+    def record(self, entry: Entry) -> None:
+        value_hlc = entry.value_hlc if entry.refreshes else entry.hlc
+        if EARLIEST_HLC < value_hlc < (self._oldest_hlc or NEVER_MS):
+            self._oldest_hlc = value_hlc
+
+    def take_oldest_hlc(self) -> int:
+        """Return the lowest timestamp that was recorded since the last call, or 0."""
+        oldest, self._oldest_hlc = self._oldest_hlc, 0
+        return oldest
+
+
 class MergeTarget(Protocol):
     """The parts of a `Replica` that a merge reads and updates."""
 
     commits: CommitQueue
     digests: StoreDigests
+    floors: Floors
     horizons: GcHorizons
+    new_writes: NewWrites
     observers: MergeObservers
     progress: ProgressReporter
     retractions: Retractions
@@ -39,7 +60,6 @@ class MergeTarget(Protocol):
 
     def newest_many(self, keyspace: int, keys: Sequence[bytes]) -> Iterable[Entry | None]: ...
     def would_resurrect(self, entry: Entry) -> bool: ...
-    def record_new_write(self, entry: Entry) -> None: ...
     def record_purged(self, turn: Turn, tombstone: Entry) -> None: ...
     def record_replacement(self, pending: PendingCommit, entry: Entry, current: Entry) -> None: ...
 
@@ -49,6 +69,7 @@ def choose_winners(
 ) -> list[Entry]:
     """Put those of a peer's entries that win against the local ones into `staging`, and return them."""
     winners, staging, has_retractions = [], replica.staging, replica.retractions.has_any
+    has_floors = replica.floors.has_any and not include_covered  # a repair must bring back a lost row
     for entry, found in _with_newest(replica, entries):
         if 0 < entry.expires_ms <= replica.values_purged_ms and has_purgeable_value(entry):
             entry = msgspec.structs.replace(entry, value=None)
@@ -60,7 +81,9 @@ def choose_winners(
             if not _resolve(replica, turn, entry, current, include_covered):
                 continue
         elif current is None:
-            replica.record_new_write(entry)
+            if has_floors and replica.floors.covers((entry.keyspace, entry.key), entry.hlc):
+                continue
+            replica.new_writes.record(entry)
         staging.add(entry)
         winners.append(entry)
         if current is not None:
@@ -91,7 +114,7 @@ def _resolve(
         replica.set_aside.append(entry)
         return False
     if current is None or (entry.is_lifted and entry.write_hlc > current.write_hlc):
-        replica.record_new_write(entry)
+        replica.new_writes.record(entry)
     if current is None or _supersedes(replica, turn, entry, current):
         return True
     turn.emit(EntrySuperseded(entry, current))

@@ -119,6 +119,14 @@ class Horizon(Payload, frozen=True):
     dead_since_ms: Counter = 0
 
 
+class Floor(Payload, frozen=True):
+    """The timestamp at which the absent keys of a keyspace with voters count as deleted (replica/floors.py)."""
+
+    keyspace: Counter
+    epoch: Counter
+    timestamp: Timestamp
+
+
 class ManifestPart(Payload, frozen=True):
     """A part of a manifest: ascending sequence numbers of one origin, delta-encoded starting from 0."""
 
@@ -170,13 +178,14 @@ class Chunk(Payload, frozen=True):
       `manifest_trailer`. If so, `gc_keyspaces` lists the keyspaces with tombstone GC enabled.
     - `snapshot_rows`: if not 0, the sender offers a snapshot of about this many rows, and sends no further chunk.
     - `source`: the state of the sender's store, if that awaits its own first sync.
+    - `floors`: the sender's floors at the snapshot, which the receiver adopts together with a manifest.
 
     `skipped` applies to the whole session once a chunk has carried it. Only shard replicas set it.
     The last chunk with rows lists in `lost_keys` the keys that a damaged sender may have left out.
     `has_omitted` means that this chunk or an earlier one leaves out an entry because the receiver's disk is full.
     """
 
-    later_fields = 12
+    later_fields = 13
     session: Counter
     index: Counter
     lineage: Counter
@@ -196,6 +205,7 @@ class Chunk(Payload, frozen=True):
     source: Completeness = Completeness.CURRENT
     lost_keys: Annotated[tuple[tuple[Counter, bytes], ...], msgspec.Meta(max_length=LOST_KEYS_MAX)] = ()
     has_omitted: bool = False
+    floors: tuple[Floor, ...] = ()
 
     def entries(self) -> Iterator[tuple[Origin, list[Entry]]]:
         """Yield (origin, entries) for each origin in the chunk."""

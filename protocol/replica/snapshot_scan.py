@@ -55,6 +55,8 @@ class SnapshotScan:
         """For each origin with corrupt rows, the last sequence number before the first such row."""
         self.manifest: ManifestBuilder | None = None
         """The manifest to send after the rows. None unless the receiver is behind the GC horizon."""
+        self.is_below_floor: Callable[[Entry], bool] = lambda entry: True
+        """Returns False for an entry that is newer than the manifest's floor, whose absence would prove nothing."""
         self.includes_keyspace: Callable[[int], bool] = lambda keyspace: True
         """Returns whether the receiver stores a keyspace. A witness stores only a few."""
         self.fits_receiver: Callable[[Entry], bool] | None = None
@@ -99,7 +101,7 @@ class SnapshotScan:
             entry.origin, entry.seq
         )
         return (
-            self.manifest is None
+            (self.manifest is None or not self.is_below_floor(entry))
             and self.includes_keyspace(entry.keyspace)
             and (is_unsent or (entry.keyspace, entry.key) in self._keys_to_reread)
         )

@@ -218,6 +218,14 @@ The check is frequent and only advisory, so a sample suffices.
 """
 
 
+def has_row(store: Store, full_key: FullKey) -> bool:
+    """Return whether a key has a committed row, even a corrupt one."""
+    try:
+        return store.get(*full_key) is not None
+    except CorruptRow:
+        return True
+
+
 def holds_keys(store: Store, keyspace: int) -> bool:
     """Return whether any of the first `KEYS_SAMPLED_MAX` entries of a keyspace has a client's value."""
     first = first_present(store, keyspace, 0, KEYS_SAMPLED_MAX)

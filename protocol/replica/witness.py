@@ -79,7 +79,7 @@ class WitnessReplica(Replica):
     ) -> int:
         to_merge: list[Entry] = []
         for entry in entries:
-            if not self._keyspaces.is_stored_on_witnesses(entry.keyspace):
+            if not self.keyspaces.is_stored_on_witnesses(entry.keyspace):
                 continue
             if not self._is_decided(entry):
                 to_merge.append(entry)
@@ -127,11 +127,11 @@ class WitnessReplica(Replica):
             for entry in filter(self.is_newest, entries):
                 if self._is_decided(entry):
                     self.rewrite(turn, entry)
-                elif not self._keyspaces.is_stored_on_witnesses(entry.keyspace):
+                elif not self.keyspaces.is_stored_on_witnesses(entry.keyspace):
                     self.drop(turn, entry)
 
     def _is_decided(self, entry: Entry) -> bool:
         """Return whether `entry` was committed by voters, which includes changes of the voter set."""
         if entry.keyspace == SYSTEM_KEYSPACE:
             return entry.key.startswith(EPOCH_KEY_PREFIX)
-        return self._keyspaces.has_voters(entry.keyspace)
+        return self.keyspaces.has_voters(entry.keyspace)

@@ -95,13 +95,7 @@ class EnvelopeSigner:
 
 def encode_payload(payload: Payload) -> bytes:
     """Encode a message, omitting empty trailing fields that were added in later protocol versions."""
-    optional_count = payload.later_fields
-    if optional_count:
-        fields = msgspec.structs.astuple(payload)
-        while optional_count and not fields[-1]:
-            fields, optional_count = fields[:-1], optional_count - 1
-        return _encode(fields)
-    return _encode(payload)
+    return _encode(payload.as_sent())
 
 
 def read_header(envelope_bytes: bytes) -> UnverifiedEnvelope:

@@ -11,7 +11,7 @@ without fencing is unsafe, so none is offered (Kleppmann, "How to do distributed
 Lease expiry does not compare the clocks of different nodes. A contender takes a held lock over once its version has
 stayed unchanged for longer than the lease, measured on the contender's own monotonic clock. The holder measures its
 lease from before it sent the request. A released lock remains as a key without a holder, to preserve its fencing
-token.
+token, until that token is far in the past (protocol/commit/idle_locks.py).
 
 Both sides of a network partition may create a keyspace named `locks`. One of them then supersedes the other, and
 leases in the superseded keyspace cannot be renewed. Their holders may still rely on them, though, and their tokens
@@ -31,9 +31,10 @@ import msgspec
 import trio
 
 from peernode.protocol.clock import AHEAD_MAX_MS, timestamp_ms
+from peernode.protocol.commit.lock_record import LockValue, decode_lock, is_fence_fresh, next_fence
 from peernode.protocol.commit.request_handlers import format_txn_version
 from peernode.protocol.commit.request_types import ReadSnapshot, TxnCommitted, TxnConflicted, VersionedValue
-from peernode.protocol.errors import DECODE_ERRORS, Outcome, RequestError
+from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import Assign, Barrier, CreateKeyspace, Expect, QuorumRead, Transact
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition, id_text
 from peernode.protocol.keyspaces.policies import COORDINATED
@@ -51,7 +52,7 @@ from .lock_defaults import default_ttl_ms
 from .lock_lease_tracking import LockTracker
 from .txn import to_client_error
 
-LockCallback = Callable[[VersionedValue, "LockValue"], None]
+LockCallback = Callable[[VersionedValue, LockValue], None]
 
 KEYSPACE = LOCKS_KEYSPACE
 FIRST_LOCK_POLL_S = 0.02
@@ -97,24 +98,6 @@ class LockRenew(LockAcquire, frozen=True):
 class LockRelease(Params, frozen=True):
     name: bytes
     fence: Fence | None = None
-
-
-JsonSafeInt = Annotated[int, msgspec.Meta(ge=0, lt=2**53)]
-
-
-class LockValue(msgspec.Struct, frozen=True, omit_defaults=True):
-    """The value of a lock's key, stored as JSON.
-
-    `holder` and `node` are the name and id of the node through which the lock was acquired; both are empty if the
-    lock is free. `fence` is the fencing token. `token` is an optional owner identifier chosen by the client.
-    """
-
-    fence: JsonSafeInt = 0
-    holder: str = ""
-    node: str = ""
-    ttl_ms: JsonSafeInt = 0
-    renewed: JsonSafeInt = 0
-    token: str = ""
 
 
 class LockClaim(NamedTuple):
@@ -171,10 +154,16 @@ def acquire_with_token(
         if remaining_s > 0:
             respond(lock_held_error(name, longest_lease, remaining_s))
             return
-        fence = max(api.node.time_ms(api.now()), *(it.lease.fence + 1 for it in claims))
+        fence = next_fence(api.node.time_ms(api.now()), current.timestamp, (it.lease.fence for it in claims))
         new_lease = LockValue(fence, api.node.config.name, node_text(api.node.node_id), ttl_ms, token=token)
 
-        def on_committed() -> None:
+        def on_committed(timestamp: int) -> None:
+            if current.value is None and not is_fence_fresh(
+                fence, timestamp, api.node.config.tombstone_age_s
+            ):
+                text = f"the request for the lock {quoted_name(name)} was delayed, and its fencing token is stale"
+                respond(RequestError("conflict", text, "try again", retryable=True))
+                return
             LEASES.get(api).record_fence(name, login.user if login else "", fence)
             respond({"fence": fence})
 
@@ -196,9 +185,16 @@ def renew(api: Api, params: LockRenew, respond: Responder[LockResponse], sink: N
 
     def extend(current: VersionedValue, lease: LockValue) -> None:
         extended = msgspec.structs.replace(lease, ttl_ms=ttl_ms, renewed=lease.renewed + 1)
-        on_committed = partial(respond_with_ttl, {"fence": lease.fence})
         on_conflict = partial(retry, api, partial(renew, api, params, respond, sink))
-        compare_and_swap(api, params.name, current, extended, on_committed, on_conflict, respond)
+        compare_and_swap(
+            api,
+            params.name,
+            current,
+            extended,
+            lambda _: respond_with_ttl({"fence": lease.fence}),
+            on_conflict,
+            respond,
+        )
 
     with_held_lock(api, params.name, params.fence, extend, respond, sink.login)
 
@@ -207,10 +203,15 @@ def release(api: Api, params: LockRelease, respond: Responder[LockResponse], sin
     """Release a held lock, retrying if a concurrent renewal changes it first."""
 
     def clear_holder(current: VersionedValue, lease: LockValue) -> None:
-        on_committed = partial(respond, {"fence": lease.fence})
         on_conflict = partial(retry, api, partial(release, api, params, respond, sink))
         compare_and_swap(
-            api, params.name, current, LockValue(lease.fence), on_committed, on_conflict, respond
+            api,
+            params.name,
+            current,
+            LockValue(lease.fence),
+            lambda _: respond({"fence": lease.fence}),
+            on_conflict,
+            respond,
         )
 
     with_held_lock(api, params.name, params.fence, clear_holder, respond, sink.login)
@@ -430,18 +431,18 @@ def compare_and_swap(
     name: bytes,
     current: VersionedValue,
     lease: LockValue,
-    on_committed: Callable[[], None],
+    on_committed: Callable[[int], None],
     on_conflict: Callable[[], None],
     respond: Responder[T],
 ) -> None:
     """Write `lease` to a lock's key, provided that the key still has the version in `current`.
 
-    Call `on_committed` on success, or `on_conflict` if the key has changed. Other errors are sent to the client.
+    Call `on_committed` with the new version, or `on_conflict` if the key has changed. Other errors go to the client.
     """
 
     def on_outcome(outcome: Outcome) -> None:
         if isinstance(outcome, TxnCommitted):
-            on_committed()
+            on_committed(outcome.timestamp)
         elif isinstance(outcome, TxnConflicted):
             on_conflict()
         else:
@@ -464,16 +465,6 @@ def lock_held_error(name: bytes, lease: LockValue, remaining_s: float) -> Reques
     )
     text = f"the lock {quoted_name(name)} is held on {lease.holder} with fencing token {lease.fence}"
     return RequestError("conflict", text, "try again later", retryable=True, details=details)
-
-
-def decode_lock(value: bytes | None) -> LockValue | None:
-    """Decode the value of a lock's key, or return None if it is malformed. A missing key is a free lock."""
-    if value is None:
-        return LockValue()
-    try:
-        return msgspec.json.decode(value, type=LockValue)
-    except DECODE_ERRORS:
-        return None
 
 
 def quoted_name(name: bytes) -> str:

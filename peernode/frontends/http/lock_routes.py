@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from peernode.protocol.clock import timestamp_ms
+from peernode.protocol.commit.lock_record import decode_lock
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE
 from peernode.protocol.limits import SCAN_ITEMS_MAX
 
 from ...api.api import Api
-from ...api.data.lock import decode_lock
 from .api_adapter import call_for, params_of
 from .messages import HttpRequest, HttpResponse, encode_json, invalid
 

@@ -33,7 +33,7 @@ def insert_rows(turn: Turn, replica: Replica, store: Store, rows: RowBlock, sums
             sums[bucket_of(entry.key)] -= hashes_of(entry)[0]
         rows = _select(rows, is_new)
     record_origins(turn, replica, rows)
-    replica.record_new_write(rows.entry_at(rows.hlcs.index(min(rows.hlcs))))
+    replica.new_writes.record(rows.entry_at(rows.hlcs.index(min(rows.hlcs))))
     size = rows.size
     replica.commits.of(turn).size += size
     replica.backlog.staged_bytes += size

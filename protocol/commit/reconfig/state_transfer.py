@@ -23,6 +23,9 @@ then. For the same reason, an active voter treats every transaction still in dou
 the transaction committed, the active voter would have its record, because a commit is retained until every node
 that may be in doubt about it has the outcome.
 
+A witness gets no manifests and has no floor, so it may lack deletes whose tombstones are purged. In such a keyspace,
+one response must come from a full replica that has caught up.
+
 After a *forced* reconfiguration no majority of the old voters exists. The new voters then take the state of those
 old voters that are reachable.
 """
@@ -38,7 +41,7 @@ from ...limits import TRANSFER_COMMITS_MAX, TXN_RECORDS_MAX
 from ...types import FullKey, NodeId
 from ...wire.fields import Heads
 from ..interfaces import CommittedStore, Timers, UnreadableEntry, VoterConfig
-from ..messages import StateRequest, StateResponse
+from ..messages import StateRequest, StateResponse, Values
 from ..outbox import StepOutbox
 from ..records import TxnRecords
 from ..transaction import TxnHeader, TxnId, VoterGroup, majority
@@ -57,7 +60,7 @@ class TransferSource:
     def __init__(self) -> None:
         self.after: TxnId | None = None
         self.heads: Heads | None = None
-        self.is_active = False
+        self.is_active = self.lacks_deletes = self.has_all_deletes = False
 
 
 class StateTransfer:
@@ -172,13 +175,22 @@ class StateTransferManager:
                 sender, StateResponse(step.voter_group, page, cursor, [], [], is_active)
             )
             return
-        uncovered = self._committed_store.uncovered_entries(keyspace)
-        if uncovered is not None:
+        store = self._committed_store
+        if (uncovered := store.uncovered_entries(keyspace)) is not None:
             values = [(entry.key, entry.hlc, entry.value) for entry in uncovered]
-            heads = self._committed_store.heads()
-            self._outbox.send_when_durable(
-                sender, StateResponse(step.voter_group, page, None, heads, values, is_active)
+            has_voted = is_active or self._voter_config.is_active_voter(previous_group(step.voter_group))
+            response = StateResponse(
+                step.voter_group,
+                page,
+                None,
+                store.heads(),
+                values,
+                is_active,
+                closed=store.floors.closed(*step.voter_group),
+                lacks_deletes=self._config.is_witness and store.purges_tombstones(keyspace),
+                has_all_deletes=has_voted and not self._config.is_witness,
             )
+            self._outbox.send_when_durable(sender, response)
 
     def _is_drained(self, turn: Turn, new_group: VoterGroup) -> bool:
         """Return whether this node, as a voter of the epoch before `new_group`, can hand over its state.
@@ -219,9 +231,15 @@ class StateTransferManager:
         if step.cursor is not None:
             self._outbox.send(sender, StateRequest(step.voter_group, step.cursor))
             return
-        for key, timestamp, value in step.values:
-            self._apply_value(turn, (step.voter_group[0], key), timestamp, value)
+        self.apply_values(turn, step.voter_group[0], step.values)
+        self._committed_store.floors.close(turn, step.voter_group[0], step.closed)
         source.heads, source.is_active = step.heads, step.is_active
+        source.lacks_deletes, source.has_all_deletes = step.lacks_deletes, step.has_all_deletes
+
+    def apply_values(self, turn: Turn, keyspace: int, values: Values) -> None:
+        """Stage those of another voter's values that are newer than the local ones."""
+        for key, timestamp, value in values:
+            self._apply_value(turn, (keyspace, key), timestamp, value)
 
     def _apply_value(self, turn: Turn, full_key: FullKey, timestamp: int, value: bytes | None) -> None:
         try:
@@ -239,10 +257,14 @@ class StateTransferManager:
         caught_up_with = {
             voter for voter, heads in reported_heads.items() if self._committed_store.covers(heads)
         }
-        if any(transfer.sources[voter].is_active for voter in caught_up_with):
+        sources = [transfer.sources[voter] for voter in caught_up_with]
+        has_deletes = any(it.has_all_deletes for it in sources) or not any(it.lacks_deletes for it in sources)
+        if has_deletes and any(it.is_active for it in sources):
             return True
         if not self._voter_config.is_forced(voter_group):
-            return len(caught_up_with.intersection(transfer.old_voters)) >= majority(len(transfer.old_voters))
+            return has_deletes and len(caught_up_with.intersection(transfer.old_voters)) >= majority(
+                len(transfer.old_voters)
+            )
         expected = reported_heads.keys() | (
             set(transfer.old_voters) - self._voter_config.lost_voters(voter_group)
         )

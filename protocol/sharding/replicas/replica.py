@@ -103,7 +103,6 @@ class ShardReplica:
         self.peers = ShardPeers(host.membership, host.map, root.first_sync, self.shard, run, first_run)
         config = replace(
             root.config,
-            tombstones_kept=root.config.tombstones_kept // self.placement.shards,
             checkpoint_origins_min=min(root.config.checkpoint_origins_min, CHECKPOINT_ORIGINS_MIN),
         )
         # Session ids are unique in this process, so a late chunk for a dropped replica does not fit its successor.

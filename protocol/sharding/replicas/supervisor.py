@@ -7,6 +7,7 @@ in the store is the source of truth: a change is staged first, and the running r
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from math import inf
 
 import msgspec
@@ -18,6 +19,7 @@ from ...core.effects import Effect
 from ...core.rows import MetaRow, PurgeReplica, RecordRow, ReplicaRow, ShardRows
 from ...core.turn import Turn
 from ...errors import RequestError
+from ...gc.collector import TombstonePurger
 from ...gc.digest_scrub import CLOCK_NOISE_MS
 from ...keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition
 from ...keyspaces.placement import Placement, ShardId
@@ -195,10 +197,13 @@ class ShardSupervisor(Component):
         for shard in sorted(self._rows.keys() - self._local.replicas.keys()):
             if (definition := self._placed.get(shard[0])) is not None:
                 last_lineage = self._last_lineages.get(shard, 0)
-                self._local.add(
-                    turn, ShardReplica(self._host, definition, self._rows[shard], last_lineage, turn.now)
-                )
+                replica = ShardReplica(self._host, definition, self._rows[shard], last_lineage, turn.now)
+                replica.components.purger.sharers = partial(self._purgers_of, shard[0])
+                self._local.add(turn, replica)
                 self._root.replica.progress.report()
+
+    def _purgers_of(self, keyspace: int) -> list[TombstonePurger]:
+        return [it.components.purger for shard, it in self._local.replicas.items() if shard[0] == keyspace]
 
     def _change_table(self, turn: Turn) -> None:
         rows_before = len(turn.rows)

@@ -22,7 +22,7 @@ from peernode.api.api import Api, DaemonState
 from peernode.api.blobs.methods import BlobPut
 from peernode.api.data.event import EventSubscribe, resolve_cursors
 from peernode.api.data.kv import KvGet, KvMget, KvMput, KvPut, MputItem
-from peernode.api.data.lock import LockAcquire, decode_lock, ensure_keyspace
+from peernode.api.data.lock import LockAcquire, ensure_keyspace
 from peernode.api.data.ttl_cache_methods import CACHE_SUBSCRIBERS
 from peernode.api.diagnostics.lost_voters import find_voter_losses
 from peernode.api.display_names import name_of
@@ -34,6 +34,7 @@ from peernode.frontends.socket.connection import SocketConnection
 from peernode.frontends.socket.server import SocketServer
 from peernode.limits import CLIENTS_BYTES_MAX, RECEIVE_BYTES_MAX
 from peernode.method_table import METHOD_TABLE
+from peernode.protocol.commit.lock_record import decode_lock
 from peernode.protocol.core.effects import MemberChanged
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace

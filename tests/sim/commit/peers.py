@@ -19,6 +19,7 @@ from peernode.protocol.core.turn import Outgoing, Turn
 from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
 from peernode.protocol.keyspaces.epochs import Epochs
 from peernode.protocol.keyspaces.voter_identity import STORE_ID_BYTES, VoterId
+from peernode.protocol.replica.floors import Floors
 from peernode.protocol.types import CommitNumber, FullKey, Instant, LinkId, NodeId
 
 from .targeted_crashes import CrashPoint
@@ -134,6 +135,7 @@ class Peer:
         self.voter_sets = VoterSets(
             self.id, self.keyspaces, StoreIdentity(self), self.disk.records[ACTIVE_VOTER_RECORD]
         )
+        self.floors = Floors(None, self.keyspaces.epochs, self.newest)  # tests/sim/floors raises them
         self.clock = HybridClock(ClusterTime(self.now()), self.disk.high_water)
         self.commit = CommitProtocol(
             model.config,

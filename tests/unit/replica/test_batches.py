@@ -51,7 +51,7 @@ class ObservedRig(ReplicaRig, MergeObserver):
         rows = [it for rows in self.staged for it in rows if getattr(it, "name", "") != DIGESTS_META_KEY]
         totals = digests.staged, digests.key_counts, digests.repair_hashes()
         staged = replica.staging.by_full_key, replica.in_flight, replica.backlog
-        return rows, *totals, *staged, self.events, replica.take_oldest_new_hlc()
+        return rows, *totals, *staged, self.events, replica.new_writes.take_oldest_hlc()
 
 
 def write(rng: Random, keys: list[bytes], batched: ObservedRig, single: ObservedRig) -> None:

@@ -12,6 +12,7 @@ from typing import NotRequired, TypedDict
 
 import trio
 
+from peernode.protocol.commit.lock_record import decode_lock
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, LOCKS_KEYSPACE
 
 from ....api.access.control import ACCESS, Login
@@ -19,7 +20,6 @@ from ....api.access.method_needs import BRIDGES_KEYSPACE
 from ....api.access.needs import ADMIN_STATUS
 from ....api.api import Api
 from ....api.data.catalog import instance_view
-from ....api.data.lock import decode_lock
 from ....api.display_names import name_of
 from ....limits import (
     DASHBOARD_EPHEMERAL_KEYS_MAX,

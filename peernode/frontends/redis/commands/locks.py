@@ -16,12 +16,12 @@ from collections.abc import Callable
 import msgspec
 
 from peernode.protocol.clock import timestamp_ms
+from peernode.protocol.commit.lock_record import LockValue, decode_lock
 from peernode.protocol.commit.request_types import VersionedValue
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 
 from ....api.data import lock
-from ....api.data.lock import LockValue
 from ....limits import LOCK_TTL_MS_MAX, LOCK_TTL_MS_MIN
 from ..access.needs import lock_name
 from ..context import RequestContext
@@ -164,7 +164,13 @@ class LockCommand:
         if ttl_ms > 0:
             changed = msgspec.structs.replace(lease, ttl_ms=ttl_ms, renewed=lease.renewed + 1)
         lock.compare_and_swap(
-            self.api, self.name, stored, changed, lambda: self.deferred.send(success_reply), retry, self.fail
+            self.api,
+            self.name,
+            stored,
+            changed,
+            lambda _: self.deferred.send(success_reply),
+            retry,
+            self.fail,
         )
 
     def _defer_and_read(self, on_lease: LeaseCallback, on_missing: Callable[[], None]) -> DeferredReply:
@@ -295,7 +301,7 @@ class LockRouter:
         keyspace = self._context.api.store.queries.resolve_locally(lock.KEYSPACE)
         if isinstance(keyspace, RequestError) or entry.keyspace != keyspace.id:
             return
-        if (lease := lock.decode_lock(entry.value)) is not None:
+        if (lease := decode_lock(entry.value)) is not None:
             lock.time_left_s(
                 self._context.api, entry.key, lock.LockClaim(lock.CURRENT_KEYSPACE, entry.hlc, lease)
             )

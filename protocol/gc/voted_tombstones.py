@@ -1,0 +1,60 @@
+"""Decides which tombstones of a keyspace with voters may be purged.
+
+A full replica purges those up to its floor (replica/floors.py). A witness has no floor. It purges a tombstone that
+every full voter has received: witnesses are a minority of the voters, so a member of each quorum knows it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from ..antientropy.peer_vectors import PeerVectors
+from ..clock import timestamp_ms
+from ..config import Config
+from ..core.rows import Entry
+from ..core.turn import Turn
+from ..membership.cluster_view import ClusterView
+from ..replica.floors import FLOORS_SINCE, floor_at
+from ..replica.replica import Replica
+from ..types import NodeId
+
+
+class VotedTombstones:
+    """`raise_floor` asks the voters of a keyspace to close a timestamp."""
+
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        cluster: ClusterView,
+        peer_heads: PeerVectors,
+        raise_floor: Callable[[Turn, int, int], None],
+    ) -> None:
+        self._is_witness, self._replica, self._cluster = config.is_witness, replica, cluster
+        self._peer_heads, self._raise_floor = peer_heads, raise_floor
+
+    def applies_to(self, keyspace: int) -> bool:
+        return self._replica.keyspaces.has_voters(keyspace) and not self._cluster.replicas_below(FLOORS_SINCE)
+
+    def purgeable_until_ms(self, turn: Turn, keyspace: int, wanted_ms: int) -> int:
+        """Return the time up to which tombstones may be purged now, and prepare to reach `wanted_ms` later."""
+        if self._is_witness:
+            return wanted_ms
+        floor = self._replica.floors.of(keyspace, is_durable=True)
+        if floor < floor_at(wanted_ms):
+            self._raise_floor(turn, keyspace, floor_at(wanted_ms))
+        return min(wanted_ms, timestamp_ms(floor))
+
+    def is_needed(self, tombstone: Entry) -> bool:
+        """Return whether this node is a witness, and a full voter may lack the delete."""
+        return self._is_witness and any(
+            self._peer_heads.head(voter, tombstone.origin) < tombstone.seq
+            for voter in self.full_voters(tombstone.keyspace)
+            if voter != self._replica.origin[0]
+        )
+
+    def full_voters(self, keyspace: int) -> list[NodeId]:
+        """Return the current voters of a keyspace, except other members that are witnesses."""
+        keyspaces = self._replica.keyspaces
+        voters = keyspaces.epochs.latest_voters(keyspace) or keyspaces.first_voters(keyspace)
+        return [it.node for it in voters if not self._cluster.is_witness(it.node)]

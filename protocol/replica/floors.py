@@ -1,0 +1,118 @@
+"""Floors: what replaces the purged tombstones of a keyspace with voters.
+
+On a node whose floor is F, a key without an entry counts as deleted at F. That is true because the node holds every
+value that was committed up to F and not deleted since, and because the voters have *closed* F: they commit nothing
+more at or before it. A node gets a floor from the voters (commit/closing.py), or with a peer's manifest.
+
+Voters that were replaced by force may go on closing timestamps that their successors use. A floor therefore names
+its epoch, and does not reach beyond the time at which that epoch was ended by force.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+
+import msgspec
+
+from ..clock import COUNTER_BITS
+from ..core.component import Component
+from ..core.durability_queue import DurabilityQueue
+from ..core.rows import Entry, MetaRow
+from ..core.turn import Turn
+from ..errors import RequestError
+from ..keyspaces.epochs import Epochs
+from ..types import CommitNumber, FullKey
+from .messages import Floor
+
+FLOORS_SINCE = 7
+FLOORS_META_KEY = "floors"
+LAST_TICK = (1 << COUNTER_BITS) - 1
+
+
+def floor_at(time_ms: int) -> int:
+    """Return the last timestamp of a millisecond. All floors have this form."""
+    return time_ms << COUNTER_BITS | LAST_TICK
+
+
+class StoredFloors(msgspec.Struct, frozen=True, array_like=True):
+    """By keyspace: the floor from each epoch, and the timestamp that this node has closed as a voter."""
+
+    floors: dict[int, dict[int, int]] = {}
+    closed: dict[int, int] = {}
+
+
+class Floors(Component):
+    """The floors of a store. `look_up` returns None only for a key that is known to have no entry."""
+
+    def __init__(self, stored: bytes | None, epochs: Epochs, look_up: Callable[[FullKey], object]) -> None:
+        self._epochs, self._look_up = epochs, look_up
+        self._durable = msgspec.msgpack.decode(stored, type=StoredFloors) if stored else StoredFloors()
+        self._staged = self._durable
+        self._in_flight: DurabilityQueue[StoredFloors] = DurabilityQueue()
+
+    @property
+    def has_any(self) -> bool:
+        return bool(self._staged.floors)
+
+    def of(self, keyspace: int, *, is_durable: bool = False) -> int:
+        """Return the floor of a keyspace, or 0 if it has none."""
+        by_epoch = (self._durable if is_durable else self._staged).floors.get(keyspace)
+        return max(self.capped(Floor(keyspace, *it)) for it in by_epoch.items()) if by_epoch else 0
+
+    def capped(self, floor: Floor) -> int:
+        """Return the timestamp up to which a floor is valid, given the changes of voters that this node knows."""
+        forced = self._epochs.forced_at_ms(floor.keyspace)
+        return min([floor.timestamp, *(floor_at(ms) for epoch, ms in forced.items() if epoch > floor.epoch)])
+
+    def closed(self, keyspace: int, epoch: int) -> int:
+        """Return the timestamp that a transaction must exceed to get this node's vote in an epoch."""
+        promised = self._staged.closed.get(keyspace, 0)
+        if not (forced := self._epochs.forced_at_ms(keyspace)):
+            return promised
+        return max([promised, *(floor_at(ms) for it, ms in forced.items() if it <= epoch)])
+
+    def covers(self, full_key: FullKey, timestamp: int) -> bool:
+        """Return whether a write was deleted since, because it precedes the floor and its key has no entry."""
+        return timestamp <= self.of(full_key[0]) and self._look_up(full_key) is None
+
+    def covers_any(self, entries: Iterable[Entry]) -> bool:
+        return self.has_any and any(self.covers((it.keyspace, it.key), it.hlc) for it in entries)
+
+    def describe(self) -> tuple[Floor, ...]:
+        """Return the durable floor and the current epoch of each keyspace that has a floor or was forced."""
+        forced = (it for it, _ in self._epochs.reconfigured() if self._epochs.forced_at_ms(it))
+        return tuple(
+            Floor(it, self._epochs.current(it), self.of(it, is_durable=True))
+            for it in sorted({*self._durable.floors, *forced})
+        )
+
+    def may_be_too_high(self, described: Iterable[Floor]) -> bool:
+        """Return whether a peer knows later voters, which may have been forced, of a keyspace with a floor."""
+        return any(it.epoch > self._epochs.current(it.keyspace) and self.of(it.keyspace) for it in described)
+
+    def raise_to(self, turn: Turn, keyspace: int, epoch: int, timestamp: int) -> None:
+        """Adopt a floor. The values that it stands for must be durable or staged."""
+        if self.capped(Floor(keyspace, epoch, timestamp)) > self.of(keyspace):
+            floors = self._staged.floors
+            later = {it: old for it, old in floors.get(keyspace, {}).items() if it > epoch}
+            self._store(turn, floors | {keyspace: later | {epoch: timestamp}}, {})
+
+    def close(self, turn: Turn, keyspace: int, timestamp: int) -> bool:
+        """Promise to vote for nothing at or before `timestamp`. Return whether that has staged a row."""
+        if is_higher := timestamp > self._staged.closed.get(keyspace, 0):
+            self._store(turn, self._staged.floors, {keyspace: timestamp})
+        return is_higher
+
+    def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
+        for stored in self._in_flight.on_durable(commit_number):
+            self._durable = stored
+
+    def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
+        self._in_flight.on_commit_failed()
+        self._staged = self._durable
+
+    def _store(self, turn: Turn, floors: dict[int, dict[int, int]], closed: Mapping[int, int]) -> None:
+        self._staged = StoredFloors(floors, {**self._staged.closed, **closed})
+        turn.stage(MetaRow(FLOORS_META_KEY, msgspec.msgpack.encode(self._staged)))
+        self._in_flight.stage(turn.commit_number)
+        self._in_flight.put([self._staged])
