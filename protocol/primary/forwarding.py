@@ -28,7 +28,7 @@ from ..commit.request_types import (
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..keyspaces.primary_lease_record import LEASE_KEY
-from ..limits import CLOSE_TEXT_CHARS_MAX, REQUEST_ID_BYTES_MIN, TXN_TASKS_MAX
+from ..limits import CLOSE_TEXT_CHARS_MAX, FORWARDED_RESULTS_MAX, REQUEST_ID_BYTES_MIN, TXN_TASKS_MAX
 from ..types import FullKey, NodeId
 from .failover import Failover
 from .lease_view import LeaseView
@@ -123,6 +123,8 @@ class WriteRouter:
         self._draining: dict[int, float] = {}
         """For each keyspace whose lease is being transferred, the deadline for its in-flight writes to finish."""
         self._replication_waits: list[ReplicationWait] = []
+        self._received: dict[tuple[NodeId, int], ForwardResult | None] = {}
+        """By sender and id, the forwarded writes that are in progress, and the results of those that failed last."""
 
     @property
     def is_busy(self) -> bool:
@@ -256,10 +258,26 @@ class WriteRouter:
         self._transactions.begin(turn, task)
 
     def on_forward_write(self, turn: Turn, sender: NodeId, message: ForwardWrite) -> None:
-        """Execute a write that another node has forwarded, and send that node the result."""
+        """Execute a write that another node has forwarded, and send that node the result.
+
+        The sender repeats a write after it has lost its link. Only one copy is executed, because a second one could
+        commit after the client was told that the first has failed.
+        """
+        copy = sender, message.write_id
+        if copy in self._received:
+            if (result := self._received[copy]) is not None:
+                self._unicast.send(turn, sender, result)
+            return
+        if len(self._received) >= FORWARDED_RESULTS_MAX:
+            del self._received[next(iter(self._received))]
+        self._received[copy] = None
 
         def done(turn: Turn, outcome: Outcome) -> None:
-            self._unicast.send(turn, sender, to_forward_result(message.write_id, outcome))
+            self._unicast.send(turn, sender, result := to_forward_result(message.write_id, outcome))
+            if isinstance(outcome, TxnCommitted | LeaseLost):  # a repetition is detected, or is intended
+                self._received.pop(copy, None)
+            else:
+                self._received[copy] = result
 
         task = TxnTask(
             Continuation(done),
