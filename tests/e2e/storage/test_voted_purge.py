@@ -1,0 +1,80 @@
+"""Real daemons purge the tombstones of keyspaces with voters and of shards, and delete idle locks."""
+
+from __future__ import annotations
+
+import pytest
+
+from ...release import SCHEMA_6
+from ...release.released import released, released_code
+from ...soak.store_growth import tombstone_gc_prefix
+from ...soak.voted_purge import cycle, keys_of
+from ...waiting import wait_until
+
+KEPT = 8
+PREFIX = tombstone_gc_prefix(KEPT, 1.0)
+
+
+def start(daemons, *names):
+    first = daemons(names[0]).start(prefix=PREFIX)
+    others = [daemons(it).start("--seed", first.address, prefix=PREFIX) for it in names[1:]]
+    daemons.await_links()
+    return first, *others
+
+
+def tombstones(node):
+    return node.status()["markers"]
+
+
+@pytest.mark.parametrize("policy", ["coordinated", "primary"])
+def test_absent_voter_brings_nothing_back(daemons, policy):
+    """Deletes are purged while a voter is away. It drops the old value, and a watch that missed it gets `resync`."""
+    first, _, away = start(daemons, "a", "b", "c")
+    with first.connect() as node:
+        node.create_keyspace(policy, policy)
+        for key in ("live", "doomed"):
+            node.put(key, "v", keyspace=policy)
+        with away.connect() as other, node.watch(keyspace=policy) as changes:
+            wait_until(lambda: keys_of(other, policy) == {"live", "doomed"})
+            token = next(iter(changes)).token
+        away.kill()
+        node.delete("doomed", keyspace=policy)
+        for number in range(KEPT):
+            cycle(node, policy, b"passing%d" % number)
+        wait_until(lambda: tombstones(node) <= KEPT // 4, what="the purge")
+        with node.watch(keyspace=policy, resume=token) as changes:
+            assert next(iter(changes)).type == "resync"
+        with away.start("--seed", first.address, prefix=PREFIX).connect() as other:
+            wait_until(lambda: keys_of(other, policy) == {"live"})
+            other.put("doomed", "again", keyspace=policy, if_absent=True)
+
+
+def test_idle_locks_are_deleted_and_their_tokens_keep_growing(daemons):
+    """Free and expired locks go. A held lock and a client's own key stay."""
+    first, *_ = start(daemons, "a", "b", "c")
+    with first.connect() as node:
+        node.call("lock.acquire", name=b"held", ttl_ms=600_000)
+        expired = node.call("lock.acquire", name=b"expired", ttl_ms=100)["fence"]
+        node.put("note", '{"fence": 1, "mine": true}', keyspace="locks")
+        for number in range(KEPT):
+            cycle(node, "lock", b"passing%d" % number)
+        wait_until(lambda: keys_of(node, "locks") == {"held", "note"} and tombstones(node) <= KEPT // 4)
+        assert node.call("lock.acquire", name=b"expired")["fence"] > expired
+
+
+@pytest.mark.slow
+def test_nothing_is_purged_while_a_member_runs_0_3(daemons, tmp_path_factory):
+    """The tombstones of `lww` go, and those of a coordinated keyspace stay until the member is upgraded."""
+    first, _ = start(daemons, "a", "b")
+    with released(released_code(SCHEMA_6, tmp_path_factory)):
+        old = daemons("c").start("--seed", first.address)
+    daemons.await_links()
+    with first.connect() as node:
+        node.create_keyspace("coordinated", "coordinated")
+        for keyspace, count in (("coordinated", KEPT), ("default", 3 * KEPT)):
+            for number in range(count):
+                cycle(node, keyspace, b"passing%d" % number)
+        wait_until(lambda: tombstones(node) <= 2 * KEPT, what="the purge of the lww keyspace")
+        assert tombstones(node) > KEPT + KEPT // 4
+        old.terminate()
+        old.start(prefix=PREFIX)
+        wait_until(lambda: tombstones(node) <= KEPT + KEPT // 4, what="the purge after the upgrade")

@@ -1,0 +1,1 @@
+"""Simulates the purging of tombstones and locks in keyspaces with voters."""

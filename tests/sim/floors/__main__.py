@@ -1,0 +1,27 @@
+"""python -m tests.sim.floors: random faults while keyspaces with voters purge. The same seed gives the same run."""
+
+import argparse
+import sys
+
+from ..cluster.checks import Violation
+from .simulation import FloorSwarm
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seeds", type=int, default=1000, help="the number of runs")
+    parser.add_argument("--first", type=int, default=0, help="the first seed")
+    options, failed, commits = parser.parse_args(), 0, 0
+    for seed in range(options.first, options.first + options.seeds):
+        try:
+            (swarm := FloorSwarm(seed)).run()
+        except Violation as violation:
+            failed += 1
+            print(f"seed {seed}: {violation}", flush=True)
+        commits += swarm.stats["commits"]
+    print(f"{options.seeds} runs with {commits} commits, {failed} failed")
+    sys.exit(bool(failed))
+
+
+if __name__ == "__main__":
+    main()
