@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from ..clock import timestamp_ms
 from ..core.rows import Entry
 from ..core.turn import Turn
+from ..keyspaces.definitions import SIBLINGS_KEYSPACE
 from ..membership.cluster_view import ClusterView
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
@@ -61,6 +62,9 @@ class OrphanRewriter:
                 entry.keyspace
             )  # its timestamp is the version that clients compare
             or entry.is_ephemeral
+            or (
+                entry.keyspace == SIBLINGS_KEYSPACE and entry.value is not None
+            )  # a copy could outlive its delete
             or replica.retractions.is_retracted(entry)
         ):
             return False
