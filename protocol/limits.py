@@ -421,6 +421,11 @@ TOMBSTONES_KEPT = 200_000
 """The newest tombstones that are kept in each keyspace, about 65 MB."""
 TOMBSTONE_AGE_S = 600.0
 """Tombstones younger than this are kept, however many there are. No write is in flight for this long."""
+DELETED_KEYS_KEPT_MAX = 10_000
+"""The newest deleted keys that are kept in each `fww` or `manual` keyspace, about 6 MB. Purging more brings back no
+value, but watchers and members that were away have to compare all keys."""
+HIDDEN_KEYS_MAX = 10_000
+"""Keys with siblings whose placeholder is to be checked once the node may write. A periodic scan finds any others."""
 SWEPT_MAX = 10_000
 """Expired entries that are removed from the key count in one turn, which takes about 40 ms. The next turn
 continues."""

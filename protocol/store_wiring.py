@@ -46,7 +46,9 @@ from .gc.voted_tombstones import VotedTombstones
 from .keyspaces.definitions import KeyspaceDefinition, Keyspaces
 from .kv.change_feed import ChangeFeed
 from .kv.conflicts.lww_log import ConflictLog
+from .kv.conflicts.purge import DeadKeyPurger, PlaceholderScan
 from .kv.conflicts.resolution import SiblingWrites, make_writer_id
+from .kv.conflicts.row_repair import SiblingRepair
 from .kv.counters.increment import Counters
 from .kv.counters.reset import CounterReset
 from .kv.ephemeral import EphemeralKeys
@@ -118,7 +120,7 @@ class StoreComponents(ABC):
         self._build_kv()
         self._build_garbage_collector(now)
         self.replica.observers.add(
-            self.counter_reset, self.repair, self.conflict_log, self.superseded_headers
+            self.counter_reset, self.repair, self.conflict_log, self.superseded_headers, self.sibling_repair
         )
 
     def _build_replica(self, memory: NodeMemory, digest_history_max: int) -> None:
@@ -246,6 +248,7 @@ class StoreComponents(ABC):
         self.sibling_writes = SiblingWrites(
             replica, keyspaces, store, self._writer_id, cluster, self.conflict_log, self.time
         )
+        self.sibling_repair = SiblingRepair(replica, store, self.readiness)
         self.ephemeral_keys = EphemeralKeys(replica, cluster)
         self.key_writer = KeyWriter(
             replica=replica,
@@ -263,7 +266,7 @@ class StoreComponents(ABC):
             cluster=cluster,
             disk=self.disk,
         )
-        self.change_feed = ChangeFeed(replica, store, renderer, self.ephemeral_owners)
+        self.change_feed = ChangeFeed(replica, keyspaces, store, renderer, self.ephemeral_owners)
 
     def _build_garbage_collector(self, now: Instant) -> None:
         config, replica, store = self.config, self.replica, self.store
@@ -275,6 +278,8 @@ class StoreComponents(ABC):
             self.purger,
             OrphanRewriter(replica, store, self.cluster),
             StrayCounterRowsTask(replica, store, self.counter_reset),
+            DeadKeyPurger(config, replica, self.keyspaces, store, self.cluster),
+            PlaceholderScan(replica, self.keyspaces, store, self.cluster, self.sibling_repair),
             DeadEphemeralKeysTask(replica, store, self.ephemeral_owners),
             RepairScan(store, self.repair, self.collection_gate, config.tombstone_age_s),
             IdleLockSweeper(config, replica, store, self.cluster, voted, self._transact),
@@ -332,6 +337,7 @@ class StoreComponents(ABC):
     def _key_requests(self) -> tuple[Component, ...]:
         return (
             self.sibling_writes,
+            self.sibling_repair,
             self.startup_queue,
             self.ephemeral_keys,
             self.key_writer,

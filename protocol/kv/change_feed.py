@@ -14,7 +14,7 @@ from ..core.component import Component
 from ..core.effects import NewChanges
 from ..core.rows import Entry
 from ..core.turn import Turn
-from ..keyspaces.definitions import COUNTERS_KEYSPACE
+from ..keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE, Keyspaces
 from ..limits import CHANGES_KEPT_BYTES_MAX
 from ..membership.node_ephemeral_keys import EphemeralOwners
 from ..replica.digests import is_internal, is_version_tombstone
@@ -25,7 +25,7 @@ from ..types import CommitNumber
 from .counters.layout import counter_of, generation_of
 from .feed_items import FeedReader, LiveRuns, StoreChange
 from .idle_watchers import IdleWatchers
-from .user_key_mapping import RowOwners
+from .user_key_mapping import RowOwners, user_entry_of
 
 CHANGE_OVERHEAD_BYTES = 256
 """The memory charged for each change besides its entries, and again for each version vector element in it."""
@@ -45,11 +45,13 @@ class ChangeFeed(Component):
     def __init__(
         self,
         replica: Replica,
+        keyspaces: Keyspaces,
         store: Store,
         renderer: PackedRenderer,
         owners: EphemeralOwners,
     ) -> None:
         self.replica = replica
+        self.keyspaces = keyspaces
         self.store = store
         self.live_runs = owners.liveness
         self.ephemeral_changes = owners.changed_between
@@ -94,6 +96,7 @@ class ChangeFeed(Component):
                 self.renderer.committed_reader, self.replica.digests.swept_ms, self.replica.displaced_entries
             )
             entries = shrunk + [it for it in owners.user_changes(self._unreported()) if not is_internal(it)]
+            entries += map(user_entry_of, self._vanished_siblings())
             entries[:0] = [it for block in self.replica.staging.committed_blocks for it in block.entries()]
             if entries or heads:
                 self._append(turn, StoreChange(entries, heads, self.replica.digests.swept_ms))
@@ -149,6 +152,10 @@ class ChangeFeed(Component):
     def _clear(self) -> None:
         while self._changes:
             self.evict_oldest()
+
+    def _vanished_siblings(self) -> list[Entry]:
+        """Return the live versions that the last commit removed, although the node never had their delete."""
+        return [it for it in self.replica.displaced_entries if it.keyspace == SIBLINGS_KEYSPACE]
 
     def _unreported(self) -> list[Entry]:
         """Return the last commit's entries, except tombstones that only confirm a reported expiry or delete."""

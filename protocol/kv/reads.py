@@ -248,8 +248,13 @@ class KeyReader(Component):
             return resolved
         try:
             entry = self._store.get(resolved.id, key)
+            if entry is None and (error := self._replica.absence_error((resolved.id, key))):
+                return error
+            if (entry is None or entry.value is None) and (policy_tag := resolved.rules.sibling_tag):
+                # A write may have survived the delete, and its placeholder is not restored yet.
+                entry = Entry(resolved.id, key, 0, *self._replica.origin, 0, None, policy_tag)
             if entry is None:
-                return self._replica.absence_error((resolved.id, key))
+                return None
             if self._replica.unsynced_error is not None and (
                 entry.is_counter or entry.is_versioned or is_header(entry)
             ):

@@ -39,14 +39,17 @@ from ..write_validation import (
     keys_of,
 )
 from .lww_log import ConflictLog
+from .row_names import RowNames
+from .row_repair import PURGE_SINCE, newest_rows
 from .siblings import (
-    WRITER_ID_BYTES,
     CausalContext,
     KeyVersions,
     encode,
     parse_context,
     version_prefix,
 )
+
+WRITER_ID_BYTES = 10
 
 CORRUPT_VERSION = RequestError(
     "internal",
@@ -78,7 +81,7 @@ class SiblingWrites(Component):
         self._replica = replica
         self._store = store
         self._cluster = cluster
-        self._writer_id = writer_id
+        self._row_names = RowNames(writer_id)
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {Resolve: self.resolve}
@@ -239,11 +242,7 @@ class SiblingWrites(Component):
 
     def _read_versions(self, full_key: FullKey) -> KeyVersions:
         """Return all versions of a key, including staged ones, which clients may already have seen."""
-        prefix = version_prefix(full_key)
-        rows = {row.key: row for row in self._store.scan(SIBLINGS_KEYSPACE, prefix, None)}
-        return KeyVersions(
-            (rows | self._replica.staging.rows_with_prefix(SIBLINGS_KEYSPACE, prefix)).values()
-        )
+        return KeyVersions(newest_rows(self._replica, self._store, version_prefix(full_key)))
 
     def _write_all(
         self,
@@ -291,12 +290,13 @@ class SiblingWrites(Component):
         full_key, policy_tag = (keyspace.id, key), keyspace.rules.sibling_tag
         assert policy_tag is not None
         versions = versions or self._read_versions(full_key)
-        name, counter, covered = versions.next_write(
-            self._writer_id, versions.context_of(versions.all) if seen is None else seen
+        name, covered = versions.next_write(
+            self._row_names, self._replica.origin, versions.context_of(versions.all) if seen is None else seen
         )
-        row = (SIBLINGS_KEYSPACE, version_prefix(full_key) + name)
+        row, counter = (SIBLINGS_KEYSPACE, version_prefix(full_key) + name), self._replica.versions.next_seq
         written = self._replica.put(turn, row, encode(policy_tag, key, value, counter, covered, timestamp), 0)
-        self._replica.put(turn, full_key, None if value is None else b"", policy_tag)
+        is_tombstone = value is None and not self._cluster.replicas_below(PURGE_SINCE)
+        self._replica.put(turn, full_key, None if value is None else b"", 0 if is_tombstone else policy_tag)
         self._delete_obsolete_rows(turn, full_key, versions)
         return Entry(*full_key, written.hlc, written.node, written.lineage, written.seq, value)
 
@@ -307,15 +307,15 @@ class SiblingWrites(Component):
         timestamp, so if that run wrote a newer version that this data directory has lost, the newer version
         survives.
         """
-        node = self._replica.origin[0]
+        origin = self._replica.origin
         own = [
             candidate
             for candidate in versions.all
-            if candidate.entry.node == node and not candidate.name.startswith(self._writer_id)
+            if candidate.entry.node == origin[0] and not self._row_names.is_own(candidate.name, origin)
         ]
         for candidate in own:
             old = candidate.entry
-            version = (old.hlc, *self._replica.origin, self._replica.versions.next_seq)
+            version = (old.hlc, *origin, self._replica.versions.next_seq)
             is_covered = any(
                 candidate.counter <= other.seen.get(candidate.name, 0)
                 for other in own

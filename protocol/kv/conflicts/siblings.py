@@ -9,7 +9,8 @@ clocks. (Dotted version vectors, as in Preguiça et al., "Brief Announcement: Ef
 Distributed Storage Systems with Dotted Version Vectors", 2012.)
 
 The entry under the user's key is a placeholder that lets scans, watches and digests find the key. Its value has no
-meaning. It may be a tombstone while a sibling is live, because a write survives a delete that had not seen it.
+meaning. It may briefly be a tombstone while a sibling is live, because a write survives a delete that had not seen it
+(see row_repair.py).
 """
 
 from __future__ import annotations
@@ -27,11 +28,12 @@ from ...errors import DECODE_ERRORS, RequestError
 from ...expiry_encoding import is_versioned_expiry
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE
 from ...keyspaces.policies import POLICIES
-from ...limits import CONTEXT_DELETED_ROWS_MAX, CONTEXT_ROWS_MAX, SIBLINGS_MAX
+from ...limits import CONTEXT_DELETED_ROWS_MAX, CONTEXT_ROWS_MAX
 from ...replica.entry import version_text
-from ...replica.store import CorruptRow, Store
+from ...replica.store import CorruptRow, Origin, Store
 from ...types import FullKey
 from ...wire.fields import Counter, Timestamp
+from .row_names import ROW_NAME_BYTES, RowNames
 
 KEEPS_FIRST_TAGS = frozenset(it.sibling_tag for it in POLICIES.values() if it.keeps_first)
 """The tags of entries whose oldest sibling wins. A reader may know an entry before its keyspace's definition."""
@@ -39,9 +41,7 @@ KEEPS_FIRST_TAGS = frozenset(it.sibling_tag for it in POLICIES.values() if it.ke
 ROW_PREFIX_BYTES = 24
 """The length of the prefix of a version row's key: the keyspace id and a hash of the user's key."""
 
-WRITER_ID_BYTES = 10
-
-RowName = Annotated[bytes, msgspec.Meta(max_length=WRITER_ID_BYTES + 1)]
+RowName = Annotated[bytes, msgspec.Meta(max_length=ROW_NAME_BYTES)]
 ContextPairs = Annotated[list[tuple[RowName, Counter]], msgspec.Meta(max_length=CONTEXT_ROWS_MAX)]
 CausalContext = dict[bytes, int]
 """The versions of a key that a reader or writer has seen: the highest counter value for each row name."""
@@ -100,10 +100,10 @@ class KeyVersions:
                 self.deleted[row.key[ROW_PREFIX_BYTES:]] = row.hlc
             elif (version := decode(row)) is not None:
                 self.all.append(version)
-        covered: CausalContext = {}
+        self.superseded: CausalContext = {}
         for version in self.all:
-            merge_context(covered, version.seen)
-        current = (it for it in self.all if it.counter > covered.get(it.name, 0))
+            merge_context(self.superseded, version.seen)
+        current = (it for it in self.all if it.counter > self.superseded.get(it.name, 0))
         self.siblings = sorted(current, key=lambda it: (it.timestamp, it.entry.version))
         """The versions that no other version supersedes, including deletes, oldest first."""
         self.live = [it for it in self.siblings if it.entry.value is not None]
@@ -130,20 +130,22 @@ class KeyVersions:
         names = sorted(name for name in seen if name not in self.deleted or name in latest)
         return {name: seen[name] for name in names[:CONTEXT_ROWS_MAX]}
 
-    def next_write(self, writer_id: bytes, seen: CausalContext) -> tuple[bytes, int, CausalContext]:
-        """Return the row name, counter and causal context for a new write that has seen the versions `seen`.
+    def next_write(
+        self, row_names: RowNames, origin: Origin, seen: CausalContext
+    ) -> tuple[bytes, CausalContext]:
+        """Return the row name and causal context for a new write that has seen the versions `seen`.
 
         The write never overwrites a row that holds a sibling it has not seen. Its context includes the row's
         previous version and everything that version superseded.
         """
         unseen = {it.name for it in self.siblings if it.counter > seen.get(it.name, 0)}
-        name = next(name for name in row_names(writer_id) if name not in unseen)
-        previous = next((it for it in self.all if it.name == name), None)
-        counter = previous.counter if previous is not None else 0
-        covered = previous.seen | {name: counter} if previous is not None else {}
+        own = (it for it in self.all if it.name not in unseen and row_names.is_own(it.name, origin))
+        previous = next(own, None)
+        name = previous.name if previous is not None else row_names.fresh(origin)
+        covered = previous.seen | {name: previous.counter} if previous is not None else {}
         merge_context(covered, seen)
         names = sorted(covered, key=lambda it: (it != name, it))[:CONTEXT_ROWS_MAX]
-        return name, counter + 1, {it: covered[it] for it in names}
+        return name, {it: covered[it] for it in names}
 
     def merged(self, policy_tag: int) -> MergedEntry | None:
         """Return the entry that readers see under the given policy, or None if no sibling has a value.
@@ -257,11 +259,6 @@ def _decode_body(row: Entry) -> _VersionRow | None:
     except DECODE_ERRORS:
         return None
     return body if is_versioned_expiry(body.policy_tag) else None
-
-
-def row_names(writer_id: bytes) -> Iterable[bytes]:
-    """Return the names of the version rows that one writer may use for a key."""
-    return (writer_id + bytes([index]) for index in range(SIBLINGS_MAX + 1))
 
 
 def version_prefix(full_key: FullKey) -> bytes:

@@ -23,15 +23,16 @@ from peernode.protocol.inputs import CreateKeyspace, Delete, Put, Resolve
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE, KeyspaceDefinition
 from peernode.protocol.keyspaces.policies import FWW, MANUAL
 from peernode.protocol.kv.conflicts.resolution import SiblingWrites
+from peernode.protocol.kv.conflicts.row_names import RowNames
 from peernode.protocol.kv.conflicts.siblings import (
     CausalContext,
     KeyVersion,
     KeyVersions,
     MergedEntry,
+    encode,
     version_prefix,
 )
 from peernode.protocol.kv.reads import ScanPage
-from peernode.protocol.kv.watcher import WatchCursor, Watcher
 from peernode.protocol.outcomes import KeyspaceCreated, Written
 
 from ..mutation import Seeded, caught_by, mutants_of
@@ -40,6 +41,7 @@ from .hosts import Host, Plan
 from .scripted import CALM_S, ScriptedCluster
 from .simulation import Swarm
 from .tombstone_runs import ignore
+from .workloads.sibling_watch import WatchClient
 from .workloads.watchers import Watchers
 
 INTERVAL_S = 0.05
@@ -48,44 +50,6 @@ NAME = "shared"
 
 Write = bytes
 """Identifies a write by its unique value. A delete has no value, and gets a unique name instead."""
-
-
-class WatchClient:
-    """A client that watches keys on one host, and resumes from its cursor after the node restarts."""
-
-    def __init__(self) -> None:
-        self.known: dict[bytes, Entry] = {}
-        self._cursor: WatchCursor | None = None
-        self._watcher: Watcher | None = None
-        self._boot_count = 0
-
-    def read(self, host: Host, keyspace: int) -> None:
-        assert host.node is not None
-        if not host.node.components.change_feed.has_started:
-            return
-        if self._watcher is None or self._boot_count != host.boot_count:
-            needed = {} if self._cursor is None else self._cursor.required_heads
-            if any(
-                host.node.components.replica.versions.vector.get(origin, 0) < head
-                for origin, head in needed.items()
-            ):
-                self._cursor = None
-            if self._cursor is None:
-                self.known.clear()
-            self._watcher, self._boot_count = (
-                host.node.queries.root_store.watcher(keyspace, b"", self._cursor, list_existing=True),
-                host.boot_count,
-            )
-        while (batch := self._watcher.peek()) is not None:
-            self._watcher.advance(batch)
-            for kind, entry in batch.changes:
-                self.known.pop(entry.key, None)
-                if kind == "put":
-                    self.known[entry.key] = entry
-        self._cursor = self._watcher.cursor
-
-    def reset_cursor(self) -> None:
-        self._cursor = None
 
 
 class Writers(Watchers):
@@ -321,6 +285,14 @@ def test_a_restored_node_keeps_the_sibling_that_it_lost() -> None:
 def restart_reuses_sibling_row(patch):
     """A node reuses its sibling rows after a restart, which is unsafe after a restore from backup."""
     patch.setattr("peernode.protocol.store_wiring.make_writer_id", lambda node, run, began: node[:10])
+    patch.setattr("peernode.protocol.kv.conflicts.row_names.origin_tag", lambda origin: origin[0][:4])
+    patch.setattr(RowNames, "is_own", lambda self, name, origin: name.startswith(origin[0][:4]))
+    patch.setattr(
+        "peernode.protocol.kv.conflicts.resolution.encode",
+        lambda tag, key, value, _, seen, at: encode(
+            tag, key, value, max(seen.values(), default=0) + 1, seen, at
+        ),
+    )
 
 
 @caught_by(CONFLICTING_WRITES, "B1")
@@ -339,11 +311,11 @@ def context_is_not_transitive(patch):
     """A write that replaces a sibling does not also supersede the versions which that sibling replaced."""
     following = KeyVersions.next_write
 
-    def next_row(self: KeyVersions, writer: bytes, seen: CausalContext) -> tuple[bytes, int, CausalContext]:
-        name, number, _ = following(self, writer, seen)
+    def next_row(
+        self: KeyVersions, names: Any, origin: Any, seen: CausalContext
+    ) -> tuple[bytes, CausalContext]:
         return (
-            name,
-            number,
+            following(self, names, origin, seen)[0],
             {it.name: it.counter for it in self.siblings if it.counter <= seen.get(it.name, 0)},
         )
 

@@ -10,11 +10,11 @@ import pytest
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.keyspaces.policies import FWW, MANUAL, POLICIES
+from peernode.protocol.kv.conflicts.row_names import RowNames
 from peernode.protocol.kv.conflicts.siblings import (
     KeyVersions,
     MergedEntry,
     encode,
-    merge_context,
     version_prefix,
 )
 from peernode.protocol.limits import SIBLINGS_MAX
@@ -42,7 +42,7 @@ class Writer:
 
     def __init__(self, number: int) -> None:
         self.node, self.rows = NodeId(bytes([number]) * 32), Rows()
-        self._name, self._timestamp, self._seqs = bytes([number]) * 10, 0, count(1)
+        self._names, self._timestamp, self._seqs = RowNames(bytes([number]) * 10), 0, count(1)
 
     def write(self, rng: Random, value: bytes | None, policy_tag: int) -> tuple[bytes, set[bytes]]:
         """Write over a random subset of the siblings. Return the write's id and the ids that it supersedes."""
@@ -50,11 +50,11 @@ class Writer:
         siblings = versions.siblings
         chosen = siblings if rng.random() < 0.6 else [it for it in siblings if rng.random() < 0.5]
         seen = versions.context_of(chosen)
-        name, number, covered = versions.next_write(self._name, seen)
+        (name, covered), number = versions.next_write(self._names, (self.node, 1), seen), next(self._seqs)
         self._timestamp = max(self._timestamp + 1, rng.choice(TIMESTAMPS))
         body = encode(policy_tag, FULL_KEY[1], value, number, covered)
         key = version_prefix(FULL_KEY) + name
-        self.rows[key] = Entry(SIBLINGS_KEYSPACE, key, self._timestamp, self.node, 1, next(self._seqs), body)
+        self.rows[key] = Entry(SIBLINGS_KEYSPACE, key, self._timestamp, self.node, 1, number, body)
         return name + b"%d" % number, {it.name + b"%d" % it.counter for it in chosen}
 
 
@@ -144,13 +144,11 @@ def test_resolution_keeps_rank_of_first_write() -> None:
 def test_causal_context_stays_small() -> None:
     """The causal context of a write does not keep listing rows that were deleted long ago."""
     rows: Rows = {}
-    seen: dict[bytes, int] = {}
     for number in range(1, 200):
         writer = Writer(number)
         writer.rows = rows
         writer.write(Random(number), b"v", POLICIES[MANUAL].sibling_tag)
-        merge_context(seen, {writer._name + b"\0": 1})
-        key = version_prefix(FULL_KEY) + writer._name + b"\0"
+        (key,) = (key for key, row in rows.items() if row.value is not None)
         row = rows[key]
         rows[key] = Entry(SIBLINGS_KEYSPACE, key, row.hlc, row.node, 1, row.seq + 1, None)
     last = Writer(200)

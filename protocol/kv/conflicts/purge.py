@@ -1,0 +1,202 @@
+"""GC tasks (see gc/collector.py) that purge the deleted keys of `fww` and `manual` keyspaces.
+
+A key is *dead* if it has no live sibling. Once its delete is old, a node replaces all its rows with tombstones
+in one commit, provided that it has had every write that their contexts name. One that it has not had would become
+a sibling on arrival. Tombstones are then purged by each node on its own, and a manifest removes the rows from a node
+that has missed them. A version that no context names is concurrent with the delete, and survives as it would
+without garbage collection. No write is ever ordered against a purged one, so these keyspaces need no GC horizon.
+
+The rows are deleted by replicated writes, so that nodes with equal version vectors have equal digests. Otherwise
+the repair of the difference would copy superseded versions back.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from itertools import islice
+
+from ...clock import timestamp_ms
+from ...config import Config
+from ...core.rows import Entry
+from ...core.turn import Turn
+from ...keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE, Keyspaces
+from ...limits import DELETED_KEYS_KEPT_MAX
+from ...membership.cluster_view import ClusterView
+from ...replica.entry import dead_since_ms
+from ...replica.gc_horizon import gc_flag_key
+from ...replica.replica import Replica
+from ...replica.store import CorruptRow, Store
+from .row_names import RowAuthors
+from .row_repair import PURGE_SINCE, SiblingRepair, delete_row, newest_rows
+from .siblings import ROW_PREFIX_BYTES, KeyVersions, user_entry_of_version, version_prefix
+
+KEY_COST_ROWS = 2
+"""A deleted key counts as this many rows of a GC step, because its version rows are read and written too."""
+
+
+class DeadKeyPurger:
+    """Deletes the rows of keys whose placeholder is an old tombstone, and purges the tombstones of both."""
+
+    interval_ages = 0.05
+
+    def __init__(
+        self, config: Config, replica: Replica, keyspaces: Keyspaces, store: Store, cluster: ClusterView
+    ) -> None:
+        self._replica, self._keyspaces, self._store, self._cluster = replica, keyspaces, store, cluster
+        self._retained_count = deleted_keys_kept(config)
+        self._authors = RowAuthors()
+        self._remaining: list[int] = []
+        """The keyspaces that this pass has yet to finish. It is working on the last one."""
+        self._from_ms = 0
+
+    def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
+        self._remaining = self._remaining or purgeable_keyspaces(self._keyspaces, self._cluster)
+        keys_max = rows_max // KEY_COST_ROWS
+        while self._remaining and keys_max > 0:
+            keyspace = self._remaining[-1]
+            tombstones = self._old_tombstones(keyspace, cutoff_ms, keys_max)
+            if tombstones and not self._enable_gc(turn, keyspace):
+                return False
+            purged = [self._try_purge(turn, it, cutoff_ms) for it in tombstones]
+            if len(tombstones) == keys_max:  # more tombstones may share the millisecond of the last one
+                self._from_ms = dead_since_ms(tombstones[-1]) + (not any(purged))
+                return False
+            self._from_ms, keys_max = 0, keys_max - len(tombstones) - 1
+            self._remaining.pop()
+        return not self._remaining
+
+    def _old_tombstones(self, keyspace: int, cutoff_ms: int, count: int) -> list[Entry]:
+        swept_ms = self._replica.digests.swept_ms
+        last_ms = self._store.nth_newest_tombstone_ms(keyspace, swept_ms, self._retained_count)
+        until_ms = -1 if last_ms is None else min(last_ms, cutoff_ms)
+        return list(islice(self._store.tombstones(keyspace, self._from_ms, until_ms), count))
+
+    def _enable_gc(self, turn: Turn, keyspace: int) -> bool:
+        """Return whether GC is enabled for a keyspace and for version rows. If not, stage the flags."""
+        missing = sorted({keyspace, SIBLINGS_KEYSPACE} - self._replica.horizons.gc_keyspaces)
+        for it in missing:
+            self._replica.put(turn, (SYSTEM_KEYSPACE, gc_flag_key(it)), b"", 0)
+        return not missing
+
+    def _try_purge(self, turn: Turn, tombstone: Entry, cutoff_ms: int) -> bool:
+        replica, full_key = self._replica, (tombstone.keyspace, tombstone.key)
+        if replica.is_staged(full_key) or not replica.is_durable(tombstone):
+            return False
+        if any(scan.needs(tombstone) for scan in replica.scans.values()):
+            return False
+        is_row = tombstone.keyspace == SIBLINGS_KEYSPACE
+        prefix = tombstone.key[:ROW_PREFIX_BYTES] if is_row else version_prefix(full_key)
+        try:
+            rows = newest_rows(replica, self._store, prefix)
+        except CorruptRow:
+            return False  # the damaged row may be a live sibling
+        versions = KeyVersions(rows)
+        if is_row:
+            # The tombstone is what lets later writes leave the name out of their contexts.
+            if any(tombstone.key[ROW_PREFIX_BYTES:] in it.seen for it in versions.all):
+                return False
+        elif not self._delete_rows(turn, [it for it in rows if it.value is not None], versions, cutoff_ms):
+            return False
+        replica.drop(turn, tombstone)
+        replica.record_purged(turn, tombstone)
+        return True
+
+    def _delete_rows(self, turn: Turn, rows: list[Entry], versions: KeyVersions, cutoff_ms: int) -> bool:
+        """Delete all `rows` of a key and return True, or return False if any of them is still needed."""
+        if not (self._is_dead(versions) and self._has_had_contexts(versions)):
+            return False
+        if not all(self._is_settled(row, cutoff_ms) for row in rows):
+            return False
+        for row in sorted(rows, key=lambda it: it.hlc):
+            delete_row(self._replica, turn, row)
+        return True
+
+    def _is_dead(self, versions: KeyVersions) -> bool:
+        return not (versions.live or self._replica.lost_keys.keys)
+
+    def _is_settled(self, row: Entry, cutoff_ms: int) -> bool:
+        is_old = timestamp_ms(row.hlc) <= cutoff_ms
+        return is_old and self._replica.is_durable(row) and not self._replica.retractions.is_retracted(row)
+
+    def _has_had_contexts(self, versions: KeyVersions) -> bool:
+        """Return whether this node has had every write that the contexts of a key's versions name."""
+        stored, vector = {it.name: it.counter for it in versions.all}, self._replica.versions.vector
+        for name, counter in versions.superseded.items():
+            if counter > stored.get(name, 0):
+                authors = self._authors.of(name, vector)
+                if not (
+                    all(counter <= vector[it] for it in authors) if authors else name in versions.deleted
+                ):
+                    return False
+        return True
+
+
+class PlaceholderScan:
+    """Makes each placeholder show whether its key is live.
+
+    Until all members support purging, a delete leaves a placeholder that is no ordinary tombstone. A placeholder can
+    also be wrong after concurrent writes, or after a crash before `SiblingRepair` was allowed to write.
+    """
+
+    interval_ages = 3.0
+
+    def __init__(
+        self,
+        replica: Replica,
+        keyspaces: Keyspaces,
+        store: Store,
+        cluster: ClusterView,
+        repair: SiblingRepair,
+    ) -> None:
+        self._replica, self._keyspaces, self._store = replica, keyspaces, store
+        self._cluster, self._repair = cluster, repair
+        self._remaining: list[int] = []
+        self._after: bytes | None = None
+        self._scanned_state: object = None
+        """The version vector at the start of the last scan. Scans are skipped until it changes."""
+
+    def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
+        if not self._remaining:
+            state = self._replica.digest_history.vector_digest
+            if state == self._scanned_state:
+                return True
+            self._remaining = purgeable_keyspaces(self._keyspaces, self._cluster)
+            if not self._remaining:
+                return True
+            self._scanned_state = state
+        keys_max = rows_max // KEY_COST_ROWS
+        entries = list(
+            islice(self._store.scan_present(self._remaining[-1], b"", self._after, 0, []), keys_max)
+        )
+        for entry in entries:
+            user_entry = user_entry_of_version(entry) if entry.keyspace == SIBLINGS_KEYSPACE else entry
+            if user_entry is not None and user_entry.is_versioned:
+                with suppress(CorruptRow):  # reads of the key report it
+                    self._correct(turn, user_entry, cutoff_ms)
+        self._after = entries[-1].key if len(entries) == keys_max else None
+        if self._after is None:
+            self._remaining.pop()
+        return not self._remaining
+
+    def _correct(self, turn: Turn, entry: Entry, cutoff_ms: int) -> None:
+        full_key = entry.keyspace, entry.key
+        if self._repair.reveal_if_live(turn, full_key, entry.expires_ms):
+            return
+        placeholder = self._replica.newest(full_key)
+        if placeholder is not None and not placeholder.is_versioned:
+            return
+        if timestamp_ms((placeholder or entry).hlc) > cutoff_ms:  # the rest of the write may be on its way
+            self._scanned_state = None
+        elif not self._replica.lost_keys.keys:
+            self._replica.put(turn, full_key, None, 0)
+
+
+def deleted_keys_kept(config: Config) -> int:
+    """Return how many of its newest deletes a keyspace with siblings keeps, however old they are."""
+    return min(config.tombstones_kept, DELETED_KEYS_KEPT_MAX)
+
+
+def purgeable_keyspaces(keyspaces: Keyspaces, cluster: ClusterView) -> list[int]:
+    """Return the keyspace of version rows and those that use it, or none if a member does not support purging."""
+    ids = [it.id for it in keyspaces.all() if it.rules.sibling_tag is not None]
+    return [SIBLINGS_KEYSPACE, *ids] if ids and not cluster.replicas_below(PURGE_SINCE) else []

@@ -1,0 +1,108 @@
+"""Keeps the stored rows of a key with siblings consistent, although they arrive and disappear one at a time.
+
+Two rules are restored in the commit that would break them:
+
+- When a version row is removed, so are the versions that only it superseded. Otherwise they would become siblings
+  again, if only until their own tombstones arrive.
+- A key with a live sibling has a placeholder with a value. A delete leaves an ordinary tombstone there, which
+  listings skip at no cost, and which may win against the placeholder of a write that the delete had not seen.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from ...antientropy.write_readiness import Readiness
+from ...core.component import Component
+from ...core.rows import Entry
+from ...core.turn import Turn
+from ...keyspaces.definitions import SIBLINGS_KEYSPACE
+from ...limits import GC_ROWS_MAX, HIDDEN_KEYS_MAX
+from ...replica.observers import MergeObserver
+from ...replica.replica import Replica
+from ...replica.store import CorruptRow, Store
+from ...types import FullKey
+from .siblings import ROW_PREFIX_BYTES, KeyVersions, version_prefix
+
+PURGE_SINCE = 7
+"""The first protocol version that keeps these rules. Deleted keys are purged only if all members have it."""
+
+
+class SiblingRepair(Component, MergeObserver):
+    """Notes the version rows and placeholders that a turn removes, and repairs their keys at its end."""
+
+    def __init__(self, replica: Replica, store: Store, readiness: Readiness) -> None:
+        self._replica, self._store, self._readiness = replica, store, readiness
+        self._removed: dict[bytes, list[Entry]] = {}
+        """The version rows that this turn has deleted or dropped, by the prefix of their key."""
+        self._hidden: dict[FullKey, int] = {}
+        """The keys whose placeholder has lost, with their policy tags. `PlaceholderScan` finds any others."""
+
+    def on_displaced(self, old: Entry, new: Entry | None) -> None:
+        if new is not None and (new.value is not None or new.is_versioned):
+            return
+        if old.keyspace == SIBLINGS_KEYSPACE and old.value is not None:
+            self._removed.setdefault(old.key[:ROW_PREFIX_BYTES], []).append(old)
+        elif old.is_versioned:
+            self._note_hidden(old)
+
+    def on_outranked(self, entry: Entry, current: Entry) -> None:
+        if entry.is_versioned and not current.is_versioned:
+            self._note_hidden(entry)
+
+    def end_turn(self, turn: Turn) -> None:
+        if self._removed:
+            for prefix, rows in list(self._removed.items()):
+                self._remove_superseded(turn, prefix, rows)
+            self._removed.clear()
+        if self._hidden and self._readiness.may_write_keys(turn):
+            for _ in range(min(len(self._hidden), GC_ROWS_MAX)):
+                with suppress(CorruptRow):  # reads of the key report it
+                    self.reveal_if_live(turn, *self._hidden.popitem())
+
+    def reveal_if_live(self, turn: Turn, full_key: FullKey, policy_tag: int) -> bool:
+        """Return whether a key has a live sibling, and if so give its placeholder a value. Raises `CorruptRow`."""
+        if not KeyVersions(newest_rows(self._replica, self._store, version_prefix(full_key))).live:
+            return False
+        if (placeholder := self._replica.newest(full_key)) is None or placeholder.value is None:
+            self._replica.put(turn, full_key, b"", policy_tag)
+        return True
+
+    def _note_hidden(self, placeholder: Entry) -> None:
+        if len(self._hidden) < HIDDEN_KEYS_MAX:
+            self._hidden[placeholder.keyspace, placeholder.key] = placeholder.expires_ms
+
+    def _remove_superseded(self, turn: Turn, prefix: bytes, removed: list[Entry]) -> None:
+        replica = self._replica
+        rows = {it.key: it for it in newest_rows(replica, self._store, prefix, corrupt=[])}
+        gone = {it.key: it for it in removed if it.key not in rows or rows[it.key].value is None}
+        before = KeyVersions((rows | gone).values())
+        siblings = {it.name for it in before.siblings}
+        # A manifest has dropped the row, and will drop the others. A tombstone may be all that a peer ever gets.
+        is_replicated = any(key in rows for key in gone) and self._readiness.may_write_keys(turn)
+        remaining = KeyVersions(rows.values())
+        while exposed := [rows.pop(prefix + it.name) for it in remaining.siblings if it.name not in siblings]:
+            for row in exposed:
+                if is_replicated and not replica.retractions.is_retracted(row):
+                    delete_row(replica, turn, row)
+                else:
+                    replica.drop(turn, row)
+            remaining = KeyVersions(rows.values())
+        for version in before.live:
+            if prefix + version.name in gone:  # this node has never had the delete
+                replica.commits.of(turn).displaced_entries.append(gone[prefix + version.name])
+                replica.force_watch_resync(turn, version.entry.keyspace)
+
+
+def newest_rows(
+    replica: Replica, store: Store, prefix: bytes, corrupt: list[bytes] | None = None
+) -> list[Entry]:
+    """Return the version rows of a key as they will be once all staged changes are durable. See `Store.scan`."""
+    dropped, stored = replica.staging.dropped, store.scan(SIBLINGS_KEYSPACE, prefix, None, corrupt)
+    rows = {row.key: row for row in stored if (SIBLINGS_KEYSPACE, row.key) not in dropped}
+    return list((rows | replica.staging.rows_with_prefix(SIBLINGS_KEYSPACE, prefix)).values())
+
+
+def delete_row(replica: Replica, turn: Turn, row: Entry) -> None:
+    """Stage a tombstone for a version row. It ranks as a refresh, so a later write to the row wins against it."""
+    replica.put(turn, (SIBLINGS_KEYSPACE, row.key), None, 0, row.value_hlc)

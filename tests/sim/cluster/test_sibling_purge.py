@@ -1,0 +1,246 @@
+"""Tests of purging deleted keys under `manual` and `fww`, with mutants (see sibling_purge_runs.py)."""
+
+from __future__ import annotations
+
+import pytest
+
+from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
+from peernode.protocol.keyspaces.policies import FWW, MANUAL
+from peernode.protocol.kv.conflicts import resolution
+from peernode.protocol.kv.conflicts.purge import DeadKeyPurger, PlaceholderScan
+from peernode.protocol.kv.conflicts.row_names import RowNames, origin_tag
+from peernode.protocol.kv.conflicts.row_repair import PURGE_SINCE, SiblingRepair
+from peernode.protocol.kv.conflicts.siblings import KeyVersions, decode
+from peernode.protocol.kv.watcher import Watcher
+
+from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
+from .checks import require
+from .scripted import CALM_S, ScriptedCluster
+from .sibling_purge_runs import KEYS, PurgeChecker, PurgeClients, PurgeSwarm
+from .tombstone_runs import GC_AGE_S
+
+KEY = KEYS[0]
+PURGE_S = 3 * GC_AGE_S
+
+
+class Script(ScriptedCluster):
+    """Three nodes with a keyspace, on which `clients` write only when they are told to."""
+
+    def __init__(self, policy: str = MANUAL) -> None:
+        super().__init__(3, protocol=7)
+        self.clients = self.watchers = PurgeClients(self, policy)
+        self.clients.step = noop
+        self.checks = PurgeChecker(self, self.clients)
+        self.advance(CALM_S)
+        self.write_everywhere()
+
+    def write(self, host, found=None) -> None:
+        self.clients.put(host, KEY, found)
+        self.advance(0.3)
+
+    def remove(self, host) -> None:
+        self.clients.delete(host, KEY)
+        self.advance(0.3)
+
+    def await_purge(self, host) -> None:
+        self.advance(PURGE_S)
+        require(not self.clients.rows(host, KEY), f"G3: {host.name} keeps the rows of a deleted key")
+
+    def finish(self) -> None:
+        self.heal()
+        self.advance(PURGE_S)
+        self.clients.at_quiet()
+
+
+def written_again_after_the_purge() -> None:
+    """The author of a delete purges the key and writes it again. An absent node still has the deleted value."""
+    cluster = Script()
+    a, b, _ = cluster.nodes
+    cluster.write(b)
+    cluster.remove(a)
+    cluster.isolate(b)
+    cluster.keep_tombstones(b)
+    cluster.await_purge(a)
+    cluster.write(a)
+    cluster.finish()
+
+
+def written_on_both_sides_of_the_purge() -> None:
+    """An absent node writes a deleted key, with a context that names a row whose author writes after the purge."""
+    cluster = Script()
+    a, b, _ = cluster.nodes
+    cluster.write(a)
+    cluster.remove(b)
+    cluster.isolate(b)
+    cluster.keep_tombstones(b)
+    cluster.await_purge(a)
+    cluster.write(b)
+    cluster.write(a)
+    cluster.finish()
+
+
+def deleted_before_it_arrives() -> None:
+    """A client reads a value on an isolated node, and replaces and deletes it on another."""
+    cluster = Script()
+    a, b, _ = cluster.nodes
+    cluster.isolate(a)
+    cluster.write(a)
+    cluster.write(b, cluster.clients.read(a, KEY))
+    cluster.remove(b)
+    cluster.lose_batches(a)  # gossip would repeat the delete
+    cluster.advance(PURGE_S)
+    cluster.finish()
+
+
+def delete_is_removed_first() -> None:
+    """An interrupted sync brings the tombstone of a delete's row, but not that of the deleted value."""
+    cluster = Script()
+    a, b, _ = cluster.nodes
+    cluster.write(a)
+    cluster.remove(b)
+    cluster.isolate(b)
+    cluster.keep_tombstones(b)
+    (delete,) = (it for it in cluster.clients.rows(b, KEY) if it.value and decode(it).entry.value is None)
+    cluster.until(lambda: a.disk.get(SIBLINGS_KEYSPACE, delete.key).value is None, PURGE_S, "no tombstone")
+    cluster.deliver_entry(b, a.disk.get(SIBLINGS_KEYSPACE, delete.key))
+    cluster.advance(0.5)
+    cluster.keep_tombstones(b, keeps=False)
+    cluster.finish()
+
+
+def unseen_write_precedes_the_delete(policy: str = FWW, *, is_purged: bool = False) -> None:
+    """An absent node writes a key. Later, the others write and delete that key."""
+    cluster = Script(policy)
+    a, b, _ = cluster.nodes
+    cluster.isolate(b)
+    cluster.write(b)
+    cluster.write(a)
+    cluster.remove(a)
+    if is_purged:
+        cluster.await_purge(a)
+    else:
+        for host in cluster.nodes:
+            cluster.keep_tombstones(host)
+    cluster.finish()
+    horizons = [
+        it for host in cluster.nodes for it in host.node.components.replica.horizons.by_keyspace.values()
+    ]
+    assert not any(it.timestamp for it in horizons)
+
+
+def watcher_misses_the_delete() -> None:
+    """One watcher runs on a node that misses a purged delete, and another one is disconnected meanwhile."""
+    cluster = Script()
+    a, b, _ = cluster.nodes
+    cluster.write(a)
+    cluster.clients.at_quiet()
+    cluster.crash(a)
+    cluster.boot(a)
+    cluster.heal()
+    cluster.isolate(b)
+    cluster.remove(a)
+    cluster.await_purge(a)
+    cluster.finish()
+
+
+@pytest.mark.parametrize("seed", [0, 1, 3, 7])
+def test_deleted_keys_are_purged_under_faults(seed: int) -> None:
+    """No deleted value returns, no live one is lost, and few rows of deleted keys remain."""
+    PurgeSwarm(seed).run()
+
+
+@pytest.mark.parametrize("policy", [FWW, MANUAL])
+def test_an_unseen_write_survives_a_purged_delete(policy: str) -> None:
+    """The write is concurrent with the delete, however old it is. No rule for pre-horizon entries applies."""
+    unseen_write_precedes_the_delete(policy, is_purged=True)
+
+
+def test_nothing_is_purged_until_all_members_support_it() -> None:
+    """While a member is older, a delete is stored as that member expects it. It is purged after the upgrade."""
+    cluster = Script()
+    a = cluster.nodes[0]
+    for host in cluster.nodes:
+        host.node.components.cluster.replicas_below = lambda version: ["old"] * (version >= PURGE_SINCE)
+    cluster.write(a)
+    cluster.remove(a)
+    rows = cluster.clients.rows(a, KEY)
+    cluster.advance(2 * PURGE_S)
+    assert cluster.clients.rows(a, KEY) == rows
+    assert rows[-1].is_versioned
+    for host in cluster.nodes:
+        del host.node.components.cluster.replicas_below
+    cluster.advance(PURGE_S)
+    cluster.await_purge(a)
+
+
+def test_a_listing_does_not_read_deleted_keys() -> None:
+    """The index for listings has no entry for a deleted key, even before it is purged."""
+    cluster = Script()
+    a = cluster.nodes[0]
+    cluster.write(a)
+    cluster.remove(a)
+    assert cluster.clients.rows(a, KEY)
+    assert not list(a.disk.scan_present(cluster.clients.keyspace, b"", None, 0, []))
+
+
+@caught_by(written_again_after_the_purge, "G1")
+def reuses_row_name(patch):
+    """A run has one row for each key, even after that row was purged."""
+    patch.setattr(RowNames, "fresh", lambda self, origin: origin_tag(origin) + bytes(7))
+    patch.setattr(RowNames, "is_own", lambda self, name, origin: name.startswith(origin_tag(origin)))
+
+
+@caught_by(written_on_both_sides_of_the_purge, "G2")
+def restarts_row_counter(patch):
+    """A row that is written again after its purge also counts from 1 again."""
+    reuses_row_name(patch)
+    names = []
+    wrap(patch, KeyVersions, "next_write", lambda original, *args: names.append(original(*args)) or names[-1])
+
+    def encode(original, tag, key, value, counter, seen, timestamp):
+        return original(tag, key, value, seen.get(names[-1][0], 0) + 1, seen, timestamp)
+
+    wrap(patch, resolution, "encode", encode)
+
+
+@caught_by(deleted_before_it_arrives, "G1")
+def purges_without_context(patch):
+    """A node purges a delete although it has not had a version that the delete supersedes."""
+    patch.setattr(DeadKeyPurger, "_has_had_contexts", lambda *_: True)
+
+
+@caught_by(delete_is_removed_first, "G1")
+def removes_rows_one_by_one(patch):
+    """The versions that a removed row superseded stay until their own tombstones arrive."""
+    patch.setattr(SiblingRepair, "_remove_superseded", noop)
+
+
+@caught_by(unseen_write_precedes_the_delete, "G4")
+def leaves_placeholder_deleted(patch):
+    """A write that survives a delete stays behind the tombstone of its placeholder."""
+    patch.setattr(SiblingRepair, "_note_hidden", noop)
+    patch.setattr(PlaceholderScan, "_correct", noop)
+
+
+@caught_by(watcher_misses_the_delete, "G4")
+def watch_ignores_purge(patch):
+    """A watcher resumes although it has missed a purged delete."""
+    patch.setattr(Watcher, "has_gap", False)
+
+
+@caught_by(watcher_misses_the_delete, "G3")
+def keeps_deleted_keys(patch):
+    """Nothing is purged."""
+    patch.setattr(DeadKeyPurger, "step", lambda *_: True)
+
+
+@pytest.mark.parametrize("script", scripts_of(mutants_of(__name__)), ids=lambda it: it.__name__)
+def test_script_passes(script) -> None:
+    """The scenarios of the mutants violate nothing without them."""
+    script()
+
+
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant) -> None:
+    """The clients' reads reveal each wrong rule."""
+    mutant.assert_caught()
