@@ -351,6 +351,13 @@ class KeyspacePlacement(TypedDict):
     """The shards that were ever restarted by force, and so may have lost keys."""
 
 
+class DeletesKept(TypedDict):
+    """A keyspace remembers its newest `count` deletes, and all that are younger than `age_ms`."""
+
+    count: int
+    age_ms: int
+
+
 class Keyspace(TypedDict):
     """A keyspace's definition, including its conflict policy and voters."""
 
@@ -373,6 +380,8 @@ class Keyspace(TypedDict):
     """If `conflict` is set, the number of this keyspace's keys on this node, capped at 1000."""
     placement: KeyspacePlacement | None
     """Where the shards are, or None if the keyspace is not sharded."""
+    deletes_kept: NotRequired[DeletesKept]
+    """Only in results of `keyspace`, for the policies "fww" and "manual", if all members can purge their deletes."""
     unconfirmed: NotRequired[list[str]]
     """The members not known to have the definition of a sharded keyspace. Only in results of `create_keyspace`."""
     created: NotRequired[bool]

@@ -22,6 +22,7 @@ from .keyspaces.definitions import (
 )
 from .keyspaces.epochs import NextVoters
 from .keyspaces.voter_identity import VoterCandidate, VoterId
+from .kv.conflicts.row_repair import PURGE_SINCE
 from .lifecycle.removal import PreparedRevocation
 from .membership.admission.revocation import REVOCATION_RECORD
 from .membership.detector.evidence import TcpAckState
@@ -138,6 +139,11 @@ class NodeQueries:
     def forgotten(self) -> Collection[NodeId]:
         """The ids of members that were removed from the member list but are still remembered."""
         return self._components.membership.table.forgotten
+
+    @property
+    def purges_siblings(self) -> bool:
+        """Whether all members can purge the deleted keys of keyspaces with siblings."""
+        return not self._components.cluster.replicas_below(PURGE_SINCE)
 
     def member(self, node: NodeId) -> Member | None:
         """Return another member by id, even if it was removed from the member list, or None if it is unknown."""

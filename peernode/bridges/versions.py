@@ -2,7 +2,7 @@
 
 The keyspace detects concurrent writes and keeps them as siblings. Each version also lists its nearest ancestors, so
 a version that is sent again after a crash or a restore is recognized as old and causes no conflict. A delete is an
-explicit version (a tombstone): a key that is merely missing from the keyspace never deletes local data.
+explicit version (a tombstone): a key that is merely missing from the keyspace never destroys local data.
 """
 
 from __future__ import annotations
@@ -55,10 +55,14 @@ class ItemVersion(NamedTuple):
 
 
 class StoredVersions(NamedTuple):
-    """The sibling versions stored under one key. A write with `context` supersedes exactly these versions."""
+    """The sibling versions stored under one key. A write with `context` supersedes exactly these versions.
+
+    `is_forgotten` means that they are only presumed to follow the reader's version (see forgotten_deletes.py).
+    """
 
     versions: tuple[ItemVersion, ...] = ()
     context: str = ""
+    is_forgotten: bool = False
 
     @property
     def current(self) -> list[ItemVersion]:

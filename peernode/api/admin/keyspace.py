@@ -28,6 +28,7 @@ from peernode.protocol.keyspaces.epochs import NextVoters
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.policies import LWW
 from peernode.protocol.keyspaces.voter_identity import VoterId
+from peernode.protocol.kv.conflicts.purge import deleted_keys_kept
 from peernode.protocol.kv.keyspace_admin import find_members
 from peernode.protocol.limits import SHARD_REPLICAS_MAX, SHARDS_MAX, VOTERS_MAX
 from peernode.protocol.membership.table import MemberState
@@ -190,7 +191,16 @@ def list_all(api: Api, _: KeyspaceList, respond: Responder[list[Keyspace]]) -> N
 def show(api: Api, params: KeyspaceShow, respond: Responder[Keyspace]) -> None:
     """Describe the keyspace that a name resolves to, even if it was never created explicitly."""
     resolved = api.node.find_keyspace(params.name)
-    respond(keyspace_view(api, resolved) if isinstance(resolved, KeyspaceDefinition) else resolved)
+    if not isinstance(resolved, KeyspaceDefinition):
+        respond(resolved)
+        return
+    view, config = keyspace_view(api, resolved), api.node.config
+    if resolved.rules.sibling_tag is not None and api.node.purges_siblings:
+        view["deletes_kept"] = {
+            "count": deleted_keys_kept(config),
+            "age_ms": int(config.tombstone_age_s * 1000),
+        }
+    respond(view)
 
 
 def voters(api: Api, params: KeyspaceVoters, respond: Responder[Keyspace]) -> None:

@@ -32,6 +32,7 @@ from .path_versions import (
     DIRECTORY,
     FILE,
     LINK,
+    OLD_COPY_REASON,
     Distrust,
     PathRecord,
     PathResolution,
@@ -71,7 +72,8 @@ class PathMerger:
     `blocked` maps each path that could not be merged to the reason. `keys_with_prefix` lists keys of the keyspace.
     `waiting` has the paths of the last batch that must be merged again when their transfers are done, and
     `outdated` those that must be merged again soon, as when they have changed meanwhile. If `is_receive_only`,
-    nothing is sent: a local change is recorded, and stays until the cluster's version changes.
+    nothing is sent: a local change is recorded, and stays until the cluster's version changes. `horizon_ms` returns
+    the time up to which deletes have been forgotten.
     """
 
     def __init__(
@@ -87,9 +89,10 @@ class PathMerger:
         archive: Archive,
         *,
         is_receive_only: bool = False,
+        horizon_ms: Callable[[], int] = int,
     ) -> None:
         self._large, self._keeper = large, VersionKeeper(archive, directory, large)
-        self._is_receive_only = is_receive_only
+        self._is_receive_only, self._horizon_ms = is_receive_only, horizon_ms
         self._overrides: dict[bytes, bytes] = {}
         """For each path, the change with which this bridge has last superseded a version whose chunks were lost."""
         self.waiting: set[bytes] = set()
@@ -216,6 +219,8 @@ class PathMerger:
             )
             plan.before[path] = self._plan_receive(plan, path, record, on_disk, stored) if winner else record
             return
+        if recovered.distrust and not winner and recovered.may_be_old_copy(signature, self._horizon_ms()):
+            raise UnsupportedPath(OLD_COPY_REASON)
         is_edit = resolution in (PathResolution.EDIT, PathResolution.BACKDATED_EDIT)
         record = recovered._replace(distrust=Distrust.NONE) if is_edit else PathRecord()
         if resolution is PathResolution.BACKDATED_EDIT and winner and body_of(winner).kind in (FILE, LINK):
@@ -289,6 +294,8 @@ class PathMerger:
             self._keeper.prepare_large(path, on_disk, signature, body, is_only_copy=is_only_copy)
         if body.large_content:
             plan.staged[path] = self._large.download(path, body.large_content)
+        if is_kept and stored.is_forgotten and on_disk.kind != DIRECTORY:
+            self._save_before_delete(path, on_disk, signature, PathState())
         if is_kept:
             kept = kept_version(path, record, on_disk, winner.node, body)
             self._keeper.keep(kept, on_disk.content, is_only_copy=is_only_copy)

@@ -21,6 +21,7 @@ from ...client import Changes, PeernodeError
 from ...client.blobs import Blobs
 from ...limits import BRIDGE_BATCH_KEYS_MAX, DIRECTORY_PATHS_MAX
 from ...text.progress import ProgressBar
+from ..forgotten_deletes import HORIZON_KEY
 from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge
 from ..replica_freshness import is_catching_up
 from .comparison.convergence_check import FilesStatusResponder, path_fields, skipped_problem
@@ -31,7 +32,6 @@ from .disk.watcher import FileWatcher
 from .history.archive import Archive
 from .ignore.rules import IGNORE_FILE, IgnoreRules, ignored_by_version_0_2
 from .large.large_files import LargeFiles
-from .large.large_format import file_version_store
 from .merge import PathMerger
 from .merge_plan import write_order
 from .path_versions import (
@@ -48,6 +48,7 @@ from .reload.command import Reloader
 from .report import RecentChanges, local_change_fields
 from .safeguards.missing_files import find_obstacle, is_ignore_file
 from .safeguards.mount_monitor import RESUME_FILE, VolumeMonitor
+from .safeguards.old_deletes import DirectoryStore
 from .safeguards.restore_detection import QUIET_S, RestoreDetector
 from .safeguards.root_monitor import RootMonitor
 from .safeguards.saved_copies import SavedFiles
@@ -82,7 +83,9 @@ class DirectoryMirror:
         archive: Archive,
     ) -> None:
         self._bridge, self._directory, self._state_db, self._reloader = bridge, directory, state_db, reloader
-        store = file_version_store(bridge.node, bridge.keyspace)
+        self._store = store = DirectoryStore(
+            bridge.node, bridge.keyspace, state_db, is_read_only=bridge.is_read_only
+        )
         self._large = LargeFiles(bridge, directory, state_db)
         self._merger = PathMerger(
             directory,
@@ -95,9 +98,10 @@ class DirectoryMirror:
             self._large,
             archive,
             is_receive_only=bridge.is_read_only,
+            horizon_ms=self._horizon_ms,
         )
         self._volumes, self._saved, self._archive = volumes, saved, archive
-        self._restores = RestoreDetector(directory, state_db, bridge.log, self._recheck)
+        self._restores = RestoreDetector(directory, state_db, bridge.log, self._recheck, self._horizon_ms)
         self._scrubber = FileScrubber(
             directory, state_db, store, None if bridge.is_read_only else Blobs(bridge.node, bridge.keyspace)
         )
@@ -112,9 +116,10 @@ class DirectoryMirror:
             self._distrust_ignored(ignored_by_version_0_2(directory.root), state_db.records)
             state_db.set_meta("has_git_rules", True)
         self._remote_changes: dict[bytes, str | None] = {}
+        """The new version of each changed key: "" if it was deleted, and None if the version is unknown."""
         self._failure: PeernodeError | None = None
         self._stored_keys: set[bytes] = set()
-        """All keys that the watch on the keyspace has reported."""
+        """The keys that exist, according to the watch on the keyspace."""
         self._due: dict[bytes, float] = {}
         """For each path that must be examined, the monotonic time at which it is due: infinity during a transfer."""
         self._debouncing: dict[bytes, tuple[StatSignature, float]] = {}
@@ -192,8 +197,10 @@ class DirectoryMirror:
             return
         if change.type == "resync":
             self._remote_changes.update(dict.fromkeys(self._state_db.records.copy()))
-        elif is_safe_path(change.key):
-            self._remote_changes[change.key] = change.version if change.value else None
+        elif is_safe_path(change.key) or change.key == HORIZON_KEY:
+            self._remote_changes[change.key] = (
+                "" if change.type == "delete" else change.version if change.value else None
+            )
 
     def _process_due(self) -> float:
         """Examine and merge the paths that are due. Return the monotonic time at which more work is due."""
@@ -229,7 +236,11 @@ class DirectoryMirror:
             if len(order) > BRIDGE_BATCH_KEYS_MAX:
                 self._bridge.report(self._report)
             self._merge({path: ready[path] for path in order[start : start + BRIDGE_BATCH_KEYS_MAX]})
-        return min([self._next_scan_s, self._scrubber.next_s, *self._due.values()])
+        self._stored_keys.difference_update(self._store.forget_old_deletes(now_s))
+        return min([self._next_scan_s, self._scrubber.next_s, self._store.next_s, *self._due.values()])
+
+    def _horizon_ms(self) -> int:
+        return self._store.forgotten.horizon_ms
 
     def _defer_for_ignore_files(
         self, ready: dict[bytes, StatSignature], now_s: float
@@ -298,11 +309,15 @@ class DirectoryMirror:
         self._watcher.collect()
         changed_paths, now_s = self._watcher.changed_paths, time.monotonic()
         is_scan_due = now_s >= self._next_scan_s
+        if HORIZON_KEY in self._remote_changes:
+            self._store.forgotten.refresh()
         while self._remote_changes:
             path, version = self._remote_changes.popitem()
-            self._stored_keys.add(path)
+            if path == HORIZON_KEY:
+                continue
+            (self._stored_keys.discard if version == "" else self._stored_keys.add)(path)
             self._databases.invalidate(path)
-            if version is None or version != self._state_db.get(path).context:
+            if not version or version != self._state_db.get(path).context:
                 self._due[path] = now_s
         self._recheck(self._large.take_done())
         while changed_paths:

@@ -25,6 +25,9 @@ NAME_BYTES_MAX = 255
 PATH_BYTES_MAX = KEY_BYTES_MAX - 200
 """The maximum path length. The margin lets the names of conflict copies fit in a key too."""
 CONFLICT_SUFFIX = re.compile(rb"(\.conflict-[^./]+)+$")
+OLD_COPY_REASON = (
+    "it may be an old copy of a file whose delete was forgotten; touch it to send it, or remove it"
+)
 
 StatSignature = tuple[int, ...]
 """The stat fields that reveal a change to a path. Empty if the path does not exist."""
@@ -223,6 +226,12 @@ class PathRecord(NamedTuple):
             if self.distrust is Distrust.RESTORED and not is_same
             else PathResolution.EDIT
         )
+
+    def may_be_old_copy(self, signature: StatSignature, horizon_ms: int) -> bool:
+        """Return whether a file with this record may be one whose delete, by `horizon_ms`, has been forgotten."""
+        if self.version or not horizon_ms or not signature or stat.S_ISDIR(signature[0]):
+            return False
+        return times_of(signature)[0] // 10**6 <= horizon_ms
 
     def body_to_send(self, on_disk: PathState) -> PathState:
         """Return the state to publish for a path that now contains `on_disk`.

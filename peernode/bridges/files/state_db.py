@@ -73,6 +73,15 @@ class StateDb:
         for path, record in paths:
             self._cache_record(path, record)
 
+    def forget(self, paths: list[bytes]) -> None:
+        """Remove all that is recorded about paths that no longer exist."""
+        with self._connection:
+            for table in ("paths", "earlier"):
+                self._connection.executemany(f"DELETE FROM {table} WHERE path = ?", zip(paths))
+        for path in paths:
+            self._cache_record(path, PathRecord())
+            del self.records[path]
+
     def had_content(self, path: bytes, summary: PathState | None = None) -> bool:
         """Return whether `path` once had the content in `summary`, which was then replaced or deleted.
 

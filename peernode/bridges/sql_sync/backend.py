@@ -404,6 +404,9 @@ class Backend(ABC):
         }
 
     def set_record(self, store_key: bytes, record: RowRecord, held_reason: str | None = None) -> None:
+        if record == RowRecord() and held_reason is None:
+            self.run("DELETE FROM _pn_rows WHERE key = ?", store_key)
+            return
         self.run(
             "INSERT INTO _pn_rows VALUES (?, ?, ?) ON CONFLICT (key)"
             " DO UPDATE SET known = excluded.known, held = excluded.held",

@@ -18,6 +18,7 @@ from ..version_store import VersionStore, VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from . import primary_key_changes
 from .backend import Backend, IncompatibleRow, PendingRow, SyncedTable, reason_of
+from .old_deletes import MAYBE_DELETED, OldRowDeletes
 from .row_versions import (
     UNKNOWN_MS,
     Key,
@@ -73,13 +74,14 @@ class RowMerger:
         self,
         backend: Backend,
         store: VersionStore,
+        old_deletes: OldRowDeletes,
         node: str,
         bridge_id: str,
         policy: str,
         transaction: Callable[[bool], AbstractContextManager[None]],
     ) -> None:
         self._backend = backend
-        self._store = store
+        self._store, self._old_deletes = store, old_deletes
         self._node = node
         self._policy = policy
         self._transaction = transaction
@@ -114,6 +116,9 @@ class RowMerger:
             stored = self._store.read(
                 store_key for store_key in pending_rows if len(store_key) <= KEY_BYTES_MAX
             )
+            stored = self._old_deletes.complete(stored)
+            for table in {it.table for it in pending_rows.values() if it.at_ms == UNKNOWN_MS}:
+                self._old_deletes.of(table).refresh()
             moved = primary_key_changes.moved_rows(backend, pending_rows.values())
             outgoing = [
                 self._prepare_outgoing(
@@ -148,6 +153,8 @@ class RowMerger:
         """Apply the keyspace's versions of these rows to the database, and save the watch's resume `token`."""
         stored = self._store.read(store_key for store_key in store_keys if self._locate(store_key))
         if stored:
+            with self._transaction(False):
+                stored = self._old_deletes.complete(stored)
             self._run_batch(
                 list(stored), lambda it: self._receive_row(it, stored[it]), {"token": token} if token else {}
             )
@@ -279,6 +286,11 @@ class RowMerger:
                 return OutgoingRow(pending, store_key, record=record_for(outcome.winner, "", current))
             if pending.at_ms == UNKNOWN_MS and record.is_reverted(current) and not record.is_behind(stored):
                 return OutgoingRow(pending, store_key, held_reason=REVERTED)
+            is_unknown = (
+                not (record.change or stored.versions) and self._old_deletes.of(table.name).horizon_ms
+            )
+            if pending.at_ms == UNKNOWN_MS and current is not None and (is_unknown or stored.is_forgotten):
+                return OutgoingRow(pending, store_key, held_reason=MAYBE_DELETED)
             context = stored.context_after(record.version, context)
         elif record.needs_resend(stored):
             policy = body_of(resolve_siblings(stored).winner).policy if stored.versions else self._policy
@@ -352,6 +364,8 @@ class RowMerger:
                 if version.change != record.change:
                     self._backend.record_conflict(store_key, version, current, is_open=True)
             return record
+        if stored.is_forgotten and record.version and current is not None and not rows_agree(current, row):
+            lost.append(record.version._replace(body=RowBody(current, policy)))
         for version in lost:
             self._backend.record_conflict(store_key, version, row)
         if row is None or record.row is None or differences(row, record.row):

@@ -26,6 +26,7 @@ from .backend import Backend, SyncedTable
 from .comparison import TableComparison
 from .drift_repair import DriftRepair
 from .merge import RowMerger
+from .old_deletes import OldRowDeletes
 from .operator_commands import backend_for, counts, problems
 from .restore_detection import expire_sent_lines, publish_progress
 from .row_versions import is_valid_body, store_key_prefix
@@ -127,9 +128,11 @@ class DatabaseSyncer:
 
     def __init__(self, bridge: Bridge, backend: Backend, names: list[str], policy: str) -> None:
         self._bridge, self._backend, self._names = bridge, backend, names
+        self._old_deletes = OldRowDeletes(backend, bridge.node, bridge.keyspace, policy)
         self._merger = RowMerger(
             backend,
             VersionStore(bridge.node, bridge.keyspace, is_valid_body),
+            self._old_deletes,
             bridge.name,
             bridge.id,
             policy,
@@ -156,7 +159,13 @@ class DatabaseSyncer:
                     self._resync_table(table)
             self._token = self._state["token"]
             tasks = [
-                ThrottledTask(it) for it in (self._publish_progress(), self._retry_held(), self._audit())
+                ThrottledTask(it)
+                for it in (
+                    self._publish_progress(),
+                    self._retry_held(),
+                    self._audit(),
+                    self._forget_old_deletes(),
+                )
             ]
             idle = ThrottledTask(self._idle_steps())
             paused = "".join(f"; paused table {reason}" for reason in self._pause_reasons)
@@ -277,6 +286,14 @@ class DatabaseSyncer:
                 )
                 yield from (0 for _ in audit.steps(table, compare))
             yield AUDIT_INTERVAL_S
+
+    def _forget_old_deletes(self) -> Iterator[float]:
+        while True:
+            for table in self._merger.tables:
+                yield from (0 for _ in self._old_deletes.sweep(table, self._transaction))
+            yield min(
+                (self._old_deletes.of(it).interval_s for it in self._merger.tables), default=AUDIT_INTERVAL_S
+            )
 
     def _publish_progress(self) -> Iterator[float]:
         published_ms = 0

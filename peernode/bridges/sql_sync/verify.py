@@ -21,6 +21,7 @@ from .backend import Backend, SyncedTable
 from .comparison import LOCAL_KINDS, DifferenceKind, RowDifference, TableComparison
 from .drift_repair import DriftRepair
 from .merge import RowMerger
+from .old_deletes import OldRowDeletes
 from .operator_commands import URL, location_of, row_fields, statuses, table_names
 from .row_versions import decode_store_key, is_valid_body
 
@@ -99,6 +100,7 @@ def repair(backend: Backend, node: Client, log: Callable[[str], None]) -> None:
     merger = RowMerger(
         backend,
         VersionStore(node, keyspace, is_valid_body),
+        OldRowDeletes(backend, node, keyspace, state["policy"]),
         daemon["name"],
         state["bridge"],
         state["policy"],

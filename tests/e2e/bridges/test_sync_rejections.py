@@ -3,6 +3,7 @@
 from contextlib import closing
 
 from peernode.bridges.sql_sync.merge import RowMerger
+from peernode.bridges.sql_sync.old_deletes import OldRowDeletes
 from peernode.bridges.sql_sync.row_versions import is_valid_body
 from peernode.bridges.sql_sync.sqlite import SqliteBackend
 from peernode.bridges.version_store import VersionStore
@@ -64,7 +65,13 @@ def test_a_row_that_fails_the_commit_is_held(bridges):
         backend.run("PRAGMA foreign_keys=ON")
         store = VersionStore(node, bridges.keyspace, is_valid_body)
         merger = RowMerger(
-            backend, store, "n1", "bridge", "last", lambda writes: backend.transaction(writes=writes)
+            backend,
+            store,
+            OldRowDeletes(backend, node, bridges.keyspace, "last"),
+            "n1",
+            "bridge",
+            "last",
+            lambda writes: backend.transaction(writes=writes),
         )
         merger.tables = {"item": backend.describe("item", ())}
         merger.receive([it.key for it in node.scan(keyspace=bridges.keyspace)], "the token")

@@ -65,7 +65,7 @@ class PathChange(Enum):
     OUTDATED = auto()
     """The file's content is older than the last synchronized version."""
     UNDELETED = auto()
-    """The file was deleted, and has reappeared with content from before the delete."""
+    """The file has reappeared with content from before its delete, or is older than the forgotten deletes."""
     REVERTED = auto()
     """The file has earlier content with a new modification time."""
     COPIED = auto()
@@ -87,7 +87,8 @@ class ObservedChange(NamedTuple):
 class RestoreDetector:
     """Collects recent local changes, and marks the paths in directories that were restored from a backup.
 
-    `now_s` arguments are monotonic times. `recheck` is called with paths that must be examined again.
+    `now_s` arguments are monotonic times. `recheck` is called with paths that must be examined again. `horizon_ms`
+    returns the time up to which deletes have been forgotten.
     """
 
     def __init__(
@@ -96,7 +97,9 @@ class RestoreDetector:
         state_db: StateDb,
         log: Callable[[str], None],
         recheck: Callable[[Iterable[bytes]], None],
+        horizon_ms: Callable[[], int],
     ) -> None:
+        self._horizon_ms = horizon_ms
         self._synced_dir, self._state_db, self._log, self._recheck = directory, state_db, log, recheck
         self._observed: dict[bytes, ObservedChange] = {}
         self._waiting: set[bytes] = set()
@@ -249,6 +252,8 @@ class RestoreDetector:
         is_directory = bool(signature) and stat.S_ISDIR(signature[0])
         if not signature or (record.local.kind == DIRECTORY and not is_directory):
             return None if record.local.kind == ABSENT else PathChange.MISSING
+        if record.may_be_old_copy(signature, self._horizon_ms()):
+            return PathChange.UNDELETED
         if record.version is None:
             return None if is_directory else PathChange.NEW_CONTENT
         summary = self._synced_dir.read(path).summary

@@ -1,0 +1,59 @@
+"""Bounds what `peernode files` remembers about deleted paths (see bridges/forgotten_deletes.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ....client import Client
+from ....limits import BRIDGE_BATCH_KEYS_MAX
+from ...forgotten_deletes import ForgottenDeletes, KnownVersion
+from ...version_store import VersionStore
+from ...versions import StoredVersions
+from ..large.large_format import file_version_store, pack_file_version, unpack_file_version
+from ..path_versions import ABSENT, PathRecord, PathState, body_of, is_valid_body
+from ..state_db import StateDb
+
+
+class DirectoryStore(VersionStore):
+    """The versions of a directory's paths, with a stand-in for each forgotten delete of a recorded version."""
+
+    def __init__(self, node: Client, keyspace: str, state_db: StateDb, *, is_read_only: bool) -> None:
+        super().__init__(node, keyspace, is_valid_body, pack_file_version, unpack_file_version)
+        self._state_db, self._is_read_only = state_db, is_read_only
+        self.forgotten = ForgottenDeletes(node, keyspace, file_version_store(node, keyspace), PathState())
+        self._selected: list[bytes] = []
+        self.next_s = 0.0
+        """The monotonic time at which `forget_old_deletes` next has work."""
+
+    def read(self, keys: Iterable[bytes]) -> dict[bytes, StoredVersions]:
+        stored = super().read(keys)
+        known = {path: it for path in stored if (it := known_version(self._state_db.get(path)))}
+        return self.forgotten.complete(stored, known)
+
+    def forget_old_deletes(self, now_s: float) -> list[bytes]:
+        """Remove a batch of old deletes from the keyspace and from the state, if due. Return their paths."""
+        if now_s < self.next_s:
+            return []
+        if not self._selected:
+            times = ((it.stored_ms, path) for path, it in self._deletes(self._state_db.records).items())
+            self._selected = self.forgotten.select(times, is_read_only=self._is_read_only)
+        paths = self.forgotten.forget(self._deletes(self._selected[-BRIDGE_BATCH_KEYS_MAX:]))
+        del self._selected[-BRIDGE_BATCH_KEYS_MAX:]
+        self._state_db.forget(paths)
+        self.next_s = now_s if self._selected else now_s + self.forgotten.interval_s
+        return paths
+
+    def _deletes(self, paths: Iterable[bytes]) -> dict[bytes, KnownVersion]:
+        records = ((path, self._state_db.get(path)) for path in paths)
+        return {
+            path: KnownVersion(it.version, it.context)
+            for path, it in records
+            if it.local.kind == ABSENT
+            and it.version
+            and body_of(it.version).kind == ABSENT
+            and not (it.outgoing or it.incoming)
+        }
+
+
+def known_version(record: PathRecord) -> KnownVersion | None:
+    return KnownVersion(record.version, record.context) if record.version else None

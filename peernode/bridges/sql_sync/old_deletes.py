@@ -1,0 +1,67 @@
+"""Bounds what `sql sync` remembers about deleted rows (see bridges/forgotten_deletes.py)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager
+
+from ...client import Client
+from ...limits import BRIDGE_BATCH_KEYS_MAX
+from ..forgotten_deletes import ForgottenDeletes, KnownVersion
+from ..version_store import VersionStore
+from ..versions import StoredVersions
+from .backend import Backend
+from .row_versions import RowBody, RowRecord, decode_store_key, is_valid_body
+
+MAYBE_DELETED = (
+    "no trigger saw it being written, and it may be an old copy of a row whose delete the cluster has forgotten: "
+    "an UPDATE of this row sends it, and a DELETE discards it"
+)
+
+
+class OldRowDeletes:
+    """The forgotten deletes of a database's tables. Each table has its own horizon."""
+
+    def __init__(self, backend: Backend, node: Client, keyspace: str, policy: str) -> None:
+        self._backend, self._node, self._keyspace, self._policy = backend, node, keyspace, policy
+        self._by_table: dict[str, ForgottenDeletes] = {}
+
+    def of(self, table: str) -> ForgottenDeletes:
+        if table not in self._by_table:
+            store, body = VersionStore(self._node, self._keyspace, is_valid_body), RowBody(None, self._policy)
+            self._by_table[table] = ForgottenDeletes(self._node, self._keyspace, store, body, table)
+        return self._by_table[table]
+
+    def complete(self, stored: dict[bytes, StoredVersions]) -> dict[bytes, StoredVersions]:
+        """Return `stored` with a stand-in for each forgotten delete of a recorded row. Call it in a transaction."""
+        known: dict[str, dict[bytes, KnownVersion]] = {}
+        for store_key, (record, _) in self._backend.get_records(list(stored)).items():
+            if record.version and (decoded := decode_store_key(store_key)):
+                known.setdefault(decoded[0], {})[store_key] = KnownVersion(record.version, record.context)
+        for table, versions in known.items():
+            stored = self.of(table).complete(stored, versions)
+        return stored
+
+    def sweep(
+        self, table: str, transaction: Callable[[bool], AbstractContextManager[None]]
+    ) -> Iterator[None]:
+        """Remove a table's old deletes from the keyspace and from the database, yielding after each batch."""
+        times: list[tuple[int, bytes]] = []
+        for store_keys in self._backend.recorded_keys(table):
+            times += ((it.stored_ms, key) for key, it in self._deletes(store_keys).items())
+            yield
+        selected = self.of(table).select(times)
+        while batch := selected[-BRIDGE_BATCH_KEYS_MAX:]:
+            del selected[-BRIDGE_BATCH_KEYS_MAX:]
+            if gone := self.of(table).forget(self._deletes(batch)):
+                with transaction(True):
+                    for store_key in self._deletes(gone):
+                        self._backend.set_record(store_key, RowRecord())
+            yield
+
+    def _deletes(self, store_keys: list[bytes]) -> dict[bytes, KnownVersion]:
+        return {
+            store_key: KnownVersion(record.version, record.context)
+            for store_key, (record, held_reason) in self._backend.get_records(store_keys).items()
+            if record.version and record.row is None and not held_reason
+        }

@@ -1,0 +1,177 @@
+"""`files` and `sql sync` forget old deletes, and an old copy still brings no deleted file or row back."""
+
+import os
+import shutil
+import subprocess
+import sys
+from contextlib import closing
+
+import pytest
+
+from peernode.bridges.files.state_db import StateDb
+
+from ...soak.store_growth import tombstone_gc_prefix
+from ...waiting import wait_until
+from ..harness.daemons import cut, daemons_in, environment
+from .directories import texts, write
+from .pairs import SqliteFile
+from .running import TIMEOUT_S
+from .sync import SCHEMA
+
+OLD_S = 1_000_000_000
+
+
+class Site:
+    """Three daemons that keep no delete for more than a second, and the bridges of one test."""
+
+    def __init__(self, daemons):
+        self.daemons, self.bridges, self.keyspace = daemons, [], f"k{os.urandom(4).hex()}"
+        self.node = daemons.all[0].connect()
+
+    def start(self, name, *words):
+        line = [
+            sys.executable,
+            "-m",
+            "peernode",
+            "--node",
+            name,
+            *map(str, words),
+            "--keyspace",
+            self.keyspace,
+        ]
+        with (self.daemons.home / f"{self.keyspace}.log").open("a") as log:
+            self.bridges.append(
+                subprocess.Popen(line, stdout=log, stderr=log, env=environment(self.daemons.home))
+            )
+
+    def await_log(self, text):
+        log = self.daemons.home / f"{self.keyspace}.log"
+        wait_until(lambda: text in log.read_text(), TIMEOUT_S, repr(text))
+
+    def await_keys(self, *keys):
+        def stored():
+            return {it.key for it in self.node.scan(keyspace=self.keyspace) if not it.key.startswith(b"/")}
+
+        wait_until(lambda: stored() == set(keys), TIMEOUT_S, f"the keys {keys}")
+
+    def heal(self):
+        for daemon in self.daemons.all:
+            cut(daemon)
+
+    def close(self):
+        self.heal()
+        for bridge in self.bridges:
+            bridge.terminate()
+            bridge.wait()
+        self.node.close()
+
+
+@pytest.fixture(scope="module")
+def daemons(tmp_path_factory):
+    with daemons_in(tmp_path_factory.mktemp("home")) as made:
+        for name in ("n1", "n2", "n3"):
+            daemon = made(name)
+            daemon.faults.write_text("{}")
+            seed = ("--seed", made.all[0].address) if name != "n1" else ()
+            daemon.start(*seed, prefix=tombstone_gc_prefix(0, 1.0))
+        made.await_links()
+        yield made
+
+
+@pytest.fixture
+def site(daemons):
+    with closing(Site(daemons)) as made:
+        yield made
+
+
+def await_files(root, expected):
+    wait_until(lambda: root.exists() and texts(root) == expected, TIMEOUT_S, f"{expected} in {root}")
+
+
+def test_old_directories_bring_no_deleted_file_back(site, tmp_path):
+    """A directory that was away gives its deleted files up. A copy of it holds them. New files are sent."""
+    one, two, copy = (tmp_path / it for it in ("one", "two", "copy"))
+    first = {"kept": "kept", "sub/revoked": "key", "again": "first"}
+    write(one, first)
+    site.start("n1", "files", one)
+    site.start("n3", "files", two)
+    await_files(two, first)
+    shutil.copytree(two, copy)
+    n1, n2, n3 = site.daemons.all
+    for daemon, *others in ((n3, n1, n2), (n1, n3), (n2, n3)):
+        cut(daemon, *others)
+    shutil.rmtree(one / "sub")
+    (one / "again").unlink()
+    write(two, {"offline": "new"})
+    site.await_keys(b"kept")
+    write(one, {"again": "second"})
+    write(tmp_path, {"photo": "old, but new here"})
+    os.utime(tmp_path / "photo", (OLD_S, OLD_S))
+    (tmp_path / "photo").rename(one / "photo")
+    site.await_keys(b"kept", b"again", b"photo")
+    site.heal()
+    expected = {"kept": "kept", "again": "second", "offline": "new", "photo": "old, but new here"}
+    for root in (two, one):
+        await_files(root, expected)
+    (saved,) = (site.daemons.home / ".files").glob("*.saved")
+    assert sorted(texts(saved).values()) == ["first", "key"]
+
+    (copy / "again").unlink()
+    write(copy, {"fresh": "new"})
+    site.start("n2", "files", copy)
+    site.await_log("sub/revoked is skipped: it may be an old copy")
+    await_files(one, expected | {"fresh": "new"})
+    (copy / "sub/revoked").touch()
+    await_files(one, expected | {"fresh": "new", "sub/revoked": "key"})
+
+
+def test_a_restored_backup_brings_no_deleted_file_back(site, tmp_path):
+    """The state has no record of a forgotten delete. The file is held when an archive is extracted over the rest."""
+    root = tmp_path / "sites"
+    write(root, {"kept": "kept", "revoked": "key"})
+    before = set((site.daemons.home / ".files").glob("*.lock"))
+    site.start("n1", "files", root)
+    site.await_keys(b"kept", b"revoked")
+    subprocess.run(["tar", "cf", "backup.tar", "sites"], cwd=tmp_path, check=True)
+    (root / "revoked").unlink()
+    site.await_keys(b"kept")
+    write(root, {"later": "new"})
+    site.await_keys(b"kept", b"later")
+    site.bridges[0].terminate()
+    site.bridges[0].wait()
+    (lock,) = set((site.daemons.home / ".files").glob("*.lock")) - before
+    with closing(StateDb(lock.with_suffix(""))) as state:
+        assert not state.had_content(b"revoked")
+        assert b"revoked" not in state.records
+    subprocess.run(["tar", "xf", "backup.tar"], cwd=tmp_path, check=True)
+    site.start("n1", "files", root)
+    site.await_log("revoked is skipped: it may be an old copy")
+    site.await_keys(b"kept", b"later")
+
+
+def test_old_databases_bring_no_deleted_row_back(site, tmp_path):
+    """A backup gives its deleted rows up, and a dump without the bridge's tables holds them. New rows are sent."""
+    one, dump = SqliteFile(tmp_path / "one.db"), SqliteFile(tmp_path / "dump.db")
+    for file in (one, dump):
+        file.script(SCHEMA)
+        file.put(kept="1", revoked="2")
+    site.start("n1", "sql", "sync", one.path, "--table", "item")
+    site.await_keys(b'["item","kept"]', b'["item","revoked"]')
+    one.has(kept="1", revoked="2")
+    backup = SqliteFile(one.backup())
+    one("DELETE FROM item WHERE id = 'revoked'")
+    site.await_keys(b'["item","kept"]')
+    one.wait_for_rows("SELECT key FROM _pn_rows", [(b'["item","kept"]',)])
+
+    backup.put(new="3")
+    site.start("n2", "sql", "sync", backup.path, "--table", "item")
+    for file in (backup, one):
+        file.has(kept="1", new="3")
+    assert backup("SELECT key, lost LIKE '%\"2\"%' FROM _pn_conflicts") == [(b'["item","revoked"]', 1)]
+
+    site.start("n3", "sql", "sync", dump.path, "--table", "item")
+    site.await_log("syncing item")
+    dump.wait_for_rows("SELECT key FROM _pn_rows WHERE held LIKE '%old copy%'", [(b'["item","revoked"]',)])
+    site.await_keys(b'["item","kept"]', b'["item","new"]')
+    dump("UPDATE item SET mark = '4' WHERE id = 'revoked'")
+    one.has(kept="1", new="3", revoked="4")
