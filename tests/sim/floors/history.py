@@ -1,9 +1,9 @@
 """The clients of the floor simulation, and the oracle, which judges only what they have sent and were told.
 
-- G1: the history is strictly serializable, and no deleted value returns.
-- G2: no live value is lost or reported as absent.
-- G3: a check fails only if the key does not satisfy it.
-- G4: the fencing tokens of one name only grow, and a lock is not taken from its holder before the lease ends.
+- Q1: the history is strictly serializable, and no deleted value returns.
+- Q2: no live value is lost or reported as absent.
+- Q3: a check fails only if the key does not satisfy it.
+- Q4: the fencing tokens of one name only grow, and a lock is not taken from its holder before the lease ends.
 
 Every transaction also writes a *receipt*, a key that is never deleted. Receipts reveal unknown outcomes at the end.
 """
@@ -73,7 +73,7 @@ class Clients:
                 ):  # a primary's client reads it afterwards
                     others = (it for it in self.writes if it.key == key and not it.has_conflicted)
                     require(
-                        any(it.ended_s > write.began_s for it in others), f"G3: a false conflict on {key}"
+                        any(it.ended_s > write.began_s for it in others), f"Q3: a false conflict on {key}"
                     )
                 self.reads.append((key, current, write.began_s, self._swarm.now))
 
@@ -142,21 +142,21 @@ class Clients:
         commits = {}
         for write in self.writes:
             timestamp = receipts.get(write.receipt, 0)
-            require(write.timestamp in (0, timestamp), f"G2: the acknowledged {write.receipt} is lost")
+            require(write.timestamp in (0, timestamp), f"Q2: the acknowledged {write.receipt} is lost")
             require(
-                not (timestamp and write.has_conflicted), f"G1: {write.receipt} conflicted and was committed"
+                not (timestamp and write.has_conflicted), f"Q1: {write.receipt} conflicted and was committed"
             )
             if timestamp:
                 commits.setdefault(write.key, {})[timestamp] = write
         events = [it for key in commits for it in self._write_events(key, commits[key])]
         events += [self._read_event(commits.get(it[0], {}), *it) for it in self.reads]
         cycle = find_cycle(events)
-        require(cycle is None, f"G1: the history is not strictly serializable: {cycle}")
+        require(cycle is None, f"Q1: the history is not strictly serializable: {cycle}")
         for (name, _, fence, sent_s, _, releases), later in pairwise(sorted(self.grants)):
             if later[0] == name:
-                require(later[2] > fence, f"G4: the token {later[2]} of {name} follows {fence}")
+                require(later[2] > fence, f"Q4: the token {later[2]} of {name} follows {fence}")
                 require(
-                    releases or later[4] > sent_s + LEASE_MS / 1000, f"G4: the lease of {name} is cut short"
+                    releases or later[4] > sent_s + LEASE_MS / 1000, f"Q4: the lease of {name} is cut short"
                 )
         last = {key: it[max(it)].value for key, it in commits.items()}
         return {key: value for key, value in last.items() if value} | dict.fromkeys(receipts, b"1")
@@ -166,7 +166,7 @@ class Clients:
             write = commits[timestamp]
             found = before if before and commits[before].value else 0
             require(
-                write.base in (None, found), f"G1: {write.receipt} has passed a check of {key} that is false"
+                write.base in (None, found), f"Q1: {write.receipt} has passed a check of {key} that is false"
             )
             yield Event(write.receipt.decode(), write.began_s, write.ended_s, {}, {(0, key): timestamp})
 
@@ -175,6 +175,6 @@ class Clients:
         value = commits[version].value if version else None
         require(
             current.value == value,
-            f"{'G1' if current.value else 'G2'}: {key} is {value}, not {current.value}",
+            f"{'Q1' if current.value else 'Q2'}: {key} is {value}, not {current.value}",
         )
         return Event(f"read {key}", began_s, ended_s, {(0, key): version}, {})

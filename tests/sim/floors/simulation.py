@@ -3,8 +3,8 @@
 A layout has a letter for each node: `v` is a voter, `w` a voting witness, and `n` does not vote at first. Besides the
 invariants in history.py, these hold once the faults have stopped:
 
-- G5: every full replica holds exactly the values that the clients have left.
-- G6: few tombstones and no idle locks remain on any node.
+- Q5: every full replica holds exactly the values that the clients have left.
+- Q6: few tombstones and no idle locks remain on any node.
 """
 
 from __future__ import annotations
@@ -185,12 +185,12 @@ class FloorSwarm(Swarm):
         receipts = {key: it.timestamp for (_, key), it in outcomes[0].values.items() if it.value}
         self.stats["commits"] += len(receipts)
         self.require_values(self.clients.judge(receipts))
-        self.until(self._is_tidy, 20.0, "G6: tombstones or idle locks do not go")
+        self.until(self._is_tidy, 20.0, "Q6: tombstones or idle locks do not go")
 
     def require_values(self, expected):
         for host in self.full:
             differing = sorted(set(self.values_on(host).items()) ^ set(expected.items()))
-            require(not differing, f"G5: {host.name} differs in {differing[:3]}")
+            require(not differing, f"Q5: {host.name} differs in {differing[:3]}")
 
     def _is_tidy(self):
         has_locks = any(self.values_on(it, self.locks) for it in self.full)

@@ -55,7 +55,7 @@ def delete_others(swarm, host, prefix=b"filler"):
 def delete_and_purge(swarm, key, *hosts):
     write(swarm, hosts[0], key, None)
     delete_others(swarm, hosts[0])
-    require(not any((swarm.data, key) in it.disk.entries for it in hosts), f"G6: {key} is not purged")
+    require(not any((swarm.data, key) in it.disk.entries for it in hosts), f"Q6: {key} is not purged")
 
 
 def stale_voter_meets_purged_one():
@@ -161,10 +161,10 @@ def voters_are_replaced_by_force():
     swarm.heal()
     for host in swarm.hosts.values():
         values = swarm.values_on(host)
-        require(values.get(b"k") == b"live", f"G2: {host.name} lacks a commit of the new voters")
-        require(b"gone" not in values, f"G1: a deleted value has returned on {host.name}")
+        require(values.get(b"k") == b"live", f"Q2: {host.name} lacks a commit of the new voters")
+        require(b"gone" not in values, f"Q1: a deleted value has returned on {host.name}")
         require(
-            all(it.receipt in values for it in swarm.clients.writes[:acknowledged]), "G2: a receipt is lost"
+            all(it.receipt in values for it in swarm.clients.writes[:acknowledged]), "Q2: a receipt is lost"
         )
 
 
@@ -337,7 +337,7 @@ def test_random_faults(seed):
     FloorSwarm(seed).run()
 
 
-@caught_by(stale_voter_meets_purged_one, "G1")
+@caught_by(stale_voter_meets_purged_one, "Q1")
 def absent_keys_have_no_timestamp(patch):
     """A voter reads and votes as if a purged key had never been written."""
     init = ReplicaAdapter.__init__
@@ -356,93 +356,93 @@ def absent_keys_have_no_timestamp(patch):
     )
 
 
-@caught_by(SCENARIOS["unseen copy"], "G1|G5|C1")
+@caught_by(SCENARIOS["unseen copy"], "Q1|Q5|C1")
 def merges_below_the_floor(patch):
     """An old value for an absent key is stored."""
     patch.setattr(Floors, "covers", lambda *_: False)
 
 
-@caught_by(SCENARIOS["unseen copy"], "G1|G5|C1")
+@caught_by(SCENARIOS["unseen copy"], "Q1|Q5|C1")
 def keeps_unseen_copies(patch):
     """A manifest is applied although its sender has not seen an old value."""
     patch.setattr(Reconciler, "_holds_unseen", lambda *_: False)
 
 
-@caught_by(outcome_is_in_doubt, "G2|C1")
+@caught_by(outcome_is_in_doubt, "Q2|C1")
 def closes_while_in_doubt(patch):
     """A voter confirms a closed timestamp although an earlier YES vote is undecided."""
     patch.setattr(Closing, "_is_in_doubt", lambda *_: False)
 
 
-@caught_by(prepare_is_delayed, "G2|G5|C1")
+@caught_by(prepare_is_delayed, "Q2|Q5|C1")
 def votes_below_the_floor(patch):
     """A voter relies on the rule for late transactions instead of its promise."""
     patch.setattr(Floors, "closed", lambda *_: 0)
 
 
-@caught_by(SCENARIOS["delayed prepare, new voters"], "G2|G5|C1")
+@caught_by(SCENARIOS["delayed prepare, new voters"], "Q2|Q5|C1")
 def new_voters_promise_nothing(patch):
     """The state transfer leaves out the closed timestamp."""
     response = state_transfer.StateResponse
     patch.setattr(state_transfer, "StateResponse", lambda *args, **it: response(*args, **it | {"closed": 0}))
 
 
-@caught_by(voters_are_replaced_by_force, "G2")
+@caught_by(voters_are_replaced_by_force, "Q2")
 def floors_outlive_a_forced_change(patch):
     """The floor of voters that were replaced by force is not capped."""
     patch.setattr(Floors, "capped", lambda _, floor: floor.timestamp)
 
 
-@caught_by(voters_are_replaced_by_force, "G2")
+@caught_by(voters_are_replaced_by_force, "Q2")
 def discards_before_it_knows_the_voters(patch):
     """A node covers the rows that its floor discards in the session that tells it of a forced change."""
     patch.setattr(Floors, "may_be_too_high", lambda *_: False)
 
 
-@caught_by(floor_rises_during_a_sync, "G1|G5|C1")
+@caught_by(floor_rises_during_a_sync, "Q1|Q5|C1")
 def purges_ahead_of_a_manifest(patch):
     """A tombstone is purged that a running session needs, because its manifest has an earlier floor."""
     patch.setattr(SyncSender, "_is_below", lambda *_: True)
 
 
-@caught_by(row_is_lost, "G5")
+@caught_by(row_is_lost, "Q5")
 def repair_obeys_the_floor(patch):
     """A repair discards the rows that a disk has lost."""
     patch.setattr(replica, "choose_winners", lambda *args: merge.choose_winners(*args[:3], False))
 
 
-@caught_by(stale_member_meets_the_witness_first, "G1|G5|C1")
+@caught_by(stale_member_meets_the_witness_first, "Q1|Q5|C1")
 def witness_passes_over_purged_deletes(patch):
     """A witness lets a member cover deletes that it can no longer send."""
     patch.setattr(SyncSender, "_is_forced_voter", lambda *_: True)
 
 
-@caught_by(witness_has_the_only_other_copy, "G1")
+@caught_by(witness_has_the_only_other_copy, "Q1")
 def witness_purges_at_once(patch):
     """A witness purges a tombstone that a full voter lacks."""
     patch.setattr(VotedTombstones, "is_needed", lambda *_: False)
 
 
-@caught_by(witness_has_missed_a_delete, "G1")
+@caught_by(witness_has_missed_a_delete, "Q1")
 def witness_counts_as_complete(patch):
     """The state of an active witness suffices for a new voter."""
     patch.setattr(ReplicaAdapter, "purges_tombstones", lambda *_: False)
 
 
-@caught_by(forwarded_write_is_repeated, "G1")
+@caught_by(forwarded_write_is_repeated, "Q1")
 def executes_every_copy(patch):
     """A primary does not recognize a forwarded write that it has refused before."""
     end = WriteRouter.end_turn
     patch.setattr(WriteRouter, "end_turn", lambda it, turn: (it._received.clear(), end(it, turn)))
 
 
-@caught_by(acquisition_stalls, "G4")
+@caught_by(acquisition_stalls, "Q4")
 def grants_stale_tokens(patch):
     """A token is granted however long ago it was chosen."""
     patch.setattr(lock_record, "is_fence_fresh", lambda *_: True)
 
 
-@caught_by(clocks_jump_ahead, "G4")
+@caught_by(clocks_jump_ahead, "Q4")
 def trusts_the_wall_clock(patch):
     """A lock is deleted as soon as the wall clock says that it has expired."""
     is_idle = IdleLockSweeper._is_idle
