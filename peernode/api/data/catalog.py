@@ -2,6 +2,8 @@
 
 It scans like `kv.scan`. So it hides the instances of dead and silent members, and refuses whenever a listing would
 be incomplete. The format of the keys is in service_keys.py.
+
+A node whose disk stores nothing can neither receive nor publish a failure, so its copy of a state is no evidence.
 """
 
 from __future__ import annotations
@@ -19,9 +21,6 @@ from ...responses import ServiceInstance
 from ...service_keys import parse_instance, service_prefix
 from ..api import Api
 from ..rpc_types import Params, Responder
-
-PAGES_MAX = 20
-"""The most pages that `read_instances` reads, because the daemon does nothing else meanwhile."""
 
 
 class CatalogList(Params, frozen=True):
@@ -43,24 +42,16 @@ def list_page(api: Api, params: CatalogList, respond: Responder[CatalogPage]) ->
     api.when_durable(lambda: respond(lambda: read_page(api, params.service, params.after)))
 
 
-def read_instances(api: Api, service: str | None) -> list[ServiceInstance] | RequestError:
-    """Return all instances of one service or of all, in any state. The caller checks grants."""
-    instances: list[ServiceInstance] = []
-    after = None
-    for _ in range(PAGES_MAX):
-        if isinstance(page := read_page(api, service, after), RequestError):
-            return page
-        instances += page["instances"]
-        if (after := page["next"]) is None:
-            return instances
-    return RequestError("too_large", "there are too many keys under services/", "ask for one service")
-
-
 def read_page(api: Api, service: str | None, after: bytes | None) -> CatalogPage | RequestError:
     try:
         prefix = service_prefix(service)
     except ValueError as error:
         return RequestError("invalid", str(error))
+    if problem := api.node.disk.problem:
+        text = f"this node misses changes of services, because {problem}"
+        return RequestError(
+            "unavailable", text, "free space on its disk, or ask another node", retryable=True
+        )
     page = api.store.queries.scan(DEFAULT_KEYSPACE, prefix, after, SCAN_ITEMS_MAX, api.now(), renders=False)
     if isinstance(page, RequestError):
         return page
@@ -77,6 +68,10 @@ def instance_view(api: Api, entry: Entry) -> ServiceInstance | None:
     service, registration = parsed
     # The entry is visible, so its writer is this node or a live member.
     record = api.node.record if entry.node == api.node.node_id else api.node.members[entry.node].record
+    if registration.state == "passing" and (record.cannot_store or api.node.disk.problem):
+        name = record.name if record.cannot_store else api.node.record.name
+        reason = f"the disk of {name} is full or does not respond, so a failure would go unnoticed"
+        registration = registration._replace(state="failing", reason=reason)
     try:
         address = registration.address or split_address(record.address)[0]
     except ValueError:

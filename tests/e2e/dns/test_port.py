@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing, suppress
 import dns.message
 import pytest
 
+from peernode.client import PeernodeError
 from peernode.limits import DNS_CLIENTS_MAX, DNS_QUEUED_MAX
 from peernode.service_keys import Registration
 
@@ -80,6 +81,34 @@ def test_start_on_a_full_disk(daemons):
             enlarge(daemon.directory)
             daemon.await_ready()
             assert a.records("a.node") == outcome(a.ask("a.node")) == ["127.0.0.1"]
+        finally:
+            daemon.kill()
+
+
+@pytest.mark.parametrize("size_mib", [8, 32], ids=["no reserve", "reserve"])
+def test_a_disk_that_fills_up_offers_no_outdated_instance(daemons, size_mib):
+    """A full node misses withdrawals, so it lists nothing. Others do not trust the states that it cannot change."""
+    with small_disk((daemon := daemons("a")).directory, size_mib), closing(NameServer(daemon)) as a:
+        try:
+            with closing(NameServer(daemons("b"), "--seed", daemon.address)) as b:
+                daemons.await_links()
+                a.register("web", Registration(80, "10.0.0.1"))
+                b.register("web", Registration(80, "10.0.0.2"))
+                for server in a, b:
+                    server.await_records("web.service", ["10.0.0.1", "10.0.0.2"])
+                fill_up(daemon.directory / "ballast")
+                b.await_records("web.service", ["10.0.0.2"])
+                assert "the disk of a is full" in b.client.catalog()[0]["reason"]
+                b.register("web", Registration(80, "10.0.0.2", state="failing"))
+                for name in "web.service", "new.service":
+                    a.await_records(name, "SERVFAIL")
+                assert a.records("b.node") == ["127.0.0.1"]
+                with pytest.raises(PeernodeError, match="its disk is full"):
+                    a.client.catalog()
+
+                enlarge(daemon.directory)
+                for server in a, b:
+                    server.await_records("web.service", ["10.0.0.1"])
         finally:
             daemon.kill()
 
