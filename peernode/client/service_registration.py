@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -9,19 +10,22 @@ from pathlib import Path
 from typing import Self
 
 from .calls.requests import Bytes, RpcRequest, milliseconds
-from .errors import PeernodeError
+from .errors import NotFound, PeernodeError
 from .transport.channel import Channel
 from .transport.fork_safety import BackgroundThread, InterruptibleSleep, this_process
 from .transport.login import Password
 
 POLL_INTERVAL_S = 0.2
 """The interval between checks for a lost connection, and between attempts to reconnect."""
+RESTORE_INTERVAL_S = 2.0
+"""The interval between checks for a key that another client has deleted."""
 
 
 class EphemeralKey:
     """An ephemeral key and the connection that owns it. Call `set` every `POLL_INTERVAL_S` to maintain it.
 
-    With `keepalive_s`, the daemon deletes the key if `set` is not called for that long.
+    With `keepalive_s`, the daemon deletes the key if `set` is not called for that long. With `restores`, the key is
+    written again after another client has deleted it.
     """
 
     def __init__(
@@ -31,6 +35,8 @@ class EphemeralKey:
         keyspace: str | None,
         silence: float | None,
         keepalive_s: float | None = None,
+        *,
+        restores: bool = False,
     ) -> None:
         self._connect, self._keepalive_s = connect, keepalive_s
         self._key_params = {"key": key, "keyspace": keyspace}
@@ -38,6 +44,7 @@ class EphemeralKey:
         self._channel = connect()
         self._written: Bytes | None = None
         self._version, self._renew_at_s = "", 0.0
+        self._verify_at_s = 0.0 if restores else math.inf
 
     def set(self, value: Bytes | None) -> bool:
         """Give the key this value, or delete it for None. Return whether a value had to be written.
@@ -52,6 +59,7 @@ class EphemeralKey:
                 self._written, self._renew_at_s = None, 0.0
                 self._channel = self._connect()
             self._keep_alive()
+            self._notice_deletion()
             if value is None or value == self._written:
                 return False
             put = RpcRequest[dict[str, str]]("kv.put", {**self._put_params, "value": value})
@@ -74,6 +82,14 @@ class EphemeralKey:
                 "kv.keepalive", {"within_ms": milliseconds(self._keepalive_s)}
             )
             if not self._channel.call(request)["renewed"]:
+                self._written = None
+
+    def _notice_deletion(self) -> None:
+        if self._written is not None and time.monotonic() >= self._verify_at_s:
+            self._verify_at_s = time.monotonic() + RESTORE_INTERVAL_S
+            try:
+                self._channel.call(RpcRequest("kv.get", self._key_params))
+            except NotFound:
                 self._written = None
 
 

@@ -6,11 +6,12 @@ import http.client
 import io
 import socket
 import time
+from base64 import b64encode
 from contextlib import closing
 from string import punctuation
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self
-from urllib.parse import quote, urlsplit
+from urllib.parse import quote, unquote_to_bytes, urlsplit
 
 from ..client.transport.fork_safety import BackgroundThread, InterruptibleSleep, PerProcess
 
@@ -140,8 +141,12 @@ class HealthCheck:
             path = quote((parts.path or "/") + (f"?{parts.query}" if parts.query else ""), safe=punctuation)
             # Without a port, http.client would parse one out of the host ::1.
             port = parts.port or connection_type.default_port
+            headers = {"Connection": "close"}
+            if parts.username is not None:
+                login = unquote_to_bytes(f"{parts.username}:{parts.password or ''}")
+                headers["Authorization"] = f"Basic {b64encode(login).decode()}"
             with closing(connection_type(str(parts.hostname), port, timeout=self.timeout_s)) as connection:
-                connection.request("GET", path, headers={"Connection": "close"})
+                connection.request("GET", path, headers=headers)
                 status = read_final_status(io.BufferedReader(DeadlineReader(connection.sock, deadline_s)))
                 return "" if status < ERROR_STATUS_MIN else f"HTTP status {status}"
         except TimeoutError:

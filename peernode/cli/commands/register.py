@@ -117,7 +117,8 @@ def register(
         context.connect_persistent().close()
         connect = partial(Channel, context.socket_path(), timeout_s=context.timeout_s)
         silence_s = None if silence is None else silence / 1000
-        held = EphemeralKey(connect, full_key, keyspace, silence_s, checker.valid_s if checker else None)
+        keepalive_s = checker.valid_s if checker else None
+        held = EphemeralKey(connect, full_key, keyspace, silence_s, keepalive_s, restores=service is not None)
         registrar = Registrar(context, stack.enter_context(closing(held)), value_of, checker)
         with SignalForwarder(() if drain is None else STOP_SIGNALS) as signals:
             if checker is not None:

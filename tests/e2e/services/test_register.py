@@ -104,6 +104,32 @@ def test_only_changes_are_written(daemons: Daemons, node: Client, register: Regi
     await_states(node, "passing")
 
 
+@pytest.mark.parametrize("check", [(), ("--check-command", "true")], ids=["unchecked", "checked"])
+def test_a_deleted_instance_returns(node: Client, register: Register, check: tuple[str, ...]) -> None:
+    """An instance whose key is deleted is written again, although its state has not changed."""
+    register(*WEB, *check)
+    await_states(node, "passing")
+    (written,) = node.scan("services/")
+    node.delete(written.key)
+    assert wait_until(lambda: node.get(written.key)).value == written.value
+
+
+def test_a_check_sends_the_password_in_its_url(node: Client, register: Register) -> None:
+    """The user and the password of a URL are decoded, and sent with basic authentication."""
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200 if self.headers["Authorization"] == "Basic dTpwQA==" else 401)
+            self.end_headers()
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        register(*WEB, *FAST, "--check", f"http://u:p%40@127.0.0.1:{server.server_port}/")
+        decided = wait_until(lambda: [it for it in node.catalog() if it["state"] != "starting"])
+        server.shutdown()
+    assert [it["state"] for it in decided] == ["passing"]
+
+
 def test_a_key_exists_while_its_check_passes(node: Client, register: Register, tmp_path: Path) -> None:
     """`register KEY` writes and deletes its key as the check passes and fails."""
     register("k", "v", *FAST, "--check-command", "touch ran; test -e up")
