@@ -170,10 +170,13 @@ def error_from_response(error: dict[str, object]) -> PeernodeError:
     """Convert the error map of an RPC response into the matching exception."""
     code = str(error.get("code", "internal"))
     error_class = NoDaemon if UNSENT in error else ERROR_CLASSES.get(code, PeernodeError)
+    hint = str(error.get("hint") or "")
+    if code == "unknown_method":
+        hint = f"if the daemon is older than this client, upgrade it; {hint}"
     return error_class(
         str(error.get("message", "")),
         code=code,
-        hint=str(error.get("hint") or ""),
+        hint=hint,
         retryable=bool(error.get("retryable")),
         details={name: value for name, value in error.items() if name not in ATTRIBUTE_FIELDS},
     )

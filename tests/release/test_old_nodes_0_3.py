@@ -210,3 +210,12 @@ def read_blob(node: Client, key: str) -> bytes:
 def database_files(daemon: Daemon) -> list[Path]:
     """Return the database and its write-ahead log."""
     return [daemon.directory / "store.sqlite", *daemon.directory.glob("store.sqlite-wal")]
+
+
+def test_services_on_an_old_daemon(daemons: Daemons, tmp_path_factory: pytest.TempPathFactory) -> None:
+    """A check and the catalog need a current daemon, and their errors say so."""
+    with released(released_code(SCHEMA_6, tmp_path_factory)):
+        daemons("a").start()
+    for command in "catalog", "register --service web --port 80 --check-command true -- true":
+        done = daemons.command(*command.split())
+        assert (done.returncode, "upgrade it" in done.stderr) == (1, True), done.stderr
