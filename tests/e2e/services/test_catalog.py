@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 from contextlib import suppress
 from pathlib import Path
@@ -16,7 +17,8 @@ from peernode.protocol.limits import SCAN_ITEMS_MAX
 
 from ...waiting import DEADLINE_S, wait_until
 from ..access.users import add_user
-from ..harness.daemons import Daemons, cut
+from ..harness.daemons import Daemons, cut, environment
+from ..harness.old_releases import ROOT
 from ..http.http_client import HttpClient
 from ..redis.servers import require_program
 
@@ -123,3 +125,16 @@ def test_prometheus_scrapes_each_instance_once(daemons: Daemons, tmp_path: Path)
         finally:
             server.kill()
     assert (labels["service"], labels["node"], labels["instance"]) == ("web", "a", f"127.0.0.1:{web.port}")
+
+
+def test_the_registry_recipe_brackets_ipv6_addresses(daemons: Daemons, tmp_path: Path) -> None:
+    """The recipe's script writes each kind of address so that its port is unambiguous."""
+    with daemons("a").start().connect() as node:
+        for port, address in enumerate(("::1", "127.0.0.1", "localhost"), 80):
+            add(node, f"web/{port}", port=port, address=address)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as proxy:
+        (tmp_path / "haproxy.pid").write_text(str(proxy.pid))
+        env = {**environment(daemons.home), "PATH": f"{ROOT}/bin:{os.environ['PATH']}"}
+        subprocess.run([ROOT / "docs/recipes/registry/write-config", tmp_path], env=env, check=True)
+    _, *servers = (tmp_path / "backends.cfg").read_text().splitlines()
+    assert [it.split()[-1] for it in servers] == ["[::1]:80", "127.0.0.1:81", "localhost:82"]
