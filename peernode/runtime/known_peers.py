@@ -17,16 +17,17 @@ from .runtime import Runtime
 from .time_and_random import next_multiple_s
 
 POLL_INTERVAL_S = 2.0
-"""How often to check for changed addresses and forgotten members. A new member is saved immediately."""
+"""How often to check for changed addresses and forgotten members. A new member is saved without delay."""
 
 
 async def persist_known_peers(runtime: Runtime, data_dir: DataDir) -> None:
     """Write the peers' addresses to the file `others` whenever they change, until cancelled."""
     saved = data_dir.known_peers()
-    member_changed = trio.Event()
-    runtime.subscribe(MemberChanged, lambda _: member_changed.set())
+    may_have_changed, current = trio.Event(), saved
+    runtime.subscribe(MemberChanged, lambda _: may_have_changed.set())
+    runtime.on_durable.append(lambda _: may_have_changed.set() if current is None else None)
     while True:
-        member_changed = trio.Event()
+        may_have_changed = trio.Event()
         current = runtime.node.known_peers
         if current is not None and current != saved:
             try:
@@ -35,4 +36,4 @@ async def persist_known_peers(runtime: Runtime, data_dir: DataDir) -> None:
             except OSError as error:  # a full disk: the next poll retries
                 runtime.log.debug("others.not_kept", why=str(error))
         with trio.move_on_at(next_multiple_s(POLL_INTERVAL_S)):
-            await member_changed.wait()
+            await may_have_changed.wait()

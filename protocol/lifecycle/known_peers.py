@@ -13,12 +13,12 @@ from ..core.rows import RecordRow
 from ..core.turn import Turn
 from ..inputs import Input, Start
 from ..limits import KNOWN_PEERS_MAX, SEEDS_MAX
-from ..membership.membership import Membership
+from ..membership.membership import MEMBER_RECORD, Membership
 from ..membership.table import GONE_STATES, MemberState
 from ..recovery.first_sync import FIRST_SYNC_META_KEY, FirstSync, FirstSyncCause
 from ..replica.replica import Replica
 from ..replica.store import Store
-from ..types import NodeId
+from ..types import CommitNumber, NodeId
 
 SEED_RECORD = "seed"
 
@@ -52,6 +52,7 @@ class KnownPeers(Component):
         self._has_resolved = False
         self._seed_ips: tuple[str, ...] = ()
         """The addresses in the last `SeedsResolved`, including those that are not dialed."""
+        self._has_stored_member = bool(membership.table.members)
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {Join: lambda turn, join: self._add_seeds(turn, join.seeds), SeedsResolved: self._on_resolved}
@@ -75,13 +76,20 @@ class KnownPeers(Component):
     def addresses(self) -> tuple[str, ...] | None:
         """The member addresses to save for the next start, with live members first.
 
-        None until the first sync completes, because the member list may be incomplete before that.
+        None until the first sync completes, because the member list may be incomplete before that. Also None
+        until the first member is durable, because addresses next to a store without members mean that it was lost.
         """
-        if self._first_sync.is_pending:
-            return None
         members, banned = self._membership.table.members, self._membership.dialer.banned
+        if self._first_sync.is_pending or (members and not self._has_stored_member):
+            return None
         ranked = sorted((it.state in GONE_STATES, node) for node, it in members.items() if node not in banned)
         return tuple(members[node].record.address for _, node in ranked[:KNOWN_PEERS_MAX])
+
+    def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
+        members = self._membership.table.members
+        self._has_stored_member = bool(members) and (
+            self._has_stored_member or not members.keys().isdisjoint(self._store.records(MEMBER_RECORD))
+        )
 
     def discover(self, turn: Turn, start: Start) -> None:
         """Dial the known addresses at startup, and require a first sync if this node may lack cluster data.
@@ -111,7 +119,10 @@ class KnownPeers(Component):
 
     def _has_lost_members(self, start: Start) -> bool:
         may_have_had_peers = start.has_lost_store if start.known_peers is None else bool(start.known_peers)
-        return may_have_had_peers and not self._membership.table.members
+        table = self._membership.table
+        # The saved addresses lag behind the store, so they may still include the last member that was forgotten.
+        has_forgotten_all = bool(table.forgotten) and not self._first_sync.is_from_copy
+        return may_have_had_peers and not (table.members or has_forgotten_all)
 
     def _first_sync_cause(self, start: Start, *, has_seeds: bool) -> FirstSyncCause | None:
         members = self._membership.table.members
