@@ -52,6 +52,8 @@ if TYPE_CHECKING:
     from .membership.record import Heartbeat
     from .membership.relays.routes import Routes
 
+FRAME_OVERHEAD_BYTES = 320
+"""The memory that a kept message takes in addition to its bytes, as measured."""
 RUNS_PER_AUTHOR = 2
 """How many runs of each author are tracked. Messages from before its last restart may still be in flight."""
 
@@ -268,10 +270,10 @@ class Gossip(Component):
         self._count_lost(author, self._streams[stream].add(seq))
         self.announcements.add(stream)
         self._frames[author, run, seq] = frame
-        self._frame_bytes += len(frame)
+        self._frame_bytes += len(frame) + FRAME_OVERHEAD_BYTES
         while self._frame_bytes > GOSSIP_KEPT_BYTES_MAX:
             _, oldest = self._frames.popitem(last=False)
-            self._frame_bytes -= len(oldest)
+            self._frame_bytes -= len(oldest) + FRAME_OVERHEAD_BYTES
 
     def heads_to_announce(self, now: Instant) -> list[Head]:
         """Return (author, run, highest seq received) of recently active streams, for the next heartbeat."""

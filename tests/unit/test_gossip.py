@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+
 import msgspec
 import pytest
 from hypothesis import given
@@ -11,7 +13,15 @@ from peernode.protocol.config import Config
 from peernode.protocol.core.effects import Disconnect, Effect, Invalidated, Send
 from peernode.protocol.core.turn import Outgoing, Turn
 from peernode.protocol.errors import CloseReason
-from peernode.protocol.gossip import Gossip, GossipHeads, Prune, ReceivedSeqs, StreamId, Want
+from peernode.protocol.gossip import (
+    FRAME_OVERHEAD_BYTES,
+    Gossip,
+    GossipHeads,
+    Prune,
+    ReceivedSeqs,
+    StreamId,
+    Want,
+)
 from peernode.protocol.inputs import Put, Tick
 from peernode.protocol.invalidation import Invalidate, Invalidation
 from peernode.protocol.limits import (
@@ -273,12 +283,26 @@ def test_streams_that_do_not_fit_wait_for_the_next_heartbeat() -> None:
 
 def test_message_cache_is_bounded() -> None:
     """The oldest cached message is evicted first, but is still recognized as a duplicate."""
-    rig, frame = GossipRig(), bytes(GOSSIP_KEPT_BYTES_MAX // 8)
+    rig, frame = GossipRig(), bytes(GOSSIP_KEPT_BYTES_MAX // 8 - FRAME_OVERHEAD_BYTES)
     rig.keep(*range(1, 9), frame=frame)
     assert len(rig.request(1)) == 1
     rig.keep(9, frame=frame)
     assert [len(rig.request(number)) for number in (1, 2, 9)] == [0, 1, 1]
     assert rig.gossip.check_duplicate(*STREAM, 1, ONE)
+
+
+def test_message_cache_counts_its_index(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Small messages take no more memory than the limit, although their index is larger than they are."""
+    monkeypatch.setattr("peernode.protocol.gossip.GOSSIP_KEPT_BYTES_MAX", limit := 200_000)
+    rig = GossipRig()
+    tracemalloc.start()
+    try:
+        for number in range(1, 3000):
+            rig.keep(number, frame=bytes(100))
+        used, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert limit / 2 < used < limit * 1.2
 
 
 def test_want_response_is_bounded_and_unicast() -> None:
