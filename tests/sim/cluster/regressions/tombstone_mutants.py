@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
+import msgspec
 from msgspec.structs import replace
 
 from peernode.protocol.antientropy import reconcile
@@ -61,11 +62,10 @@ def watermark_is_zero(patch):
 def manifest_spares_uncovered_entries(patch):
     """A manifest removes only entries that the receiver's own version vector covers."""
 
-    def up_to_own_heads(original, self, turn, manifest, cut, *rest):
+    def up_to_own_heads(original, self, turn, manifest, session, *rest):
         heads = self._replica.versions.vector
-        return original(
-            self, turn, manifest, {it: min(head, heads.get(it, 0)) for it, head in cut.items()}, *rest
-        )
+        cut = {it: min(head, heads.get(it, 0)) for it, head in session.cut.items()}
+        return original(self, turn, manifest, msgspec.structs.replace(session, cut=cut), *rest)
 
     wrap(patch, Reconciler, "reconcile", up_to_own_heads)
 
