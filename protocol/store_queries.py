@@ -21,7 +21,7 @@ from .replica.digests import DigestTotals
 from .replica.store import Origin
 from .store_wiring import StoreComponents
 from .types import FullKey, Instant, NodeId
-from .wire.fields import Head
+from .wire.fields import COUNTER_MAX, Head
 from .wiring import Components
 
 
@@ -228,6 +228,13 @@ class StoreQueries:
     def count_keys(self, keyspace: int, now: Instant) -> int:
         """Return the number of live keys among the first `KEYS_COUNTED_MAX` entries of a keyspace."""
         return self._store.key_reader.count_keys(keyspace, self._node.time.time_ms(now))
+
+    def has_had_deletes(self, keyspace: int) -> bool:
+        """Return whether a keyspace has a tombstone, or has purged one."""
+        tombstones = self._store.store.tombstones(keyspace, 0, COUNTER_MAX)
+        return (
+            keyspace in self._store.replica.horizons.gc_keyspaces or next(iter(tombstones), None) is not None
+        )
 
     @property
     def tombstones(self) -> int | None:

@@ -381,8 +381,8 @@ def when_established(api: Api, callback: Callable[[], None], respond: Responder[
 def is_established(api: Api) -> bool:
     """Return whether locks may be granted in the current keyspace `locks`, or the request will fail anyway.
 
-    No evidence is needed if the keyspace holds a lock already, if an operator chose its voters, or if the cluster is
-    so small that all members choose the same ones.
+    No evidence is needed if the keyspace has held a lock already, if an operator chose its voters, or if the
+    cluster is so small that all members choose the same ones.
     """
     node, keyspace = api.node, api.store.queries.resolve(KEYSPACE)
     established = ESTABLISHED.get(api)
@@ -393,6 +393,7 @@ def is_established(api: Api) -> bool:
         or not node.has_automatic_voters(keyspace.id)
         or node.is_known_to_every_majority(keyspace)
         or api.store.queries.count_keys(keyspace.id, api.now()) > 0
+        or api.store.queries.has_had_deletes(keyspace.id)
     ):
         established.add(keyspace.id)
     return keyspace.id in established

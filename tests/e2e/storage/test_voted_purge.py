@@ -12,6 +12,10 @@ from ...waiting import wait_until
 
 KEPT = 8
 PREFIX = tombstone_gc_prefix(KEPT, 1.0)
+LACKS_MAJORITY = """
+from peernode.protocol.queries import NodeQueries
+NodeQueries.is_known_to_every_majority = lambda *_: False
+"""
 
 
 def start(daemons, *names):
@@ -59,6 +63,18 @@ def test_idle_locks_are_deleted_and_their_tokens_keep_growing(daemons):
             cycle(node, "lock", b"passing%d" % number)
         wait_until(lambda: keys_of(node, "locks") == {"held", "note"} and tombstones(node) <= KEPT // 4)
         assert node.call("lock.acquire", name=b"expired")["fence"] > expired
+
+
+def test_a_deleted_lock_still_shows_that_the_keyspace_is_established(daemons):
+    """Only the very first lock waits for half of the members, even after a restart and with no lock left."""
+    first, *_ = start(daemons, "a", "b", "c", "d")
+    with first.connect() as node:
+        cycle(node, "lock", b"only")
+        wait_until(lambda: not keys_of(node, "locks"), what="the deletion of the lock")
+    first.terminate()
+    with first.start(prefix=tombstone_gc_prefix(KEPT, 1.0, LACKS_MAJORITY)).connect() as node:
+        daemons.await_links()
+        cycle(node, "lock", b"next")
 
 
 @pytest.mark.slow
