@@ -69,7 +69,7 @@ def test_lost_chunks_block_no_path(bridges):
         (pair.one / name).write_bytes(A)
     pair.wait_for({"a": A, "b": A})
     pair.bridge.stop()
-    lost = {"a": B, "b": B[1:], "c": B[2:]}
+    lost = {"a": B[1:], "b": B[2:], "c": B[3:]}  # the sizes tell these versions from the earlier ones
     for name, content in lost.items():
         (pair.one / name).write_bytes(content)
     wait_for_value(
@@ -90,7 +90,7 @@ def test_lost_chunks_block_no_path(bridges):
     wait_for_value(lambda: [it["path"] for it in pair.status()[0]["left_out"]], ["c"])
 
     author.start()
-    pair.wait_for(lost | {"a": C, "a.conflict-n1": B})
+    pair.wait_for(lost | {"a": C, "a.conflict-n1": lost["a"]})
 
 
 def test_new_directories_arrive_under_an_allow_list(bridges):
