@@ -50,8 +50,8 @@ NETWORKS = "docs/operations/networks.md"
 BACKUP, SOCKET = "docs/operations/backup-and-upgrade.md", "docs/reference/rpc.md"
 REDIS, HTTP = "docs/reference/redis.md", "docs/reference/http.md"
 README, INDEX, GETTING_STARTED = "README.md", "docs/README.md", "docs/guide/getting-started.md"
-SHARDING = "docs/guide/sharding.md"
-"""The page that tests/e2e/sharding/test_guide.py runs."""
+SHARDING, DNS = "docs/guide/sharding.md", "docs/guide/dns.md"
+"""The pages that test_guide.py in tests/e2e/sharding and in tests/e2e/dns runs."""
 GUIDE_PAGES = [
     f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / INDEX).read_text(), re.M)
 ]
@@ -104,7 +104,7 @@ def test_guide(tmp_path: Path) -> None:
         try:
             bindings: dict[str, str] = {}
             run_section(INDEX, "Run the examples", shell, bindings)
-            for page in (it for it in GUIDE_PAGES if it != SHARDING):
+            for page in (it for it in GUIDE_PAGES if it not in (SHARDING, DNS)):
                 run_section(page, None, shell, bindings)
         finally:
             shell.run("bin/peernode cluster down --purge")
