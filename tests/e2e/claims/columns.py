@@ -7,6 +7,7 @@ ask, and cover the ordinary keyspaces and the sharded one.
 from __future__ import annotations
 
 import json
+import re
 from collections import Counter
 from collections.abc import Callable
 from functools import partial
@@ -243,8 +244,11 @@ def check_ok_to_stop(bed: Testbed, name: str) -> None:
 
 
 def ok_to_stop_obstacle(bed: Testbed, name: str) -> object:
+    """The answer is yes. Only the one hub of sites behind NAT adds a warning."""
     result = bed.command(name, "ok-to-stop")
-    return (result.returncode, result.stdout) != (0, "ok to stop\n") and result.stdout + result.stderr
+    warning = r"  warning: .* no other member can relay\n" if name == bed.truth.hub else ""
+    is_yes = result.returncode == 0 and re.fullmatch(f"ok to stop\n{warning}", result.stdout)
+    return not is_yes and result.stdout + result.stderr
 
 
 # `leave`

@@ -343,6 +343,7 @@ def sites(bed: Testbed, names: str, hub: str) -> Moments:
         node.address = node.listen.replace(
             "127.0.0.1", f"127.0.1.{number}"
         )  # as in `cluster up --behind-nat`
+    bed.truth.hub = hub
     bed.form()
     bed.write("abc")
     yield f"{hub} relays between the others"

@@ -42,6 +42,8 @@ class Truth:
     left: set[str] = field(default_factory=set)
     """The members that were stopped cleanly, and may not have told the others since that they are back."""
     cuts: set[frozenset[str]] = field(default_factory=set)
+    hub: str = ""
+    """The only member that the others can dial, if they are behind NAT."""
     full: set[str] = field(default_factory=set)
     filling: set[str] = field(default_factory=set)
     """The members that cannot yet have a complete copy of everything that they should hold."""
