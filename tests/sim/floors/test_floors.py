@@ -247,10 +247,14 @@ def witness_has_missed_a_delete():
         host.node.components.sync_sender._may_serve = lambda _: False
     swarm.clear_faults()
     swarm.advance(3.0)
+    for host in stale:  # they ask for the witness's state only once it is active
+        swarm.pause(host)
     swarm.handle(one, SetVoters(lambda _: None, "data", (witness.name, *(it.name for it in stale))))
     swarm.advance(2.0)
     swarm.crash(one)
     swarm.crash(two)
+    for host in stale:
+        swarm.resume(host)
     swarm.advance(8.0)
     swarm.clients.read(stale[0], b"k")
     swarm.advance(1.0)

@@ -75,6 +75,7 @@ class StructMeta(type):
         )(struct_class)
         struct_class.options = options
         struct_class.__struct_fields__ = tuple(field.name for field in fields(struct_class))
+        struct_class.__struct_config__ = SimpleNamespace(tag=struct_class.options.get("tag"))
         return struct_class
 
     def __init__(cls, name: str, bases: tuple[type, ...], namespace: dict[str, Any], **_: Any) -> None:
