@@ -2,7 +2,8 @@
 
 The formats are those of sqlite.org/fileformat2.html#walformat and sqlite.org/walformat.html. A commit updates the
 index as SQLite's own writers do, so readers never have to wait for a recovery or run one. As with those writers, a
-reader without write permission gets a transient SQLITE_READONLY_RECOVERY if it reads the header during an update.
+reader without write permission can get a transient SQLITE_READONLY_RECOVERY or SQLITE_READONLY_CANTINIT if its query
+starts during a commit or checkpoint.
 """
 
 from __future__ import annotations

@@ -211,11 +211,12 @@ while count < 100:
     try:
         (count,), = database.execute("SELECT count(*) FROM t")
     except sqlite3.OperationalError as error:
-        assert error.sqlite_errorname == "SQLITE_READONLY_RECOVERY"
+        assert error.sqlite_errorname in ("SQLITE_READONLY_RECOVERY", "SQLITE_READONLY_CANTINIT")
         (count,), = database.execute("SELECT count(*) FROM t")
 """
-"""A reader without write permission fails once if it reads the WAL-index header during a commit, also with SQLite's
-own writers. If the index really needed a recovery, the next query would fail too.
+"""A reader without write permission fails once if it reads the WAL-index header during a commit, or if the read marks
+move past the header that it has just read. Both also happen with SQLite's own writers. If the index really needed a
+recovery or had no read mark, the next query would fail too.
 """
 
 
