@@ -49,6 +49,8 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         """How long a commit is kept to detect retries. It is shortened together with the age of tombstones."""
         self._clock, self._outbox, self._rank = clock, outbox, rank
         self._records: dict[TxnId, TxnRecord] = {}
+        self._in_doubt: dict[TxnId, TxnRecord] = {}
+        """The records without an outcome. They are few, whereas a busy voter keeps many to detect retries."""
         self._txid_by_request: dict[bytes, TxnId] = {}
         """For each client request id, the transaction that committed it, or that this voter voted YES on and that
         may still commit.
@@ -83,6 +85,7 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         """Replace the in-memory records with the persisted ones in `encoded`."""
         records = [_decode(record) for record in encoded]
         self._records = {record.header.txid: record for record in records}
+        self._in_doubt = {record.header.txid: record for record in records if record.outcome is None}
         self._undeleted.clear()
         self._txid_by_request.clear()
         self._kept_for_retries.clear()
@@ -118,8 +121,8 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
         record = self._records.get(txid) or self._find_forgotten(txid)
         return record.outcome if record is not None else None
 
-    def in_doubt(self) -> Iterator[TxnRecord]:
-        return (record for record in self._records.values() if record.outcome is None)
+    def in_doubt(self) -> list[TxnRecord]:
+        return list(self._in_doubt.values())
 
     @property
     def unvoted(self) -> list[TxnHeader]:
@@ -161,7 +164,10 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
     def store(self, turn: Turn, record: TxnRecord) -> None:
         txid = record.header.txid
         self._records[txid] = record
-        if record.outcome is not None:
+        if record.outcome is None:
+            self._in_doubt[txid] = record
+        else:
+            self._in_doubt.pop(txid, None)
             self._awaiting_forget.setdefault(txid, turn.now.mono_s)
         self._index_request_id(record)
         self._delete_forgotten(turn)
@@ -234,6 +240,7 @@ class TxnRecords(Mapping[TxnId, TxnRecord]):
 
     def drop_in_doubt(self, turn: Turn, txid: TxnId) -> None:
         """Delete the record of an in-doubt transaction, as if this node had never received it."""
+        del self._in_doubt[txid]
         request_id = self._records.pop(txid).header.request_id
         if request_id is not None and self._txid_by_request.get(request_id) == txid:
             del self._txid_by_request[request_id]
