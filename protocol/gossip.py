@@ -38,6 +38,8 @@ from .core.turn import Turn
 from .limits import (
     GOSSIP_AHEAD_MAX,
     GOSSIP_KEPT_BYTES_MAX,
+    GOSSIP_KEPT_BYTES_MIN,
+    GOSSIP_KEPT_S,
     GOSSIP_RESPONSE_BYTES_MAX,
     GOSSIP_STREAMS_MAX,
     GOSSIP_WANT_MAX,
@@ -177,6 +179,8 @@ class Gossip(Component):
         """The tracked runs of each author, oldest first."""
         self._frames: OrderedDict[tuple[NodeId, int, int], bytes] = OrderedDict()
         self._frame_bytes = 0
+        self._recent_frames, self._expire_at_s = 0, 0.0
+        """The number of frames retained since old frames last expired, and when they next do."""
         self._gaps: dict[StreamId, StreamGap] = {}
         self.announcements = Announcements(config.head_announce_s, HEARTBEAT_STREAMS_MAX)
         self.duplicates = self.lost = 0
@@ -271,7 +275,12 @@ class Gossip(Component):
         self.announcements.add(stream)
         self._frames[author, run, seq] = frame
         self._frame_bytes += len(frame) + FRAME_OVERHEAD_BYTES
-        while self._frame_bytes > GOSSIP_KEPT_BYTES_MAX:
+        self._recent_frames += 1
+        self._evict(GOSSIP_KEPT_BYTES_MAX, spared=0)
+
+    def _evict(self, bytes_max: int, *, spared: int) -> None:
+        """Drop the oldest frames until the rest fit into `bytes_max`, or only the newest `spared` are left."""
+        while self._frame_bytes > bytes_max and len(self._frames) > spared:
             _, oldest = self._frames.popitem(last=False)
             self._frame_bytes -= len(oldest) + FRAME_OVERHEAD_BYTES
 
@@ -314,6 +323,9 @@ class Gossip(Component):
     def tick(self, turn: Turn) -> None:
         """Request announced messages that have not arrived, and give them up after `gossip_tries` attempts."""
         now_s = turn.now.mono_s
+        if now_s >= self._expire_at_s:
+            self._evict(GOSSIP_KEPT_BYTES_MIN, spared=self._recent_frames)
+            self._recent_frames, self._expire_at_s = 0, now_s + GOSSIP_KEPT_S
         for stream, gap in list(self._gaps.items()):
             missing = self._streams[stream].missing(gap.max_seq)
             if not missing:

@@ -325,6 +325,10 @@ GOSSIP_STREAMS_MAX = 8 * 1024
 GOSSIP_KEPT_BYTES_MAX = 16 << 20
 """Gossip messages that are kept for peers that missed them. This covers a few seconds of a busy cluster, and
 anti-entropy replaces older messages."""
+GOSSIP_KEPT_BYTES_MIN = 2 << 20
+"""Gossip messages that are kept however old they are."""
+GOSSIP_KEPT_S = 15.0
+"""How long further gossip messages are kept at least. A peer with a working link requests them much sooner."""
 GOSSIP_AHEAD_MAX = 1024
 """Sequence numbers that are remembered after a gap in one gossip stream. Beyond this, the missing messages are given
 up."""

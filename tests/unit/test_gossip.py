@@ -27,6 +27,8 @@ from peernode.protocol.invalidation import Invalidate, Invalidation
 from peernode.protocol.limits import (
     GOSSIP_AHEAD_MAX,
     GOSSIP_KEPT_BYTES_MAX,
+    GOSSIP_KEPT_BYTES_MIN,
+    GOSSIP_KEPT_S,
     GOSSIP_RESPONSE_BYTES_MAX,
     GOSSIP_STREAMS_MAX,
     GOSSIP_WANT_MAX,
@@ -289,6 +291,16 @@ def test_message_cache_is_bounded() -> None:
     rig.keep(9, frame=frame)
     assert [len(rig.request(number)) for number in (1, 2, 9)] == [0, 1, 1]
     assert rig.gossip.check_duplicate(*STREAM, 1, ONE)
+
+
+def test_old_messages_expire_down_to_the_minimum() -> None:
+    """The cache follows the rate of messages instead of filling up with the node's age."""
+    rig, frame = GossipRig(), bytes(GOSSIP_KEPT_BYTES_MIN // 2 - FRAME_OVERHEAD_BYTES)
+    rig.keep(1, 2, 3, 4, frame=frame)
+    for kept in ([1, 1, 1, 1], [0, 0, 1, 1], [0, 0, 1, 1]):
+        rig.now_s += GOSSIP_KEPT_S
+        rig.gossip.tick(rig.turn())
+        assert [len(rig.request(number)) for number in (1, 2, 3, 4)] == kept
 
 
 def test_message_cache_counts_its_index(monkeypatch: pytest.MonkeyPatch) -> None:
