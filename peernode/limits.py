@@ -537,6 +537,8 @@ LINK_QUEUE_BYTES_MAX = 4 << 20
 """Bulk messages queued for one peer. Further ones are dropped, and anti-entropy delivers their data later."""
 LINK_CONTROL_BYTES_MAX = 2 << 20
 """Control messages queued for one peer. A peer that does not read even these is disconnected."""
+LINK_ORDERED_BYTES_MAX = 16 * 1024
+"""The size of a link's send queue up to which control messages do not overtake bulk messages."""
 SEND_BYTES_MAX = 256 * 1024
 """One write to a link. It is large enough to be efficient, and small enough for control messages to overtake bulk
 messages."""

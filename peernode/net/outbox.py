@@ -2,14 +2,15 @@
 
 Senders never block. A bulk frame that does not fit is dropped: the peer notices the gap and pulls the data later. A
 peer that does not even read control messages is disconnected. Frames are written whole, so a control frame can
-overtake bulk data at any frame boundary.
+overtake bulk data at any frame boundary. A short queue keeps its order instead, because it is written at once: a
+transaction's outcome that overtook its values would make each voter broadcast those values again.
 """
 
 from __future__ import annotations
 
 from collections import deque
 
-from ..limits import LINK_CONTROL_BYTES_MAX, LINK_QUEUE_BYTES_MAX, SEND_BYTES_MAX
+from ..limits import LINK_CONTROL_BYTES_MAX, LINK_ORDERED_BYTES_MAX, LINK_QUEUE_BYTES_MAX, SEND_BYTES_MAX
 
 
 class Outbox:
@@ -34,6 +35,10 @@ class Outbox:
             self._bulk.append(frame)
             self._bulk_bytes += len(frame)
             return True
+        if self._bulk and self._control_bytes + self._bulk_bytes <= LINK_ORDERED_BYTES_MAX:
+            self._control += self._bulk
+            self._bulk.clear()
+            self._control_bytes, self._bulk_bytes = self._control_bytes + self._bulk_bytes, 0
         self._control.append(frame)
         self._control_bytes += len(frame)
         return self._control_bytes <= LINK_CONTROL_BYTES_MAX
