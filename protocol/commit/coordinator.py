@@ -31,6 +31,7 @@ from .messages import Abstain, Accept, Accepted, LockWait, Prepare, Vote
 from .outbox import StepOutbox
 from .reads.quorum_read import QuorumReader, QuorumResult
 from .request_types import InDoubt, LeaseLost, TxnCommitted, TxnConflicted, TxnTask, VersionedValue, reply
+from .slow_voters import SlowVoters
 from .transaction import TxnHeader, TxnId, VoterGroup, majority
 
 if TYPE_CHECKING:
@@ -83,6 +84,7 @@ class Coordinator:
         self._rng, self._is_peer_reachable, self._recover = rng, is_peer_reachable, recover
         self._flush_outcomes, self._on_decided = flush_outcomes, on_decided
         self._counter = 0
+        self._slow_voters = SlowVoters(config.fast_path_s)
         self._active: dict[ActiveTask, None] = {}
         self._attempts: dict[TxnId, Attempt] = {}
         self._queue: KeyQueue[ActiveTask] = KeyQueue()
@@ -305,6 +307,7 @@ class Coordinator:
         )
 
     def on_vote(self, turn: Turn, sender: NodeId, step: Vote) -> None:
+        self._slow_voters.on_vote(sender, step.txid, turn.now.mono_s)
         match = self._find_attempt(sender, step)
         if match is None:
             return
@@ -372,22 +375,25 @@ class Coordinator:
         if votes.chosen is not None:
             self._finish_if_decided(turn, attempt)
         elif votes.proposed is None:
-            self._propose(attempt, index, wait_for_votes=True)
+            now_s = turn.now.mono_s
+            if self._slow_voters.includes(votes.awaited):
+                self._propose(attempt, index, now_s)
             if votes.proposed is None and (votes.no or len(votes.yes) >= votes.quorum_size):
                 self._timers.after(
                     turn.now,
                     self._config.fast_path_s,
-                    lambda _: self._propose(attempt, index, wait_for_votes=False),
+                    lambda _: self._propose(attempt, index, now_s),
                     unless=lambda: attempt.header.txid not in self._attempts,
                 )
 
-    def _propose(self, attempt: Attempt, index: int, *, wait_for_votes: bool) -> None:
-        """Send `Accept` at ballot 1 to a voter group whose votes allow a proposal but do not decide."""
+    def _propose(self, attempt: Attempt, index: int, ready_s: float) -> None:
+        """Send `Accept` at ballot 1 to a voter group if its votes, as of `ready_s`, allow a proposal."""
         votes = attempt.vote_counts[index]
         if attempt.header.txid not in self._attempts or votes.proposed is not None:
             return
-        votes.proposed = votes.value_to_propose(wait_for_votes=wait_for_votes)
+        votes.proposed = votes.value_to_propose()
         if votes.proposed is not None:
+            self._slow_voters.pass_over(votes.awaited, attempt.header.txid, ready_s)
             accept = Accept(attempt.header, index, COORDINATOR_BALLOT, votes.proposed)
             for node in votes.voters:
                 if node in attempt.participants:  # other voters would never be sent the outcome

@@ -23,9 +23,9 @@ class VoteCount:
         self.chosen: bool | None = None
 
     @property
-    def has_all_expected_votes(self) -> bool:
-        """Whether every voter has either voted or is known to be unavailable."""
-        return len(self.yes | self.no.keys() | self.unavailable) == len(self.voters)
+    def awaited(self) -> set[NodeId]:
+        """The voters that have not voted, and are not known to be unavailable."""
+        return set(self.voters) - self.yes - self.no.keys() - self.unavailable
 
     def try_decide(self) -> None:
         """Set `chosen` if the votes alone decide: True for unanimous YES, False for a majority of NO."""
@@ -34,13 +34,8 @@ class VoteCount:
         elif len(self.no) >= self.quorum_size:
             self.chosen = False  # being prepared requires a majority of YES, which is now impossible
 
-    def value_to_propose(self, *, wait_for_votes: bool) -> bool | None:
-        """Return whether to propose "prepared" at ballot 1, or None if nothing can be proposed yet.
-
-        With `wait_for_votes`, returns None as long as an available voter has not voted.
-        """
-        if wait_for_votes and not self.has_all_expected_votes:
-            return None
+    def value_to_propose(self) -> bool | None:
+        """Return whether to propose "prepared" at ballot 1, or None if nothing can be proposed yet."""
         if len(self.yes) >= self.quorum_size:
             return True
         return False if self.no else None
