@@ -11,7 +11,7 @@ from pathlib import Path
 
 from peernode.system import python_build
 
-from . import coordinated, growth, measurements, near_cache
+from . import coordinated, growth, locks, measurements, near_cache
 from .measurements import Bench, sync_us
 from .results import median_and_range
 from .servers import Redis, kinds
@@ -23,6 +23,7 @@ MEASURES = {
     "commands": measurements.commands,
     "idle": measurements.idle,
     "coordinated": coordinated.coordinated,
+    "locks": locks.locks,
     "near": near_cache.near,
     "growth": growth.growth,
 }

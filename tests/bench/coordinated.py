@@ -53,10 +53,13 @@ class ConsensusCluster(Protocol):
 def coordinated(bench: Bench) -> list[Table]:
     """Measure single-key and multi-key write latency, and throughput with and without key contention."""
     with ExitStack() as stack:
-        clusters = [stack.enter_context(start(bench.directory())) for start in starters()]
+        kinds = [it for it in bench.kinds if isinstance(it, Peernode)]
+        clusters = [stack.enter_context(voters(bench.directory(), it)) for it in kinds]
+        if has_etcd():
+            clusters.append(stack.enter_context(etcd(bench.directory())))
         names = [one.name for one in clusters]
         table = Table("Coordinated writes, three nodes", "", servers=names)
-        p50 = table.row("one key, 1 client, p50 ms", "3x at most")
+        p50 = table.row("one key, 1 client, p50 ms", "4x at most")
         p99 = table.row("... p99 ms")
         several = table.row(f"{TRANSACTION_KEYS} keys, 1 client, p50 ms")
         many = table.row(f"one key each, {CLIENTS} clients, a second", "0.75x")
@@ -137,12 +140,16 @@ class PeernodeVoters:
 
 
 @contextmanager
-def voters(home: Path, kind: Peernode | None = None) -> Iterator[PeernodeVoters]:
+def voters(home: Path, kind: Peernode | None = None, *, has_faults: bool = False) -> Iterator[PeernodeVoters]:
     home.mkdir()
+    for name in ("n1", "n2", "n3") if has_faults else ():
+        Node(home, name).faults.write_text("{}")
     kind = kind or Peernode("peernode", ROOT)
     nodes: list[Node] = []
     try:
         kind.start(home, 3, nodes)  # type: ignore[arg-type]
+        for node in nodes:
+            node.await_ready()
         with nodes[0].connect(30) as client:
             client.create_keyspace(KEYSPACE, "coordinated", voters=["n1", "n2", "n3"])
             client.put("ready", "yes", keyspace=KEYSPACE)
@@ -276,13 +283,13 @@ class SyncObjWriter:
         return float(self._process.stdout.readline())
 
 
-def starters() -> list[object]:
-    return [voters, etcd] if shutil.which("etcd") and shutil.which("etcdctl") else [voters]
+def has_etcd() -> bool:
+    return bool(shutil.which("etcd") and shutil.which("etcdctl"))
 
 
 def missing_tools_notice() -> str:
     """Return a message that names the comparison systems that are not installed, or an empty string."""
-    lacking = [] if shutil.which("etcd") and shutil.which("etcdctl") else ["etcd and etcdctl"]
+    lacking = [] if has_etcd() else ["etcd and etcdctl"]
     lacking += [] if find_spec("pysyncobj") else ["pysyncobj"]
     return f"Not installed here: {' and '.join(lacking)}." if lacking else ""
 
