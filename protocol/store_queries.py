@@ -128,6 +128,11 @@ class StoreQueries:
         """Return the newest entry of a key, even if it is a tombstone or not durable yet."""
         return self._store.replica.newest((keyspace, key))
 
+    def committed_version(self, keyspace: int, key: bytes) -> tuple[int, bytes | None]:
+        """Return the timestamp and value that a quorum read of a key would return if the replica were current."""
+        entry = self.newest(keyspace, key)
+        return (entry.hlc, entry.value) if entry else (self._store.replica.floors.of(keyspace), None)
+
     def staged_in(self, keyspace: int) -> list[Entry]:
         """Return the entries of one keyspace that are staged but not durable yet."""
         return self._store.replica.staged_in(keyspace)

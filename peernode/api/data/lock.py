@@ -2,7 +2,9 @@
 
 A lock is a key in the coordinated keyspace `locks`. Its value records the holder, the lease duration and a fencing
 token, which is higher than the token of every earlier holder. Each operation is a compare-and-swap transaction on
-the version that was read, so two competing acquisitions cannot both succeed.
+the version that was read, so two competing acquisitions cannot both succeed. If the local replica allows the
+operation, its version is used without a quorum read, because a stale version only causes a conflict. A request is
+refused only after a quorum read.
 
 A lease depends on time, however: a holder can be paused, or its clock can stop, while other nodes consider the
 lease expired. The protected resource must therefore reject tokens lower than the highest that it has seen. A lock
@@ -33,7 +35,13 @@ import trio
 from peernode.protocol.clock import AHEAD_MAX_MS, timestamp_ms
 from peernode.protocol.commit.lock_record import LockValue, decode_lock, is_fence_fresh, next_fence
 from peernode.protocol.commit.request_handlers import format_txn_version
-from peernode.protocol.commit.request_types import ReadSnapshot, TxnCommitted, TxnConflicted, VersionedValue
+from peernode.protocol.commit.request_types import (
+    InDoubt,
+    ReadSnapshot,
+    TxnCommitted,
+    TxnConflicted,
+    VersionedValue,
+)
 from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import Assign, Barrier, CreateKeyspace, Expect, QuorumRead, Transact
 from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition, id_text
@@ -146,7 +154,7 @@ def acquire_with_token(
 ) -> None:
     """Acquire a lock like `acquire`, and store the client-chosen owner identifier `token` in it."""
 
-    def acquire_if_free(current: VersionedValue, lease: LockValue) -> None:
+    def acquire_if_free(current: VersionedValue, lease: LockValue, on_conflict: Callable[[], None]) -> None:
         claims = [LockClaim(CURRENT_KEYSPACE, current.timestamp, lease), *superseded_claims(api, name)]
         remaining_s, longest_lease = max(
             ((time_left_s(api, name, it), it.lease) for it in claims), key=itemgetter(0)
@@ -167,54 +175,37 @@ def acquire_with_token(
             LEASES.get(api).record_fence(name, login.user if login else "", fence)
             respond({"fence": fence})
 
-        def on_conflict() -> None:
-            text = f"another client has just acquired the lock {quoted_name(name)}"
-            respond(RequestError("conflict", text, "try again", retryable=True))
-
         compare_and_swap(api, name, current, new_lease, on_committed, on_conflict, respond)
 
+    def refuse() -> None:
+        text = f"another client has just acquired the lock {quoted_name(name)}"
+        respond(RequestError("conflict", text, "try again", retryable=True))
+
+    def read() -> None:
+        read_lock(api, name, partial(acquire_if_free, on_conflict=refuse), respond, login)
+
     def begin() -> None:
-        read_lock(api, name, acquire_if_free, respond, login)
+        if (local := local_lock(api, name, login)) and not local[1].holder:
+            acquire_if_free(*local, read)
+        else:
+            read()
 
     ensure_keyspace(api, begin, respond)
 
 
 def renew(api: Api, params: LockRenew, respond: Responder[LockResponse], sink: NotificationSink) -> None:
     """Extend the lease of a held lock to `ttl_ms` from now."""
-    ttl_ms, respond_with_ttl = choose_ttl(api, params, respond)
+    ttl_ms, respond = choose_ttl(api, params, respond)
 
-    def extend(current: VersionedValue, lease: LockValue) -> None:
-        extended = msgspec.structs.replace(lease, ttl_ms=ttl_ms, renewed=lease.renewed + 1)
-        on_conflict = partial(retry, api, partial(renew, api, params, respond, sink))
-        compare_and_swap(
-            api,
-            params.name,
-            current,
-            extended,
-            lambda _: respond_with_ttl({"fence": lease.fence}),
-            on_conflict,
-            respond,
-        )
+    def extended(lease: LockValue) -> LockValue:
+        return msgspec.structs.replace(lease, ttl_ms=ttl_ms, renewed=lease.renewed + 1)
 
-    with_held_lock(api, params.name, params.fence, extend, respond, sink.login)
+    change_held_lock(api, params.name, params.fence, extended, respond, sink.login)
 
 
 def release(api: Api, params: LockRelease, respond: Responder[LockResponse], sink: NotificationSink) -> None:
-    """Release a held lock, retrying if a concurrent renewal changes it first."""
-
-    def clear_holder(current: VersionedValue, lease: LockValue) -> None:
-        on_conflict = partial(retry, api, partial(release, api, params, respond, sink))
-        compare_and_swap(
-            api,
-            params.name,
-            current,
-            LockValue(lease.fence),
-            lambda _: respond({"fence": lease.fence}),
-            on_conflict,
-            respond,
-        )
-
-    with_held_lock(api, params.name, params.fence, clear_holder, respond, sink.login)
+    """Release a held lock."""
+    change_held_lock(api, params.name, params.fence, lambda it: LockValue(it.fence), respond, sink.login)
 
 
 def retry(api: Api, request: Callable[[], None]) -> None:
@@ -227,26 +218,37 @@ def retry(api: Api, request: Callable[[], None]) -> None:
     api.runtime.start_task(run)
 
 
-def with_held_lock(
+def change_held_lock(
     api: Api,
     name: bytes,
     fence: int | None,
-    callback: LockCallback,
-    respond: Responder[T],
+    change: Callable[[LockValue], LockValue],
+    respond: Responder[LockResponse],
     login: Login | None,
 ) -> None:
-    """Read a lock and pass its value to `callback` if it is still held with the fencing token `fence`.
+    """Apply `change` to a lock if it is still held with the fencing token `fence`.
 
-    Otherwise respond with a `conflict` error.
+    Otherwise respond with a `conflict` error. If a concurrent renewal changes the lock first, try again.
     """
     expected_fence = fence or LEASES.get(api).last_fence(name, login.user if login else "")
+
+    def read() -> None:
+        read_lock(api, name, check, respond, login)
 
     def check(current: VersionedValue, lease: LockValue) -> None:
         is_held = bool(lease.holder) and lease.fence == expected_fence
         superseded_fences = [it.lease.fence for it in superseded_claims(api, name)]
         highest = max(superseded_fences, default=0)
         if is_held and lease.fence > highest:
-            callback(current, lease)
+            compare_and_swap(
+                api,
+                name,
+                current,
+                change(lease),
+                lambda _: respond({"fence": lease.fence}),
+                partial(retry, api, read),
+                respond,
+            )
             return
         if is_held or expected_fence in superseded_fences:
             # The protected resource has seen, or will see, both holders.
@@ -271,7 +273,10 @@ def with_held_lock(
             )
         )
 
-    read_lock(api, name, check, respond, login)
+    if (local := local_lock(api, name, login)) and local[1].holder and local[1].fence == expected_fence:
+        check(*local)
+    else:
+        read()
 
 
 def superseded_claims(api: Api, name: bytes) -> list[LockClaim]:
@@ -399,6 +404,19 @@ def is_established(api: Api) -> bool:
     return keyspace.id in established
 
 
+def local_lock(api: Api, name: bytes, login: Login | None) -> tuple[VersionedValue, LockValue] | None:
+    """Return the raw and decoded values of a lock in the local replica, which may be stale.
+
+    They may only serve as the base of a compare-and-swap. Return None in the cases that `read_lock` must decide.
+    """
+    keyspace = api.store.queries.resolve(KEYSPACE)
+    if isinstance(keyspace, RequestError) or not keyspace.voters or (login is not None and login.end_reason):
+        return None
+    current = VersionedValue(*api.store.queries.committed_version(keyspace.id, name))
+    lease = decode_lock(current.value)
+    return None if lease is None or superseded_claims(api, name) else (current, lease)
+
+
 def read_lock(
     api: Api, name: bytes, callback: LockCallback, respond: Responder[T], login: Login | None = None
 ) -> None:
@@ -446,6 +464,12 @@ def compare_and_swap(
             on_committed(outcome.timestamp)
         elif isinstance(outcome, TxnConflicted):
             on_conflict()
+        elif isinstance(outcome, InDoubt):
+            text = f"too few voters responded in time, so the lock {quoted_name(name)} may or may not have changed"
+            hint = "try again; a lease that no client renews ends after its TTL"
+            details = (("txid", str(outcome.txid)),)
+            unknown = RequestError("unknown_outcome", text, hint, retryable=True, details=details)
+            respond(to_client_error(api, unknown, KEYSPACE))
         else:
             respond(to_client_error(api, outcome, KEYSPACE))
 

@@ -12,6 +12,7 @@ api/data/lock.py).
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import msgspec
 
@@ -74,16 +75,16 @@ class LockCommand:
     def release(self) -> DeferredReply:
         """Release the lock, regardless of which client holds it. Reply with 1 if it was held, otherwise 0."""
 
+        def on_held(stored: VersionedValue, lease: LockValue) -> None:
+            self._set_ttl(stored, lease, 0, ONE, lambda: self._read_lease(on_lease, on_missing))
+
         def on_lease(stored: VersionedValue, lease: LockValue) -> None:
-            if self._remaining_ms(stored, lease) > 0:
-                self._set_ttl(stored, lease, 0, ONE, lambda: self._read_lease(on_lease, on_missing))
-            else:
-                on_missing()
+            on_held(stored, lease) if self._remaining_ms(stored, lease) > 0 else on_missing()
 
         def on_missing() -> None:
             self.deferred.send(ZERO)
 
-        return self._defer_and_read(on_lease, on_missing)
+        return self._defer_and_read(on_lease, on_missing, on_held)
 
     def run_script(self, invocation: ScriptInvocation) -> DeferredReply:
         """Run a script on a copy of the lock, and apply the result to the real lock (see lock_script_runner.py).
@@ -91,24 +92,23 @@ class LockCommand:
         The script may renew or release a held lock, or acquire a free one.
         """
 
-        def on_lease(stored: VersionedValue, lease: LockValue) -> None:
+        def on_lease(stored: VersionedValue, lease: LockValue, *, is_local: bool = False) -> None:
             if (remaining_ms := self._remaining_ms(stored, lease)) <= 0:
-                on_free()
+                read() if is_local else on_free()
                 return
             token = lease.token.encode("latin-1")
             copy, reply = self._run_on_copy(invocation, token, remaining_ms)
-            if not copy.is_changed:
-                self.deferred.send(reply)
-            elif copy.token is not None and (copy.token != token or not copy.remaining_ms):
-                self.deferred.send(error(UNSUPPORTED_ON_LOCK))
-            else:
+            if copy.is_changed and (copy.token is None or (copy.token == token and copy.remaining_ms)):
                 self._set_ttl(
-                    stored,
-                    lease,
-                    copy.remaining_ms and clamp_ttl_ms(copy.remaining_ms),
-                    reply,
-                    lambda: self._read_lease(on_lease, on_free),
+                    stored, lease, copy.remaining_ms and clamp_ttl_ms(copy.remaining_ms), reply, read
                 )
+            elif is_local:
+                read()
+            else:
+                self.deferred.send(error(UNSUPPORTED_ON_LOCK) if copy.is_changed else reply)
+
+        def read() -> None:
+            self._read_lease(on_lease, on_free)
 
         def on_free() -> None:
             copy, reply = self._run_on_copy(invocation, None, 0)
@@ -123,7 +123,7 @@ class LockCommand:
             copy, reply = self._run_on_copy(invocation, UNKNOWN_HOLDER, LOCK_TTL_MS_MIN)
             self.deferred.send(error(UNSUPPORTED_ON_LOCK) if copy.is_changed else reply)
 
-        return self._defer_and_read(on_lease, on_free)
+        return self._defer_and_read(on_lease, on_free, partial(on_lease, is_local=True))
 
     def _run_on_copy(
         self, invocation: ScriptInvocation, token: bytes | None, remaining_ms: int
@@ -173,9 +173,22 @@ class LockCommand:
             self.fail,
         )
 
-    def _defer_and_read(self, on_lease: LeaseCallback, on_missing: Callable[[], None]) -> DeferredReply:
+    def _defer_and_read(
+        self,
+        on_lease: LeaseCallback,
+        on_missing: Callable[[], None],
+        on_held_locally: LeaseCallback | None = None,
+    ) -> DeferredReply:
+        """Read the lock from a quorum, unless `on_held_locally` is given and the local replica shows it as held.
+
+        That callback gets values that may be stale, so it must not reply before a compare-and-swap or a read.
+        """
         self.deferred = self.session.defer_reply()
-        self._read_lease(on_lease, on_missing)
+        local = lock.local_lock(self.api, self.name, self.session.login) if on_held_locally else None
+        if on_held_locally and local and self._remaining_ms(*local) > 0:
+            on_held_locally(*local)
+        else:
+            self._read_lease(on_lease, on_missing)
         return self.deferred
 
     def _read_lease(self, on_lease: LeaseCallback, on_missing: Callable[[], None]) -> None:
