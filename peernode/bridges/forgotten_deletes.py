@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 
 from ..client import Client, Conflict, NotFound, PeernodeError
 from ..responses import DeletesKept
-from .replica_freshness import is_catching_up
+from .replica_freshness import require_caught_up
 from .version_store import VersionStore, VersionWrite
 from .versions import ID_BYTES, ItemVersion, StoredVersions
 
@@ -37,6 +37,7 @@ class KnownVersion(NamedTuple):
 
     version: ItemVersion
     context: str
+    is_delete: bool
 
     @property
     def stored_ms(self) -> int:
@@ -71,16 +72,16 @@ class ForgottenDeletes:
     ) -> dict[bytes, StoredVersions]:
         """Return `stored` as it would be if no delete of a `known` version had been forgotten.
 
-        Raises a retryable PeernodeError if that depends on a horizon that may be on its way.
+        Raises a retryable PeernodeError if a missing version, or the horizon that explains it, may be on its way.
         """
         missing = {key: it for key, it in known.items() if key in stored and _lacks(stored[key], it.version)}
         if not missing:
             return stored
-        is_behind = is_catching_up(self._node)
         self.refresh()
+        if not all(it.is_delete and it.stored_ms <= self.horizon_ms for it in missing.values()):
+            require_caught_up(self._node)
+            self.refresh()
         old = {key: it for key, it in missing.items() if self.horizon_ms and it.stored_ms <= self.horizon_ms}
-        if is_behind and len(old) < len(missing):
-            raise PeernodeError("this node is still catching up with the cluster", retryable=True)
         return stored | {key: self._with_delete(stored[key], it.version) for key, it in old.items()}
 
     def _with_delete(self, stored: StoredVersions, deleted: ItemVersion) -> StoredVersions:

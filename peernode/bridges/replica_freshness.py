@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from ..client import Client
+from ..client import Client, NotAllowed, PeernodeError
 from ..responses import SyncPeer
 
 CATCH_UP_S = 2.0
@@ -32,6 +32,22 @@ def _staleness_reason(peer: SyncPeer) -> str:
 def is_catching_up(node: Client) -> bool:
     """Whether a reachable member has writes that this daemon lacks."""
     return any(peer["behind"] for peer in node.sync_status()["peers"] if peer["state"] == "alive")
+
+
+def require_caught_up(node: Client, *, allows_lag: bool = False) -> None:
+    """Raise a retryable PeernodeError while a key that the daemon lacks may merely not have arrived yet.
+
+    A daemon that was restarted or restored cannot tell what it lacks until it has synced. `allows_lag` accepts the
+    momentary lag of a busy cluster. The user of a receive-only directory need not be allowed to ask.
+    """
+    try:
+        is_behind = node.status().get("completeness") in ("filling", "copied", "behind") or (
+            not allows_lag and is_catching_up(node)
+        )
+    except NotAllowed:
+        return
+    if is_behind:
+        raise PeernodeError("this node is still catching up with the cluster", retryable=True)
 
 
 def reaches_majority(node: Client) -> bool:

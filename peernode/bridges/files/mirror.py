@@ -23,7 +23,7 @@ from ...limits import BRIDGE_BATCH_KEYS_MAX, DIRECTORY_PATHS_MAX
 from ...text.progress import ProgressBar
 from ..forgotten_deletes import HORIZON_KEY
 from ..main_loop import REPORT_INTERVAL_S, REPORT_REFRESH_S, Bridge
-from ..replica_freshness import is_catching_up
+from ..replica_freshness import require_caught_up
 from .comparison.convergence_check import FilesStatusResponder, path_fields, skipped_problem
 from .comparison.database_report import DatabaseReport
 from .comparison.verify import FileScrubber
@@ -167,10 +167,10 @@ class DirectoryMirror:
                 text = f"no machine has shared a directory through the keyspace {bridge.keyspace!r} yet"
                 raise PeernodeError(text, retryable=True)
             bridge.node.create_keyspace(bridge.keyspace, "manual")
-        if self._state_db.meta.get("is_new") and not bridge.is_read_only and is_catching_up(bridge.node):
+        if self._state_db.meta.get("is_new") and not bridge.is_read_only:
             # A file from an old machine image would win against its delete if it were sent before the delete
             # arrived.
-            raise PeernodeError("this node is still catching up with the cluster", retryable=True)
+            require_caught_up(bridge.node)
         # Fetch the ignore file first, because it determines which other paths are synchronized.
         is_new = self._state_db.get(IGNORE_FILE).version is None
         if is_new and self._root.check() and not self._directory.signature(IGNORE_FILE):

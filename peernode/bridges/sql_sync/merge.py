@@ -117,8 +117,8 @@ class RowMerger:
                 store_key for store_key in pending_rows if len(store_key) <= KEY_BYTES_MAX
             )
             stored = self._old_deletes.complete(stored)
-            for table in {it.table for it in pending_rows.values() if it.at_ms == UNKNOWN_MS}:
-                self._old_deletes.of(table).refresh()
+            absent = (pending_rows[store_key] for store_key, it in stored.items() if not it.versions)
+            self._old_deletes.refresh({it.table for it in absent if it.at_ms == UNKNOWN_MS})
             moved = primary_key_changes.moved_rows(backend, pending_rows.values())
             outgoing = [
                 self._prepare_outgoing(

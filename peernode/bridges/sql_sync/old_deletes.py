@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import AbstractContextManager
 
 from ...client import Client
 from ...limits import BRIDGE_BATCH_KEYS_MAX
 from ..forgotten_deletes import ForgottenDeletes, KnownVersion
+from ..replica_freshness import require_caught_up
 from ..version_store import VersionStore
 from ..versions import StoredVersions
 from .backend import Backend
@@ -37,10 +38,19 @@ class OldRowDeletes:
         known: dict[str, dict[bytes, KnownVersion]] = {}
         for store_key, (record, _) in self._backend.get_records(list(stored)).items():
             if record.version and (decoded := decode_store_key(store_key)):
-                known.setdefault(decoded[0], {})[store_key] = KnownVersion(record.version, record.context)
+                known.setdefault(decoded[0], {})[store_key] = KnownVersion(
+                    record.version, record.context, record.row is None
+                )
         for table, versions in known.items():
             stored = self.of(table).complete(stored, versions)
         return stored
+
+    def refresh(self, tables: Collection[str]) -> None:
+        """Read the horizons before judging rows that may be old copies. May raise a retryable PeernodeError."""
+        if tables:
+            require_caught_up(self._node, allows_lag=True)
+        for table in tables:
+            self.of(table).refresh()
 
     def sweep(
         self, table: str, transaction: Callable[[bool], AbstractContextManager[None]]
@@ -61,7 +71,7 @@ class OldRowDeletes:
 
     def _deletes(self, store_keys: list[bytes]) -> dict[bytes, KnownVersion]:
         return {
-            store_key: KnownVersion(record.version, record.context)
+            store_key: KnownVersion(record.version, record.context, is_delete=True)
             for store_key, (record, held_reason) in self._backend.get_records(store_keys).items()
             if record.version and record.row is None and not held_reason
         }

@@ -171,14 +171,14 @@ class DatabaseSyncer:
             paused = "".join(f"; paused table {reason}" for reason in self._pause_reasons)
             sent_s, recheck_s = time.monotonic(), time.monotonic() + PAUSED_RECHECK_S
             while not bridge.is_stopped:
-                other = self._merger.policy_warning
-                bridge.log_state(
-                    f"syncing {', '.join(tables) or 'no tables'} in the keyspace {bridge.keyspace!r}{paused}{other}"
-                )
                 if self._merger.send():
                     sent_s, wait_s = time.monotonic(), 0.0
                 else:
                     wait_s = POLL_S if time.monotonic() < sent_s + IDLE_S else IDLE_POLL_S
+                other = self._merger.policy_warning
+                bridge.log_state(
+                    f"syncing {', '.join(tables) or 'no tables'} in the keyspace {bridge.keyspace!r}{paused}{other}"
+                )
                 has_received = self._receive_changes(changes, wait_s)
                 for task in tasks if has_received or not wait_s else (*tasks, idle):
                     task.advance()

@@ -4,14 +4,17 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from contextlib import closing
 
 import pytest
 
 from peernode.bridges.files.state_db import StateDb
+from peernode.bridges.versions import ItemVersion
 
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
+from ..access.users import add_user
 from ..harness.daemons import cut, daemons_in, environment
 from .directories import texts, write
 from .pairs import SqliteFile
@@ -28,7 +31,7 @@ class Site:
         self.daemons, self.bridges, self.keyspace = daemons, [], f"k{os.urandom(4).hex()}"
         self.node = daemons.all[0].connect()
 
-    def start(self, name, *words):
+    def start(self, name, *words, **variables):
         line = [
             sys.executable,
             "-m",
@@ -40,13 +43,20 @@ class Site:
             self.keyspace,
         ]
         with (self.daemons.home / f"{self.keyspace}.log").open("a") as log:
-            self.bridges.append(
-                subprocess.Popen(line, stdout=log, stderr=log, env=environment(self.daemons.home))
-            )
+            env = environment(self.daemons.home) | variables
+            self.bridges.append(subprocess.Popen(line, stdout=log, stderr=log, env=env))
 
-    def await_log(self, text):
-        log = self.daemons.home / f"{self.keyspace}.log"
-        wait_until(lambda: text in log.read_text(), TIMEOUT_S, repr(text))
+    def count_in_log(self, text):
+        return (self.daemons.home / f"{self.keyspace}.log").read_text().count(text)
+
+    def await_log(self, text, count=1):
+        wait_until(lambda: self.count_in_log(text) >= count, TIMEOUT_S, repr(text))
+
+    def stop_bridges(self):
+        while self.bridges:
+            bridge = self.bridges.pop()
+            bridge.terminate()
+            bridge.wait()
 
     def await_keys(self, *keys):
         def stored():
@@ -60,9 +70,7 @@ class Site:
 
     def close(self):
         self.heal()
-        for bridge in self.bridges:
-            bridge.terminate()
-            bridge.wait()
+        self.stop_bridges()
         self.node.close()
 
 
@@ -137,8 +145,7 @@ def test_a_restored_backup_brings_no_deleted_file_back(site, tmp_path):
     site.await_keys(b"kept")
     write(root, {"later": "new"})
     site.await_keys(b"kept", b"later")
-    site.bridges[0].terminate()
-    site.bridges[0].wait()
+    site.stop_bridges()
     (lock,) = set((site.daemons.home / ".files").glob("*.lock")) - before
     with closing(StateDb(lock.with_suffix(""))) as state:
         assert not state.had_content(b"revoked")
@@ -147,6 +154,87 @@ def test_a_restored_backup_brings_no_deleted_file_back(site, tmp_path):
     site.start("n1", "files", root)
     site.await_log("revoked is skipped: it may be an old copy")
     site.await_keys(b"kept", b"later")
+
+
+def test_a_backup_that_is_copied_over_the_files_brings_none_back(site, tmp_path):
+    """Like `rsync -a`, the copy changes only the missing file and its directory's time. A rename is no restore."""
+    root = tmp_path / "sites"
+    write(root, {"kept": "kept", "old/name": "kept", "revoked": "key", "sub/revoked": "key"})
+    site.start("n1", "files", root)
+    site.await_keys(b"kept", b"old", b"old/name", b"revoked", b"sub", b"sub/revoked")
+    shutil.copytree(root, tmp_path / "backup")
+    (root / "revoked").unlink()
+    (root / "sub/revoked").unlink()
+    site.await_keys(b"kept", b"old", b"old/name", b"sub")
+    for path in ("sub/revoked", "revoked"):
+        shutil.copy2(tmp_path / "backup" / path, root / path)
+        shutil.copystat((tmp_path / "backup" / path).parent, (root / path).parent)
+        site.await_log(f" {path} is skipped: it may be an old copy")
+        if path == "sub/revoked":
+            (root / "old").rename(root / "new")
+            site.await_keys(b"kept", b"new", b"new/name", b"sub")
+    site.await_keys(b"kept", b"new", b"new/name", b"sub")
+    assert site.count_in_log("sub looks like a restored backup") == 1
+
+
+def test_a_user_who_may_only_read_the_files_follows_forgotten_deletes(site, tmp_path):
+    """Such a user may not ask whether the daemon is catching up."""
+    one, two, password = (tmp_path / it for it in ("one", "two", "password"))
+    write(one, {"kept": "kept", "revoked": "key"})
+    site.start("n1", "files", one)
+    site.await_keys(b"kept", b"revoked")
+    password.touch(0o600)
+    password.write_text(add_user(site.node, "reader", f"read --keyspace {site.keyspace}"))
+    site.start("n1", "files", two, "--receive-only", PEERNODE_PASSWORD_FILE=str(password))
+    await_files(two, {"kept": "kept", "revoked": "key"})
+    (one / "revoked").unlink()
+    site.await_keys(b"kept")
+    write(one, {"later": "new"})
+    await_files(two, {"kept": "kept", "later": "new"})
+
+
+def test_bridges_draw_no_conclusion_from_what_a_restored_daemon_lacks(tmp_path):
+    """The daemon may have the horizon before a live file or row, or get it only after an old copy was sent."""
+    with daemons_in(tmp_path / "home") as made:
+        made.home.mkdir()
+        n1, n2 = made.start(["n1", "n2"], may_be_cut=True)
+        with closing(Site(made)) as site:
+            site.node.create_keyspace(site.keyspace, "manual")
+            site.node.put("earlier", "", keyspace="bridges")
+            n1.terminate()
+            shutil.copytree(n1.directory, tmp_path / "data")
+            n1.start().await_serving()
+            root, database = tmp_path / "one", SqliteFile(tmp_path / "one.db")
+            dump = SqliteFile(tmp_path / "dump.db")
+            write(root, {"live": "kept"})
+            write(tmp_path / "copy", {"revoked": "key"})
+            for file, marks in ((database, {"live": "1"}), (dump, {"revoked": "2"})):
+                file.script(SCHEMA)
+                file.put(**marks)
+            lines = ("files", root), ("sql", "sync", database.path, "--table", "item")
+            for line in lines:
+                site.start("n1", *line)
+            site.await_keys(b"live", b'["item","live"]')
+            database.has(live="1")
+            site.stop_bridges()
+            n2.terminate()
+            n1.terminate()
+            shutil.rmtree(n1.directory)
+            (tmp_path / "data").rename(n1.directory)
+            n1.start()
+
+            site.start("n1", "files", tmp_path / "copy")
+            site.start("n1", "sql", "sync", dump.path, "--table", "item")
+            site.await_log("waiting: this node is still catching up", 2)
+            site.stop_bridges()
+            horizon = ItemVersion(bytes(8), (), int(time.time() * 1000), "", None)
+            for key in ("/forgotten", "/forgotten/item"):
+                site.node.put(key, horizon.packed, keyspace=site.keyspace)
+            for line in lines:
+                site.start("n1", *line)
+            site.await_log("waiting: this node is still catching up", 4)
+            site.await_keys()
+            assert (texts(root), database("SELECT id FROM item")) == ({"live": "kept"}, [("live",)])
 
 
 def test_old_databases_bring_no_deleted_row_back(site, tmp_path):

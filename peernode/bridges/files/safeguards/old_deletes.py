@@ -46,14 +46,15 @@ class DirectoryStore(VersionStore):
     def _deletes(self, paths: Iterable[bytes]) -> dict[bytes, KnownVersion]:
         records = ((path, self._state_db.get(path)) for path in paths)
         return {
-            path: KnownVersion(it.version, it.context)
+            path: known
             for path, it in records
             if it.local.kind == ABSENT
-            and it.version
-            and body_of(it.version).kind == ABSENT
+            and (known := known_version(it))
+            and known.is_delete
             and not (it.outgoing or it.incoming)
         }
 
 
 def known_version(record: PathRecord) -> KnownVersion | None:
-    return KnownVersion(record.version, record.context) if record.version else None
+    version = record.version
+    return KnownVersion(version, record.context, body_of(version).kind == ABSENT) if version else None

@@ -42,6 +42,7 @@ from ..path_versions import (
 )
 from ..state_db import StateDb
 from .mount_monitor import birth_time_ns
+from .old_deletes import known_version
 
 QUIET_S, QUIET_WAIT_S_MAX = 0.5, 3.0
 """A change that may be part of a restore is sent after `QUIET_S` without further such changes, or after
@@ -253,7 +254,7 @@ class RestoreDetector:
         if not signature or (record.local.kind == DIRECTORY and not is_directory):
             return None if record.local.kind == ABSENT else PathChange.MISSING
         if record.may_be_old_copy(signature, self._horizon_ms()):
-            return PathChange.UNDELETED
+            return None if record.distrust else PathChange.UNDELETED  # a held file is no new evidence
         if record.version is None:
             return None if is_directory else PathChange.NEW_CONTENT
         summary = self._synced_dir.read(path).summary
@@ -353,8 +354,17 @@ class RestoreDetector:
                 was_set = not signature or changed_ns >= max(
                     times_of(signature)[1], modified_ns + BACKDATED_NS
                 )
-                return parent if was_set and modified_ns < record.written_ns <= time.time_ns() else None
+                written_ns = record.written_ns if record.version else self._forgotten_ns(parent)
+                return parent if was_set and modified_ns < written_ns <= time.time_ns() else None
         return None
+
+    def _forgotten_ns(self, directory: bytes) -> int:
+        """Return the latest time at which a forgotten delete can have changed a directory, or 0 if it is too new.
+
+        A directory that was just renamed or copied in has an old modification time too.
+        """
+        known, horizon_ms = known_version(self._state_db.get(directory)), self._horizon_ms()
+        return 0 if known and known.stored_ms > horizon_ms else horizon_ms * 10**6
 
     def _outdated(self) -> set[bytes]:
         """Return the outdated files, except those that were renamed within the directory, such as a conflict copy."""
