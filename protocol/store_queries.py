@@ -18,6 +18,7 @@ from .kv.watcher import WatchCursor, Watcher
 from .limits import SCAN_BYTES_MAX, SCAN_ROWS_MAX
 from .membership.table import MemberState
 from .replica.digests import DigestTotals
+from .replica.entry import is_version_covered
 from .replica.store import Origin
 from .store_wiring import StoreComponents
 from .types import FullKey, Instant, NodeId
@@ -192,6 +193,10 @@ class StoreQueries:
         A new list object is returned whenever the vector has advanced.
         """
         return self._store.key_reader.token_heads
+
+    def has_received(self, version: str) -> bool:
+        """Return whether this store has had the write with this version, or one that superseded it."""
+        return is_version_covered(version, self._store.replica.versions.durable_coverage)
 
     # Watches
 

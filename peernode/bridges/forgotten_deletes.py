@@ -5,7 +5,8 @@ all but the newest deletes. Before that, they raise the *horizon*, which is stor
 the newest delete that has been forgotten.
 
 A version that the keyspace lacks is normally sent again, because a daemon has lost it. If it was stored before the
-horizon, it counts as deleted instead. That is never sent to other machines, and the bridge saves the local content.
+horizon, and the daemon has once had it, it counts as deleted instead. That is never sent to other machines, and the
+bridge saves the local content.
 """
 
 from __future__ import annotations
@@ -82,7 +83,26 @@ class ForgottenDeletes:
             require_caught_up(self._node)
             self.refresh()
         old = {key: it for key, it in missing.items() if self.horizon_ms and it.stored_ms <= self.horizon_ms}
-        return stored | {key: self._with_delete(stored[key], it.version) for key, it in old.items()}
+        lost = self._never_received(old)
+        return stored | {
+            key: self._with_delete(stored[key], it.version) for key, it in old.items() if key not in lost
+        }
+
+    def _never_received(self, known: Mapping[bytes, KnownVersion]) -> set[bytes]:
+        """Return the keys of live versions that a daemon lost before others got them, so that no delete followed."""
+        keys = [key for key, it in known.items() if not it.is_delete and STORE_VERSION.fullmatch(it.context)]
+        responses = self._node.call_many(
+            ("kv.get", {"key": key, "keyspace": self._keyspace, "sibling": known[key].context})
+            for key in keys
+        )
+        lost = set()
+        for key, response in zip(keys, responses, strict=True):
+            if isinstance(response, NotFound):
+                if response.details.get("received") is False:
+                    lost.add(key)
+            elif isinstance(response, PeernodeError):
+                raise response
+        return lost
 
     def _with_delete(self, stored: StoredVersions, deleted: ItemVersion) -> StoredVersions:
         versions = stored.versions or (

@@ -194,16 +194,20 @@ def test_a_user_who_may_only_read_the_files_follows_forgotten_deletes(site, tmp_
 
 
 def test_bridges_draw_no_conclusion_from_what_a_restored_daemon_lacks(tmp_path):
-    """The daemon may have the horizon before a live file or row, or get it only after an old copy was sent."""
+    """The daemon may have the horizon before a live file or row, or get it only after an old copy was sent.
+
+    Once it has caught up, it still lacks the writes that no other member got. No delete can have replaced those.
+    """
     with daemons_in(tmp_path / "home") as made:
         made.home.mkdir()
         n1, n2 = made.start(["n1", "n2"], may_be_cut=True)
         with closing(Site(made)) as site:
             site.node.create_keyspace(site.keyspace, "manual")
             site.node.put("earlier", "", keyspace="bridges")
+            n2.terminate()
             n1.terminate()
             shutil.copytree(n1.directory, tmp_path / "data")
-            n1.start().await_serving()
+            n1.start()
             root, database = tmp_path / "one", SqliteFile(tmp_path / "one.db")
             dump = SqliteFile(tmp_path / "dump.db")
             write(root, {"live": "kept"})
@@ -217,7 +221,6 @@ def test_bridges_draw_no_conclusion_from_what_a_restored_daemon_lacks(tmp_path):
             site.await_keys(b"live", b'["item","live"]')
             database.has(live="1")
             site.stop_bridges()
-            n2.terminate()
             n1.terminate()
             shutil.rmtree(n1.directory)
             (tmp_path / "data").rename(n1.directory)
@@ -235,6 +238,8 @@ def test_bridges_draw_no_conclusion_from_what_a_restored_daemon_lacks(tmp_path):
             site.await_log("waiting: this node is still catching up", 4)
             site.await_keys()
             assert (texts(root), database("SELECT id FROM item")) == ({"live": "kept"}, [("live",)])
+            n2.start("--seed", n1.address)
+            site.await_keys(b"live", b'["item","live"]')
 
 
 def test_old_databases_bring_no_deleted_row_back(site, tmp_path):
