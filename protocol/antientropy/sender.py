@@ -34,6 +34,7 @@ from ..core.turn import Turn
 from ..errors import CloseReason
 from ..limits import LOST_KEYS_MAX, MANIFEST_CHUNK_MAX, SYNC_ROWS_MAX
 from ..recovery.first_sync import FirstSync
+from ..replica.floors import FLOORS_SINCE
 from ..replica.manifest import ManifestBuilder
 from ..replica.messages import (
     MANIFESTS_SINCE,
@@ -159,15 +160,26 @@ class SyncSender(Component):
             self._requests.setdefault(link, None)
 
     def _on_pull(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, pull: Pull) -> None:
-        is_new = not any(head for node, _, head in pull.vector if node != link.peer)
-        if link.established.version < MANIFESTS_SINCE and not is_new and self._is_behind_horizon(pull):
+        needed = self._version_to_skip_deletes(link, pull)
+        if link.established.version < needed and self._is_behind_horizon(pull):
             text = (
-                "the node was offline for too long and missed deletes whose tombstones are purged: "
-                f"upgrade to protocol {MANIFESTS_SINCE}"
+                "the node is new or was offline for too long, and missed deletes whose tombstones are purged: "
+                f"upgrade to protocol {needed}"
             )
             turn.close_link(link.id, CloseReason.UNSUPPORTED_VERSION, text)
         else:
             self.on_pull(link.id, pull)
+
+    def _version_to_skip_deletes(self, link: PeerLink, pull: Pull) -> int:
+        """Return the protocol version that a peer needs in order to adopt a cut without the purged deletes in it.
+
+        An earlier version would pass the cut on without the floors. Its receivers would keep the deleted values, and
+        a repair of divergence would copy them to all nodes. A witness passes on no such cut.
+        """
+        if self._replica.floors.has_any and not link.established.is_witness:
+            return FLOORS_SINCE
+        is_new = not any(head for node, _, head in pull.vector if node != link.peer)
+        return 0 if is_new else MANIFESTS_SINCE
 
     def end_turn(self, turn: Turn) -> None:
         """Send the chunks that peers have requested during this turn.
