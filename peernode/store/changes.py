@@ -22,13 +22,17 @@ from peernode.protocol.core.rows import (
     ShardRows,
     StoreRow,
 )
-from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE
+from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
+from peernode.protocol.replica.floors import FLOORS_META_KEY
+from peernode.protocol.replica.gc_horizon import gc_flag_key
 from peernode.protocol.replica.store import Origin
 
 from .tables import ROOT
 
 KeyspaceChanges = dict[bytes, Entry | None]
 """The new entry of each changed key of one keyspace. None means that the entry was dropped."""
+
+SIBLINGS_GC_FLAG = gc_flag_key(SIBLINGS_KEYSPACE)
 
 
 class StoreChanges:
@@ -88,6 +92,15 @@ class Changes:
             if keyspace != SYSTEM_KEYSPACE
             for entry in entries.values()
         )
+
+    def needs_purged_schema(self) -> bool:
+        """Return whether these changes prepare a purge in a keyspace with voters or siblings."""
+        root = self.stores.get(ROOT)
+        if root is not None and (
+            FLOORS_META_KEY in root.metadata or SIBLINGS_GC_FLAG in root.entries.get(SYSTEM_KEYSPACE, ())
+        ):
+            return True
+        return any(it.keyspace == SYSTEM_KEYSPACE and SIBLINGS_GC_FLAG in it.keys for it in self.blocks)
 
     def add(self, rows: tuple[StoreRow, ...], replica: int = ROOT) -> None:
         """Add staged rows of the store with the number `replica`."""

@@ -149,6 +149,13 @@ The metadata table `mark` has the columns `name` and `value` in every version.
 """
 
 SCHEMA = len(MIGRATIONS)
+PURGED_SCHEMA = 7
+"""The tables of schema 6, after a keyspace with voters or siblings has begun to purge its tombstones.
+
+Version 0.3 would bring deleted values back, and this number makes it refuse the file. No migration leads here, so
+that a downgrade is possible until then. A later schema must add an empty migration for this one, and be number 8.
+"""
+SCHEMA_MAX = max(SCHEMA, PURGED_SCHEMA)
 JOURNAL_SINCE = 6
 """The first schema with a journal. The replay and the rebuild must be able to write it and all later ones."""
 
@@ -233,7 +240,7 @@ def open_new(path: Path, old_schema: int) -> sqlite3.Connection:
         "secure_delete=ON",
     ):
         connection.execute(f"PRAGMA {setting}")
-    _apply_migrations(connection, 0, min(max(old_schema, JOURNAL_SINCE), SCHEMA), VERSION)
+    _apply_migrations(connection, 0, min(max(old_schema, JOURNAL_SINCE), SCHEMA_MAX), VERSION)
     return connection
 
 
@@ -287,14 +294,15 @@ def is_outdated(connection: sqlite3.Connection) -> bool:
 def migrate(connection: sqlite3.Connection, path: Path, report: ReportProgress) -> None:
     """Bring the database to the current schema. Raises `WrongSchema` if it is newer, or if space is short."""
     file_schema = schema_of(connection)
-    if file_schema == SCHEMA:
+    if SCHEMA <= file_schema <= SCHEMA_MAX:
         return
-    if file_schema > SCHEMA:
+    if file_schema > SCHEMA_MAX:
         (version,) = connection.execute("SELECT value FROM mark WHERE name = 'software'").fetchone()
         written = f"{path} was written by peernode {version.decode()} in schema {file_schema}"
-        reads = f"this version is {VERSION} and reads up to schema {SCHEMA}"
+        reads = f"this version is {VERSION} and reads up to schema {SCHEMA_MAX}"
         hint = "start the node with that version, or a later one"
-        if (copy := path.with_name(f"{path.name}.v{SCHEMA}")).exists():
+        copies = (path.with_name(f"{path.name}.v{it}") for it in (SCHEMA_MAX, SCHEMA))
+        if copy := next(filter(Path.exists, copies), None):
             hint += (
                 "; or remove the database's -wal, -shm and journal files, "
                 f"and replace it with {copy.name}, the copy from before the upgrade"

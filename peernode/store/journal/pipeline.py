@@ -4,8 +4,9 @@ The commits in one journal file are a *segment*. When the active segment is full
 commits go to the other file. A worker applies the sealed segment to SQLite in one transaction, and then empties
 its file. The database therefore always holds a prefix of the commits, and the journal holds the rest.
 
-Some commits bypass the journal, once it has been applied completely: the blocks of a new node's snapshot, and all
-commits while the disk is nearly full, so that nothing is accepted that SQLite could not store.
+Some commits bypass the journal, once it has been applied completely: the blocks of a new node's snapshot, the
+commit that raises the schema, and all commits while the disk is nearly full, so that nothing is accepted that SQLite
+could not store.
 """
 
 from __future__ import annotations
@@ -163,7 +164,7 @@ class CommitPipeline:
 
     def _segment_for(self, changes: Changes) -> Segment | None:
         """Return the segment to which `changes` are to be appended, or None if they must bypass the journal."""
-        if changes.blocks or not self._writer.can_append:
+        if changes.blocks or not self._writer.can_append or self._writer.raises_schema(changes):
             return None
         if self._active is not None and self._active.fill >= 1:
             self._throttle(self._active, changes)

@@ -18,7 +18,7 @@ from peernode.store import schema
 from peernode.store.check import check
 from peernode.store.reader import StoreReader
 from peernode.store.rebuild import rebuild
-from peernode.store.schema import SCHEMA, WrongSchema
+from peernode.store.schema import SCHEMA, SCHEMA_MAX, WrongSchema
 from peernode.store.writer import StoreWriter
 from peernode.version import VERSION
 from tests.sim.power_loss.stores import DROP_SHARD_TABLES
@@ -165,7 +165,7 @@ def test_newer_schema_is_rejected_with_its_version(daemons: Daemons) -> None:
 
     a.launch()
     assert a.wait() == 1
-    reads = f"this version is {VERSION} and reads up to schema {SCHEMA}"
+    reads = f"this version is {VERSION} and reads up to schema {SCHEMA_MAX}"
     assert a.log.read_text().splitlines()[-2:] == [
         f"peernode: error: {file} was written by peernode 7.1 in schema 99; {reads}",
         "peernode: hint: start the node with that version, or a later one",
