@@ -18,6 +18,8 @@ from ....limits import KEEPALIVE_INTERVAL_S, RECEIVE_BYTES_MAX, REQUEST_CPU_S
 from ..request_budget import OUT_OF_TIME, RequestBudget, RequestStopped
 from ..resp.encoder import CommandError
 from . import CALL, COMPILE, COMPILED_MAX, MESSAGE_BYTES_MAX, RUN, STOPPED
+from .bytecode import Bytecode
+from .evaluator import Evaluator
 
 RESPONSE_TIMEOUT_S = 30.0
 """The wall-clock timeout for a response from the Lua worker.
@@ -25,6 +27,9 @@ RESPONSE_TIMEOUT_S = 30.0
 It catches a worker that is suspended or gets no CPU time.
 """
 CRASHED = "the script crashed Lua by nesting too deeply or using too much memory"
+
+EVALUATES_IN_DAEMON = True
+"""Tests turn this off, to compare the results of the evaluator with those of Lua alone."""
 
 CHECK_ONLY = 0
 """Sent instead of a RESP version when a script only asks whether its user may run a command."""
@@ -48,7 +53,7 @@ def check_lua_installed() -> str | None:
 
 
 class LuaRunner:
-    """Compiles and runs scripts in the Lua worker process.
+    """Compiles scripts in the Lua worker process, and runs them there unless the `Evaluator` can finish them.
 
     Calls block until the worker responds. They raise `CommandError` on failure, or `RequestStopped` if a limit is
     exceeded.
@@ -59,7 +64,7 @@ class LuaRunner:
         self._worker: LuaProcess | None = None
 
     def compile(self, sha: bytes, text: bytes) -> None:
-        if error := self._request(sha, lambda _: (COMPILE, sha, text), lambda *_: b""):
+        if error := self._request(self._worker_for(sha), sha, (COMPILE, sha, text), lambda *_: b""):
             raise CommandError(error.decode(errors="surrogateescape"))
 
     def run(
@@ -71,42 +76,55 @@ class LuaRunner:
         protocol: int,
         call: CommandCallback,
     ) -> bytes:
-        return self._request(
-            sha, lambda is_cached: (RUN, sha, None if is_cached else text, keys, argv, protocol), call
-        )
+        def call_in_time(arguments: list[bytes]) -> bytes:
+            reply = call(arguments, 2)
+            self._remaining_s()
+            return reply
+
+        worker, evaluator = self._worker_for(sha), Evaluator(call_in_time)
+        bytecode = worker.compiled.get(sha) if EVALUATES_IN_DAEMON else None
+        if bytecode and (reply := evaluator.run(bytecode, keys, argv, protocol)):
+            return reply
+        source = None if sha in worker.compiled else text
+        return self._request(worker, sha, (RUN, sha, source, keys, argv, protocol, evaluator.executed), call)
 
     def close(self) -> None:
         if self._worker is not None:
             self._worker.kill()
             self._worker = None
 
-    def _request(
-        self, sha: bytes, request: Callable[[bool], tuple[object, ...]], call: CommandCallback
-    ) -> bytes:
-        remaining_s = self._remaining_s()
+    def _worker_for(self, sha: bytes) -> LuaProcess:
+        """Return a worker that can run a script. Raises `RequestStopped` if the request has no time left for it."""
+        self._remaining_s()
         if self._worker is not None and not self._worker.can_run(sha):
             self.close()
-        worker = self._worker = self._worker or LuaProcess(self._budget.keep_alive)
+        self._worker = self._worker or LuaProcess(self._budget.keep_alive)
+        return self._worker
+
+    def _request(
+        self, worker: LuaProcess, sha: bytes, request: tuple[object, ...], call: CommandCallback
+    ) -> bytes:
         try:
-            kind, *payload = self._exchange(worker, remaining_s, request(sha in worker.compiled))
+            kind, *payload = self._exchange(worker, request)
             while kind == CALL:
                 reply = call(*payload)
-                kind, *payload = self._exchange(worker, self._remaining_s(), (reply,))
+                kind, *payload = self._exchange(worker, (reply,))
             if kind == STOPPED:
                 raise RequestStopped(payload[0])
         except RequestStopped:
             self.close()
             raise
-        reply, is_compiled = payload
-        if is_compiled:
-            worker.compiled.add(sha)
+        reply, is_compiled, bytecode = payload
+        if is_compiled and sha not in worker.compiled:
+            worker.compiled[sha] = bytecode and Bytecode(*bytecode)
         return bytes(reply)
 
-    def _exchange(self, worker: LuaProcess, remaining_s: float, message: tuple[object, ...]) -> Any:
+    def _exchange(self, worker: LuaProcess, message: tuple[object, ...]) -> Any:
         """Send a message to the worker, charge its CPU time to the request, and return its response.
 
         If the worker fails, all of the remaining time is charged.
         """
+        remaining_s = self._remaining_s()
         self._budget.lua_s += remaining_s
         used_s, *payload = worker.exchange((remaining_s, *message))
         self._budget.lua_s += used_s - remaining_s
@@ -133,7 +151,8 @@ class LuaProcess:
     """
 
     def __init__(self, on_wait: Callable[[], None]) -> None:
-        self.compiled: set[bytes] = set()
+        self.compiled: dict[bytes, Bytecode | None] = {}
+        """The SHA-1 of each script that the worker has compiled, and its bytecode if the script is short."""
         self._on_wait = on_wait
         self._messages = msgpack.Unpacker(max_buffer_size=MESSAGE_BYTES_MAX)
         try:

@@ -5,11 +5,10 @@ The rules are described at https://redis.io/docs/latest/develop/programmability/
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import count, takewhile
 from math import isfinite, isnan
 from typing import Any
-
-from lupa.lua51 import LuaRuntime, lua_type
 
 from ....limits import REPLY_BYTES_MAX
 from ..resp.encoder import array, bulk, error, number
@@ -28,14 +27,20 @@ class ReplyTooLarge(Exception):
 
 
 class LuaConverter:
-    """Converts values to and from one Lua runtime. `null` is the Lua sentinel that represents JSON null."""
+    """Converts values to and from the worker's Lua runtime, or the daemon's evaluator.
 
-    def __init__(self, lua: LuaRuntime) -> None:
-        self.table = lua.table_from
-        self.null, self.rawget = lua.eval("newproxy(), rawget")
-        """The Lua sentinel for JSON null, and `rawget(table, key)`, which reads a table without consulting its
-        metatable.
-        """
+    `table` makes a table from a dict, and `rawget(table, key)` reads one without consulting its metatable.
+    `lua_type` returns "table" for a table. `null` is the Lua sentinel that represents JSON null.
+    """
+
+    def __init__(
+        self,
+        table: Callable[[Any], object],
+        rawget: Callable[[Any, Any], Any],
+        lua_type: Callable[[object], str | None],
+        null: object = None,
+    ) -> None:
+        self.table, self.rawget, self._lua_type, self.null = table, rawget, lua_type, null
         self._reply_bytes = 0
 
     def from_decoded(self, decoded: object, null: object, levels: int) -> object:
@@ -123,7 +128,7 @@ class LuaConverter:
             return number(int(value) if isfinite(value) and INT64_MIN <= value <= INT64_MAX else INT64_MIN)
         if isinstance(value, bytes):
             return bulk(value)
-        if lua_type(value) != "table":
+        if self._lua_type(value) != "table":
             return null
         if depth == DEPTH_MAX:
             return TOO_DEEP
@@ -150,14 +155,14 @@ class LuaConverter:
             return (
                 bulk(error(decode_text(text))[1:-2]) if protocol == 2 else b"(" + error(decode_text(text))[1:]
             )
-        if lua_type(verbatim := self.rawget(table, b"verbatim_string")) == "table":
+        if self._lua_type(verbatim := self.rawget(table, b"verbatim_string")) == "table":
             text_format, text = self.rawget(verbatim, b"format"), self.rawget(verbatim, b"string")
             if isinstance(text_format, bytes) and isinstance(text, bytes):
                 return bulk(text) if protocol == 2 else b"=" + bulk(b"%-3.3b:%b" % (text_format, text))[1:]
-        if lua_type(pairs := self.rawget(table, b"map")) == "table":
+        if self._lua_type(pairs := self.rawget(table, b"map")) == "table":
             items = [encode_item(it) for pair in pairs.items() for it in pair]
             return array(items) if protocol == 2 else b"%%%d\r\n%b" % (len(items) // 2, b"".join(items))
-        if lua_type(members := self.rawget(table, b"set")) == "table":
+        if self._lua_type(members := self.rawget(table, b"set")) == "table":
             return (b"*" if protocol == 2 else b"~") + array([encode_item(it) for it in members.keys()])[1:]  # noqa: SIM118
         return None
 

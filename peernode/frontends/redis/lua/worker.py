@@ -16,12 +16,13 @@ from importlib.resources import files
 from typing import Any
 
 import msgpack
-from lupa.lua51 import LuaRuntime
+from lupa.lua51 import LuaRuntime, lua_type
 
 from ....limits import REPLY_BYTES_MAX
 from ..resp.encoder import REDIS_VERSION, error
 from ..resp.numbers import format_double
 from . import CALL, COMPILE, DONE, MEMORY_BYTES_MAX, MESSAGE_BYTES_MAX, STOPPED
+from .bytecode import Bytecode, parse_dump
 from .cjson import Cjson
 from .libraries import library_functions
 from .values import LuaConverter, ReplyTooLarge, decode_text
@@ -44,6 +45,8 @@ RESULT_BYTES = 64
 OUT_OF_MEMORY = f"the script ran out of memory: it needs more than {MEMORY_BYTES_MAX >> 20} MiB of memory"
 TIMER_S_MIN = 0.001
 """The minimum duration of the CPU timer, because a timer set to zero would never fire."""
+SHORT_SCRIPT_BYTES_MAX = 4096
+"""The longest script whose bytecode the daemon gets. It bounds the memory and the time of the daemon's evaluator."""
 SHEBANG = re.compile(rb"\A#![^\n]*")
 BAD_ARGUMENT_TYPE = b"-ERR Lua redis lib command arguments must be strings or integers\r\n"
 
@@ -62,7 +65,8 @@ class LuaWorker:
             attribute_filter=deny_attribute_access,
             max_memory=MEMORY_BYTES_MAX,
         )
-        self._values = LuaConverter(self._lua)
+        rawget, null, self._dump = self._lua.eval("rawget, newproxy(), string.dump")
+        self._values = LuaConverter(self._lua.table_from, rawget, lua_type, null)
         self._cjson, self._since_s = Cjson(self._values), 0.0
         sandbox = files(__package__).joinpath("sandbox.lua").read_bytes()
         host_api = self._lua.table_from(
@@ -79,13 +83,15 @@ class LuaWorker:
         """For each script's SHA-1: the compiled function, and the line number to report for an error in a tail
         call, for which Lua keeps no stack frame.
         """
+        self._executed: list[tuple[list[bytes], bytes]] = []
+        """The script's commands that the daemon's evaluator has already executed, with their replies, last first."""
 
     def serve(self) -> None:
         self._since_s = time.process_time()
         while True:
             kind, sha, text, *run_arguments = self._receive()
             try:
-                compile_error = b"" if text is None else self._load(sha, text)
+                compile_error, bytecode = (b"", None) if text is None else self._load(sha, text)
                 if kind == COMPILE:
                     reply = compile_error
                 else:
@@ -95,28 +101,38 @@ class LuaWorker:
                         else self._run_script(sha, *run_arguments)
                     )
                 signal.setitimer(signal.ITIMER_PROF, 0)  # or the timer could kill the next script
-                self._send(DONE, reply, not compile_error)
+                self._send(DONE, reply, not compile_error, bytecode)
             except MemoryError:
                 self._send(STOPPED, OUT_OF_MEMORY)
             except ReplyTooLarge:
                 self._send(STOPPED, f"the script's reply would be larger than {REPLY_BYTES_MAX >> 20} MiB")
 
-    def _load(self, sha: bytes, text: bytes) -> bytes:
-        """Compile and cache a script. Return the compile error, or empty bytes on success."""
+    def _load(self, sha: bytes, text: bytes) -> tuple[bytes, Bytecode | None]:
+        """Compile and cache a script. Return the compile error or empty bytes, and the bytecode of a short script."""
         function, reason = self._compile(SHEBANG.sub(b"", text))
         if function is None:
-            return b"ERR Error compiling script (new function): " + bytes(reason)
+            return b"ERR Error compiling script (new function): " + bytes(reason), None
         self._compiled[sha] = function, b"?" if b"\n" in text.strip() else b"1"
-        return b""
+        return b"", parse_dump(self._dump(function)) if len(text) <= SHORT_SCRIPT_BYTES_MAX else None
 
-    def _run_script(self, sha: bytes, keys: list[bytes], argv: list[bytes], protocol: int) -> bytes:
+    def _run_script(
+        self,
+        sha: bytes,
+        keys: list[bytes],
+        argv: list[bytes],
+        protocol: int,
+        executed: list[tuple[list[bytes], bytes]],
+    ) -> bytes:
+        executed.reverse()  # in place, so that each reply is freed when it has been used
+        self._executed = executed
         (function, fallback_line), table = self._compiled[sha], self._lua.table_from
         self._cjson.reset()
         succeeded, result, line, is_resp3 = self._run(function, table(keys), table(argv))
+        if not succeeded and result == b"ERR not enough memory":
+            raise MemoryError
+        assert not self._executed, "Lua has not issued the same commands as the evaluator"
         if succeeded:
             return self._values.to_reply(result, protocol, is_resp3=is_resp3)
-        if result == b"ERR not enough memory":
-            raise MemoryError
         return error(
             decode_text(b"%b script: %b, on @user_script:%b." % (result, sha, line or fallback_line))
         )
@@ -144,7 +160,12 @@ class LuaWorker:
         """Have the daemon execute a script's Redis command. Return (success, the reply as a Lua value)."""
         arguments = [format_double(it) if type(it) in (int, float) else it for it in lua_arguments]
         reply = BAD_ARGUMENT_TYPE
-        if all(type(it) is bytes for it in arguments):
+        if self._executed:
+            if (
+                self._executed[-1][0] == arguments
+            ):  # otherwise the script fails the assertion in `_run_script`
+                reply = self._executed.pop()[1]
+        elif all(type(it) is bytes for it in arguments):
             self._send(CALL, arguments, protocol)
             (reply,) = self._receive()
         return not reply.startswith(b"-"), self._values.from_reply(reply)
