@@ -100,7 +100,9 @@ class RootGroup(CommandGroup):
         if name not in MODULES:
             return None
         module = import_module(f"{__package__}.commands.{MODULES[name]}")
-        gc.enable()  # the imports are done; see __main__.py
+        if not gc.isenabled():  # the imports are done; see __main__.py
+            gc.freeze()  # or the first collection would traverse all that they have created
+            gc.enable()
         command = module.COMMANDS[name]
         assert isinstance(command, click.Command)
         return command

@@ -20,9 +20,18 @@ from peernode.protocol.membership.table import MemberState
 
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemons, environment
+from ..harness.patched_daemon import patched
 from ..harness.shell import CommandResult, Shell, reached, shell_in
 
 HEAVY = {"trio", "msgspec", "cryptography", "peernode.protocol"}
+UNUSED_BY_GET_AND_SET = {
+    *("asyncio", "concurrent", "decimal", "email", "hashlib", "http", "logging", "random", "sqlite3", "ssl"),
+    *("subprocess", "tempfile", "importlib.metadata", "click.shell_completion", "blake3", "dns", "lupa"),
+    *("peernode.api", "peernode.async_client", "peernode.bridges", "peernode.daemon", "peernode.limits"),
+    *("peernode.cli.blob_transfer", "peernode.cli.formats", "peernode.client.blobs"),
+    *("peernode.client.near_cache", "peernode.client.tunnel", "peernode.run_options"),
+}
+"""Modules that other commands need, and that would slow down every call of `get` and `set` in a shell script."""
 
 
 @pytest.fixture(scope="module")
@@ -288,19 +297,45 @@ def test_client_commands_avoid_heavy_imports(cli: Shell, arguments: tuple[str, .
     assert imported(cli, *arguments, "--node", "b") & HEAVY == set()
 
 
+@pytest.mark.parametrize("arguments", [("set", "light", "v"), ("get", "light"), ("get", "light", "--json")])
+def test_get_and_set_import_only_what_they_use(cli: Shell, arguments: tuple[str, ...]) -> None:
+    """`get` and `set` load no other command, no optional part of the client and no slow standard module."""
+    cli("set", "light", "v", "--node", "b")
+    modules = imported(cli, *arguments, "--node", "b")
+
+    assert "peernode.client.blocking" in modules
+    assert modules & UNUSED_BY_GET_AND_SET == set()
+    assert {it for it in modules if it.startswith("peernode.cli.commands.")} <= {
+        "peernode.cli.commands.kv_crud"
+    }
+
+
+def test_a_command_does_not_collect_its_imports(cli: Shell) -> None:
+    """The garbage collector is on while a command runs, but never traverses the objects that imports created."""
+    report = "gc.callbacks.append(lambda *_: print('young', len(gc.get_objects(0)), file=sys.stderr))"
+    enabled = "os._exit = lambda code, real=os._exit: real(code if gc.isenabled() else 99)"
+    prefix = patched(f"import os, sys\n{report}\n{enabled}")
+    command = [*prefix, sys.executable, "-P", "-m", "peernode", "set", "light", "v", "--node", "b"]
+    result = subprocess.run(
+        command, capture_output=True, text=True, env=environment(cli.home), timeout=DEADLINE_S, check=True
+    )
+
+    assert max(map(int, re.findall(r"young (\d+)", result.stderr)), default=0) < 5000
+
+
 def test_the_check_of_imports_can_fail(cli: Shell) -> None:
     """The import check detects all heavy packages in `init`, which does need them."""
     assert imported(cli, "init", "--name", "heavy", "--cluster", "heavy") >= HEAVY
 
 
 def imported(cli: Shell, *arguments: str) -> set[str]:
-    """Return the top-level packages and the peernode subpackages that a command imports."""
+    """Return the modules that a command imports."""
     command = [sys.executable, "-X", "importtime", "-P", "-m", "peernode", *arguments]
     result = subprocess.run(
         command, capture_output=True, text=True, env=environment(cli.home), timeout=DEADLINE_S, check=False
     )
     assert result.returncode == 0, result.stderr
-    loaded = re.findall(r"^import time:.*\| +(peernode\.\w+|\w+)", result.stderr, re.M)
+    loaded = re.findall(r"^import time:.*\| +([\w.]+)", result.stderr, re.M)
     return set(loaded)
 
 
