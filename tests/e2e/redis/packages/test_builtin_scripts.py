@@ -42,10 +42,11 @@ def builtin_texts() -> dict[str, bytes]:
 def outcome(redis: RespClient, start: list[tuple[object, ...]], request: tuple[object, ...]) -> bytes:
     """Run `request` after the setup commands `start`. Return its reply and the resulting values and TTLs.
 
-    A transaction freezes the clock, so the TTLs are exact.
+    A transaction freezes the clock, so the TTLs are exact. The reply to DEL is left out, because the keys of the
+    previous request may have expired on one node only.
     """
     reads = [(name, key) for name in ("GET", "PTTL") for key in "ab"]
-    return redis.ask(("MULTI",), ("DEL", "a", "b"), *start, request, *reads, ("EXEC",))[-1]
+    return redis.ask(("DEL", "a", "b"), ("MULTI",), *start, request, *reads, ("EXEC",))[-1]
 
 
 @pytest.mark.timeout(2 * INSTALL_S_MAX + 120)
