@@ -84,7 +84,7 @@ def coordinators_share_txids(patch):
     patch.setattr(role_wiring, "validate_step", noop)
 
 
-@caught_by(random_faults(32, 37), "C7")
+@caught_by(random_faults(8), "C7")
 def retries_undecided_attempt(patch):
     """On a timeout, the coordinator starts a new attempt while the previous one is undecided."""
 
@@ -132,7 +132,7 @@ def recovery_always_aborts(patch):
     patch.setattr(recovery, "choose_value", lambda promises: False)
 
 
-@caught_by(random_faults(16, 19, 34), "C1")
+@caught_by(random_faults(2), "C1")
 def recovery_commits_on_one_yes(patch):
     """Recovery proposes "prepared" on a single YES vote if no value was accepted."""
 
@@ -143,7 +143,7 @@ def recovery_commits_on_one_yes(patch):
     patch.setattr(recovery, "choose_value", prepared_if_any_yes)
 
 
-@caught_by(random_faults(27, 124, 131), "C1")
+@caught_by(random_faults(44), "C1")
 def recoveries_share_ballots(patch):
     """Recovery chooses ballots as if no other node could recover the transaction."""
     patch.setattr(TxnRecoveries, "_proposers", lambda self, _: [self._outbox.me])
@@ -218,13 +218,13 @@ def votes_before_state_transfer(patch):
     patch.setattr(StateTransferManager, "_is_complete", lambda *_: True)
 
 
-@caught_by(random_faults(110, 190, 533), "C2")
+@caught_by(random_faults(57), "C2")
 def transfers_from_one_voter(patch):
     """A state transfer relies on a single earlier voter."""
     patch.setattr(state_transfer, "majority", lambda _: 1)
 
 
-@caught_by(random_faults(7, 16, 26), "C2")
+@caught_by(random_faults(44), "C2")
 def answers_survey_in_doubt(patch):
     """A voter answers a survey while it has in-doubt transactions."""
     patch.setattr(StateTransferManager, "_prepared_in_doubt", lambda self, voter_group: [])
@@ -236,7 +236,7 @@ def incomplete_voter_denies_commit(patch):
     patch.setattr(VoterSets, "is_active_in_later_epoch", lambda self, group: self.epoch(group[0]) > group[1])
 
 
-@caught_by(random_faults(1088, 2400, 3144), "C2")
+@caught_by(random_faults(716), "C2")
 def transfer_omits_anonymous_commits(patch):
     """A state transfer omits commits without a request id, although a node may be in doubt about them."""
 
