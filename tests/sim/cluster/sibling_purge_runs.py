@@ -108,7 +108,9 @@ class PurgeClients(Watchers):
     def _write_randomly(self, host: Host, key: bytes) -> None:
         components, found, kind = host.node.components, self.read(host, key), self._random.random()
         is_queued = (
-            not components.write_gate._is_open or components.first_sync.wait_until_s >= self._swarm.now
+            not components.write_gate._is_open
+            or components.startup_queue._waiting
+            or components.first_sync.wait_until_s >= self._swarm.now
         )
         if isinstance(found, RequestError) or is_queued or components.replica.in_flight:
             return  # the write could replace values that the client has not read
