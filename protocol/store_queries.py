@@ -20,6 +20,7 @@ from .membership.table import MemberState
 from .replica.digests import DigestTotals
 from .replica.entry import is_version_covered
 from .replica.store import Origin
+from .replica.vanished_rows import VANISHED_ERROR
 from .store_wiring import StoreComponents
 from .types import FullKey, Instant, NodeId
 from .wire.fields import COUNTER_MAX, Head
@@ -329,6 +330,11 @@ class StoreQueries:
         """Return the replication lag between this node and a member, in both directions."""
         lag, member = self._store.sync_receiver.lag(node), self._node.membership.table.members.get(node)
         return replace(lag, ahead=0) if member is not None and member.record.witness else lag
+
+    @property
+    def vanished_rows_error(self) -> RequestError | None:
+        """Why a key that this store has had, and now lacks, need not have been deleted."""
+        return VANISHED_ERROR if self._store.replica.vanished_rows.has_any else None
 
     @property
     def divergent_peers(self) -> Mapping[NodeId, bool]:

@@ -150,6 +150,7 @@ class Components(StoreComponents):
             rng=rng,
             now=now,
         )
+        self.scrubber.marks_vanished_rows = not config.is_witness
         for member in stored_members:
             self.replica.retractions.add(member.node, member.record.voided)
         self._build_administration()

@@ -52,7 +52,7 @@ class CompletenessTracker(Component):
         self._behind_s, self._store, self._lost = config.behind_s, store, replica.lost_keys
         self._first_sync, self._sync, self._cluster = first_sync, sync, cluster
         self._links, self._disk, self._head_of = links, disk, replica.versions.checkpoints.head_of
-        self._divergence = divergence
+        self._divergence, self._vanished = divergence, replica.vanished_rows
         self._started_s = inf
         self._is_starting = True
         self._uncompared: set[NodeId] = set()
@@ -100,6 +100,7 @@ class CompletenessTracker(Component):
     def acknowledge_damage(self, turn: Turn) -> None:
         """Accept the present corrupt and lost rows, so that they no longer make the store count as damaged."""
         self._lost.acknowledge(turn, self._store.corrupt_keys)
+        self._vanished.clear(turn)
 
     def restart(self, turn: Turn) -> None:
         """Count the store as behind until it has compared again, because it has ignored its peers for a while."""
@@ -124,6 +125,8 @@ class CompletenessTracker(Component):
         if self._lost.keys and now_s >= self._check_lost_at_s:
             self._check_lost_at_s = now_s + LOST_KEYS_CHECK_S
             self._lost.remove_arrived(turn)
+        if self._vanished.has_any and not (self._first_sync.is_pending or self._cluster.possible_holders()):
+            self._vanished.clear(turn)
         self._update(now_s)
 
     def end_turn(self, turn: Turn) -> None:

@@ -186,6 +186,8 @@ class DivergenceDetector(Component):
     def _on_match(self, turn: Turn, node: NodeId) -> None:
         self._streaks.pop(node, None)
         self.is_suspect = False
+        if not self._streaks:  # a peer that still differs may have the rows that this one lacks too
+            self._replica.vanished_rows.clear(turn)
         divergence = self._divergences.get(node)
         if divergence is None:
             return

@@ -189,7 +189,7 @@ class SyncSender(Component):
         """
         if not self._requests or self._first_sync.has_lost_state:
             return
-        for link in [it for it in self._requests if self._may_serve(it)]:
+        for link in [it for it in self._requests if self._may_serve(it) and not self._withholds(it)]:
             pull = self._requests.pop(link)
             if pull is not None:
                 self._start_session(link, pull)
@@ -207,6 +207,22 @@ class SyncSender(Component):
         is_older = link in self._links and self._links[link].established.version < COMPLETENESS_SINCE
         is_filling = self._first_sync.completeness is Completeness.FILLING
         return not (is_older and is_filling) or self._is_source(link)
+
+    def _withholds(self, link: LinkId) -> bool:
+        """Return whether a request must wait, because its manifest would pass off vanished rows as deleted."""
+        if not self._replica.vanished_rows.has_any:
+            return False
+        if (pull := self._requests[link]) is not None:
+            return self._needs_manifest(link, pull)
+        return link in self._sessions and self._sessions[link].scan.manifest is not None
+
+    def _needs_manifest(self, link: LinkId, pull: Pull) -> bool:
+        return (
+            not (pull.refetch_above or self._config.is_witness)
+            and self._supports_manifests(link)
+            and not self._links[link].established.is_witness
+            and self._is_behind_horizon(pull)
+        )
 
     def has_offered(self, peer: NodeId, session: int) -> bool:
         """Return whether `peer` may fetch blocks, because it was offered a snapshot in its latest sync session."""
@@ -244,11 +260,7 @@ class SyncSender(Component):
         scan.fits_receiver = self._fits_full_disk if pull.is_disk_full else None
         if link in self._links and self._links[link].established.is_witness:
             scan.includes_keyspace = self._is_for_witnesses
-        elif (
-            not (pull.refetch_above or self._config.is_witness)
-            and self._supports_manifests(link)
-            and self._is_behind_horizon(pull)
-        ):
+        elif self._needs_manifest(link, pull):
             scan.manifest = ManifestBuilder(self._replica.versions.staged_coverage)
             scan.is_below_floor = partial(self._is_below, self._sessions[link].floors)
             self._sessions[link].received_from_stale = as_truncated_heads(self._received_from_stale(link))

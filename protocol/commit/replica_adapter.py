@@ -30,8 +30,8 @@ class ReplicaAdapter:
     def newest(self, full_key: FullKey) -> Entry | None:
         """Return a key's newest entry, whether durable or staged, including a tombstone.
 
-        Returns None if the key has no entry. Raises `UnreadableEntry` if the entry is corrupt, or if it is lost
-        and the floor would pass it off as deleted.
+        Returns None if the key has no entry. Raises `UnreadableEntry` if the entry is corrupt, or if it may be
+        lost and the floor would pass it off as deleted.
         """
         if self._replica.is_staged(full_key):
             return self._replica.newest(full_key)
@@ -39,7 +39,7 @@ class ReplicaAdapter:
             entry = self._store.get(*full_key)
         except CorruptRow as error:
             raise UnreadableEntry(*error.args) from None
-        if entry is None and self.floors.of(full_key[0]) and self._replica.lost_keys.error_for(full_key):
+        if entry is None and self.floors.of(full_key[0]) and self._may_be_lost(full_key):
             raise UnreadableEntry(full_key)
         return entry
 
@@ -72,6 +72,9 @@ class ReplicaAdapter:
         """Return whether the local replica durably covers every entry in the version vector `heads`."""
         head_of = self._replica.versions.checkpoints.head_of
         return all(head_of((NodeId(node), lineage)) >= head for node, lineage, head in heads)
+
+    def _may_be_lost(self, full_key: FullKey) -> bool:
+        return self._replica.vanished_rows.has_any or bool(self._replica.lost_keys.error_for(full_key))
 
     def _is_uncovered(self, entry: Entry) -> bool:
         return (

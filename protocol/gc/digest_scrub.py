@@ -6,8 +6,9 @@ from ..clock import ClusterTime
 from ..core.component import Component
 from ..core.effects import StoreAltered
 from ..core.turn import Turn
+from ..keyspaces.definitions import INTERNAL_KEYSPACES
 from ..limits import SCRUB_FULL_PACE_ENTRIES_MAX, SCRUB_PAUSE_S
-from ..replica.digests import ZERO_TOTALS
+from ..replica.digests import ZERO_TOTALS, DigestTotals
 from ..replica.replica import Replica
 from ..replica.store import Store
 
@@ -41,6 +42,8 @@ class Scrubber(Component):
         self._next_scrub_s = 0.0
         """When the next scrub is due."""
         self._has_new_damage = False
+        self.marks_vanished_rows = False
+        """Set for the root store of a full member. A shard replica has `DivergenceDetector.is_suspect` instead."""
 
     @property
     def is_at_rest(self) -> bool:
@@ -76,6 +79,8 @@ class Scrubber(Component):
         self._next_scrub_s = turn.now.mono_s + SCRUB_INTERVAL_S
         self._reset_digest_history()
         is_altered = bool(discrepancy.keys or discrepancy.content_digest)
+        if self.marks_vanished_rows and (is_altered or (had_row_digest and discrepancy.row_digest)):
+            self._replica.vanished_rows.has_any |= not self._is_due_to_corrupt_rows(discrepancy)
         # A row digest that a single step recomputes can wait for the next write.
         if is_altered or (discrepancy != ZERO_TOTALS if had_row_digest else digests.scrub.steps > 1):
             self._replica.stage_digests(turn)
@@ -86,6 +91,11 @@ class Scrubber(Component):
             )
             turn.log("store.altered", keys=f"{discrepancy.keys:+}", note=note)
             turn.emit(StoreAltered(discrepancy.keys))
+
+    def _is_due_to_corrupt_rows(self, discrepancy: DigestTotals) -> bool:
+        """Return whether the rows that a scrub has missed may all be corrupt ones, whose keys are known."""
+        corrupt = self._store.corrupt_keys
+        return bool(corrupt) and -discrepancy.keys <= sum(it not in INTERNAL_KEYSPACES for it, _ in corrupt)
 
     def tick(self, turn: Turn) -> None:
         self.sweep(self._time.time_ms(turn.now))

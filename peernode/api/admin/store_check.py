@@ -124,6 +124,8 @@ def seen(api: Api, _: NoParams, respond: Responder[StoreSeenResponse]) -> None:
 def store_problems(api: Api) -> list[str]:
     """Return user-facing messages about lost or corrupt data that the operator has not acknowledged."""
     problems = list(api.runtime.losses.incidents)
+    if error := api.node.root_store.vanished_rows_error:
+        problems.append(f"{error.message}; they are restored once it has compared with an up-to-date member")
     stores = [api.node.root_store, *map(api.node.store_of, api.node.shards.replicas.values())]
     unacknowledged = {key for store in stores for key in store.damaged_keys - store.lost_keys}
     if lost := {key for store in stores for key in store.lost_keys}:

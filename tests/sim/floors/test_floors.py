@@ -7,6 +7,7 @@ import pytest
 
 from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.antientropy.sender import SyncSender
+from peernode.protocol.clock import JUMP_HOLD_S
 from peernode.protocol.commit import lock_record
 from peernode.protocol.commit.closing import Closing
 from peernode.protocol.commit.idle_locks import IdleLockSweeper
@@ -205,6 +206,49 @@ def row_is_lost():
     swarm.settle()
 
 
+def lose_row(swarm, host, key):
+    swarm.crash(host)
+    swarm.checks.altered(host, (swarm.data, key))
+    host.disk.lose((swarm.data, key))
+    swarm.boot(host)
+    swarm.advance(2.0)
+
+
+def damaged_voter_meets_stale_one():
+    """A voter has lost a row below its floor, and restarts again. The only other voter that is up is stale."""
+    swarm = formed("v v v")
+    damaged, intact, stale = swarm.hosts.values()
+    write(swarm, damaged, b"k", b"live")
+    write(swarm, damaged, b"gone", b"old")
+    swarm.crash(stale)
+    delete_and_purge(swarm, b"gone", damaged, intact)
+    swarm.crash(intact)
+    lose_row(swarm, damaged, b"k")
+    swarm.crash(damaged)
+    swarm.boot(damaged)
+    swarm.boot(stale)
+    swarm.advance(4.0)
+    swarm.clients.read(stale, b"k")
+    swarm.advance(6.0)
+    require(b"k" in swarm.values_on(stale), "Q2: a manifest has removed the intact copy")
+    swarm.boot(intact)
+    swarm.advance(20.0)
+    swarm.crash(intact)
+    read(swarm, damaged, b"gone")
+    swarm.settle()
+
+
+def only_copy_loses_a_row():
+    """A voter without peers has nothing to wait for."""
+    swarm = formed("v")
+    (voter,) = swarm.hosts.values()
+    write(swarm, voter, b"k", b"live")
+    swarm.advance(JUMP_HOLD_S)
+    delete_and_purge(swarm, b"gone", voter)
+    lose_row(swarm, voter, b"k")
+    write(swarm, voter, b"new", b"created", 0)
+
+
 def stale_member_meets_the_witness_first():
     """A witness has purged a delete, and the other members remember it only under the witness's sequence number."""
     seed = next(it for it in range(99) if max(FloorSwarm(it, "v v w n").by_id.items())[1].name == "n3")
@@ -321,6 +365,8 @@ SCENARIOS = {
     "repeated forward": forwarded_write_is_repeated,
     "slow sync": floor_rises_during_a_sync,
     "lost row": row_is_lost,
+    "lost row, stale voter": damaged_voter_meets_stale_one,
+    "lost row, only copy": only_copy_loses_a_row,
     "witness first": stale_member_meets_the_witness_first,
     "witness's copy": witness_has_the_only_other_copy,
     "stale witness": witness_has_missed_a_delete,
@@ -413,6 +459,18 @@ def purges_ahead_of_a_manifest(patch):
 def repair_obeys_the_floor(patch):
     """A repair discards the rows that a disk has lost."""
     patch.setattr(replica, "choose_winners", lambda *args: merge.choose_winners(*args[:3], False))
+
+
+@caught_by(damaged_voter_meets_stale_one, "Q1|Q2")
+def vouches_for_vanished_rows(patch):
+    """A voter that knows of a loss reports absent keys as deleted."""
+    patch.setattr(ReplicaAdapter, "_may_be_lost", lambda *_: False)
+
+
+@caught_by(damaged_voter_meets_stale_one, "Q2")
+def lists_a_damaged_store(patch):
+    """A node that knows of a loss sends a manifest."""
+    patch.setattr(SyncSender, "_withholds", lambda *_: False)
 
 
 @caught_by(stale_member_meets_the_witness_first, "Q1|Q5|C1")
