@@ -84,12 +84,17 @@ class ForgottenDeletes:
             self.refresh()
         old = {key: it for key, it in missing.items() if self.horizon_ms and it.stored_ms <= self.horizon_ms}
         lost = self._never_received(old)
+        if not all(_lacks(it, old[key].version) for key, it in self._store.read(old).items()):
+            raise PeernodeError("this node has just received a version that it lacked", retryable=True)
         return stored | {
             key: self._with_delete(stored[key], it.version) for key, it in old.items() if key not in lost
         }
 
     def _never_received(self, known: Mapping[bytes, KnownVersion]) -> set[bytes]:
-        """Return the keys of live versions that a daemon lost before others got them, so that no delete followed."""
+        """Return the keys of live versions that a daemon lost before others got them, so that no delete followed.
+
+        Raises a retryable PeernodeError while the daemon knows that rows have vanished from its disk.
+        """
         keys = [key for key, it in known.items() if not it.is_delete and STORE_VERSION.fullmatch(it.context)]
         responses = self._node.call_many(
             ("kv.get", {"key": key, "keyspace": self._keyspace, "sibling": known[key].context})

@@ -193,7 +193,7 @@ def find_sibling(api: Api, keyspace: str, key: bytes, version: str) -> Entry | R
         for sibling in entry.siblings:
             if version_text(sibling) == version:
                 return sibling
-    return RequestError(
+    return api.store.queries.vanished_rows_error or RequestError(
         "not_found",
         f"this key has no sibling {version[:80]!r} among its conflicting versions",
         "read the key again without `sibling`",

@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import sqlite3
 import subprocess
 import sys
 import time
@@ -11,6 +12,7 @@ import pytest
 
 from peernode.bridges.files.state_db import StateDb
 from peernode.bridges.versions import ItemVersion
+from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
@@ -240,6 +242,46 @@ def test_bridges_draw_no_conclusion_from_what_a_restored_daemon_lacks(tmp_path):
             assert (texts(root), database("SELECT id FROM item")) == ({"live": "kept"}, [("live",)])
             n2.start("--seed", n1.address)
             site.await_keys(b"live", b'["item","live"]')
+
+
+def test_bridges_take_no_vanished_row_for_a_forgotten_delete(tmp_path):
+    """They wait until a member has restored the rows, and `health` says so."""
+    with daemons_in(tmp_path / "home") as made:
+        made.home.mkdir()
+        n1, n2 = made.start(["n1", "n2"], may_be_cut=True)
+        with closing(Site(made)) as site:
+            root, database = tmp_path / "one", SqliteFile(tmp_path / "one.db")
+            write(root, {"live": "kept"})
+            database.script(SCHEMA)
+            database.put(live="1")
+            site.node.create_keyspace(site.keyspace, "manual")
+            lines = ("files", root), ("sql", "sync", database.path, "--table", "item")
+            for line in lines:
+                site.start("n1", *line)
+            site.await_keys(b"live", b'["item","live"]')
+            database.has(live="1")
+            site.stop_bridges()
+            horizon = ItemVersion(bytes(8), (), int(time.time() * 1000), "", None)
+            for key in ("/forgotten", "/forgotten/item"):
+                site.node.put(key, horizon.packed, keyspace=site.keyspace, acks=1)
+            wait_until(lambda: site.node.sync_status()["in_sync"])
+            n2.terminate()
+            n1.terminate()
+            with closing(sqlite3.connect(n1.directory / "store.sqlite")) as store, store:
+                rows = "keyspace = ? AND instr(value, CAST('live' AS BLOB))"
+                assert store.execute(f"DELETE FROM entry WHERE {rows}", (SIBLINGS_KEYSPACE,)).rowcount == 2
+            with n1.start().connect() as node:
+                wait_until(lambda: "entries are gone" in str(node.health()), what="the report")
+                for line in lines:
+                    site.stop_bridges()
+                    count = site.count_in_log("waiting: entries are gone")
+                    site.start("n1", *line)
+                    site.await_log("waiting: entries are gone", count + 1)
+                site.start("n1", *lines[0])
+                n2.start("--seed", n1.address)
+                wait_until(lambda: "entries are gone" not in str(node.health()), TIMEOUT_S, "the repair")
+            site.await_keys(b"live", b'["item","live"]')
+            assert (texts(root), database("SELECT id FROM item")) == ({"live": "kept"}, [("live",)])
 
 
 def test_old_databases_bring_no_deleted_row_back(site, tmp_path):
