@@ -29,6 +29,7 @@ from .membership.detector.evidence import TcpAckState
 from .membership.record import MemberRecord
 from .membership.table import Member, MemberState
 from .primary.lease_view import FencedLease
+from .replica.floors import FLOORS_SINCE
 from .sharding.placement.move_monitor import MoveMonitor
 from .sharding.replicas.queries import ShardQueries
 from .sharding.replicas.replica import ShardReplica
@@ -144,6 +145,18 @@ class NodeQueries:
     def purges_siblings(self) -> bool:
         """Whether all members can purge the deleted keys of keyspaces with siblings."""
         return not self._components.cluster.replicas_below(PURGE_SINCE)
+
+    @property
+    def outdated_members(self) -> list[Member]:
+        """The members that have not left, and whose version is too old for the purged deletes that they missed."""
+        members = filter(None, map(self.members.get, self._components.sync_sender.outdated_peers))
+        return [
+            it for it in members if it.state is not MemberState.LEFT and it.record.protocol_max < FLOORS_SINCE
+        ]
+
+    def outdated_reason(self, peer: NodeId, now: Instant, version: int) -> str:
+        """Return why a handshake with a peer that has missed purged deletes must fail, or "" if it need not."""
+        return self._components.sync_sender.outdated_peers.rejection_reason(peer, version, now.mono_s)
 
     def member(self, node: NodeId) -> Member | None:
         """Return another member by id, even if it was removed from the member list, or None if it is unknown."""

@@ -67,7 +67,8 @@ class InboundHandler:
             raise ProtocolViolation(CloseReason.SELF, "the peer has this node's id")
         runtime.inject_faults(sock, peer, None)
         # Check the version now: a peer backs off after a failed handshake, but redials at once after a closed link.
-        check_version = runtime.node.root_store.collections.version_rejection_reason
+        check_format = runtime.node.root_store.collections.version_rejection_reason
+        check_purges = partial(runtime.node.outdated_reason, peer, runtime.environment.now())
         handshake = await perform_handshake(
             stream,
             keys,
@@ -75,7 +76,7 @@ class InboundHandler:
             runtime.hello(),
             peer,
             dialled=False,
-            check_version=check_version,
+            check_version=lambda version: check_format(version) or check_purges(version),
         )
         return partial(runtime.run_link, stream, handshake, None, seed=False)
 

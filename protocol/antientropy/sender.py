@@ -55,6 +55,7 @@ from ..replica.store import CorruptRow, Origin, Store
 from ..replica.vector_checkpoints import Vector, is_checkpoint
 from ..types import FullKey, LinkId, NodeId, Payload
 from ..wire.fields import Head
+from .outdated_peers import OutdatedPeers, missed_deletes_reason
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
@@ -126,6 +127,7 @@ class SyncSender(Component):
         """Whether chunks say that corrupt rows are left out. Shard replicas need this to prove a full copy."""
         self.incomplete_links: set[LinkId] = set()
         """The links on which the latest finished session reported skipped rows."""
+        self.outdated_peers = OutdatedPeers()
         self.resumed_count = 0
         """The number of sessions that resumed an interrupted one."""
         self.manifests_sent = 0
@@ -162,12 +164,11 @@ class SyncSender(Component):
     def _on_pull(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, pull: Pull) -> None:
         needed = self._version_to_skip_deletes(link, pull)
         if link.established.version < needed and self._is_behind_horizon(pull):
-            text = (
-                "the node is new or was offline for too long, and missed deletes whose tombstones are purged: "
-                f"upgrade to protocol {needed}"
-            )
-            turn.close_link(link.id, CloseReason.UNSUPPORTED_VERSION, text)
+            if needed == FLOORS_SINCE:
+                self.outdated_peers[link.peer] = turn.now.mono_s
+            turn.close_link(link.id, CloseReason.UNSUPPORTED_VERSION, missed_deletes_reason(needed))
         else:
+            self.outdated_peers.pop(link.peer, None)
             self.on_pull(link.id, pull)
 
     def _version_to_skip_deletes(self, link: PeerLink, pull: Pull) -> int:

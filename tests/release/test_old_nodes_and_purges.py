@@ -95,7 +95,10 @@ def test_0_3_opens_a_database_after_a_purge_under_lww(
 def test_0_3_gets_no_data_once_it_has_missed_a_purged_delete(
     daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
-    """It would pass on its version vector without the floor or the deletes. An upgrade lets it sync."""
+    """It would pass on its version vector without the floor or the deletes. An upgrade lets it sync.
+
+    Until then `health` names it, and its handshakes fail, so that it backs off.
+    """
     a, old = daemons("a").start(), daemons("old")
     code = released_code(SCHEMA_6, tmp_path_factory)
     with a.connect() as node:
@@ -110,6 +113,39 @@ def test_0_3_gets_no_data_once_it_has_missed_a_purged_delete(
     with old.await_ready().connect() as other:
         wait_until(lambda: "upgrade to protocol 7" in old.log.read_text() or keys(other) == [b"kept"])
     assert "upgrade to protocol 7" in old.log.read_text()
-    assert old.terminate() == 0
-    with old.start().connect() as other:
-        wait_until(lambda: keys(other) == [b"kept"])
+    with a.connect() as node:
+        wait_until(lambda: "upgrade old to peernode 0.4" in str(node.health()), what="the report")
+        wait_until(lambda: 'detail="unsupported_version' in a.log.read_text(), what="a failed handshake")
+        assert old.terminate() == 0
+        with old.start().connect() as other:
+            wait_until(lambda: keys(other) == [b"kept"])
+        wait_until(lambda: "upgrade old" not in str(node.health()), what="the end of the report")
+
+
+@pytest.mark.parametrize("policy", ["manual", "fww"])
+def test_0_3_passes_on_a_purge_of_siblings(
+    daemons: Daemons, tmp_path_factory: pytest.TempPathFactory, policy: str
+) -> None:
+    """It returns after the purge, and is the only source of a stale node. The deleted key goes from both."""
+    a, old, stale = daemons("a").start(), daemons("old"), daemons("stale")
+    code = released_code(SCHEMA_6, tmp_path_factory)
+    with a.connect() as node:
+        create_keys(node, policy)
+    with released(code):
+        old.start("--seed", a.address)
+    stale.start("--seed", a.address)
+    for daemon in (old, stale):
+        with daemon.connect() as node:
+            wait_until(lambda node=node: keys(node) == [b"deleted", b"kept"])
+        assert daemon.terminate() == 0
+    delete_and_purge(a)
+
+    with released(code), old.start("--seed", a.address).connect() as node:
+        wait_until(lambda: keys(node) == [b"kept"] and "sync.roll" in old.log.read_text())
+    assert a.terminate() == 0
+    with stale.start("--seed", old.address).connect() as node:
+        wait_until(lambda: "sync.roll" in stale.log.read_text(), what="the manifest")
+        assert (keys(node), node.get("deleted", keyspace="space")) == ([b"kept"], None)
+        a.start("--seed", old.address)
+        wait_until(lambda: node.sync_status()["in_sync"])
+        assert keys(node) == [b"kept"]

@@ -53,6 +53,10 @@ REPLACED = (
     "{name} is dead under the id {id}, and another member now has its name; "
     "if that member has replaced it, run: peernode forget {id}"
 )
+OUTDATED = (
+    "{name} is disconnected, because its version cannot catch up with deletes whose tombstones are purged: "
+    "upgrade {name} to peernode 0.4 or later"
+)
 REMEDY_BY_STATE = {
     MemberState.DEAD: "start {name} again; if it is permanently gone, run: peernode forget {name}",
     MemberState.STALLED: (
@@ -186,7 +190,11 @@ def network_remedy(name: str) -> str:
 
 
 def check_members(api: Api) -> Iterator[NodeFinding]:
-    unavailable = [member for member in api.node.members.values() if member.state in REMEDY_BY_STATE]
+    outdated = {member.node: member.record.name for member in api.node.outdated_members}
+    for name in outdated.values():
+        yield problem("members", f"{name} version", OUTDATED.format(name=name))
+    members = api.node.members.values()
+    unavailable = [it for it in members if it.state in REMEDY_BY_STATE and it.node not in outdated]
     poor_links = api.runtime.degraded_paths() if unavailable else {}
     names = live_names(api)
     for member in unavailable:
