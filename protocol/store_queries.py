@@ -334,7 +334,7 @@ class StoreQueries:
     @property
     def vanished_rows_error(self) -> RequestError | None:
         """Why a key that this store has had, and now lacks, need not have been deleted."""
-        return VANISHED_ERROR if self._store.replica.vanished_rows.has_any else None
+        return VANISHED_ERROR if self._store.replica.lost_keys.vanished_rows.has_any else None
 
     @property
     def divergent_peers(self) -> Mapping[NodeId, bool]:

@@ -52,7 +52,7 @@ class CompletenessTracker(Component):
         self._behind_s, self._store, self._lost = config.behind_s, store, replica.lost_keys
         self._first_sync, self._sync, self._cluster = first_sync, sync, cluster
         self._links, self._disk, self._head_of = links, disk, replica.versions.checkpoints.head_of
-        self._divergence, self._vanished = divergence, replica.vanished_rows
+        self._divergence, self._vanished = divergence, replica.lost_keys.vanished_rows
         self._started_s = inf
         self._is_starting = True
         self._uncompared: set[NodeId] = set()

@@ -187,7 +187,7 @@ class DivergenceDetector(Component):
         self._streaks.pop(node, None)
         self.is_suspect = False
         if not self._streaks:  # a peer that still differs may have the rows that this one lacks too
-            self._replica.vanished_rows.clear(turn)
+            self._replica.lost_keys.vanished_rows.clear(turn)
         divergence = self._divergences.get(node)
         if divergence is None:
             return

@@ -211,7 +211,7 @@ class SyncSender(Component):
 
     def _withholds(self, link: LinkId) -> bool:
         """Return whether a request must wait, because its manifest would pass off vanished rows as deleted."""
-        if not self._replica.vanished_rows.has_any:
+        if not self._replica.lost_keys.vanished_rows.has_any:
             return False
         if (pull := self._requests[link]) is not None:
             return self._needs_manifest(link, pull)

@@ -74,7 +74,9 @@ class ReplicaAdapter:
         return all(head_of((NodeId(node), lineage)) >= head for node, lineage, head in heads)
 
     def _may_be_lost(self, full_key: FullKey) -> bool:
-        return self._replica.vanished_rows.has_any or bool(self._replica.lost_keys.error_for(full_key))
+        return self._replica.lost_keys.vanished_rows.has_any or bool(
+            self._replica.lost_keys.error_for(full_key)
+        )
 
     def _is_uncovered(self, entry: Entry) -> bool:
         return (

@@ -80,7 +80,7 @@ class Scrubber(Component):
         self._reset_digest_history()
         is_altered = bool(discrepancy.keys or discrepancy.content_digest)
         if self.marks_vanished_rows and (is_altered or (had_row_digest and discrepancy.row_digest)):
-            self._replica.vanished_rows.has_any |= not self._is_due_to_corrupt_rows(discrepancy)
+            self._replica.lost_keys.vanished_rows.has_any |= not self._is_due_to_corrupt_rows(discrepancy)
         # A row digest that a single step recomputes can wait for the next write.
         if is_altered or (discrepancy != ZERO_TOTALS if had_row_digest else digests.scrub.steps > 1):
             self._replica.stage_digests(turn)

@@ -16,6 +16,7 @@ from ..errors import RequestError
 from ..limits import LOST_KEYS_MAX
 from ..types import FullKey
 from .store import Store
+from .vanished_rows import VanishedRows
 
 LOST_KEYS_META_KEY = "lost_keys"
 
@@ -34,6 +35,7 @@ class LostKeys:
         self.keys: set[FullKey] = set(keys)
         self.has_more = has_more
         """Whether more keys are lost than can be named. `keys` then keeps those that have arrived since, too."""
+        self.vanished_rows = VanishedRows(store)
         self._is_last_sender_intact = False
         self.acknowledged: set[FullKey] = set()
         """The corrupt or lost keys that an operator has accepted since the node started."""
