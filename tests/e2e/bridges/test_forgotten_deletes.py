@@ -282,6 +282,7 @@ def test_bridges_take_no_vanished_row_for_a_forgotten_delete(tmp_path):
                 wait_until(lambda: "entries are gone" not in str(node.health()), TIMEOUT_S, "the repair")
             site.await_keys(b"live", b'["item","live"]')
             assert (texts(root), database("SELECT id FROM item")) == ({"live": "kept"}, [("live",)])
+            assert not site.count_in_log("was deleted in the cluster")
 
 
 def test_old_databases_bring_no_deleted_row_back(site, tmp_path):
