@@ -6,6 +6,7 @@ may be adjusted between a request and its retry.
 
 from __future__ import annotations
 
+import zlib
 from collections import OrderedDict
 from heapq import heapify, heappop, heappush
 from itertools import count
@@ -20,6 +21,8 @@ from ..limits import REQUEST_ITEMS_KEPT_MAX, REQUESTS_KEPT_MS
 from ..types import FullKey
 
 REQUEST_RECORD = "request"
+COMPRESSED_ENTRIES_MIN = 8
+"""A result with this many entries is compressed in memory. Those of one batch differ in little but their keys."""
 
 
 class CachedWrite(msgspec.Struct, frozen=True, array_like=True):
@@ -27,6 +30,26 @@ class CachedWrite(msgspec.Struct, frozen=True, array_like=True):
 
     at_ms: int
     entries: tuple[Entry, ...]
+
+
+class KeptResult(msgspec.Struct, frozen=True, gc=False):
+    """An encoded `CachedWrite`. Few results are ever read, and decoded entries would take many times the memory."""
+
+    at_ms: int
+    entry_count: int
+    packed: bytes
+
+    @classmethod
+    def of(cls, result: CachedWrite, encoded: bytes) -> KeptResult:
+        is_compressed = len(result.entries) >= COMPRESSED_ENTRIES_MIN
+        return cls(result.at_ms, len(result.entries), zlib.compress(encoded, 1) if is_compressed else encoded)
+
+    def entries(self) -> tuple[Entry, ...]:
+        is_compressed = self.entry_count >= COMPRESSED_ENTRIES_MIN
+        return _decode(zlib.decompress(self.packed) if is_compressed else self.packed).entries
+
+
+_decode = msgspec.msgpack.Decoder(CachedWrite).decode
 
 
 class ResultPool:
@@ -66,15 +89,14 @@ class IdempotencyCache:
     """
 
     def __init__(self, stored: dict[bytes, bytes], memory: StoreMemory) -> None:
-        decode = msgspec.msgpack.Decoder(CachedWrite).decode
-        results = {request_id: decode(result) for request_id, result in stored.items()}
+        results = {request_id: KeptResult.of(_decode(it), it) for request_id, it in stored.items()}
         self._results = OrderedDict(sorted(results.items(), key=lambda item: item[1].at_ms))
         self._staged: list[bytes] = []
         self._evicted: list[bytes] = []
         """The evicted request ids that are still on disk, because only this store's own turn can delete them."""
         self.is_tracked = False
         self._pool = memory.pool(ResultPool, self._release)
-        self._pool.entry_count += sum(len(result.entries) for result in results.values())
+        self._pool.entry_count += sum(result.entry_count for result in results.values())
         self._pool.add(self)
 
     @property
@@ -85,9 +107,10 @@ class IdempotencyCache:
     def find(self, request_id: bytes | None, full_keys: list[FullKey]) -> tuple[Entry, ...] | None:
         """Return the entries that this request id already wrote to `full_keys`, or None if it is not a retry."""
         cached = self._results.get(request_id) if request_id else None
-        if cached is None or [(entry.keyspace, entry.key) for entry in cached.entries] != full_keys:
+        if cached is None:
             return None
-        return cached.entries
+        entries = cached.entries()
+        return entries if [(entry.keyspace, entry.key) for entry in entries] == full_keys else None
 
     def record(self, turn: Turn, request_id: bytes, entries: tuple[Entry, ...], time_ms: int) -> None:
         """Stage the result of a request, and evict the results that exceed the age or size limit."""
@@ -95,12 +118,13 @@ class IdempotencyCache:
         self.delete_evicted(turn)
         self._drop(request_id)  # the id may have been used before, for other keys
         result = CachedWrite(time_ms, tuple(msgspec.structs.replace(entry, value=None) for entry in entries))
-        self._results[request_id] = result
+        encoded = msgspec.msgpack.encode(result)
+        self._results[request_id] = KeptResult.of(result, encoded)
         self._pool.entry_count += len(entries)
         if not self.is_tracked:
             self._pool.add(self)
         self._staged.append(request_id)
-        turn.stage(RecordRow(REQUEST_RECORD, request_id, msgspec.msgpack.encode(result)))
+        turn.stage(RecordRow(REQUEST_RECORD, request_id, encoded))
 
     def evict_oldest(self) -> None:
         self._evicted.append(next(iter(self._results)))
@@ -123,7 +147,7 @@ class IdempotencyCache:
 
     def _drop(self, request_id: bytes) -> None:
         dropped = self._results.pop(request_id, None)
-        self._pool.entry_count -= len(dropped.entries) if dropped is not None else 0
+        self._pool.entry_count -= dropped.entry_count if dropped is not None else 0
 
     def _release(self) -> None:
         self._pool.remove(self)

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from peernode.protocol.core.effects import Stage
-from peernode.protocol.core.rows import Entry, RecordRow
+from peernode.protocol.core.rows import RecordRow
 from peernode.protocol.inputs import Assign, Delete, Put, PutMany, Transact
-from peernode.protocol.kv.idempotency import REQUEST_RECORD, CachedWrite
+from peernode.protocol.kv.idempotency import REQUEST_RECORD, KeptResult
 from peernode.protocol.limits import (
     REQUEST_ID_BYTES_MAX,
     REQUEST_ID_BYTES_MIN,
@@ -158,13 +158,10 @@ def test_cached_response_survives_clock_step() -> None:
 def test_cache_size_is_bounded() -> None:
     """The cache limits the total number of entries in its responses, and evicts the oldest response early."""
     rig = linked()
-    results, entry = (
-        rig.node.components.key_writer.idempotency_cache,
-        Entry(1, b"k", 1, rig.keys.node_id, 1, 1, None),
-    )
-    oldest = CachedWrite(rig.now.wall_ms, (entry,) * REQUEST_ITEMS_KEPT_MAX)
+    results = rig.node.components.key_writer.idempotency_cache
+    oldest = KeptResult(rig.now.wall_ms, REQUEST_ITEMS_KEPT_MAX, b"")
     results._results[b"oldest".rjust(16)] = oldest
-    results._pool.entry_count = len(oldest.entries)
+    results._pool.entry_count = oldest.entry_count
     results._pool.add(results)
     effects = rig.handle(put(request_id=REQUEST))
     records = [
@@ -198,5 +195,5 @@ def test_cache_entry_count_stays_accurate(plan: list[tuple[str, bytes, list[byte
                 rig.now_s += REQUESTS_KEPT_MS / 2000
         results = rig.node.components.key_writer.idempotency_cache
         cached = results._results.values()
-        assert results._pool.entry_count == sum(len(result.entries) for result in cached)
+        assert results._pool.entry_count == sum(len(result.entries()) for result in cached)
         assert [result.at_ms for result in cached] == sorted(result.at_ms for result in cached)
