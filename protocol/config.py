@@ -4,11 +4,36 @@ from __future__ import annotations
 
 import msgspec
 
-from .limits import SYNC_ROWS_MAX, TOMBSTONE_AGE_S, TOMBSTONES_KEPT
+from .limits import (
+    BLOCKS_STAGED_MAX,
+    CHANGES_KEPT_BYTES_MAX,
+    COLLECTION_CACHE_BYTES_MAX,
+    CONTENDED_KEYS_MAX,
+    FIRST_SYNC_STAGED_MAX,
+    GOSSIP_KEPT_BYTES_MAX,
+    STAGED_BYTES_MAX,
+    SYNC_ROWS_MAX,
+    TOMBSTONE_AGE_S,
+    TOMBSTONES_KEPT,
+)
 from .network_profile import DEAD_AFTER_S, Network
 
 PROTOCOL_MAX = 7
 """The highest peer protocol version that this code supports."""
+
+
+class CacheSizes(msgspec.Struct, frozen=True):
+    """The bounds of the core that a node with little memory lowers."""
+
+    changes_bytes: int = CHANGES_KEPT_BYTES_MAX
+    gossip_bytes: int = GOSSIP_KEPT_BYTES_MAX
+    collections_bytes: int = COLLECTION_CACHE_BYTES_MAX  # not counting the indexes of large collections
+    contended_keys: int = CONTENDED_KEYS_MAX
+    pushed_bytes: int = (
+        STAGED_BYTES_MAX  # the staged rows beyond which peers' batches are left to anti-entropy
+    )
+    first_sync_chunks: int = FIRST_SYNC_STAGED_MAX
+    snapshot_blocks: int = BLOCKS_STAGED_MAX
 
 
 class Config(msgspec.Struct, frozen=True):
@@ -30,6 +55,7 @@ class Config(msgspec.Struct, frozen=True):
     requires_user: bool = False  # whether all clients but the owner of the socket must log in
     network: Network = Network.LAN  # the kind of link that this node has
     dead_after_s: float = 0.0  # the longest outage of this node that is not a death; 0 for that of `network`
+    caches: CacheSizes = CacheSizes()
 
     heartbeat_s: float = 0.25
     """The heartbeat interval at the full rate (membership/heartbeats/sender.py).

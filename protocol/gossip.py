@@ -37,7 +37,6 @@ from .core.head_announcements import Announcements
 from .core.turn import Turn
 from .limits import (
     GOSSIP_AHEAD_MAX,
-    GOSSIP_KEPT_BYTES_MAX,
     GOSSIP_KEPT_BYTES_MIN,
     GOSSIP_KEPT_S,
     GOSSIP_RESPONSE_BYTES_MAX,
@@ -276,7 +275,7 @@ class Gossip(Component):
         self._frames[author, run, seq] = frame
         self._frame_bytes += len(frame) + FRAME_OVERHEAD_BYTES
         self._recent_frames += 1
-        self._evict(GOSSIP_KEPT_BYTES_MAX, spared=0)
+        self._evict(self._config.caches.gossip_bytes, spared=0)
 
     def _evict(self, bytes_max: int, *, spared: int) -> None:
         """Drop the oldest frames until the rest fit into `bytes_max`, or only the newest `spared` are left."""

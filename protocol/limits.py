@@ -55,9 +55,11 @@ REQUEST_ID_BYTES_MAX = 64
 REQUESTS_KEPT_MS = 10 * 60 * 1000
 """How long the result of a request is kept under its request id. This is longer than any client retries."""
 REQUEST_ITEMS_KEPT_MAX = 100_000
-"""Versions in all kept request results, about 30 MiB. Beyond this, the oldest results are dropped early."""
+"""Versions in all kept request results: about 2 MiB if they were written in batches, and 35 MiB if one by one. Beyond
+this, the oldest results are dropped early."""
 CHANGES_KEPT_BYTES_MAX = 8 << 20
-"""The buffer of recent changes for watches. A watch that falls further behind scans the database instead."""
+"""The memory of the buffer of recent changes for watches. A watch that falls further behind scans the database
+instead."""
 
 # Conflicts and counters
 
@@ -389,6 +391,8 @@ SYNC_STAGED_MAX = 2
 FIRST_SYNC_STAGED_MAX = 32
 """Chunks that may wait for the disk during a first sync. Each chunk changes half the pages of the key index, and
 waiting chunks share one transaction, so those pages are written less often."""
+BLOCKS_STAGED_MAX = 24
+"""Blocks of a snapshot that may wait for the receiver's disk. They occupy about 32 MiB of memory."""
 SNAPSHOT_REPLACED_MAX = 100_000
 """Keys that may be overwritten while one sync session reads its snapshot. Beyond this, the session restarts."""
 SCRUB_ROWS_MAX = 1000

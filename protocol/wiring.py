@@ -142,7 +142,7 @@ class Components(StoreComponents):
             time=ClusterTime(now, timestamp_ms(stored_hlc(store))),
             cluster=ClusterView(self.membership, *me),
             ephemeral_owners=EphemeralOwners(me, self.membership.table, store.expired_entries, now),
-            memory=NodeMemory(),
+            memory=NodeMemory(config.caches),
             disk=DiskCondition(),
             pulls=PullControl(),
             digest_history_max=DIGEST_HISTORY_MAX,

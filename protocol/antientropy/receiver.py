@@ -33,7 +33,6 @@ from ..core.effects import EntriesFetched, Synced
 from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
-from ..limits import FIRST_SYNC_STAGED_MAX
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
 from ..replica.manifest import Manifest
@@ -575,7 +574,7 @@ class SyncReceiver(Component):
         session.requested_s = session.received_s = turn.now.steady_s
         session.resurrected_before = self.pre_horizon.resurrected_count
         if self._replica.unsynced_error is not None:
-            session.staged_max = FIRST_SYNC_STAGED_MAX
+            session.staged_max = self._config.caches.first_sync_chunks
             session.prefetch = int(established.version >= PREFETCH_SINCE)
         session.start_vector = queued.vector(self._versions.checkpoints)
         if not refetch_above:

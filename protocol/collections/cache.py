@@ -7,7 +7,8 @@ depend on the cache: any view can be discarded and read again.
 The replica logs the key of every row that is staged or dropped, whether by a client, a merge or reconciliation. The
 cache applies that log before each lookup and at the end of each turn. A view is reset when its floor (the timestamp
 up to which rows are deleted) moves, and all views are discarded when a commit fails. Together the views take at
-most `COLLECTION_CACHE_BYTES_MAX`.
+most `COLLECTION_CACHE_BYTES_MAX`. A node with little memory keeps fewer small views, but as many large ones, because
+commands depend on their indexes and those take long to load.
 """
 
 from __future__ import annotations
@@ -124,6 +125,8 @@ class ViewPool:
         """Recent views of keys that were not collections. Only a few stay, so that they do not evict indexes."""
         self.serials = count(1)
         self.used_bytes = 0
+        self.small_bytes = 0
+        """The part of `used_bytes` that small views take."""
 
 
 class CollectionCache(Component):
@@ -137,6 +140,7 @@ class CollectionCache(Component):
         self._pool = pool = replica.memory.pool(ViewPool, self._release)
         self._views, self._absent, self._serials = pool.views, pool.absent, pool.serials
         self.bytes_max = COLLECTION_CACHE_BYTES_MAX
+        self._small_bytes_max = replica.memory.node.sizes.collections_bytes
 
     @property
     def used_bytes(self) -> int:
@@ -215,7 +219,7 @@ class CollectionCache(Component):
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._views.clear()
         self._absent.clear()
-        self._pool.used_bytes = 0
+        self._pool.used_bytes = self._pool.small_bytes = 0
 
     # Lookups
 
@@ -333,8 +337,7 @@ class CollectionCache(Component):
         if size > self.bytes_max and not view.is_packed:
             view.index = None
             size = _size_of(view)
-        self._pool.used_bytes += size - view.charged_bytes
-        view.charged_bytes = size
+        self._set_charge(view, size)
         while self._pool.used_bytes > self.bytes_max:
             others = (it for it in self._views.values() if it is not view)
             victim = next((it for it in others if not (may_yield and _has_load_priority(it, view))), None)
@@ -344,6 +347,19 @@ class CollectionCache(Component):
                     self._charge(view)
                 return
             self._discard(victim)
+        while self._pool.small_bytes > self._small_bytes_max:
+            self._discard(
+                next(it for it in self._views.values() if it is not view and self._if_small(it.charged_bytes))
+            )
+
+    def _set_charge(self, view: CachedView, size: int) -> None:
+        self._pool.used_bytes += size - view.charged_bytes
+        self._pool.small_bytes += self._if_small(size) - self._if_small(view.charged_bytes)
+        view.charged_bytes = size
+
+    def _if_small(self, size: int) -> int:
+        """Return `size` if a view of that size counts as small, and otherwise 0."""
+        return size if 4 * size <= self._small_bytes_max else 0
 
     def _track_absent(self, view: CachedView) -> None:
         self._absent.append(view)
@@ -359,7 +375,7 @@ class CollectionCache(Component):
     def _discard(self, view: CachedView) -> None:
         if self._views.get(view.prefix) is view:
             del self._views[view.prefix]
-            self._pool.used_bytes -= view.charged_bytes
+            self._set_charge(view, 0)
             view.index = None
 
 

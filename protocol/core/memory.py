@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable
 from typing import TypeVar, cast
 
+from ..config import CacheSizes
 from .component import Component
 from .turn import Turn
 
@@ -20,7 +21,8 @@ T = TypeVar("T")
 class NodeMemory:
     """The pools and the quota usage that all stores of a node share."""
 
-    def __init__(self) -> None:
+    def __init__(self, sizes: CacheSizes | None = None) -> None:
+        self.sizes = sizes or CacheSizes()
         self.store_count = 0
         self.pools: dict[type, object] = {}
         self.usage: Counter[str] = Counter()

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from peernode.protocol.config import Config
+from peernode.protocol.config import CacheSizes, Config
 from peernode.protocol.core.effects import Disconnect, Effect, Invalidated, Send
 from peernode.protocol.core.turn import Outgoing, Turn
 from peernode.protocol.errors import CloseReason
@@ -112,8 +112,8 @@ ONE, OTHER = LinkId(1), LinkId(2)
 class GossipRig:
     """A `Gossip` component without the rest of the node."""
 
-    def __init__(self) -> None:
-        self.config = Config("me", "me:1")
+    def __init__(self, kept_bytes: int = GOSSIP_KEPT_BYTES_MAX) -> None:
+        self.config = Config("me", "me:1", caches=CacheSizes(gossip_bytes=kept_bytes))
         self.gossip = Gossip(self.config, ME)
         self.now_s = 0.0
 
@@ -303,10 +303,9 @@ def test_old_messages_expire_down_to_the_minimum() -> None:
         assert [len(rig.request(number)) for number in (1, 2, 3, 4)] == kept
 
 
-def test_message_cache_counts_its_index(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_message_cache_counts_its_index() -> None:
     """Small messages take no more memory than the limit, although their index is larger than they are."""
-    monkeypatch.setattr("peernode.protocol.gossip.GOSSIP_KEPT_BYTES_MAX", limit := 200_000)
-    rig = GossipRig()
+    rig = GossipRig(limit := 200_000)
     tracemalloc.start()
     try:
         for number in range(1, 3000):

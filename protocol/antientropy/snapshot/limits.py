@@ -6,9 +6,6 @@ BLOCK_BYTES_MAX = 512 * 1024
 BLOCK_ROWS_MAX = 4096
 """The most rows in one block."""
 
-BLOCKS_STAGED_MAX = 24
-"""How many blocks may wait for the receiver's disk. They occupy about 32 MiB of memory."""
-
 EARLY_SCRUB_STEPS_MAX = 8
 """How many scrub steps of about 10 ms may precede a block, so that the full store need not be hashed later."""
 

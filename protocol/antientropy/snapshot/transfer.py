@@ -32,7 +32,7 @@ from ...types import NodeId, node_text
 from ..pull_session import END_POSITION, PullSession, ResumePoint, SnapshotCursor
 from .blocks import BlockRequest, SnapshotBlock
 from .insertion import insert_rows
-from .limits import BLOCKS_STAGED_MAX, EARLY_SCRUB_STEPS_MAX, SNAPSHOT_FAILURES_MAX
+from .limits import EARLY_SCRUB_STEPS_MAX, SNAPSHOT_FAILURES_MAX
 
 
 class FetchBlock(Effect, frozen=True):
@@ -96,7 +96,8 @@ class SnapshotReceiver:
         """Request a block, unless one is on its way or too many are waiting for the disk."""
         if session.staged_commits and self._replica.staging.system_keys:
             return  # a GC flag makes the replica hash its rows again, so it should take effect while there are few
-        if session.snapshot and not session.awaits_block and len(session.staged_commits) < BLOCKS_STAGED_MAX:
+        has_room = len(session.staged_commits) < self._config.caches.snapshot_blocks
+        if session.snapshot and not session.awaits_block and has_room:
             session.awaits_block, session.requested_s = True, turn.now.steady_s
             turn.emit(FetchBlock(session.node, BlockRequest(session.id, session.snapshot.after)))
 

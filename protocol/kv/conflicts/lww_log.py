@@ -38,7 +38,6 @@ from ...limits import (
     CONFLICT_LOG_BYTES_MAX,
     CONFLICT_LOG_MAX,
     CONFLICT_LOG_PER_S,
-    CONTENDED_KEYS_MAX,
     UNCONFIRMED_CONFLICTS_MAX,
     VERSION_BYTES_MAX,
 )
@@ -185,7 +184,7 @@ class ConflictLog(Component, MergeObserver):
             if entry.value != current.value:
                 self._queue_unless_delivered(entry.node, current)
         self._write_history[full_key] = history[-WRITE_HISTORY_MAX:]
-        if len(self._write_history) > CONTENDED_KEYS_MAX:
+        if len(self._write_history) > self._replica.memory.node.sizes.contended_keys:
             self._write_history.popitem(last=False)
 
     def _queue_unless_delivered(self, node: NodeId, entry: Entry) -> None:

@@ -6,9 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from peernode.protocol.antientropy.snapshot import blocks, insertion
-from peernode.protocol.antientropy.snapshot.limits import BLOCKS_STAGED_MAX, SNAPSHOT_FAILURES_MAX
+from peernode.protocol.antientropy.snapshot.limits import SNAPSHOT_FAILURES_MAX
 from peernode.protocol.antientropy.snapshot.transfer import SnapshotReceiver
 from peernode.protocol.inputs import SkipFirstSync
+from peernode.protocol.limits import BLOCKS_STAGED_MAX
 from peernode.protocol.replica.future_entries import FutureEntries
 from peernode.protocol.replica.messages import as_heads
 from peernode.protocol.replica.pending_writes import StagedEntries

@@ -37,8 +37,8 @@ def overwrite(value: bytes | None, expires_ms: int = 0) -> WriteKeys:
 class Site(Rig):
     """A started node. Its clock advances and its background tasks run only when the test drives them."""
 
-    def __init__(self, name: str = "me", disk: Disk | None = None, run: int = 1) -> None:
-        super().__init__(name, disk, run)
+    def __init__(self, name: str = "me", disk: Disk | None = None, run: int = 1, **config: object) -> None:
+        super().__init__(name, disk, run, **config)
         self.start()
         self.collections = self.node.queries.root_store.collections
 

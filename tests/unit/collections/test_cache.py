@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from peernode.protocol.collections import packed
 from peernode.protocol.collections.layout import CollectionKind, decode_member, row_kind
 from peernode.protocol.collections.reader import is_active
+from peernode.protocol.config import CacheSizes
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
@@ -240,3 +241,19 @@ def test_pages_return_each_member_once() -> None:
         site.commit()
         site.handle(add(*names[number::3]))
     assert after is None and sorted(scanned) == sorted(names)
+
+
+def test_little_memory_evicts_small_collections_but_no_large_index() -> None:
+    """A collection that exceeds the reduced size still works, and others that pass through do not evict it."""
+    disk = CountingDisk()
+    site = Site(disk=disk, caches=CacheSizes(collections_bytes=20_000))
+    cache = site.node.components.collection_cache
+    site.run(add(*numbered(200)))
+    assert len(site.names()) == 200
+    large_bytes = cache.used_bytes
+    for key in numbered(100):
+        site.run(replace(add(b"x"), key=key))
+        assert len(site.collections.index((DEFAULT_ID, key), site.time_ms).members) == 1
+    assert 10_000 < cache.used_bytes - large_bytes <= 20_000 < large_bytes
+    disk.rows_read = 0
+    assert (len(site.collections.index(FULL_KEY, site.time_ms).members), disk.rows_read) == (200, 0)
