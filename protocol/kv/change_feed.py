@@ -21,7 +21,7 @@ from ..replica.digests import is_internal, is_version_tombstone
 from ..replica.entry import row_bytes
 from ..replica.replica import Replica
 from ..replica.store import CorruptRow, Store
-from ..types import CommitNumber
+from ..types import CommitNumber, Instant
 from .counters.layout import counter_of, generation_of
 from .feed_items import FeedReader, LiveRuns, StoreChange
 from .idle_watchers import IdleWatchers
@@ -29,6 +29,8 @@ from .user_key_mapping import RowOwners, user_entry_of
 
 CHANGE_OVERHEAD_BYTES = 256
 """The memory charged for each change besides its entries, and again for each version vector element in it."""
+ENTRY_OVERHEAD_BYTES = 240
+"""The memory that an entry takes in addition to its `row_bytes`, as measured."""
 
 
 class ChangePool:
@@ -37,6 +39,32 @@ class ChangePool:
     def __init__(self) -> None:
         self.sizes: OrderedDict[tuple[ChangeFeed, int], int] = OrderedDict()
         self.used_bytes = 0
+        self._turn_at: Instant | None = None
+        self._turn_bytes = self._turn_row_bytes = 0
+
+    def add(self, feed: ChangeFeed, change: StoreChange, now: Instant, bytes_max: int) -> None:
+        """Account for the newest change of a feed, and evict old changes beyond `bytes_max`.
+
+        The changes of one turn may exceed that, because no reader has had a chance to see them, and keyspace
+        notifications cannot be recovered from the store.
+        """
+        rows = sum(map(row_bytes, change.entries))
+        size = (
+            rows
+            + CHANGE_OVERHEAD_BYTES * (1 + len(change.heads))
+            + ENTRY_OVERHEAD_BYTES * len(change.entries)
+        )
+        self.sizes[feed, feed.next_index - 1] = size
+        self.used_bytes += size
+        if now is not self._turn_at:
+            self._turn_at, self._turn_bytes, self._turn_row_bytes = now, 0, 0
+        self._turn_bytes += size
+        self._turn_row_bytes += rows
+        if self._turn_row_bytes <= CHANGES_KEPT_BYTES_MAX:
+            bytes_max = max(bytes_max, self._turn_bytes)
+        while self.used_bytes > bytes_max:
+            oldest_feed, _ = next(iter(self.sizes))
+            oldest_feed.evict_oldest()
 
 
 class ChangeFeed(Component):
@@ -193,15 +221,9 @@ class ChangeFeed(Component):
         )
 
     def _append(self, turn: Turn, change: StoreChange) -> None:
-        size = CHANGE_OVERHEAD_BYTES * (1 + len(change.heads)) + sum(map(row_bytes, change.entries))
         self.idle.on_change(self.next_index, change)
-        pool = self._pool
-        pool.sizes[self, self.next_index] = size
-        pool.used_bytes += size
         self._changes.append(change)
-        while pool.used_bytes > CHANGES_KEPT_BYTES_MAX:
-            oldest_feed, _ = next(iter(pool.sizes))
-            oldest_feed.evict_oldest()
+        self._pool.add(self, change, turn.now, self.replica.memory.node.sizes.changes_bytes)
         turn.emit(NewChanges())
 
 

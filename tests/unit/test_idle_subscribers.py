@@ -5,11 +5,11 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
+from peernode.protocol.config import CacheSizes
 from peernode.protocol.events.bus import Publish
 from peernode.protocol.events.replay_buffer import EventCursor, EventGap
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
-from peernode.protocol.kv import change_feed
 from peernode.protocol.prefix_index import PrefixIndex
 
 from .fixtures.node import Rig
@@ -54,10 +54,10 @@ def read(watcher):
     return changes
 
 
-def test_an_idle_watcher_never_falls_behind(monkeypatch):
+def test_an_idle_watcher_never_falls_behind():
     """An idle watcher misses no change to its keys, even after more unrelated writes than the feed retains."""
-    monkeypatch.setattr(change_feed, "CHANGES_KEPT_BYTES_MAX", 5000)
     rig = Rig().start()
+    rig.node.components.replica.memory.node.sizes = CacheSizes(changes_bytes=5000)
     rig.wait(1)
     idle, busy = watch(rig, b"a/"), watch(rig, b"")
     for number in range(30):

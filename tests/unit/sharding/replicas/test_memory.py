@@ -5,6 +5,7 @@ import tracemalloc
 import msgspec
 import pytest
 
+from peernode.protocol.config import CacheSizes
 from peernode.protocol.core.memory import NodeMemory, StoreMemory
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import define_sharded, encode
@@ -16,7 +17,7 @@ from peernode.protocol.keyspaces.shard_directory import (
     Founders,
     directory_key,
 )
-from peernode.protocol.kv import change_feed, idempotency
+from peernode.protocol.kv import idempotency
 from peernode.protocol.sharding.replicas.local_replicas import ShardInput
 
 from ....sim.churn.simulation import ChurnCluster
@@ -55,9 +56,9 @@ def node():
     return LoneNode()
 
 
-def test_a_busy_feed_evicts_the_changes_of_an_idle_one(node, monkeypatch):
+def test_a_busy_feed_evicts_the_changes_of_an_idle_one(node):
     """Either shard can use the whole limit, and a replica does not otherwise keep the values of its last commit."""
-    monkeypatch.setattr(change_feed, "CHANGES_KEPT_BYTES_MAX", 35_000)
+    node.rig.node.components.replica.memory.node.sizes = CacheSizes(changes_bytes=35_000)
     replicas = node.create(2)
     feeds = [it.components.change_feed for it in replicas]
     for replica, expected in zip(replicas, ([3, 0], [0, 3]), strict=True):
