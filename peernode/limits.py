@@ -3,6 +3,18 @@
 `python -m tests.reference` generates docs/reference/limits.md from the section comments and docstrings.
 """
 
+# Memory
+
+MEMORY_BYTES_MIN = 80 << 20
+"""The lowest memory target (`run --memory`)."""
+MEMORY_BASE_BYTES = 76 << 20
+"""The part of the target that caches cannot have: 62 MiB of an idle daemon, and the requests and commits in
+progress."""
+MEMORY_FULL_BYTES = 512 << 20
+"""The target from which all caches and histories have the sizes on this page. A lower one reduces them."""
+MEMORY_EXCESS_FACTOR = 1.25
+"""`doctor` reports a daemon whose resident memory exceeds this multiple of its target."""
+
 # Clients of the local socket
 
 CLIENTS_MAX = 1024
@@ -291,8 +303,7 @@ again."""
 # The TTL cache
 
 TTL_CACHE_BYTES_MAX = 64 << 20
-"""The size of a node's TTL cache. It equals that of the cache of database entries. Expired entries are evicted first,
-and then the least recently used."""
+"""The size of a node's TTL cache. Expired entries are evicted first, and then the least recently used."""
 TTL_CACHE_ENTRIES_MAX = 100_000
 """Entries in the TTL cache. Its keys are kept sorted, which costs 10 us for each new key at this size, and grows in
 proportion to the size."""
@@ -502,6 +513,10 @@ CACHE_BYTES_MAX = 64 << 20
 """The in-memory cache of database entries. The oldest entries are evicted."""
 ENTRY_OVERHEAD_BYTES = 340
 """The memory that a cached entry takes in addition to its key and value, as measured."""
+WRITER_CACHE_BYTES_MAX = 16 << 20
+"""SQLite's page cache for writes."""
+CHECK_CACHE_BYTES_MAX = 64 << 20
+"""SQLite's page cache during an integrity check or a rebuild."""
 KEY_FILTER_BYTES_MIN = 2 << 20
 """The smallest size of the filter that identifies absent keys without a database read. It is enough for a million
 keys."""

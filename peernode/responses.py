@@ -122,6 +122,10 @@ class Status(TypedDict):
     disk_bytes: int
     """The size of the database. `used_bytes` of it hold data, and the rest is free for future writes."""
     used_bytes: int
+    memory_bytes: NotRequired[int | None]
+    """The resident memory of the daemon, or None if the system does not report it."""
+    memory_target_bytes: NotRequired[int]
+    """The value of `run --memory`, or its default."""
     refused: dict[str, int]
     first_sync: str
     """Why the node has not completed its first sync or formed its cluster, or an empty string if it has."""

@@ -25,6 +25,8 @@ class RunOptions:
     network: str = "lan"
     dead_after_ms: int | None = None
     """The longest outage of this node that is not a death, or None for that of `network`."""
+    memory_bytes: int | None = None
+    """The memory target of the process, or None to follow the machine and the cgroup."""
     witness: bool = False
     socket_group: str | None = None
     """The name or id of a Unix group whose users may also use keys, events and the cache through the socket."""

@@ -20,7 +20,7 @@ from peernode.protocol.limits import KEYSPACE_CHARS_MAX, KEYSPACES_MAX
 from peernode.protocol.replica.entry import PackedCollectionEntry
 from peernode.protocol.types import FullKey, NodeId
 
-from ..limits import RESPONSE_CACHE_BYTES_MAX, RESPONSE_OVERHEAD_BYTES
+from ..limits import RESPONSE_OVERHEAD_BYTES
 from .api import Api
 from .display_names import name_of
 
@@ -92,7 +92,7 @@ class ResponseCache(Generic[A]):
         size += len(entry.key) + RESPONSE_OVERHEAD_BYTES
         self._responses[full_key] = CachedResponse(response, entry.node, name_of(self._api, entry.node), size)
         self._bytes += size
-        while self._bytes > RESPONSE_CACHE_BYTES_MAX:
+        while self._bytes > self._api.runtime.memory.response_cache_bytes:
             self._evict(next(iter(self._responses)))
 
     def _evict(self, full_key: FullKey) -> None:

@@ -40,6 +40,7 @@ DEFAULT_TIMEOUT_S = 5.0
 FIRST_START_WAIT_S = 10.0
 """How long to wait for a daemon to start if it has never run on this machine."""
 
+SIZE = r"(\d{1,20}(?:\.\d+)?)\s*(?:([kmgt])(i?b?)|b|bytes)?"
 NEGATIVE_NUMBER = re.compile(r"-\d+(\.\d+)?")
 
 
@@ -68,6 +69,19 @@ class Duration(NumberType):
                 f"{value!r} is not a duration; use a value such as 250ms, 5s, 10m or 24h", param, context
             )
         return duration_ms
+
+
+class Size(NumberType):
+    """The click type for a size such as `500MB` or `1.5GiB`, in bytes. As in coreutils, `M` means `MiB`."""
+
+    name = "size"
+
+    def convert(self, value: Any, param: click.Parameter | None, context: click.Context | None) -> int:
+        match = re.fullmatch(SIZE, str(value).strip().strip("'\"").lower())
+        if match is None:
+            self.fail(f"{value!r} is not a size; use a value such as 500KiB, 100MB or 1.5GiB", param, context)
+        number, prefix, suffix = match.groups()
+        return int(float(number) * (1000 if suffix == "b" else 1024) ** " kmgt".index(prefix or " "))
 
 
 @dataclass(frozen=True, slots=True)

@@ -29,6 +29,7 @@ from peernode.protocol.types import NodeId, node_text
 
 from ..limits import UNAUTHENTICATED_MAX
 from ..log import Log
+from ..memory_budget import budget_for
 from ..net.address import DEFAULT_PORT, join_address, resolve_address, scoped_host, split_address
 from ..net.listener import open_listener
 from ..net.local_addresses import WILDCARD_HOSTS, reaches_listener
@@ -94,7 +95,7 @@ def run_daemon(options: RunOptions) -> int:
                     reopened_http(options) as http,
                     answering_probes(http, "is repairing its database"),
                 ):
-                    done = repair_store(data_dir, error, time.time_ns() // 1_000_000)
+                    done = repair_store(data_dir, error, time.time_ns() // 1_000_000, options.memory_bytes)
             except StartError as failed:
                 error, done = failed, None
             if done is not None:
@@ -199,6 +200,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             certificate=certificate,
             network=Network(options.network),
             dead_after_s=(options.dead_after_ms or 0) / 1000,
+            memory=budget_for(options.memory_bytes),
         )
         setup.socket_group, setup.redis, setup.http, setup.dns = group, redis, http, dns
         setup.tags, setup.votes, setup.faults = tags, options.votes, faults

@@ -36,6 +36,7 @@ from ..frontends.remote_clients import serve_remote_client
 from ..frontends.socket.server import serve as serve_clients
 from ..limits import CLOSE_WAIT_S, FIRST_SYNC_S, NOT_READY_MAX_S, NOT_READY_S
 from ..log import Log
+from ..memory_budget import FULL_BUDGET, MemoryBudget
 from ..net.listener import PeerListener
 from ..net.server_certificate import ServerCertificate
 from ..net.tls import TlsContexts
@@ -50,6 +51,7 @@ from ..store.committer import CommitOutcome, Committer
 from ..store.reader import StoreReader
 from ..store.wal import StorageFull
 from ..store.writer import StoreWriter
+from ..system.memory import release_free_memory
 from ..version import VERSION
 from .advertise import follow_own_address
 from .console import notice_if_slow
@@ -88,6 +90,7 @@ class DaemonSetup:
     is_witness: bool = False
     network: Network = Network.LAN
     dead_after_s: float = 0.0
+    memory: MemoryBudget = FULL_BUDGET
     config: Config | None = None
     faults: FaultInjector | None = None
     on_moved: Callable[[str], None] | None = None
@@ -121,8 +124,10 @@ async def serve(
         answering_probes(setup.http, "is recovering, migrating or compacting its database"),
         notice_if_slow(f"the database is being opened and recovered; {KILL_IS_SAFE}"),
     ):
-        writer = StoreWriter(setup.data_dir.database, lambda what: log.event("store.migrated", what=what))
-    reader = StoreReader(setup.data_dir.database)
+        writer = StoreWriter(
+            setup.data_dir.database, lambda what: log.event("store.migrated", what=what), setup.memory
+        )
+    reader = StoreReader(setup.data_dir.database, setup.memory)
     startup = Startup(config_of(setup), setup.keys, setup.data_dir.location_id(), reader, writer, environment)
     contexts = TlsContexts(setup.data_dir.chain_file, setup.data_dir.key_file, root_pem(setup.data_dir))
     runtime: Runtime | None = None
@@ -147,7 +152,7 @@ async def serve(
         return read_only
 
     try:
-        checks = IntegrityChecker(setup.data_dir.database, environment)
+        checks = IntegrityChecker(setup.data_dir.database, environment, setup.memory)
         with answering_probes(setup.http, "is checking its database"):
             checks.check_at_startup()
         reader.on_corruption = checks.on_corrupt_row
@@ -166,6 +171,7 @@ async def serve(
             node = await wait_for_disk_space(startup, str(full), serve_reads, stop)
         if node is None:
             return False
+        release_free_memory()  # of the journal's replay and the integrity check
         async with trio.open_nursery() as nursery:
             runtime = Runtime(
                 node=node,
@@ -375,6 +381,7 @@ def config_of(setup: DaemonSetup) -> Config:
         requires_user=setup.requires_user,
         network=setup.network,
         dead_after_s=setup.dead_after_s,
+        caches=setup.memory.core_caches,
     )
     return (
         msgspec.structs.replace(config, is_witness=True, protocol_min=WITNESS_SINCE)

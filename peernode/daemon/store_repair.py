@@ -7,6 +7,7 @@ from sqlite3 import DatabaseError
 from peernode.protocol.replica.store import CorruptRow
 
 from ..log import Log
+from ..memory_budget import budget_for
 from ..runtime.data_dir import DataDir
 from ..runtime.data_loss_log import ROLLED_BACK, DataLossLog
 from ..runtime.integrity_checks import CheckFailed
@@ -41,18 +42,21 @@ def report_recovery(writer: StoreWriter, data_dir: DataDir, log: Log, wall_ms: i
         DataLossLog(data_dir, log).record(COUNTER_LOST, wall_ms)
 
 
-def repair_store(data_dir: DataDir, why: BaseException, wall_ms: int) -> str | None:
+def repair_store(
+    data_dir: DataDir, why: BaseException, wall_ms: int, target_bytes: int | None = None
+) -> str | None:
     """Rebuild the corrupt database, or else move it aside if other members can supply its data.
 
     Returns a description of what was done, or None if neither was possible. Raises `StartError` if the rebuild only
-    lacks disk space, which is no reason to abandon the data.
+    lacks disk space, which is no reason to abandon the data. `target_bytes` is the value of `run --memory`.
     """
+    cache_bytes = budget_for(target_bytes).check_cache_bytes
     try:
-        check(data_dir.database)
+        check(data_dir.database, cache_bytes=cache_bytes)
     except UnicodeDecodeError:  # SQLite's error message quotes a corrupt schema, which no rebuild can read
         is_rebuilt = False
     except (CorruptRow, DatabaseError):
-        is_rebuilt = _try_rebuild(data_dir, wall_ms)
+        is_rebuilt = _try_rebuild(data_dir, wall_ms, cache_bytes)
     else:
         if isinstance(why, CheckFailed):
             return f"the store was damaged ({why}), but later writes have replaced the damaged rows"
@@ -68,10 +72,10 @@ def repair_store(data_dir: DataDir, why: BaseException, wall_ms: int) -> str | N
     return f"the store is damaged ({why}) and was moved to {aside}: this node starts with an empty store"
 
 
-def _try_rebuild(data_dir: DataDir, wall_ms: int) -> bool:
+def _try_rebuild(data_dir: DataDir, wall_ms: int, cache_bytes: int) -> bool:
     losses: list[str] = []
     try:
-        is_whole = rebuild(data_dir.database, losses.append)
+        is_whole = rebuild(data_dir.database, losses.append, cache_bytes)
     except (CorruptRow, DatabaseError, OSError) as failed:
         if (
             getattr(failed, "sqlite_errorcode", None) in DISK_FULL_CODES

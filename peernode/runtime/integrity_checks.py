@@ -17,6 +17,7 @@ import trio
 from peernode.protocol.replica.store import CorruptRow
 
 from ..limits import CHECK_AT_START_BYTES_MAX, CHECK_REUSE_FACTOR, INTEGRITY_CHECK_INTERVAL_S
+from ..memory_budget import FULL_BUDGET, MemoryBudget
 from ..store.check import check
 from .time_and_random import Environment
 
@@ -39,8 +40,9 @@ def is_corruption(result: IntegrityResult) -> TypeGuard[CorruptRow | DatabaseErr
 class IntegrityChecker:
     """Runs integrity checks of the database in a worker thread, one at a time."""
 
-    def __init__(self, database: Path, environment: Environment) -> None:
+    def __init__(self, database: Path, environment: Environment, memory: MemoryBudget = FULL_BUDGET) -> None:
         self._database, self._environment = database, environment
+        self._cache_bytes = memory.check_cache_bytes
         self._callbacks: list[Callable[[IntegrityResult], None]] = []
         self._requested = trio.Event()
         self._missing_keys, self._cached_until_s = 0, -inf
@@ -68,7 +70,7 @@ class IntegrityChecker:
         """
         if self._database.stat().st_size > CHECK_AT_START_BYTES_MAX:
             self.request(force=True)
-        elif check(self._database):
+        elif check(self._database, cache_bytes=self._cache_bytes):
             self._report_damage()
 
     def request(self, on_result: Callable[[IntegrityResult], None] | None = None, *, force: bool) -> None:
@@ -118,7 +120,7 @@ class IntegrityChecker:
 
     async def _count_missing(self) -> int:
         return await trio.to_thread.run_sync(
-            check, self._database, lambda: self._is_stopped, abandon_on_cancel=True
+            check, self._database, lambda: self._is_stopped, self._cache_bytes, abandon_on_cancel=True
         )
 
     def _report_damage(self) -> None:

@@ -131,7 +131,7 @@ class Runtime:
         self.core, self.node = node, node.queries
         """`core` is the state machine that handles inputs. `node` is its query interface for all other code."""
         self.environment, self.log, self.reader, self._nursery = environment, log, reader, nursery
-        self.root_store = LocalStore(self, node, reader)
+        self.root_store, self.memory = LocalStore(self, node, reader), reader.memory
         self.committer: Committer | None = None
         self.integrity_checker: IntegrityChecker | None = None
         self.losses = DataLossLog(data_dir, log)
@@ -140,6 +140,7 @@ class Runtime:
             keys.node_id,
             lambda: self.node.time_ms(environment.now()),
             lambda: bool(self.node.root_store.unsynced_error),
+            self.memory.trace_bytes,
         )
         self.dialer = OutboundConnector(self, self.node, keys, contexts, environment, log)
         self.foreign_dials = ForeignDials(

@@ -44,7 +44,14 @@ class WriteTrace:
     and the history is full, nothing is recorded, because the following rows would evict it anyway.
     """
 
-    def __init__(self, node_id: NodeId, time_ms: Callable[[], int], is_joining: Callable[[], bool]) -> None:
+    def __init__(
+        self,
+        node_id: NodeId,
+        time_ms: Callable[[], int],
+        is_joining: Callable[[], bool],
+        bytes_max: int = TRACE_BYTES_MAX,
+    ) -> None:
+        self._bytes_max = bytes_max
         self._node_id, self._time_ms, self._is_joining = node_id, time_ms, is_joining
         self._batches: deque[tuple[int, TraceAction, bytes, NodeId | None]] = deque()
         self._bytes, self._is_full = 0, False
@@ -110,7 +117,7 @@ class WriteTrace:
         )
         self._batches.append((self._time_ms(), action, packed, peer))
         self._bytes += len(packed) + BATCH_OVERHEAD_BYTES
-        while self._bytes > TRACE_BYTES_MAX:
+        while self._bytes > self._bytes_max:
             at_ms, _, evicted, _ = self._batches.popleft()
             self.since_ms = max(self.since_ms, at_ms)
             self._bytes -= len(evicted) + BATCH_OVERHEAD_BYTES

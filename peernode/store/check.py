@@ -23,6 +23,7 @@ from peernode.protocol.replica.digests import StoreDigests
 from peernode.protocol.replica.replica import DIGESTS_META_KEY
 from peernode.protocol.replica.store import CorruptRow
 
+from ..limits import CHECK_CACHE_BYTES_MAX
 from .replicas import has_orphan_rows, read_replicas
 from .schema import (
     CHECKSUMMED_COLUMNS,
@@ -36,7 +37,6 @@ from .schema import (
 )
 from .tables import ROOT, scope_of, tables_of
 
-CACHE_KIB = 65_536
 STEPS_PER_CANCEL_CHECK = 1_000_000
 
 COUNT_KEYS = f"""SELECT count(*) FROM {{entries}} keyspace NOT IN ({",".join(map(str, sorted(INTERNAL_KEYSPACES)))})
@@ -53,7 +53,9 @@ It omits rows without an expiry whose `hlc` matches the timestamp in their value
 """
 
 
-def check(path: Path, is_cancelled: Callable[[], bool] = lambda: False) -> int:
+def check(
+    path: Path, is_cancelled: Callable[[], bool] = lambda: False, cache_bytes: int = CHECK_CACHE_BYTES_MAX
+) -> int:
     """Check the integrity of a database, and return how many keys it lacks compared with its stored counts.
 
     The check covers the root store and all shard replicas that are not dropped.
@@ -63,7 +65,7 @@ def check(path: Path, is_cancelled: Callable[[], bool] = lambda: False) -> int:
     """
     with closing(open_reader(path)) as connection:
         connection.set_progress_handler(is_cancelled, STEPS_PER_CANCEL_CHECK)
-        connection.execute(f"PRAGMA cache_size=-{CACHE_KIB}")
+        connection.execute(f"PRAGMA cache_size=-{cache_bytes >> 10}")
         connection.execute("BEGIN")
         check_structure(connection)
         stores = [ROOT]

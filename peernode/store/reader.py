@@ -12,6 +12,7 @@ from pathlib import Path
 
 from peernode.protocol.types import FullKey
 
+from ..memory_budget import FULL_BUDGET, MemoryBudget
 from .changes import Changes
 from .reads.cache import KEYSPACE_BITS
 from .reads.table_reader import SharedReadState, TableReader
@@ -21,8 +22,11 @@ from .tables import ROOT
 class StoreReader(TableReader):
     """The reader of the root store. It owns the connection, and `shard` returns the readers of shard replicas."""
 
-    def __init__(self, path: Path) -> None:
-        super().__init__(SharedReadState(path, self._report_corruption, self._report_slow_scans), ROOT)
+    def __init__(self, path: Path, memory: MemoryBudget = FULL_BUDGET) -> None:
+        super().__init__(
+            SharedReadState(path, memory, self._report_corruption, self._report_slow_scans), ROOT
+        )
+        self.memory = memory
         self.on_corruption: Callable[[], None] = lambda: None
         """Called for each newly found corrupt row of any store, since the real cause may be a corrupt index."""
         self.on_slow_scans: Callable[[], None] = lambda: None

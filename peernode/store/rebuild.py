@@ -35,6 +35,7 @@ from peernode.protocol.replica.replica import DIGESTS_META_KEY, HLC_META_KEY
 from peernode.protocol.replica.store import CorruptRow
 from peernode.protocol.sharding.replicas.supervisor import LAST_REPLICA_META_KEY
 
+from ..limits import CHECK_CACHE_BYTES_MAX
 from .check import check_structure
 from .journal.recovery import COMMITS_META_KEY, Recovery
 from .replicas import REPLICA_COLUMNS, has_orphan_rows, read_replicas, write_replica
@@ -72,7 +73,11 @@ REPLICAS_DAMAGED = (
 )
 
 
-def rebuild(path: Path, report_shard_loss: Callable[[str], None] = lambda text: None) -> bool:
+def rebuild(
+    path: Path,
+    report_shard_loss: Callable[[str], None] = lambda text: None,
+    cache_bytes: int = CHECK_CACHE_BYTES_MAX,
+) -> bool:
     """Salvage the database at `path` into a new file, which replaces it when it is next opened for writing.
 
     Return whether all metadata values and records of the root store were recovered. `report_shard_loss` is called
@@ -85,7 +90,7 @@ def rebuild(path: Path, report_shard_loss: Callable[[str], None] = lambda text: 
         with (
             closing(open_reader(path)) as old,
             closing(open_reader(path)) as lookup,
-            closing(open_new(temp_path, schema_of(old))) as new,
+            closing(open_new(temp_path, schema_of(old), cache_bytes)) as new,
         ):
             new.execute("BEGIN")
             if _copy_checksummed(old, new, ROOT_TABLES, "origin", {ROOT}):

@@ -29,7 +29,7 @@ from peernode.protocol.collections.layout import GROUP_BYTES, POSITION_BYTES
 from peernode.protocol.expiry_encoding import COUNTER_REFRESHES_MIN, DELETED_MS, TIME_MS_MAX, VERSIONED_RANGE
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 
-from ..limits import MIGRATION_SPARE_BYTES, WAL_BYTES_MAX
+from ..limits import MIGRATION_SPARE_BYTES, WAL_BYTES_MAX, WRITER_CACHE_BYTES_MAX
 from ..version import VERSION
 from .tables import ROOT
 from .wal_index import connect_writer
@@ -193,7 +193,9 @@ class WrongSchema(Exception):
         self.hint = hint
 
 
-def open_writer(path: Path, report: ReportProgress = lambda text: None) -> sqlite3.Connection:
+def open_writer(
+    path: Path, report: ReportProgress = lambda text: None, cache_bytes: int = WRITER_CACHE_BYTES_MAX
+) -> sqlite3.Connection:
     """Open the database's only writing connection, and migrate a schema from before the journal.
 
     The caller must `migrate` any other older schema, after it has replayed the journal.
@@ -214,7 +216,7 @@ def open_writer(path: Path, report: ReportProgress = lambda text: None) -> sqlit
         connection.execute(f"PRAGMA page_size={PAGE_BYTES}")
         _enable_wal(connection, path)
         connection.execute("PRAGMA synchronous=FULL")
-        connection.execute("PRAGMA cache_size=-16384")
+        connection.execute(f"PRAGMA cache_size=-{cache_bytes >> 10}")
         if schema_of(connection) < JOURNAL_SINCE or not is_outdated(connection):
             migrate(connection, path, report)
     except UnicodeDecodeError as error:  # SQLite's error message quotes a corrupt schema
@@ -226,7 +228,7 @@ def open_writer(path: Path, report: ReportProgress = lambda text: None) -> sqlit
     return connection
 
 
-def open_new(path: Path, old_schema: int) -> sqlite3.Connection:
+def open_new(path: Path, old_schema: int, cache_bytes: int) -> sqlite3.Connection:
     """Create a temporary database for a rebuild. It has no journal, and only `stage_rebuilt` syncs it.
 
     It keeps the old file's schema, so that the next start migrates the salvaged rows and those of the journal.
@@ -236,7 +238,7 @@ def open_new(path: Path, old_schema: int) -> sqlite3.Connection:
         f"page_size={PAGE_BYTES}",
         "journal_mode=OFF",
         "synchronous=OFF",
-        "cache_size=-65536",
+        f"cache_size=-{cache_bytes >> 10}",
         "secure_delete=ON",
     ):
         connection.execute(f"PRAGMA {setting}")

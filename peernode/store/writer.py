@@ -21,6 +21,7 @@ from peernode.protocol.core.effects import Stage
 from peernode.protocol.recovery.write_gate import RUN_META_KEY
 
 from ..limits import CHECK_AT_START_BYTES_MAX, DISK_FREE_BYTES_MIN, RESERVE_BELOW_BYTES
+from ..memory_budget import FULL_BUDGET, MemoryBudget
 from ..version import VERSION
 from .changes import Changes
 from .check import check
@@ -57,9 +58,11 @@ class StoreWriter:
     `append` may run in one thread while `write` runs in another. `CommitPipeline` decides when each is called.
     """
 
-    def __init__(self, path: Path, report: ReportProgress = lambda text: None) -> None:
-        self.path = path
-        self._connection = open_writer(path, report)
+    def __init__(
+        self, path: Path, report: ReportProgress = lambda text: None, memory: MemoryBudget = FULL_BUDGET
+    ) -> None:
+        self.path, self.memory = path, memory
+        self._connection = open_writer(path, report, memory.writer_cache_bytes)
         self.wal = Wal(self._connection, path)
         self._reserve = Reserve(path.parent)
         self.journal_files: list[JournalFile] = []
@@ -121,7 +124,7 @@ class StoreWriter:
     def _check_before_replay(self) -> None:
         """Raise if a small database is corrupt. A write through a corrupt index would leave two rows for one key."""
         if self.path.stat().st_size <= CHECK_AT_START_BYTES_MAX:
-            check(self.path)
+            check(self.path, cache_bytes=self.memory.check_cache_bytes)
 
     def _migrate(self, report: ReportProgress) -> None:
         """Replay the journal under the schema that wrote it, so that the migration and its backup have all rows."""

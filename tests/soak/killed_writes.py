@@ -87,9 +87,10 @@ def kill_during_writes(daemon: Daemon) -> None:
 
 def run_kills(daemons: Daemons, writes: int, kills: int, seed: int) -> None:
     """Spread `kills` evenly over `writes`. Raises `AssertionError` if a write is lost or a digest is wrong."""
-    prefix = patched(
-        f"{KEEPS_JOURNAL}pipeline.JOURNAL_SEGMENT_BYTES = {max(100_000, 20 * writes)}{LOGS_RECOUNT}"
+    small_segments = (
+        f"from peernode import limits; limits.JOURNAL_SEGMENT_BYTES = {max(100_000, 20 * writes)}"
     )
+    prefix = patched(KEEPS_JOURNAL + small_segments + LOGS_RECOUNT)
     daemon, load = daemons("a").start(prefix=prefix), MixedWrites(seed, max(BATCH_WRITES, writes // 5))
     for _ in range(kills):
         with daemon.connect(TIMEOUT_S) as client:

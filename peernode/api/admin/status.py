@@ -10,6 +10,7 @@ from peernode.protocol.types import node_text
 from ...method_table import METHOD_TABLE, TEST_ONLY_METHODS
 from ...responses import Clock, Health, Info, Status, StoreInfo
 from ...system import python_build
+from ...system.memory import resident_bytes
 from ...version import VERSION
 from ..api import Api
 from ..data.lock_defaults import tolerated_outage_ms
@@ -79,6 +80,8 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
             "sync_ms": round(api.runtime.disk.sync_s * 1000, 3),
             "disk_bytes": disk_bytes,
             "used_bytes": used_bytes,
+            "memory_bytes": resident_bytes(),
+            "memory_target_bytes": api.runtime.memory.target_bytes,
             "refused": {fault.value: count for fault, count in node.close_counts.items()},
             "refusing_seeds": api.runtime.dialer.refusing_seeds,
             "completeness": api.store.queries.completeness.name.lower(),

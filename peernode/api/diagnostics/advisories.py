@@ -13,8 +13,9 @@ from peernode.protocol.core.effects import MemberChanged
 from peernode.protocol.membership.table import GONE_STATES
 from peernode.protocol.types import NodeId
 
-from ...limits import CLIENTS_MAX, RESTART_LOOP_MIN, RESTARTS_APART_S
+from ...limits import CLIENTS_MAX, MEMORY_EXCESS_FACTOR, RESTART_LOOP_MIN, RESTARTS_APART_S
 from ...responses import NodeFinding
+from ...system.memory import resident_bytes
 from ..api import Api, FeatureState
 from ..connection_limit import RAISE_FILE_LIMIT_HINT, files_for_clients
 from .findings import warning
@@ -45,9 +46,10 @@ def register_listeners(api: Api) -> None:
 
 
 def advisory_findings(api: Api) -> Iterator[NodeFinding]:
-    """Yield warnings about restart loops, another cluster, poor links and a nearly exhausted connection limit."""
+    """Yield warnings about restart loops, another cluster, memory, poor links and too many connections."""
     yield from check_restarts(api)
     yield from check_ignored_profile(api)
+    yield from check_memory(api)
     # Only a warning: unauthenticated connections must not be able to make a working cluster unhealthy.
     dials = api.runtime.foreign_dials
     if not dials.is_alone() and (text := dials.describe()):
@@ -66,6 +68,18 @@ def advisory_findings(api: Api) -> Iterator[NodeFinding]:
         )
         more = f"; if that many are needed, {RAISE_FILE_LIMIT_HINT}" if capacity < CLIENTS_MAX else ""
         yield warning("clients", api.node.config.name, text, f"check why {limit.all.busiest_client()}{more}")
+
+
+def check_memory(api: Api) -> Iterator[NodeFinding]:
+    """Warn if the daemon is well above its memory target. It still works, so this must not make it unhealthy."""
+    used_bytes, target_bytes = resident_bytes() or 0, api.runtime.memory.target_bytes
+    if used_bytes > MEMORY_EXCESS_FACTOR * target_bytes:
+        text = f"the daemon uses {used_bytes >> 20} MiB of memory, but its target is {target_bytes >> 20} MiB"
+        remedy = (
+            "the target does not limit the TTL cache, the indexes of large collections or what clients hold: "
+            "use less of those, or allow more with `peernode run --memory SIZE`"
+        )
+        yield warning("memory", api.node.config.name, text, remedy)
 
 
 def check_ignored_profile(api: Api) -> Iterator[NodeFinding]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import re
 from pathlib import Path
 from typing import Any
 
@@ -30,7 +29,7 @@ from ..global_options import (
     CommandGroup,
     Context,
     Duration,
-    NumberType,
+    Size,
     WrapperCommand,
     client_command,
 )
@@ -40,20 +39,13 @@ from .doctor import EXIT_DEGRADED
 from .files_history import history, own_report, recover
 
 KEYSPACE = "files"
-SIZE = re.compile(r"(\d{1,20}(?:\.\d+)?)\s*(?:([kmgt])(i?b?)|b|bytes)?")
 
 
-class FileSize(NumberType):
-    """The click type for a file size such as `500MB` or `1.5GiB`. As in coreutils, `M` means `MiB`."""
-
-    name = "size"
+class FileSize(Size):
+    """The click type for the size of a synchronized file."""
 
     def convert(self, value: Any, param: click.Parameter | None, context: click.Context | None) -> int:
-        match = SIZE.fullmatch(str(value).strip().strip("'\"").lower())
-        if match is None:
-            self.fail(f"{value!r} is not a size; use a value such as 500KiB, 100MB or 1.5GiB", param, context)
-        number, prefix, suffix = match.groups()
-        size = int(float(number) * (1000 if suffix == "b" else 1024) ** " kmgt".index(prefix or " "))
+        size = super().convert(value, param, context)
         if not 0 < size <= SYNCED_FILE_BYTES_MAX:
             self.fail(
                 f"{value!r} is out of range; use 1 byte to {SYNCED_FILE_BYTES_MAX >> 30}GiB", param, context

@@ -9,11 +9,13 @@ import click
 
 from peernode.protocol.network_profile import DEAD_AFTER_MAX_S, DEAD_AFTER_MIN_S, Network
 
+from ...limits import MEMORY_BYTES_MIN
 from ...run_options import RunOptions
 from ...text.pasted_input import normalize_pasted
+from ...text.progress import size_text
 from .. import argument_parsers
 from ..formats import daemon_config, daemon_environment
-from ..global_options import JSON, OUTPUT, Context, Duration, client_command
+from ..global_options import JSON, OUTPUT, Context, Duration, Size, client_command
 from ..output import print_error
 
 
@@ -33,6 +35,20 @@ def check_dead_after(context: click.Context, parameter: click.Parameter, value: 
         )
         raise click.BadParameter(text, context, parameter)
     return value
+
+
+def check_memory(context: click.Context, parameter: click.Parameter, size: int | None) -> int | None:
+    if size is not None and size < MEMORY_BYTES_MIN:
+        text = (
+            f"{size_text(size)} is too little for a node; use at least {MEMORY_BYTES_MIN >> 20}MiB, "
+            "or omit it to follow the memory of the machine"
+        )
+        raise click.BadParameter(text, context, parameter)
+    if size is not None and size >= 1 << 60:
+        raise click.BadParameter(
+            "no machine has that much memory; use a size such as 1GiB", context, parameter
+        )
+    return size
 
 
 @click.command("run", cls=daemon_environment.EnvironmentCommand, params=[OUTPUT, JSON])
@@ -240,6 +256,15 @@ def check_dead_after(context: click.Context, parameter: click.Parameter, value: 
     metavar="T",
     callback=check_dead_after,
     help="The longest outage of this node that is not a death, from 2s to 24h. Default: that of --network.",
+)
+@click.option(
+    "--memory",
+    "memory_bytes",
+    type=Size(),
+    metavar="SIZE",
+    callback=check_memory,
+    help=f"The memory target from which all caches are sized, at least {MEMORY_BYTES_MIN >> 20}MiB. Default: a "
+    "quarter of the machine's memory, and at most half of the cgroup's limit.",
 )
 @click.option(
     "--cluster",

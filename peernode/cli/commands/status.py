@@ -62,6 +62,7 @@ def status(context: Context, of_all: bool) -> None:
         "markers": info.get("markers") or "",
         "written anew": info.get("written_anew") or "",
         "store": f"{info['store']}, {info['disk_bytes'] >> 20} MiB, {info['used_bytes'] >> 20} MiB in use",
+        "memory": memory_text(info.get("memory_bytes"), info.get("memory_target_bytes")),
         "disk sync": f"{info['sync_ms']:.1f} ms" if info.get("sync_ms") else "",
         "cluster": info["cluster_id"],
         "up": format_age(info["uptime_ms"]),
@@ -75,6 +76,11 @@ def status(context: Context, of_all: bool) -> None:
         "folder": info["data_dir"],
     }
     context.output.fields({name: value for name, value in fields.items() if value != ""})
+
+
+def memory_text(used_bytes: int | None, target_bytes: int | None) -> str:
+    used = f"{used_bytes >> 20} MiB, " if used_bytes else ""
+    return f"{used}target {target_bytes >> 20} MiB" if target_bytes else ""
 
 
 def clock_text(clock: Clock) -> str:

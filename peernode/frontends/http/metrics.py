@@ -87,6 +87,9 @@ def node_metrics(api: Api, status: Status, *, is_healthy: bool) -> Iterator[Metr
     yield gauge(
         "loop_lag_seconds", "Recent scheduling delay of the event loop.", status["loop_lag_ms"] / 1000
     )
+    yield gauge(
+        "memory_target_bytes", "The value of `run --memory`, or its default.", api.runtime.memory.target_bytes
+    )
     clock = status["clock"]
     yield gauge(
         "clock_correction_seconds", "Cluster time minus this machine's time.", clock["correction_ms"] / 1000

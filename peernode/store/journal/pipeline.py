@@ -26,7 +26,6 @@ from ...limits import (
     JOURNAL_RETRY_FACTOR,
     JOURNAL_RETRY_S,
     JOURNAL_ROW_BYTES,
-    JOURNAL_SEGMENT_BYTES,
     JOURNAL_SPACE_FACTOR,
     JOURNAL_THROTTLE_FACTOR,
 )
@@ -172,7 +171,7 @@ class CommitPipeline:
             return None
         if self._active is None and (free_bytes := self._free_bytes()) >= JOURNAL_FREE_BYTES_MIN:
             self._last_segment = number = self._last_segment + 1
-            capacity = min(JOURNAL_SEGMENT_BYTES, free_bytes // JOURNAL_SPACE_FACTOR)
+            capacity = min(self._writer.memory.journal_segment_bytes, free_bytes // JOURNAL_SPACE_FACTOR)
             file = self._writer.journal_files[number % 2]
             self._active = Segment(number, file, capacity, self._now_s() + JOURNAL_AGE_MAX_S)
         return self._active

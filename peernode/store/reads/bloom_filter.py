@@ -56,8 +56,9 @@ class KeyFilter:
         connection: sqlite3.Connection,
         tables: Tables = ROOT_TABLES,
         journaled_keys: Callable[[], Iterable[bytes]] = tuple,
+        bytes_max: int = KEY_FILTER_BYTES_MAX,
     ) -> None:
-        self._connection, self._journaled_keys = connection, journaled_keys
+        self._connection, self._journaled_keys, self._bytes_max = connection, journaled_keys, bytes_max
         columns = f"{tables.column}keyspace, key"
         self._next_keys = (
             f"SELECT {columns} FROM {tables.prefix}entry WHERE ({columns}) > ({tables.placeholder}?, ?) "
@@ -119,7 +120,7 @@ class KeyFilter:
         """
         if self._building is None:
             size = sizes(self._connection)[1] // STORE_BYTES_PER_FILTER_BYTE
-            self._building = BloomBits(min(max(size, KEY_FILTER_BYTES_MIN), KEY_FILTER_BYTES_MAX))
+            self._building = BloomBits(min(max(size, KEY_FILTER_BYTES_MIN), self._bytes_max))
             self._building.add(self._journaled_keys())
             self._last_keys = []
         full_keys = self._connection.execute(

@@ -27,7 +27,8 @@ from peernode.protocol.replica.seq_ranges import NO_COVERAGE, Coverage, decode_r
 from peernode.protocol.replica.store import CorruptRow, Origin
 from peernode.protocol.types import FullKey, NodeId
 
-from ...limits import CACHE_BYTES_MAX, CORRUPT_KEYS_MAX, MISSING_MAX
+from ...limits import CORRUPT_KEYS_MAX
+from ...memory_budget import MemoryBudget
 from ..changes import KeyspaceChanges, StoreChanges
 from ..journal.indexes import BY_DOT, BY_EXPIRY, BY_KEY, MEMBERS, PRESENT, TOMBSTONES, Position
 from ..journal.overlay import Overlay, interleave
@@ -65,16 +66,21 @@ class SharedReadState:
     """What the readers of all stores of a node share, so that memory does not grow with the number of replicas."""
 
     def __init__(
-        self, path: Path, on_corruption: Callable[[], None], on_slow_scans: Callable[[], None]
+        self,
+        path: Path,
+        memory: MemoryBudget,
+        on_corruption: Callable[[], None],
+        on_slow_scans: Callable[[], None],
     ) -> None:
         self.connection = open_reader(path)
-        self.cache = EntryCache(CACHE_BYTES_MAX)
+        self.cache = EntryCache(memory.entry_cache_bytes)
         self.filters = {
-            it: KeyFilter(self.connection, it, partial(self._journaled_keys, it))
+            it: KeyFilter(self.connection, it, partial(self._journaled_keys, it), memory.key_filter_bytes)
             for it in (ROOT_TABLES, SHARD_TABLES)
         }
         self.missing: set[tuple[int, bytes]] = set()
         """A negative cache of keys that were looked up and have no row, with their cache namespaces."""
+        self.missing_max = memory.missing_keys
         self.shards: dict[int, TableReader] = {}
         self.overlays: dict[int, Overlay] = {}
         self.on_corruption, self.on_slow_scans = on_corruption, on_slow_scans
@@ -154,7 +160,7 @@ class TableReader:
         return [*map(found.get, keys, entries)]
 
     def _record_missing(self, namespace: int, key: bytes) -> None:
-        if len(self._missing) == MISSING_MAX:
+        if len(self._missing) == self._shared.missing_max:
             self._missing.clear()
         self._missing.add((namespace, key))
         self._filter.record_miss()

@@ -12,7 +12,7 @@ from ..harness.daemons import Daemon, Daemons, cut, environment
 from ..harness.patched_daemon import patched
 from ..harness.wrong_clock import Clock
 
-SMALL_TRACE_BUFFER = "from peernode.runtime import write_trace as trail; trail.TRACE_BYTES_MAX = 2000"
+SMALL_TRACE_BUFFER = "from peernode import limits; limits.TRACE_BYTES_MAX = 2000"
 KEEPS_FEW_LINES = "from peernode import log; log.LOG_LINES_KEPT = 3"
 CLOCK_SKEW_MS = 250
 """The allowed difference between two nodes' estimates of the cluster time."""

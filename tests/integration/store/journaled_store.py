@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from peernode.memory_budget import FULL_BUDGET
 from peernode.protocol.core.effects import Stage
 from peernode.store.changes import Changes
 from peernode.store.journal.files import journal_paths
@@ -13,14 +14,14 @@ from ...sim.stepped_worker import SteppedWorker
 
 
 class JournaledStore:
-    def __init__(self, path):
-        self.path, self.now_s, self.stalls = path, 0.0, []
+    def __init__(self, path, memory=FULL_BUDGET):
+        self.path, self.memory, self.now_s, self.stalls = path, memory, 0.0, []
         self.open()
 
     def open(self):
         self.writer, self.reader, self.worker = (
-            StoreWriter(self.path),
-            StoreReader(self.path),
+            StoreWriter(self.path, memory=self.memory),
+            StoreReader(self.path, self.memory),
             SteppedWorker(),
         )
         self.writer.apply([])

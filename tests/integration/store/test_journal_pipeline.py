@@ -8,8 +8,10 @@ from queue import SimpleQueue
 from threading import Event
 
 import pytest
+from msgspec.structs import replace
 
 from peernode.limits import JOURNAL_AGE_MAX_S, JOURNAL_FILL_MAX, JOURNAL_RETRY_S, JOURNAL_ROW_BYTES
+from peernode.memory_budget import FULL_BUDGET
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import Entry, PurgeReplica, ReplicaRow, ShardRows
 from peernode.store.committer import CommitDurable, JournalApplied, ThreadCommitter
@@ -27,9 +29,9 @@ LARGE = b"v" * 20_000
 
 
 @pytest.fixture
-def store(tmp_path, monkeypatch):
-    monkeypatch.setattr(pipeline, "JOURNAL_SEGMENT_BYTES", CAPACITY)
-    with closing(JournaledStore(tmp_path / "store.sqlite")) as store:
+def store(tmp_path):
+    memory = replace(FULL_BUDGET, journal_segment_bytes=CAPACITY)
+    with closing(JournaledStore(tmp_path / "store.sqlite", memory)) as store:
         yield store
 
 

@@ -8,9 +8,11 @@ from random import Random
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from peernode.daemon.store_thread import StoreThread
 from peernode.limits import JOURNAL_AGE_MAX_S
+from peernode.memory_budget import FULL_BUDGET
 from peernode.protocol.collections.layout import GROUP_BYTES
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.core.rows import DroppedRow, Entry, HeadRow, MetaRow, RecordRow, ReplicaRow, ShardRows
@@ -29,7 +31,6 @@ from peernode.store.committer import JournalApplied
 from peernode.store.journal import indexes
 from peernode.store.journal.overlay import Overlay
 from peernode.store.reader import StoreReader
-from peernode.store.reads import table_reader
 from peernode.store.writer import StoreWriter
 
 from ...waiting import wait_until
@@ -107,9 +108,12 @@ def read_all(store, random):
     ]
 
 
-def compare_with_sqlite(directory, seed):
+def compare_with_sqlite(directory, seed, memory=FULL_BUDGET):
     random, seqs = Random(seed), count(1)
-    with closing(JournaledStore(directory / "a")) as store, closing(JournaledStore(directory / "b")) as plain:
+    with (
+        closing(JournaledStore(directory / "a", memory)) as store,
+        closing(JournaledStore(directory / "b", memory)) as plain,
+    ):
         for step in range(80):
             rows = (
                 *random_rows(random, seqs),
@@ -136,9 +140,8 @@ def compare_with_sqlite(directory, seed):
 @pytest.mark.parametrize(("seed", "divisor"), [(1, 0), (2, 3), (3, indexes.RESORT_DIVISOR)])
 def test_journaled_rows_read_like_stored_ones(tmp_path, monkeypatch, seed, divisor):
     """Every query agrees with a store without a journal, while segments are sealed, applied and replayed."""
-    monkeypatch.setattr(table_reader, "CACHE_BYTES_MAX", 1)
     monkeypatch.setattr(indexes, "RESORT_DIVISOR", divisor)
-    compare_with_sqlite(tmp_path, seed)
+    compare_with_sqlite(tmp_path, seed, replace(FULL_BUDGET, entry_cache_bytes=1))
 
 
 def test_the_comparison_catches_a_layer_that_is_released_early(tmp_path, monkeypatch):

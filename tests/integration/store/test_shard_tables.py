@@ -13,7 +13,9 @@ from zlib import crc32
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
+from peernode.memory_budget import FULL_BUDGET
 from peernode.protocol.antientropy.pull_session import RESUME_META_KEY
 from peernode.protocol.collections.layout import GROUP_BYTES
 from peernode.protocol.core.effects import Stage
@@ -38,7 +40,6 @@ from peernode.store.changes import Changes
 from peernode.store.check import check
 from peernode.store.committer import CommitOutcome, ThreadCommitter
 from peernode.store.reader import StoreReader
-from peernode.store.reads import table_reader
 from peernode.store.rebuild import REPLICAS_DAMAGED, REPLICAS_LOST, rebuild
 from peernode.store.writer import StorageFull, StoreWriter
 from tests.sim.cluster.fakes import Disk
@@ -57,8 +58,8 @@ class Database:
         self.path = path
         self.open()
 
-    def open(self) -> None:
-        self.writer, self.reader = StoreWriter(self.path), StoreReader(self.path)
+    def open(self, memory=FULL_BUDGET) -> None:
+        self.writer, self.reader = StoreWriter(self.path), StoreReader(self.path, memory)
         self.execute = self.writer._connection.execute
         self.execute("PRAGMA secure_delete=OFF")  # the default depends on how SQLite was built
 
@@ -200,13 +201,10 @@ def test_deleting_rows_does_not_scan_the_replica(database: Database, count: int)
     assert len(steps) < 10 + 3 * count
 
 
-def test_statements_and_memory_do_not_grow_with_replicas(
-    database: Database, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_statements_and_memory_do_not_grow_with_replicas(database: Database) -> None:
     """A commit to 1,024 replicas takes a few statements, and their entries share one bounded cache."""
-    monkeypatch.setattr(table_reader, "CACHE_BYTES_MAX", 100_000)
     database.close()
-    database.open()
+    database.open(replace(FULL_BUDGET, entry_cache_bytes=100_000))
     statements: list[str] = []
     database.writer._connection.set_trace_callback(statements.append)
     database.commit(*(ShardRows(it, (*SAMPLE, entry(b"k", b"%01000d" % it))) for it in range(1, 1025)))

@@ -23,8 +23,10 @@ from pathlib import Path
 from random import Random
 
 import msgspec
+from msgspec.structs import replace
 
 from peernode.limits import JOURNAL_RETRY_S
+from peernode.memory_budget import FULL_BUDGET
 from peernode.protocol.core.effects import Stage
 from peernode.store.committer import CommitDurable, CommitGroup
 from peernode.store.journal import pipeline
@@ -170,6 +172,7 @@ class Session:
         self._case, self._number = case, number
         self._ack_fd = os.open(directory / ACKNOWLEDGED, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
         self._writer = STORES[case.store](directory / STORE / DATABASE)
+        self._writer.memory = replace(FULL_BUDGET, journal_segment_bytes=SEGMENT_BYTES)
         self._reader = StoreReader(directory / STORE / DATABASE)
         self._reader.on_durable(self._writer.recovery.changes, 1)
         self._random, self._worker = Random(f"{case.seed}/schedule/{number}"), SteppedWorker()
@@ -227,7 +230,6 @@ class Session:
 
 def run_process(case: Case, number: int, directory: Path) -> int:
     """Execute process run `number` of `case`, and return the exit code."""
-    pipeline.JOURNAL_SEGMENT_BYTES = SEGMENT_BYTES
     try:
         Session(case, number, directory).run()
     except (sqlite3.Error, OSError) as error:

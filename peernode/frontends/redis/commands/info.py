@@ -9,7 +9,8 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.protocol.types import node_text
 
 from ....api.diagnostics.metrics import RedisCounts
-from ....limits import CACHE_BYTES_MAX, CLIENTS_MAX
+from ....limits import CLIENTS_MAX
+from ....system.memory import resident_bytes
 from ..globs import compile_glob
 from ..keyspace_events import normalize_event_flags
 from ..resp.encoder import EMPTY_ARRAY, OK, REDIS_VERSION, ZERO, CommandError, array, bulk
@@ -100,11 +101,13 @@ def clients(session: RedisSession) -> dict[str, object]:
 
 
 def memory(session: RedisSession) -> dict[str, object]:
-    used_bytes = session.context.api.runtime.store_bytes()[1]
+    runtime = session.context.api.runtime
+    used_bytes = runtime.store_bytes()[1]
     return {
         "used_memory": used_bytes,
         "used_memory_dataset": used_bytes,
-        "maxmemory": CACHE_BYTES_MAX,
+        **({"used_memory_rss": rss_bytes} if (rss_bytes := resident_bytes()) else {}),
+        "maxmemory": runtime.memory.target_bytes,
         "maxmemory_policy": "noeviction",
         "lazyfree_pending_objects": 0,
     }
