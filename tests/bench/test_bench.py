@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from . import application_mix
 from .__main__ import MEASURES
 from .driver import BadResponse, Connection
 from .measurements import Bench
@@ -31,6 +32,16 @@ def test_every_measure_runs(name: str, tmp_path: Path) -> None:
         for row in table.rows.values():
             assert row.values.keys() == cells
             assert all(value > 0 for values in row.values.values() for value in values), row
+
+
+def test_application_mix_runs(tmp_path: Path) -> None:
+    """The application mix measures every installed server, and they give the same replies to all of its loads."""
+    servers = kinds(None)
+
+    table = application_mix.measure(servers, tmp_path, ["mix"], nodes=1, rounds=1, commands=100)
+
+    (row,) = table.rows.values()
+    assert all(row.values["us", kind.name][0] > 0 for kind in servers)
 
 
 @pytest.fixture
