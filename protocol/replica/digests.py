@@ -143,6 +143,9 @@ class StoreDigests:
     `gc_keyspaces` are the keyspaces with tombstone GC enabled. Call `invalidate_row_digest` when one is added.
     """
 
+    skips_replaced = True
+    """Whether an entry that is replaced before it is hashed stays unhashed. Tests turn it off to compare digests."""
+
     def __init__(
         self,
         stored: bytes | None,
@@ -357,8 +360,11 @@ class StoreDigests:
 
     def hash_pending(self) -> None:
         """Hash the entries queued in `added` and `removed`, and update the staged totals."""
+        added, removed = self.added, self.removed
+        if len(added) > 1 and removed and self.skips_replaced:
+            added, removed = _net_changes(added, removed)
         if self.added or self.removed:
-            self._in_flight[-1] += self._apply_changes(self.added, self.removed)
+            self._in_flight[-1] += self._apply_changes(added, removed)
             self.added, self.removed = [], []
 
     def _reevaluate(self, expiring: Iterable[Entry], count_max: int, swept_ms: int, as_of_ms: int) -> int:
@@ -465,6 +471,18 @@ class StoreDigests:
         keys, row_digest = sum(key_counts.values()), sum(groups.values())
         change = DigestTotals(row_digest + content_offset, keys, row_digest, keys + dead_keys)
         return DigestDelta(change, key_counts, groups, content_expiry_ms, row_expiry_ms)
+
+
+def _net_changes(added: list[Entry], removed: list[Entry]) -> tuple[list[Entry], list[Entry]]:
+    """Omit the entries that are both added and removed, as most writes of a busy counter are.
+
+    Entries with an expiry stay, because they limit the expiry sweep (see `DigestDelta`).
+    """
+    by_id = dict(zip(map(id, added), added, strict=True))
+    if len(by_id) < len(added):  # a rollback has added an entry again
+        return added, removed
+    removed = [it for it in removed if it.expires_ms or by_id.pop(id(it), None) is None]
+    return list(by_id.values()), removed
 
 
 class Subtotals:
