@@ -45,7 +45,21 @@ from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestError
 from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.identity.keys import Ed25519Keys
-from peernode.protocol.inputs import Durable, Input, LinkDown, LinkUp, PersistFailed, Received, Tick
+from peernode.protocol.inputs import (
+    Durable,
+    ExpireCollection,
+    Increment,
+    Input,
+    LinkDown,
+    LinkUp,
+    PersistFailed,
+    Received,
+    SetExpiry,
+    Tick,
+    WaitUntilDurable,
+    WriteKeys,
+    WriteMembers,
+)
 from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled, InstallCertificates
 from peernode.protocol.membership.detector.evidence import TcpAckState
@@ -101,6 +115,9 @@ Notification = (
 """The effects that `Runtime.subscribe` can deliver."""
 N = TypeVar("N", bound=Notification)
 
+PLAIN_WRITES = frozenset((WriteKeys, WriteMembers, Increment, SetExpiry, ExpireCollection, WaitUntilDurable))
+"""The inputs that set no timer which matters before their commit has ended."""
+
 LAG_DECAY = 0.9
 """The factor by which the reported event loop lag decays per tick, or per heartbeat interval if ticks are rarer."""
 
@@ -115,6 +132,12 @@ class Halted(Exception):
 
 class Runtime:
     """Connects a node's core to the network, the disk and clients. `nursery` runs its links and dials."""
+
+    defers_deadline = True
+    """Whether a turn of only `PLAIN_WRITES` leaves reading the core's deadline to the turn that ends its commit.
+
+    Reading it is a tenth of a lone write's work. Tests turn this off to compare the results.
+    """
 
     def __init__(
         self,
@@ -192,6 +215,8 @@ class Runtime:
         self._pending_inputs: deque[Input] = deque()
         """Inputs that were dispatched while the runtime was busy. The core handles them next."""
         self._stages: list[Stage] = []
+        self._has_only_plain_writes = True
+        """Whether all inputs since the last turn ended are `PLAIN_WRITES`."""
         self._to_flush: dict[Link, None] = {}
         self._sleep = trio.CancelScope()
         self._last_link_id = 0
@@ -227,6 +252,8 @@ class Runtime:
 
     def dispatch(self, input_: Input) -> None:
         """Pass an input to the core, and perform its effects: immediately, or when the open batch ends."""
+        if type(input_) not in PLAIN_WRITES:
+            self._has_only_plain_writes = False
         if self._is_busy:
             self._pending_inputs.append(input_)
             return
@@ -304,8 +331,11 @@ class Runtime:
         for stage in self._stages:
             self.disk.on_submitted(stage.commit_number)
             self.committer.submit(stage)
-        self._stages.clear()
+        can_defer = self._stages and self._has_only_plain_writes and self.defers_deadline
+        self._stages, self._has_only_plain_writes = [], True
         self.flush_clients()
+        if can_defer:
+            return
         deadline_s, wake_s = self.core.deadline_s, self._sleep.deadline
         # A wake-up that is already due stays, because the event loop's lag is measured from it.
         if deadline_s < wake_s or turn.now.mono_s < wake_s < deadline_s:
