@@ -206,7 +206,8 @@ class WriteMembers(Input, frozen=True):
     Each change is (name, value, expires_ms), and a value of None removes the member. `replace` deletes the key
     first. A `deadline_ms` other than 0 also sets the key's TTL. Without changes, the request only repairs the key's
     entry. With `is_refresh`, existing members keep their values and timestamps and get only the new `expires_ms`,
-    and other members are skipped.
+    and other members are skipped. With `counts_new`, the answer is a `CountResult` of the members that did not exist,
+    so a corrupt member is an error instead of being overwritten.
     """
 
     ref: object
@@ -217,6 +218,7 @@ class WriteMembers(Input, frozen=True):
     replace: bool = False
     deadline_ms: int = 0
     is_refresh: bool = False
+    counts_new: bool = False
 
 
 class ExpireCollection(Input, frozen=True):
@@ -245,7 +247,8 @@ class Resolve(Input, frozen=True):
 class Increment(Input, frozen=True):
     """Add to a counter. Answered by `CountResult` or `RequestError`. A repeated request adds again.
 
-    `ttl_ms` sets a TTL only if the counter has none.
+    `ttl_ms` sets a TTL only if the counter has none. With `existing_below`, the answer is `KeyAbsent` unless the
+    key is a live counter, and its old value, `by` and its new value are all below that in magnitude.
     """
 
     ref: object
@@ -253,6 +256,7 @@ class Increment(Input, frozen=True):
     key: bytes
     by: int = 1
     ttl_ms: int | None = None
+    existing_below: int = 0
 
 
 class PutMany(Input, frozen=True):

@@ -28,7 +28,7 @@ class Written(Outcome, frozen=True):
 
 
 class CountResult(Outcome, frozen=True):
-    """A counter's new value as this node sees it or, for `WaitForReplicas`, the number of up-to-date peers."""
+    """A counter's new value as this node sees it, a number of new members, or a number of up-to-date peers."""
 
     number: int
 

@@ -297,6 +297,12 @@ class StoreQueries:
         return self._store.replica.unsynced_error
 
     @property
+    def may_lack_keys(self) -> bool:
+        """Whether this store is waiting for its first sync, or has lost keys."""
+        replica = self._store.replica
+        return bool(replica.unsynced_error or replica.keyspaces.unsynced_error or replica.lost_keys.keys)
+
+    @property
     def is_catching_up(self) -> bool:
         """Whether a sync session to pull entries from a linked peer is queued or in progress."""
         return self._store.sync_receiver.is_catching_up

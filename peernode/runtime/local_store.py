@@ -11,6 +11,7 @@ from typing import Protocol
 
 import msgspec
 
+from peernode.protocol.core.effects import Reply
 from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import Outcome
 from peernode.protocol.inputs import Barrier, Input, WaitForReplicas, WaitUntilDurable
@@ -70,6 +71,22 @@ class LocalStore:
             request = _without_rejection(input_) if isinstance(input_, WaitForReplicas) else input_
             input_ = ShardInput(self._replica.shard, request)
         self._owner.dispatch(input_)
+
+    def execute(self, request: Input) -> Outcome:
+        """Handle a write within the open batch, and return its response instead of sending it after the commit.
+
+        The caller must wait for the commit before it reveals the response.
+        """
+        turn = self._open_turn()
+        self._components.startup_queue.bypass_for_turn(turn)
+        reply_count = len(turn.after_commit)
+        self.dispatch(request)
+        if self.is_shard and len(turn.after_commit) == reply_count:
+            return NOT_HERE
+        (reply,) = turn.after_commit[reply_count:]
+        del turn.after_commit[-1]
+        assert isinstance(reply, Reply)
+        return reply.outcome
 
     def count_keys(self, keyspace: int, time_ms: int, excluded: list[bytes]) -> tuple[int, int]:
         """Return (keys live at `time_ms`, those of them with an expiry) for a keyspace, ignoring `excluded`."""

@@ -49,7 +49,7 @@ from .layout import (
     row_kind,
     written_of,
 )
-from .packed import unpack
+from .packed import packed_kind, unpack
 from .reader import POSITION_MAX, CollectionReader, bounds_of
 
 ROW_ERRORS = (CorruptRow, MalformedRow)
@@ -80,6 +80,8 @@ class CachedView:
         "retry_ms",
         "serial",
         "ttl_row",
+        "valid_from_ms",
+        "valid_until_ms",
         "witnesses",
     )
 
@@ -92,6 +94,8 @@ class CachedView:
         self.floor = self.effective_floor = self.deadline_ms = 0
         self.kind: CollectionKind | None = None
         self.is_packed = False
+        self.valid_from_ms = self.valid_until_ms = 0
+        """The times between which the view needs no update, as long as the key has the same `entry`."""
         self.probed_ms = NEVER_MS
         """When `kind` was last read from the rows.
 
@@ -135,6 +139,9 @@ class CollectionCache(Component):
     Lookups include staged rows, and raise one of `ROW_ERRORS` or `MalformedValue` if a collection cannot be read.
     """
 
+    skips_updates = True
+    """Whether a lookup returns a view at once if nothing in it can have changed. Tests turn it off to compare."""
+
     def __init__(self, reader: CollectionReader, replica: Replica) -> None:
         self._reader, self._replica = reader, replica
         self._pool = pool = replica.memory.pool(ViewPool, self._release)
@@ -151,11 +158,19 @@ class CollectionCache(Component):
         """Return the up-to-date view of a key, creating the view if it is not cached."""
         if self._replica.staging.changed_members:
             self._apply_changes()
-        entry, prefix = self._reader.entry(full_key), prefix_of(full_key)
+        entry, prefix = self._replica.newest_intact(full_key), prefix_of(full_key)
         view = cached = self._views.get(prefix)
         if view is not None and view.owner is not self:
             self._discard(view)
             view = cached = None
+        elif (
+            view is not None
+            and view.entry is entry
+            and view.valid_from_ms <= time_ms < view.valid_until_ms
+            and not self._replica.retractions.has_any
+        ):
+            self._views.move_to_end(prefix)
+            return view
         if view is None:
             view = self._views[prefix] = CachedView(prefix, next(self._serials), self)
         else:
@@ -182,6 +197,7 @@ class CollectionCache(Component):
             return view.index
         if time_ms < view.retry_ms:
             raise IndexTooLarge
+        view.valid_until_ms = 0
         try:
             self._load_slice(view, time_ms, rows_max)
         except ROW_ERRORS:
@@ -224,6 +240,7 @@ class CollectionCache(Component):
     # Lookups
 
     def _update(self, view: CachedView, entry: Entry | None, time_ms: int) -> None:
+        view.valid_until_ms = 0
         if view.index is not None and time_ms < view.index.expired_ms:  # the clock moved backwards
             view.index = None
         if (kind := self._reader.packed_kind(entry, time_ms)) is not None:
@@ -242,6 +259,10 @@ class CollectionCache(Component):
             self._probe(view, time_ms)
         if view.index is not None:
             view.index.expire(time_ms)
+        # Neither a hidden packed value nor a retracted entry needs to stay so.
+        is_steady = not (self._replica.retractions.has_any or (entry and packed_kind(entry.value)))
+        if is_steady and self.skips_updates:
+            view.valid_from_ms, view.valid_until_ms = time_ms, _next_expiry_ms(view)
 
     def _update_packed(self, view: CachedView, entry: Entry, kind: CollectionKind, time_ms: int) -> None:
         if view.index is None or not view.is_packed or view.entry != entry:
@@ -296,7 +317,7 @@ class CollectionCache(Component):
             view = self._views.get(key[:PREFIX_BYTES])
             if view is not None and view.owner is self and not view.is_packed:
                 try:
-                    self._apply(view, key, self._reader.entry((MEMBERS_KEYSPACE, key)))
+                    self._apply(view, key, self._replica.newest_intact((MEMBERS_KEYSPACE, key)))
                 except ROW_ERRORS:  # the next lookup reports the error
                     self._discard(view)
                 else:
@@ -306,6 +327,7 @@ class CollectionCache(Component):
         is_swept = row is not None and row.value is None and 0 < row.refreshed_hlc <= view.floor
         if not is_swept:
             view.serial = next(self._serials)
+        valid_until_ms, view.valid_until_ms = view.valid_until_ms, 0
         if (kind := row_kind(key)) is None:
             view.ttl_row = self._reader.ttl_row(view.prefix, view.floor)
         elif row is None or written_of(row) <= view.effective_floor:
@@ -316,6 +338,7 @@ class CollectionCache(Component):
             view.kind, view.witnesses, view.index, view.retry_ms = kind, {key: row.expires_ms}, None, 0
             view.latest = None
         elif kind is view.kind:
+            view.valid_until_ms = min(valid_until_ms, row.expires_ms or NEVER_MS)
             if view.latest is not None:
                 view.latest = max(view.latest, (written_of(row), key))
             if key in view.witnesses or len(view.witnesses) < PROOF_ROWS_MAX:
@@ -404,6 +427,13 @@ def _has_witness(view: CachedView, time_ms: int) -> bool:
             view.witnesses[key] = expires_ms
             return True
     return False
+
+
+def _next_expiry_ms(view: CachedView) -> int:
+    """Return when the collection, the witness that `_has_witness` would try first, or an indexed member expires."""
+    witness_ms = next(reversed(view.witnesses.values()), 0)
+    member_ms = 0 if view.index is None else view.index.next_expiry_ms
+    return min(view.deadline_ms or NEVER_MS, witness_ms or NEVER_MS, member_ms or NEVER_MS)
 
 
 def _add_to_index(index: MemberIndex, row: Entry) -> None:

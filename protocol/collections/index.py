@@ -118,6 +118,11 @@ class MemberIndex:
         """An estimate of the memory that the members take."""
         return self.size_bytes + len(self.by_hash) * self._member_bytes
 
+    @property
+    def next_expiry_ms(self) -> int:
+        """A time before which no member expires, or 0 if none ever does."""
+        return self._expiries[0][0] if self._expiries else 0
+
     def put(self, name_hash: bytes, member: CollectionMember) -> None:
         """Add or replace a member. Raises MalformedRow if the score of a sorted set's member is not a number."""
         replaced = self.by_hash.get(name_hash)

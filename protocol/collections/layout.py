@@ -20,6 +20,7 @@ position at which the member was first added. A hash field's TTL is the `expires
 from __future__ import annotations
 
 from enum import IntEnum
+from functools import lru_cache
 from hashlib import blake2b
 from struct import Struct
 
@@ -43,9 +44,14 @@ POSITION_BYTES = TIMESTAMP_BYTES + 10
 The store sorts a collection's rows of one kind by position.
 """
 
+PREFIXES_CACHED_MAX = 256
+"""A command and its commit need the prefix of their key several times, and hashing it is slow."""
+
 _MEMBER = Struct(">Q10sHI")
 _TTL = Struct(">QQQ")
 _ORDER = Struct(">QH")
+_name_hasher = blake2b(digest_size=16, person=b"pn/member")
+_to_int = int.from_bytes  # big-endian
 
 
 class CollectionKind(IntEnum):
@@ -86,6 +92,7 @@ def is_header(entry: Entry) -> bool:
     return header_kind(entry.value) is not None
 
 
+@lru_cache(PREFIXES_CACHED_MAX)
 def prefix_of(full_key: FullKey) -> bytes:
     """Return the key prefix shared by all rows of a collection."""
     return (
@@ -100,11 +107,13 @@ def group_of(prefix: bytes, kind: CollectionKind) -> bytes:
 
 
 def name_hash(name: bytes) -> bytes:
-    return blake2b(name, digest_size=16, person=b"pn/member").digest()
+    hasher = _name_hasher.copy()  # copying costs half as much as creating a hasher
+    hasher.update(name)
+    return hasher.digest()
 
 
 def member_key(prefix: bytes, kind: CollectionKind, name: bytes) -> bytes:
-    return group_of(prefix, kind) + name_hash(name)
+    return b"%b%c%b" % (prefix, kind, name_hash(name))
 
 
 def ttl_key(prefix: bytes) -> bytes:
@@ -139,6 +148,12 @@ def decode_member(row: Entry) -> CollectionMember:
     return CollectionMember(value[start:end], value[end:], row.expires_ms, order)
 
 
+def order_in(row: Entry) -> bytes | None:
+    """Return the insertion order stored in a member row, or None if the row is too short to have one."""
+    value = row.value or b""
+    return value[TIMESTAMP_BYTES:POSITION_BYTES] if len(value) >= _MEMBER.size else None
+
+
 def encode_ttl(written: int, key: bytes, deadline_ms: int, timestamp: int) -> bytes:
     return _TTL.pack(written, deadline_ms, timestamp) + key
 
@@ -170,7 +185,7 @@ def written_of(row: Entry) -> int:
 
     This timestamp decides whether a delete of the whole collection applies to the row.
     """
-    return int.from_bytes((row.value or b"")[:TIMESTAMP_BYTES], "big")
+    return _to_int((row.value or b"")[:TIMESTAMP_BYTES])
 
 
 def added_at(row: Entry) -> int:

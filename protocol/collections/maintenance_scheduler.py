@@ -104,6 +104,8 @@ class RepairQueue(Component, MergeObserver):
         self._next_step_s = inf
         self.needs_scan = True
         """Whether the store must be scanned, because a key that needs repair may be missing from the queues."""
+        self.is_scanning = False
+        """Whether the scan that `needs_scan` asked for is still running."""
 
     @property
     def deadline_s(self) -> float:
@@ -121,6 +123,10 @@ class RepairQueue(Component, MergeObserver):
     def is_queued(self, full_key: FullKey) -> bool:
         """Return whether a key is queued for repair, in which case its header may disagree with its rows."""
         return full_key in self._delayed or full_key in self._urgent
+
+    def may_need_repair(self, full_key: FullKey) -> bool:
+        """Return whether a key's entry may disagree with its durable rows, including if the queues are incomplete."""
+        return self.needs_scan or self.is_scanning or self.is_queued(full_key)
 
     def queued_keys(self, keyspace: int) -> list[bytes]:
         """Return the keys of one keyspace that are queued for repair."""
@@ -187,8 +193,8 @@ class RepairQueue(Component, MergeObserver):
             return
         is_local = new is not None and new.node == self._node_id
         if old.keyspace == MEMBERS_KEYSPACE:
-            is_by_writer = is_local and new is not None and not new.is_lifted
-            if (new is None or new.value is None) and not is_by_writer and (full_key := owner_of(old)):
+            is_removed = new is None or (new.value is None and (not is_local or new.is_lifted))
+            if is_removed and (full_key := owner_of(old)):
                 if new is not None and new.refreshes:
                     # Another node is sweeping, so wait until it has finished.
                     self._delayed.pop(full_key, None)
@@ -208,7 +214,7 @@ class RepairQueue(Component, MergeObserver):
 
     def _queue_committed(self) -> None:
         """Queue the keys of new headers and rows, unless a local command wrote them and left them consistent."""
-        prefix = b""
+        prefixes = set[bytes]()
         for entry in self._replica.committed_entries:
             is_row = entry.keyspace == MEMBERS_KEYSPACE
             has_expired = is_row and 0 < entry.expires_ms <= self._expired_ms
@@ -217,8 +223,8 @@ class RepairQueue(Component, MergeObserver):
             if not is_row:
                 if entry.refreshes or is_header(entry):
                     self._queue_key(entry)
-            elif entry.key[:PREFIX_BYTES] != prefix and (full_key := owner_of(entry)):
-                prefix = entry.key[:PREFIX_BYTES]
+            elif entry.key[:PREFIX_BYTES] not in prefixes and (full_key := owner_of(entry)):
+                prefixes.add(entry.key[:PREFIX_BYTES])
                 self.add(full_key)
 
     def _queue_key(self, entry: Entry) -> None:
@@ -335,7 +341,8 @@ class RepairScan:
         if self._after is None:
             if not self._gate.has_rows or not (self._queue.needs_scan or turn.now.mono_s >= self._due_s):
                 return True
-            self._after, self._queue.needs_scan = (0, b""), False
+            self._after, self._queue.is_scanning = (0, b""), self._queue.needs_scan
+            self._queue.needs_scan = False
         if not self._queue.has_capacity:
             return False
         size, prefix = 0, b""
@@ -353,4 +360,5 @@ class RepairScan:
                 self._queue.add(full_key)
                 prefix = entry.key[:PREFIX_BYTES]
         self._after, self._due_s = None, turn.now.mono_s + self._interval_s
+        self._queue.is_scanning = False
         return True

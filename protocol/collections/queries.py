@@ -76,7 +76,7 @@ class CollectionQueries:
         self._store = store
         self._reader = reader
         self._cache = cache
-        self._gate = gate
+        self._gate, self._repair = gate, repair
         self.check_write = writer.check_write
         """Returns the error that a `WriteMembers` or `ExpireCollection` would get now, or None."""
         self.version_rejection_reason = gate.rejection_reason
@@ -148,10 +148,7 @@ class CollectionQueries:
 
     def load(self, full_key: FullKey, time_ms: int, rows_max: int) -> bool | RequestError:
         """Load about `rows_max` more rows of a collection's index, and return whether the index is complete."""
-        view = self._view(full_key, time_ms)
-        if not isinstance(view, CachedView):
-            return view or True
-        index = self._load(full_key, view, time_ms, rows_max)
+        index = self.index_after_loading(full_key, time_ms, rows_max)
         return index if isinstance(index, RequestError) else index is not None
 
     def index(self, full_key: FullKey, time_ms: int) -> MemberIndex | RequestError:
@@ -159,12 +156,27 @@ class CollectionQueries:
 
         The index is empty if the key does not hold a collection.
         """
+        index = self.index_after_loading(full_key, time_ms, None)
+        assert index is not None
+        return index
+
+    def index_after_loading(
+        self, full_key: FullKey, time_ms: int, rows_max: int | None
+    ) -> MemberIndex | RequestError | None:
+        """Load about `rows_max` more rows, or all if that is None. Return the index, or None if it is incomplete."""
         view = self._view(full_key, time_ms)
         if not isinstance(view, CachedView):
             return view or MemberIndex(CollectionKind.HASH)
-        index = self._load(full_key, view, time_ms, None)
-        assert index is not None
-        return index
+        try:
+            return self._cache.load(view, time_ms, rows_max)
+        except _CORRUPTION_ERRORS:
+            return corrupt_collection_error(full_key[1])
+        except IndexTooLarge:
+            return RequestError(
+                "too_large",
+                f"counting or ordering this collection needs more than {self._cache.bytes_max >> 20} MiB of memory",
+                "read single members, scan it, or spread it over several keys",
+            )
 
     def version(self, full_key: FullKey, time_ms: int) -> object:
         """Return an opaque value that changes with every write of the key, a member or the TTL, for `WATCH`.
@@ -191,6 +203,15 @@ class CollectionQueries:
         """Return whether the key's entry or one of its collection rows is not durable yet."""
         staged = self._replica.staging.members
         return self._replica.is_staged(full_key) or (bool(staged) and prefix_of(full_key) in staged)
+
+    def may_replace_string(self, full_key: FullKey) -> bool:
+        """Return whether members may have replaced the string under a key, without reading any row."""
+        replica = self._replica
+        if replica.unsynced_error is not None or replica.retractions.has_any:
+            return True
+        return self._gate.has_rows and (
+            self._repair.may_need_repair(full_key) or prefix_of(full_key) in replica.staging.members
+        )
 
     def stored_entries(self, full_key: FullKey, limit: int) -> list[Entry] | None:
         """Return a collection's committed header and rows, including tombstones.
@@ -220,20 +241,6 @@ class CollectionQueries:
         except _CORRUPTION_ERRORS:
             return corrupt_collection_error(full_key[1])
         return view if view.kind is not None else None
-
-    def _load(
-        self, full_key: FullKey, view: CachedView, time_ms: int, rows_max: int | None
-    ) -> MemberIndex | RequestError | None:
-        try:
-            return self._cache.load(view, time_ms, rows_max)
-        except _CORRUPTION_ERRORS:
-            return corrupt_collection_error(full_key[1])
-        except IndexTooLarge:
-            return RequestError(
-                "too_large",
-                f"counting or ordering this collection needs more than {self._cache.bytes_max >> 20} MiB of memory",
-                "read single members, scan it, or spread it over several keys",
-            )
 
     def _by_hash(
         self, view: CachedView, after: bytes | None, time_ms: int

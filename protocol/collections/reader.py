@@ -70,9 +70,7 @@ class CollectionReader:
 
     def entry(self, full_key: FullKey) -> Entry | None:
         """Return the current entry of a key or row, which may be a tombstone."""
-        if self._include_staged and self._replica.is_staged(full_key):
-            return self._replica.newest(full_key)
-        return self._store.get(*full_key)
+        return self._replica.newest_intact(full_key) if self._include_staged else self._store.get(*full_key)
 
     def floor_of(self, entry: Entry | None) -> int:
         """Return the floor set by a key's entry: the timestamp up to which the key's rows are deleted.

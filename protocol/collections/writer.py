@@ -32,7 +32,7 @@ from ..core.turn import Turn
 from ..errors import RequestError
 from ..expiry_encoding import TIME_MS_MAX
 from ..inputs import ExpireCollection, WriteMembers
-from ..keyspaces.definitions import MEMBERS_KEYSPACE, Keyspaces
+from ..keyspaces.definitions import MEMBERS_KEYSPACE, KeyspaceDefinition, Keyspaces
 from ..keyspaces.policies import LWW
 from ..kv.counters.reset import CounterReset
 from ..kv.write_validation import (
@@ -43,7 +43,7 @@ from ..kv.write_validation import (
     resolve_for_write,
 )
 from ..limits import COMMAND_ROWS_MAX, VALUE_BYTES_MAX
-from ..outcomes import Done
+from ..outcomes import CountResult, Done
 from ..replica.replica import Replica
 from ..replica.write_provenance import source_of
 from ..types import FullKey, Instant
@@ -54,12 +54,11 @@ from .layout import (
     HEADERS,
     CollectionKind,
     CollectionMember,
-    MalformedRow,
-    decode_member,
     encode_member,
     encode_ttl,
     is_header,
     member_key,
+    order_in,
     order_of,
     prefix_of,
     ttl_key,
@@ -96,6 +95,9 @@ class CollectionWriter(Component):
     cannot be read.
     """
 
+    skips_headers = True
+    """Whether additions under a matching header skip `update_header`. Tests turn it off to compare the results."""
+
     def __init__(
         self,
         replica: Replica,
@@ -118,6 +120,13 @@ class CollectionWriter(Component):
 
     def check_write(self, write: CollectionWrite, time_ms: int) -> RequestError | None:
         """Return the error with which a write would be rejected now, or None if it is allowed."""
+        checked = self._check(write, time_ms)
+        return checked if isinstance(checked, RequestError) else None
+
+    def _check(
+        self, write: CollectionWrite, time_ms: int
+    ) -> tuple[KeyspaceDefinition, CachedView | None] | RequestError:
+        """Validate a write. Return its keyspace, and the view of its key unless the write replaces the key."""
         keyspace = resolve_for_write(self._keyspaces, write.keyspace)
         if isinstance(keyspace, RequestError):
             return keyspace
@@ -130,10 +139,15 @@ class CollectionWriter(Component):
             return outdated_members_error(names, "cannot read this collection format")
         if self._replica.is_backlogged:
             return DISK_BACKLOGGED
+        full_key = keyspace.id, write.key
+        if isinstance(write, WriteMembers) and write.replace:
+            floor = self._reader.floor_of(self._replica.newest(full_key))
+            return FLOOR_IN_FUTURE if self._is_too_far_ahead(floor, time_ms) else (keyspace, None)
         try:
-            return self._check_key(write, (keyspace.id, write.key), time_ms)
+            view = self._cache.view(full_key, time_ms)
         except (*ROW_ERRORS, MalformedValue):
             return corrupt_collection_error(write.key)
+        return self._check_key(write, view, time_ms) or (keyspace, view)
 
     def convert(self, turn: Turn, full_key: FullKey) -> None:
         """If the key has a live packed value, replace it with rows and a header."""
@@ -196,11 +210,7 @@ class CollectionWriter(Component):
         if view.effective_floor > view.floor and self._clock.try_observe(view.effective_floor, turn.now):
             self._stage_header(turn, full_key, view.entry, *_header_for(view), view.effective_floor)
 
-    def _check_key(self, write: CollectionWrite, full_key: FullKey, time_ms: int) -> RequestError | None:
-        if isinstance(write, WriteMembers) and write.replace:
-            entry = self._replica.newest(full_key)
-            return FLOOR_IN_FUTURE if self._is_too_far_ahead(self._reader.floor_of(entry), time_ms) else None
-        view = self._cache.view(full_key, time_ms)
+    def _check_key(self, write: CollectionWrite, view: CachedView, time_ms: int) -> RequestError | None:
         if self._is_too_far_ahead(view.effective_floor or self._reader.floor_of(view.entry), time_ms):
             return FLOOR_IN_FUTURE
         if isinstance(write, WriteMembers) and write.changes and view.kind is not write.kind:
@@ -219,85 +229,93 @@ class CollectionWriter(Component):
     def _handle_write(self, turn: Turn, write: CollectionWrite) -> None:
         turn.reply_after_commit(write.ref, self.write(turn, write))
 
-    def write(self, turn: Turn, write: CollectionWrite) -> Done | RequestError:
+    def write(self, turn: Turn, write: CollectionWrite) -> Done | CountResult | RequestError:
         """Validate and stage a write. Return the response to send once its commit is durable."""
-        if (error := self.check_write(write, self._clock.time.time_ms(turn.now))) is not None:
-            return error
-        keyspace = resolve_for_write(self._keyspaces, write.keyspace)
-        assert not isinstance(keyspace, RequestError)
-        full_key = (keyspace.id, write.key)
+        if isinstance(checked := self._check(write, self._clock.time.time_ms(turn.now)), RequestError):
+            return checked
+        keyspace, view = checked
         record_keyspace_name(turn, self._replica, self._keyspaces, keyspace)
         try:
-            self._write(turn, full_key, write)
-        except ROW_ERRORS:  # a row under a packed value, which the check did not read
+            added = self._write(turn, (keyspace.id, write.key), write, view)
+        except ROW_ERRORS:  # a member's row, or a row under a packed value, which the check did not read
             return corrupt_collection_error(write.key)
-        return Done()
+        return CountResult(added) if isinstance(write, WriteMembers) and write.counts_new else Done()
 
-    def _write(self, turn: Turn, full_key: FullKey, write: CollectionWrite) -> None:
-        if isinstance(write, WriteMembers) and write.replace:
+    def _write(self, turn: Turn, full_key: FullKey, write: CollectionWrite, view: CachedView | None) -> int:
+        """Stage a valid write, and return the number of new members. Without a `view`, it replaces the key."""
+        if view is None:
             self._delete(turn, full_key)
-        view = self._view(turn, full_key)
-        if view.is_packed:
-            self.convert(turn, full_key)
             view = self._view(turn, full_key)
-        elif view.kind is not None and view.entry is not None and not is_header(view.entry):
-            # A string that later members replaced must not reappear when they are removed.
-            self.update_header(turn, full_key)
-            view = self._view(turn, full_key)
-        is_expire = isinstance(write, ExpireCollection)
-        adds = (
-            isinstance(write, WriteMembers)
-            and not write.is_refresh
-            and any(value is not None for _, value, _ in write.changes)
-        )
+        has_header = _has_matching_header(view)
+        if not has_header:
+            view = self._replace_value(turn, full_key, view)
+        adds, may_remove = _effects_of(write)
         if view.effective_floor > view.floor and (adds or view.kind is not None):
             self.finalize_expiry(turn, full_key)
             view = self._view(turn, full_key)
         elif view.kind is None and adds:
             self._ttl.clear(turn, view)
-        self._clock.try_observe(view.floor, turn.now)
-        deadline_ms, timestamp = view.deadline_ms if view.kind is not None else 0, 0
+        if view.floor > self._clock.last:
+            self._clock.try_observe(view.floor, turn.now)
+        deadline_ms, timestamp, added = view.deadline_ms if view.kind is not None else 0, 0, 0
         if view.kind is None and adds:
             self._gate.switch(turn)
         if isinstance(write, WriteMembers):
-            timestamp = self._write_members(turn, view, write)
-        if (view.kind is not None or adds) and (write.deadline_ms or (is_expire and deadline_ms)):
+            timestamp, added = self._write_members(turn, view, write)
+        if (view.kind is not None or adds) and (
+            write.deadline_ms or (deadline_ms and isinstance(write, ExpireCollection))
+        ):
             self._ttl.set(turn, write.key, self._view(turn, full_key), write.deadline_ms)
         elif adds and 0 < deadline_ms << COUNTER_BITS < timestamp:
             self._ttl.rewrite(turn, write.key, view)
+        elif has_header and adds and not may_remove and self.skips_headers:
+            return added
         # The write is already staged. If only corrupt rows are left, the header stays.
         with suppress(*ROW_ERRORS):
             self.update_header(turn, full_key)
+        return added
 
-    def _write_members(self, turn: Turn, view: CachedView, write: WriteMembers) -> int:
-        """Stage the member rows of a command under one new timestamp, and return that timestamp."""
-        time_ms = self._clock.time.time_ms(turn.now)
-        over = self._replica.progress.track
-        changes = {member_key(view.prefix, write.kind, it[0]): it for it in over(write.changes)}
-        current_rows = [self._replica.newest((MEMBERS_KEYSPACE, key)) for key in over(changes)]
-        timestamp = self._timestamp_above(current_rows, turn.now)
-        for position, (key, current) in enumerate(zip(over(changes), current_rows, strict=True)):
-            name, value, expires_ms = changes[key]
+    def _replace_value(self, turn: Turn, full_key: FullKey, view: CachedView) -> CachedView:
+        """Put a header in place of a packed value or of a superseded string, and return the key's new view."""
+        if view.is_packed:
+            self.convert(turn, full_key)
+        elif view.kind is not None and view.entry is not None and not is_header(view.entry):
+            # A string that later members replaced must not reappear when they are removed.
+            self.update_header(turn, full_key)
+        else:
+            return view
+        return self._view(turn, full_key)
+
+    def _write_members(self, turn: Turn, view: CachedView, write: WriteMembers) -> tuple[int, int]:
+        """Stage the member rows of a command under one new timestamp. Return it, and the number of new members."""
+        replica, time_ms, added = self._replica, self._clock.time.time_ms(turn.now), 0
+        read = replica.newest_intact if write.counts_new else replica.newest
+        changes, current_rows = {}, {}
+        for change in replica.progress.track(write.changes):
+            row_key = MEMBERS_KEYSPACE, member_key(view.prefix, write.kind, change[0])
+            changes[row_key], current_rows[row_key] = change, read(row_key)
+        timestamp = self._timestamp_above(current_rows.values(), turn.now)
+        for position, row_key in enumerate(replica.progress.track(changes)):
+            (name, value, expires_ms), current = changes[row_key], current_rows[row_key]
             is_present = current is not None and is_active(current, view.effective_floor, time_ms)
             if (
-                current is not None
+                write.is_refresh
+                and current is not None
                 and is_present
-                and write.is_refresh
-                and not self._replica.retractions.is_retracted(current)
+                and not replica.retractions.is_retracted(current)
             ):
-                self._replica.put_over(
-                    turn, (MEMBERS_KEYSPACE, key), current, current.value, expires_ms, current.value_hlc
-                )
+                replica.put_over(turn, row_key, current, current.value, expires_ms, current.value_hlc)
             elif value is not None and (is_present or not write.is_refresh):
-                order = (_insertion_order(current) if is_present else None) or order_of(timestamp, position)
+                order = (current and is_present and order_in(current)) or order_of(timestamp, position)
                 row = encode_member(timestamp, write.key, CollectionMember(name, value, expires_ms, order))
-                self._stage(turn, (MEMBERS_KEYSPACE, key), timestamp, row, expires_ms)
-            elif is_present or (current is None and self._is_corrupt(key)):
-                self._stage(turn, (MEMBERS_KEYSPACE, key), timestamp, None)
-        return timestamp
+                replica.put_at(turn, row_key, current, row, timestamp, expires_ms)
+                added += not is_present
+            elif is_present or (current is None and self._is_corrupt(row_key)):
+                replica.put_at(turn, row_key, current, None, timestamp, 0)
+        return timestamp, added
 
-    def _is_corrupt(self, row_key: bytes) -> bool:
-        return isinstance(self._replica.newest_or_error((MEMBERS_KEYSPACE, row_key)), RequestError)
+    def _is_corrupt(self, row_key: FullKey) -> bool:
+        return isinstance(self._replica.newest_or_error(row_key), RequestError)
 
     def _delete(self, turn: Turn, full_key: FullKey) -> None:
         entry = self._replica.newest(full_key)
@@ -386,16 +404,31 @@ def _header_for(view: CachedView) -> tuple[bytes | None, int]:
     return (None, 0) if view.kind is None else (HEADERS[view.kind], view.deadline_ms)
 
 
-def _insertion_order(row: Entry | None) -> bytes | None:
-    """Return the insertion order stored in a member row, or None if the row is absent or malformed."""
-    try:
-        return decode_member(row).order if row is not None else None
-    except MalformedRow:
-        return None
+def _has_matching_header(view: CachedView) -> bool:
+    entry = view.entry
+    return (
+        view.kind is not None
+        and entry is not None
+        and entry.value == HEADERS[view.kind]
+        and entry.expires_ms == view.deadline_ms
+    )
+
+
+def _effects_of(write: CollectionWrite) -> tuple[bool, bool]:
+    """Return whether a write sets the value of a member, and whether a member may be gone afterwards."""
+    if isinstance(write, ExpireCollection) or write.is_refresh:
+        return False, True
+    adds = may_remove = False
+    for _, value, expires_ms in write.changes:
+        adds |= value is not None
+        may_remove |= value is None or expires_ms != 0
+    return adds, may_remove
 
 
 def _check_limits(write: CollectionWrite) -> RequestError | None:
-    if (error := check_item(write.key, b"", None) or _check_time(write.deadline_ms)) is not None:
+    if (error := check_item(write.key, b"", None)) is not None:
+        return error
+    if write.deadline_ms and (error := _check_time(write.deadline_ms)) is not None:
         return error
     if isinstance(write, ExpireCollection):
         return None

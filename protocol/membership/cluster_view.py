@@ -109,7 +109,11 @@ class ClusterView:
 
     def members_below(self, version: int) -> list[str]:
         """Return the names of the live members that do not support a protocol version."""
-        return [it.record.name for it in self.expected_peers() if it.record.protocol_max < version]
+        return [
+            it.record.name
+            for it in self._table.members.values()
+            if it.record.protocol_max < version and it.state not in GONE_STATES
+        ]
 
     def replicas_below(self, version: int) -> list[str]:
         """Return the names of the members, even dead ones, that do not support a protocol version.

@@ -17,8 +17,8 @@ class MergeObserver:
     def on_displaced(self, old: Entry, new: Entry | None) -> None:
         """Called when a key's entry `old` is replaced by `new`, or is dropped if `new` is None.
 
-        It is not called for an ordinary overwrite, in which `new` has a value and `old` is neither a refresh nor
-        part of a collection.
+        It is not called for an ordinary overwrite, in which `new` has a value, and `old` is a collection's row or
+        is neither a refresh nor a header.
         """
 
     def on_replaced(self, entry: Entry, current: Entry) -> None:

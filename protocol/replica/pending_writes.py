@@ -63,6 +63,10 @@ class StagedEntries:
         """The keys of the collection rows that were staged or dropped since collections/cache.py last consumed this
         list.
         """
+        self.changed_counters: dict[bytes, set[bytes]] = {}
+        """By the prefix of each counter whose sum is cached, the keys of its rows that were staged or dropped since
+        kv/counters/sums.py last read them.
+        """
         self.blocks: list[tuple[CommitNumber, RowBlock]] = []
         """The staged blocks of a snapshot in key order, with their commits. There are none after the first sync.
 
@@ -114,8 +118,11 @@ class StagedEntries:
         elif keyspace == MEMBERS_KEYSPACE:
             self.members.setdefault(entry.key[:PREFIX_BYTES], {})[entry.key] = entry
             self.changed_members.append(entry.key)
-        elif self._groups is not None:
-            _group(self._groups, entry)
+        elif keyspace in _GROUPED_KEYSPACES:
+            if keyspace == COUNTERS_KEYSPACE:
+                self._log_counter_row(entry.key)
+            if self._groups is not None:
+                _group(self._groups, entry)
         return replaced
 
     def drop(self, full_key: FullKey, number: CommitNumber) -> None:
@@ -125,6 +132,12 @@ class StagedEntries:
         self.dropped[full_key] = number
         if full_key[0] == MEMBERS_KEYSPACE:
             self.changed_members.append(full_key[1])
+        elif full_key[0] == COUNTERS_KEYSPACE:
+            self._log_counter_row(full_key[1])
+
+    def _log_counter_row(self, key: bytes) -> None:
+        if (changed := self.changed_counters.get(key[:GROUP_PREFIX_BYTES])) is not None:
+            changed.add(key)
 
     def release(self, entries: list[Entry]) -> list[bytes]:
         """Unstage entries that have become durable, and return their keys in the system keyspace.

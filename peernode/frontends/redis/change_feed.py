@@ -129,8 +129,8 @@ class ChangeDispatcher:
             self._record_command_writes(session, command, keys)
         self.tracking.record_reads(session, command, [] if command.writes else keys)
 
-    def will_write_rows(self, full_key: FullKey, seq: int, event: KeyspaceEvent) -> None:
-        """Record that the running command is about to write rows of a collection or counter.
+    def on_rows_written(self, full_key: FullKey, seq: int, event: KeyspaceEvent) -> None:
+        """Record that the running command has written rows of a collection or counter, from the number `seq` on.
 
         `event` is the keyspace event to publish if the command does not declare its own.
         """

@@ -377,6 +377,8 @@ class RedisConnection:
             self._is_throttled = self._unsent_bytes > UNSENT_ALLOWANCE_BYTES and not self._has_output_capacity
             if self._is_throttled:
                 return None
+            if not parser.has_short_name():
+                return parser.next()
             if keys := parser.peek_gets():
                 if not self._serve_gets(keys):
                     return parser.next()

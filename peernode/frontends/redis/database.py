@@ -7,7 +7,7 @@ interruption, so each command and each transaction is atomic on this node.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from typing import NamedTuple, Protocol, TypeVar
 
@@ -16,12 +16,13 @@ from peernode.protocol.blobs.format import REF_MAGIC, reference_in
 from peernode.protocol.collections.layout import HEADER_MAGIC, HEADERS, CollectionKind, header_kind
 from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.core.rows import Entry
-from peernode.protocol.errors import RequestError
+from peernode.protocol.errors import Outcome, RequestError
 from peernode.protocol.inputs import ExpireCollection, Increment, SetExpiry, WriteKeys, WriteMembers
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.keyspaces.policies import LWW
 from peernode.protocol.kv.write_validation import DISK_BACKLOGGED
 from peernode.protocol.limits import KEY_BYTES_MAX, STAGED_BYTES_MAX, VALUE_BYTES_MAX
+from peernode.protocol.outcomes import CountResult, KeyAbsent
 from peernode.protocol.replica.messages import REFRESH_SINCE
 from peernode.protocol.replica.store import corrupt_row_error
 from peernode.protocol.types import FullKey
@@ -94,9 +95,9 @@ class PackedCollections(Protocol):
 
 
 class RowWriteObserver(Protocol):
-    """Is notified before a command writes rows of a collection or counter. Implemented by `ChangeDispatcher`."""
+    """Is notified when a command has written rows of a collection or counter. Implemented by `ChangeDispatcher`."""
 
-    def will_write_rows(self, full_key: FullKey, seq: int, event: KeyspaceEvent) -> None: ...
+    def on_rows_written(self, full_key: FullKey, seq: int, event: KeyspaceEvent) -> None: ...
 
 
 class RedisDatabase:
@@ -104,6 +105,9 @@ class RedisDatabase:
 
     On a shard's `store`, it holds only the keys of that shard, and is usable while this node is its primary.
     """
+
+    skips_reads = True
+    """Whether commands omit the reads that cannot change their result. Tests turn it off to compare the replies."""
 
     def __init__(
         self,
@@ -179,12 +183,14 @@ class RedisDatabase:
         For a collection, the member rows are authoritative, because its header entry may lag behind them.
         """
         entry, full_key, collections = self._entry(key), (self._id, key), self.queries.collections
-        state = unwrap(collections.state(full_key, self.context.time_ms))
-        if collections.is_staged(full_key):
-            self.context.needs_commit = True
-        if state is not None:
-            return KeyState(state.kind, state.deadline_ms, entry if state.is_packed else None)
-        if entry is None or collection_kind(entry):
+        is_string = entry is not None and not collection_kind(entry)
+        if not (is_string and self.skips_reads) or collections.may_replace_string(full_key):
+            state = unwrap(collections.state(full_key, self.context.time_ms))
+            if collections.is_staged(full_key):
+                self.context.needs_commit = True
+            if state is not None:
+                return KeyState(state.kind, state.deadline_ms, entry if state.is_packed else None)
+        if entry is None or not is_string:
             return None
         return KeyState(None, entry.expires_ms if entry.has_expiry else 0, entry)
 
@@ -287,9 +293,22 @@ class RedisDatabase:
         if state.entry is not None and not (state.kind and self.queries.collections.uses_rows):
             self.refresh_ttl(state.entry, deadline_ms)
             return
+        self._prepare_rows(key)
         write = ExpireCollection(self.context.commit.on_outcome, self.name, key, deadline_ms)
-        self._check_rows(write, EXPIRES if deadline_ms else PERSISTS)
-        self.store.dispatch(write)
+        if isinstance(outcome := self._write_rows(write, EXPIRES if deadline_ms else PERSISTS), RequestError):
+            raise self._write_failure(outcome)
+
+    def try_add_members(self, key: bytes, kind: CollectionKind, values: Mapping[bytes, bytes]) -> int | None:
+        """Set a few members without reading the collection first, and return how many of them are new.
+
+        Return None if that is refused for any reason. The caller then reads the key, which tells the reason.
+        """
+        if not self.skips_reads or len(values) > MEMBERS_PER_WRITE or self.queries.may_lack_keys:
+            return None
+        changes = tuple([(name, value, 0) for name, value in values.items()])
+        write = WriteMembers(self.context.commit.on_outcome, self.name, key, kind, changes, counts_new=True)
+        outcome = self._write_rows(write, ADDED[kind])
+        return outcome.number if isinstance(outcome, CountResult) else None
 
     def write_members(
         self,
@@ -313,10 +332,13 @@ class RedisDatabase:
             deadline_ms=deadline_ms,
             is_refresh=is_refresh,
         )
-        self._check_rows(full_write, ADDED[kind])
+        self._prepare_rows(key)
         if len(changes) <= MEMBERS_PER_WRITE:
-            self.store.dispatch(full_write)
+            if isinstance(outcome := self._write_rows(full_write, ADDED[kind]), RequestError):
+                raise self._write_failure(outcome)
             return
+        if (error := self.queries.collections.check_write(full_write, self.context.time_ms)) is not None:
+            raise self._write_failure(error)
         assert self.context.budget.is_active, "a refusal of a later part must roll back the earlier ones"
         for start, batch in self._split_batches(full_write.changes):
             batch_write = WriteMembers(
@@ -329,10 +351,8 @@ class RedisDatabase:
                 deadline_ms=0 if start else deadline_ms,
                 is_refresh=is_refresh,
             )
-            if (error := self.queries.collections.check_write(batch_write, self.context.time_ms)) is not None:
-                raise self._backlog_error() if error is DISK_BACKLOGGED else RequestStopped(error.message)
-            self.context.budget.checkpoint()
-            self.store.dispatch(batch_write)
+            if isinstance(outcome := self._write_rows(batch_write, ADDED[kind]), RequestError):
+                raise self._backlog_error() if outcome is DISK_BACKLOGGED else RequestStopped(outcome.message)
 
     def _split_batches(
         self, changes: tuple[MemberUpdate, ...]
@@ -351,26 +371,29 @@ class RedisDatabase:
                 return
             yield start, batch
 
-    def _check_rows(self, write: WriteMembers | ExpireCollection, event: KeyspaceEvent) -> None:
-        """Raise an error if the node would reject a collection write, and otherwise record its keyspace event.
-
-        The check precedes the dispatch, because a later rejection would fail every reply that waits for the same
-        commit.
-        """
+    def _prepare_rows(self, key: bytes) -> None:
+        """Like `prepare_write`, for a write of a collection's rows."""
         self.prepare_write()
-        error = self.queries.collections.check_write(write, self.context.time_ms)
-        entry = self.queries.newest(self.id, write.key)
-        if (
-            entry is not None
-            and entry.refreshes
-            and entry.has_expiry
-            and entry.expires_ms <= self.context.time_ms
-        ):
-            # The write would make the expiry final. Before the first sync, a later EXPIRE may not have arrived.
-            error = error or self.queries.increment_error
-        if error is not None:
+        entry = self.queries.newest(self._id, key)
+        has_expired = (
+            entry and entry.refreshes and entry.has_expiry and entry.expires_ms <= self.context.time_ms
+        )
+        # The write would make the expiry final. Before the first sync, a later EXPIRE may not have arrived.
+        if has_expired and (error := self.queries.increment_error) is not None:
             raise self._write_failure(error)
-        self._observer.will_write_rows((self.id, write.key), self.queries.next_seq, event)
+
+    def _write_rows(
+        self, write: WriteMembers | ExpireCollection | Increment, event: KeyspaceEvent
+    ) -> Outcome:
+        """Have the core validate and stage a write of a collection or counter, and record its keyspace event."""
+        context = self.context
+        context.budget.checkpoint(write.key)
+        full_key, seq = (self.id, write.key), self.queries.next_seq
+        outcome = self.store.execute(write)
+        if not isinstance(outcome, (RequestError, KeyAbsent)):
+            context.needs_commit = True
+            self._observer.on_rows_written(full_key, seq, event)
+        return outcome
 
     def delete(self, key: bytes) -> bool:
         """Delete a key of any type, even a corrupt collection. Return whether the key existed."""
@@ -389,8 +412,21 @@ class RedisDatabase:
         if (error := self.queries.increment_error) is not None:
             raise self._write_failure(error)
         self.prepare_write()
-        self._observer.will_write_rows((self._id, key), self.queries.next_seq, INCREMENTED)
-        self.store.dispatch(Increment(self.context.commit.on_outcome, self.name, key, delta))
+        write = Increment(self.context.commit.on_outcome, self.name, key, delta)
+        if isinstance(outcome := self._write_rows(write, INCREMENTED), RequestError):
+            raise self._write_failure(outcome)
+
+    def try_increment(self, key: bytes, delta: int, limit: int) -> int | None:
+        """Add to an existing counter without reading it first, and return its new value.
+
+        Return None if the key is not a counter, a number is not below `limit`, or the write is refused.
+        """
+        queries = self.queries
+        if not self.skips_reads or queries.may_lack_keys or queries.collections.awaits_repair((self.id, key)):
+            return None
+        write = Increment(self.context.commit.on_outcome, self.name, key, delta, None, limit)
+        outcome = self._write_rows(write, INCREMENTED)
+        return outcome.number if isinstance(outcome, CountResult) else None
 
     def key_counts(self) -> tuple[int, int] | None:
         """Return the number of keys and of keys with a TTL, or None if a large store has not been counted yet.

@@ -107,7 +107,7 @@ class CommandDispatcher:
         if self._needs_routing:
             return self._route(command, arguments)
         if (
-            len(arguments) <= 3
+            len(arguments) <= (3 if command.keys[1] < 0 else FEW_ARGUMENTS_MAX)
             and command.indexed is None
             and session.queue is None
             and not self._disk.is_full

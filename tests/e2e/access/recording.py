@@ -105,7 +105,7 @@ def install() -> None:
     spy(StoreQueries, "size_of", lambda _, keyspace: _keys(READ, keyspace, b""))
     spy(
         CollectionQueries,
-        "state member page load index",
+        "state member page index_after_loading",
         lambda _, full_key, *__, **___: _keys(READ, *full_key),
     )
     spy(

@@ -64,7 +64,7 @@ def test_field_ttl_refreshes_match_client_history(seed: int) -> None:
 def one_value_per_collection(patch):
     """A collection is stored as one value, so concurrent changes replace each other."""
 
-    def as_one_value(self, turn, full_key, write):
+    def as_one_value(self, turn, full_key, write, view):
         entry = self._replica.newest(full_key)
         members = packed.unpack(entry)[0] if entry is not None else []
         members += [CollectionMember(*change) for change in write.changes]
@@ -94,10 +94,8 @@ def delete_sets_no_floor(patch):
 def creation_sets_floor(patch):
     """Creating a collection deletes the key first, and with it the members of a concurrent creation."""
 
-    def deleting_first(original, self, turn, full_key, write):
-        if self._view(turn, full_key).kind is None:
-            self._delete(turn, full_key)
-        original(self, turn, full_key, write)
+    def deleting_first(original, self, turn, full_key, write, view):
+        original(self, turn, full_key, write, view if view and view.kind else None)
 
     wrap(patch, CollectionWriter, "_write", deleting_first)
 
@@ -106,8 +104,8 @@ def creation_sets_floor(patch):
 def last_removal_deletes_key(patch):
     """Removing the last known member deletes the key, and with it a concurrent add."""
 
-    def deleting_last(original, self, turn, full_key, write):
-        original(self, turn, full_key, write)
+    def deleting_last(original, self, turn, full_key, *rest):
+        original(self, turn, full_key, *rest)
         if self._view(turn, full_key).kind is None:
             self._delete(turn, full_key)
 
@@ -163,8 +161,7 @@ def add_outruns_ttl(patch):
     """An add whose timestamp is beyond the collection's deadline does not expire with it."""
 
     def without_its_timestamp(original, *args):
-        original(*args)
-        return 0
+        return 0, original(*args)[1]
 
     wrap(patch, CollectionWriter, "_write_members", without_its_timestamp)
 
@@ -225,8 +222,8 @@ def pre_horizon_ttl_never_applies(patch):
 def field_refresh_is_a_write(patch):
     """Refreshing the TTL of a field writes the field again."""
 
-    def without_renewing(original, self, turn, full_key, write):
-        original(self, turn, full_key, replace(write, is_refresh=False))
+    def without_renewing(original, self, turn, full_key, write, view):
+        original(self, turn, full_key, replace(write, is_refresh=False), view)
 
     wrap(patch, CollectionWriter, "_write", without_renewing)
 

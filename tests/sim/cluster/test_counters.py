@@ -115,7 +115,9 @@ def incremented_after_a_restore() -> None:
 def restart_reuses_counter_row(patch):
     """A node keeps its counter row across restarts. After a restore, it publishes an old sum as the newest."""
     after_init(
-        patch, Node, lambda node: setattr(node.components.counters, "_writer_id", node.queries.node_id[:8])
+        patch,
+        Node,
+        lambda node: setattr(node.components.counters._sums, "_writer_id", node.queries.node_id[:8]),
     )
 
 

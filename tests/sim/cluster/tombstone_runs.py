@@ -244,6 +244,8 @@ class GcInvariantChecker(InvariantChecker):
         return {full_key: it for full_key, it in host.disk.entries.items() if it.is_live_at(time_ms)}
 
     def _keeps_timestamp(self, entry: Entry) -> bool:
+        if entry.keyspace == MEMBERS_KEYSPACE and entry.hlc == self._last_hlc.get(entry.origin, (0, 0))[1]:
+            return True  # the members of one command share its timestamp
         return entry.is_lifted or ((entry.keyspace, entry.key), entry.hlc) in self._restamped
 
 

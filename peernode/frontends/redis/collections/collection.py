@@ -80,10 +80,11 @@ class CollectionView:
 
     def _index(self) -> MemberIndex:
         budget, time_ms, loaded = self._context.budget, self._context.time_ms, 0
-        while not unwrap(self._reader.load(self._full_key, time_ms, ROWS_PER_SLICE)):
+        while (
+            index := unwrap(self._reader.index_after_loading(self._full_key, time_ms, ROWS_PER_SLICE))
+        ) is None:
             budget.allow_members(self.key, loaded := loaded + ROWS_PER_SLICE)
             budget.checkpoint()
-        index = unwrap(self._reader.index(self._full_key, time_ms))
         budget.allow_members(self.key, len(index.members))
         return index
 
@@ -106,18 +107,23 @@ class CollectionView:
         else:
             self._database.packed.write(self._database, self.key, self._kind, changes)
 
-    def add(self, values: Mapping[bytes, bytes]) -> int:
-        """Set members, and return how many of them are new."""
-        check_row_count(len(values))
-        added = sum(name not in self for name in values)
-        self.write(values)
-        return added
-
     def remove(self, names: Iterable[bytes]) -> int:
         """Remove members, and return how many of them existed."""
         existing = {name: None for name in dict.fromkeys(names) if name in self}
         self.write(existing)
         return len(existing)
+
+
+def add_members(
+    database: RedisDatabase, key: bytes, kind: CollectionKind, values: Mapping[bytes, bytes]
+) -> int:
+    """Set members of a collection, and return how many of them are new. May raise `CommandError`."""
+    if (added := database.try_add_members(key, kind, values)) is None:
+        collection = CollectionView(database, key, kind)
+        check_row_count(len(values))
+        added = sum(name not in collection for name in values)
+        collection.write(values)
+    return added
 
 
 def check_row_count(count: int) -> None:

@@ -81,7 +81,7 @@ def conditions_hold(conditions: set[bytes], old_ms: int | None, new_ms: int) -> 
 
     `old_ms` is the current deadline, or None if there is none.
     """
-    if old_ms is None:
+    if not conditions or old_ms is None:
         return not conditions & {b"XX", b"GT"}
     violated = {b"NX"} | ({b"GT"} if new_ms <= old_ms else set()) | ({b"LT"} if new_ms >= old_ms else set())
     return not conditions & violated

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from peernode.protocol.collections.layout import CollectionKind
 
-from ..collections.collection import CollectionView
+from ..collections.collection import CollectionView, add_members
 from ..collections.listing import bulk_array, iter_with_budget, member_pairs, random_names, scan_members
 from ..resp.encoder import NOT_FLOAT, OK, ONE, SYNTAX_ERROR, ZERO, CommandError, array, bulk, number
 from ..resp.numbers import INT64_MAX, INT64_MIN, add_floats, parse_int, parse_long_double
@@ -28,7 +28,8 @@ def hmset(session: RedisSession, arguments: list[bytes]) -> bytes:
 def _set(session: RedisSession, arguments: list[bytes], name: str) -> int:
     if len(arguments) % 2:
         raise CommandError(f"ERR wrong number of arguments for '{name}' command")
-    return hash_at(session, arguments[1]).add(dict(zip(arguments[2::2], arguments[3::2], strict=True)))
+    values = {arguments[at]: arguments[at + 1] for at in range(2, len(arguments), 2)}
+    return add_members(session.database, arguments[1], CollectionKind.HASH, values)
 
 
 def hsetnx(session: RedisSession, arguments: list[bytes]) -> bytes:

@@ -7,7 +7,7 @@ from itertools import chain, filterfalse
 
 from peernode.protocol.collections.layout import CollectionKind, CollectionMember
 
-from ..collections.collection import CollectionView, members_of_all, replace_collection
+from ..collections.collection import CollectionView, add_members, members_of_all, replace_collection
 from ..collections.listing import bulk_array, parse_pop_count, random_names, scan_members
 from ..resp.encoder import ONE, SYNTAX_ERROR, ZERO, CommandError, array, number
 from ..resp.numbers import parse_int
@@ -31,7 +31,8 @@ def sadd(session: RedisSession, arguments: list[bytes]) -> bytes:
 
     Existing members are written again, so that the add wins against an earlier removal on another node.
     """
-    return number(set_at(session, arguments[1]).add(dict.fromkeys(arguments[2:], b"")))
+    values = dict.fromkeys(arguments[2:], b"")
+    return number(add_members(session.database, arguments[1], CollectionKind.SET, values))
 
 
 def srem(session: RedisSession, arguments: list[bytes]) -> bytes:
@@ -63,7 +64,7 @@ def smove(session: RedisSession, arguments: list[bytes]) -> bytes:
     if name not in source:
         return ZERO
     if source.key != target.key:
-        target.add({name: b""})  # even if it is a member already, as in SADD
+        target.write({name: b""})  # even if it is a member already, as in SADD
         source.write({name: None})
     return ONE
 

@@ -246,6 +246,8 @@ def decrby(session: RedisSession, arguments: list[bytes]) -> bytes:
 
 def _increment(session: RedisSession, key: bytes, delta: int) -> bytes:
     database = session.database
+    if (total := database.try_increment(key, delta, COUNTER_MAGNITUDE_MAX)) is not None:
+        return number(total)
     entry = database.string_entry(key)
     old = try_parse_int(entry.value or b"") if entry is not None else 0
     if old is None:

@@ -9,7 +9,7 @@ from math import isnan
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.limits import COMMAND_ROWS_MAX
 
-from ..collections.collection import CollectionView, check_row_count, replace_collection
+from ..collections.collection import CollectionView, add_members, check_row_count, replace_collection
 from ..collections.listing import (
     bulk_array,
     iter_with_budget,
@@ -90,6 +90,13 @@ def zadd(session: RedisSession, arguments: list[bytes], flags: frozenset[bytes] 
     while rest and rest[0].upper() in ZADD_FLAGS:
         session.context.budget.checkpoint()
         flags, rest = flags | {rest[0].upper()}, rest[1:]
+    if len(rest) % 2 or not rest:
+        raise CommandError(SYNTAX_ERROR)
+    if not flags:
+        values = {
+            rest[at + 1]: format_double(parse_double(rest[at], NOT_FLOAT)) for at in range(0, len(rest), 2)
+        }
+        return number(add_members(session.database, key, CollectionKind.ZSET, values))
     check_zadd_flags(flags, len(rest))
     pairs = [
         (parse_double(score, NOT_FLOAT), name) for score, name in zip(rest[::2], rest[1::2], strict=True)
@@ -105,8 +112,6 @@ def zadd(session: RedisSession, arguments: list[bytes], flags: frozenset[bytes] 
 
 
 def check_zadd_flags(flags: frozenset[bytes], count: int) -> None:
-    if count % 2 or not count:
-        raise CommandError(SYNTAX_ERROR)
     if {b"NX", b"XX"} <= flags:
         raise CommandError("ERR XX and NX options at the same time are not compatible")
     if len(flags & {b"NX", b"GT", b"LT"}) > 1:

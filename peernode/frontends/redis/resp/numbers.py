@@ -86,10 +86,11 @@ def format_decimal(value: Fraction) -> bytes:
 
 def parse_double(text: bytes, error_message: str) -> float:
     """Parse a float, such as a sorted set score. Raises `CommandError(wrong)` if it is invalid."""
-    is_infinite = INFINITE.fullmatch(text) is not None
-    if not is_infinite and not (FLOAT.fullmatch(text) and isfinite(float(text))):
-        raise CommandError(error_message)
-    return float(text)
+    if FLOAT.fullmatch(text) and isfinite(value := float(text)):
+        return value
+    if INFINITE.fullmatch(text):
+        return float(text)
+    raise CommandError(error_message)
 
 
 def format_double(value: float) -> bytes:

@@ -120,6 +120,10 @@ class RespParser:
         self._buffer = self._buffer[self._offset :] + chunk if self._offset < len(self._buffer) else chunk
         self._offset = self._peeked_end = 0
 
+    def has_short_name(self) -> bool:
+        """Return whether the next request may be a GET or a SET, at a fraction of the cost of matching both."""
+        return self._buffer.startswith(b"$3\r", self._offset + 4)
+
     def peek_gets(self) -> list[bytes]:
         """Return the keys of the consecutive GET requests that come next, without consuming them.
 
