@@ -8,11 +8,13 @@ from unittest.mock import patch
 import pytest
 
 from peernode.protocol.collections.cache import CollectionCache
+from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.effects import Stage
-from peernode.protocol.inputs import Increment, Input, SetExpiry, Tick, WriteKeys
-from peernode.protocol.keyspaces.definitions import DEFAULT_ID
+from peernode.protocol.inputs import Increment, Input, SetExpiry, Tick, WriteKeys, WriteMembers
+from peernode.protocol.keyspaces.definitions import DEFAULT_ID, MEMBERS_KEYSPACE
 from peernode.protocol.kv.counters import sums
 from peernode.protocol.outcomes import CountResult
+from peernode.runtime.runtime import PLAIN_WRITES
 
 from ...unit.collections.rig import FULL_KEY, Site, add, expire, overwrite, remove
 from ...unit.fixtures.node import effects_of
@@ -72,6 +74,33 @@ def long_turns(seed: int) -> list[object]:
 def test_long_turns_do_not_depend_on_shortcuts(seed: int) -> None:
     """Turns with many writes, reads and rollbacks, which the simulators lack, are equal without each shortcut."""
     assert visible_shortcuts(lambda: long_turns(seed), (SUMS, UPDATES, HEADERS, HASHES)) == []
+
+
+def test_plain_writes_set_no_timer() -> None:
+    """The runtime may leave the core's deadline unread after a turn of plain writes, which do not advance it."""
+    rng, site = Random(0), Site()
+    for _ in range(300):
+        site.wait(rng.choice((0, 0.1)))
+        before_s, write = site.node.deadline_s, random_write(rng, site.time_ms)
+        site.handle(write)
+        assert type(write) in PLAIN_WRITES and site.node.deadline_s >= before_s
+        site.commit()
+
+
+def test_a_string_is_in_doubt_while_members_may_replace_it() -> None:
+    """Later members of another node put a string in doubt while staged, while queued, and after a restart."""
+    site, other = Site("a"), Site("b")
+    site.run(WriteMembers("", "default", b"other", CollectionKind.SET, ((b"a", b"", 0),)), overwrite(b"text"))
+    site.wait(70)
+    assert not site.collections.may_replace_string(FULL_KEY)
+    other.now_s = site.now_s
+    other.run(add(b"a"))
+
+    site.merge([it for it in other.disk.entries.values() if it.keyspace == MEMBERS_KEYSPACE])
+    assert site.collections.may_replace_string(FULL_KEY)
+    site.commit()
+    assert site.collections.may_replace_string(FULL_KEY)
+    assert Site("a", site.disk, run=2).collections.may_replace_string(FULL_KEY)
 
 
 def test_adding_a_member_looks_its_collection_up_once() -> None:
