@@ -45,21 +45,7 @@ from peernode.protocol.core.turn import Turn
 from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestError
 from peernode.protocol.identity.certificates import ClientIdentity
 from peernode.protocol.identity.keys import Ed25519Keys
-from peernode.protocol.inputs import (
-    Durable,
-    ExpireCollection,
-    Increment,
-    Input,
-    LinkDown,
-    LinkUp,
-    PersistFailed,
-    Received,
-    SetExpiry,
-    Tick,
-    WaitUntilDurable,
-    WriteKeys,
-    WriteMembers,
-)
+from peernode.protocol.inputs import Durable, Input, LinkDown, LinkUp, PersistFailed, Received, Tick
 from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled, InstallCertificates
 from peernode.protocol.membership.detector.evidence import TcpAckState
@@ -98,7 +84,8 @@ from .data_loss_log import DataLossLog
 from .disk_health import DiskHealth
 from .fault_injection import FaultInjector
 from .foreign_cluster import ForeignDials
-from .input_batch import InputBatch
+from .hello import make_hello
+from .input_batch import PLAIN_WRITES, InputBatch
 from .integrity_checks import IntegrityChecker
 from .keepalives import Keepalives
 from .link_quality import LinkQuality
@@ -114,9 +101,6 @@ Notification = (
 )
 """The effects that `Runtime.subscribe` can deliver."""
 N = TypeVar("N", bound=Notification)
-
-PLAIN_WRITES = frozenset((WriteKeys, WriteMembers, Increment, SetExpiry, ExpireCollection, WaitUntilDurable))
-"""The inputs that set no timer which matters before their commit has ended."""
 
 LAG_DECAY = 0.9
 """The factor by which the reported event loop lag decays per tick, or per heartbeat interval if ticks are rarer."""
@@ -551,19 +535,7 @@ class Runtime:
 
     def hello(self, *, probe: bool = False) -> Hello:
         """Return this node's HELLO handshake message for a new connection."""
-        node, now = self.node, self.environment.now()
-        return Hello(
-            protocol_min=node.config.protocol_min,
-            protocol_max=node.config.protocol_max,
-            cluster_id=self.keys.cluster_id,
-            node_id=self.keys.node_id,
-            run=node.identity.run,
-            previous_run=node.identity.previous_run,
-            wall_ms=now.wall_ms,
-            nonce=self.environment.entropy(16),
-            probe=probe,
-            witness=node.config.is_witness,
-        )
+        return make_hello(self.node, self.keys, self.environment, probe=probe)
 
     async def run_link(
         self, stream: TlsStream, handshake: HandshakeResult, dialled: str | None, *, seed: bool
