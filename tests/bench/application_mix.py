@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import time
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
@@ -19,6 +18,7 @@ from itertools import chain, islice
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
+from threading import Event
 
 from ..e2e.harness.old_releases import extract_commit
 from ..e2e.redis.resp import RespClient, encode
@@ -156,7 +156,7 @@ def measure(
                 before_us = cluster.cpu_us()
                 cluster.send(batch, depth)
                 if nodes > 1 and isinstance(cluster.servers[0], Node):
-                    time.sleep(HEADER_CHECK_S)
+                    Event().wait(HEADER_CHECK_S)
                 cluster.settle()
                 row.add("us", cluster.name, (cluster.cpu_us() - before_us) / len(batch))
     return table
