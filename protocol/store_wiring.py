@@ -271,7 +271,7 @@ class StoreComponents(ABC):
     def _build_garbage_collector(self, now: Instant) -> None:
         config, replica, store = self.config, self.replica, self.store
         voted = VotedTombstones(
-            config, replica, self.cluster, self.sync_receiver.peer_heads, self._raise_floor
+            config, replica, self.cluster, self.clock.time, self.sync_receiver.peer_heads, self._raise_floor
         )
         self.purger = TombstonePurger(config, replica, store, voted, self.counter_reset.delete_idle_rows)
         tasks: tuple[GcTask, ...] = (

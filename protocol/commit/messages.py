@@ -171,12 +171,15 @@ class ReadResponse(Payload, frozen=True, tag=14):
 
     A value of None means that the key is absent. Its timestamp is then that of its delete, the voter's floor, or 0.
     `has_duplicate` is set if a transaction with the reader's request id is in doubt on the voter or has committed.
-    If it has committed, the voter sends its `TxnOutcome` before this response.
+    If it has committed, the voter sends its `TxnOutcome` before this response. A witness sets `lacks_deletes` if it
+    may have purged the tombstone of one of the keys.
     """
 
+    later_fields = 1
     read_id: Counter
     values: Annotated[list[tuple[Timestamp, ValueBytes | None]], msgspec.Meta(max_length=READ_KEYS_MAX)]
     has_duplicate: bool = False
+    lacks_deletes: bool = False
 
 
 class StatusRequest(Payload, frozen=True, tag=15):

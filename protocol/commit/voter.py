@@ -453,9 +453,9 @@ class LocalVoter:
         duplicate = self._find_duplicate(turn, step.request_id)
         if duplicate is not None:
             self._send_outcome_if_known(queued.sender, duplicate)
-        self._outbox.send_when_durable(
-            queued.sender, ReadResponse(step.read_id, values, duplicate is not None)
-        )
+        is_purging = self._config.is_witness and self._committed_store.purges_tombstones(step.voter_group[0])
+        response = ReadResponse(step.read_id, values, duplicate is not None, is_purging and absent in values)
+        self._outbox.send_when_durable(queued.sender, response)
 
     def _writer_of(self, full_keys: list[FullKey]) -> TxnId | None:
         holders = (self.locks.conflicting_holder(full_key, writes=False) for full_key in full_keys)

@@ -242,6 +242,7 @@ class TombstonePurger:
             return False
         replica.drop(turn, tombstone)
         replica.record_purged(turn, tombstone)
+        self._voted.on_purged(turn, tombstone)
         return True
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..antientropy.peer_vectors import PeerVectors
-from ..clock import timestamp_ms
+from ..clock import ClusterTime, timestamp_ms
 from ..config import Config
 from ..core.rows import Entry
 from ..core.turn import Turn
@@ -27,11 +27,12 @@ class VotedTombstones:
         config: Config,
         replica: Replica,
         cluster: ClusterView,
+        time: ClusterTime,
         peer_heads: PeerVectors,
         raise_floor: Callable[[Turn, int, int], None],
     ) -> None:
         self._is_witness, self._replica, self._cluster = config.is_witness, replica, cluster
-        self._peer_heads, self._raise_floor = peer_heads, raise_floor
+        self._time, self._peer_heads, self._raise_floor = time, peer_heads, raise_floor
 
     def applies_to(self, keyspace: int) -> bool:
         return self._replica.keyspaces.has_voters(keyspace) and not self._cluster.replicas_below(FLOORS_SINCE)
@@ -52,6 +53,11 @@ class VotedTombstones:
             for voter in self.full_voters(tombstone.keyspace)
             if voter != self._replica.origin[0]
         )
+
+    def on_purged(self, turn: Turn, tombstone: Entry) -> None:
+        """Make a witness refuse the transactions on which a full voter may have voted before it had the delete."""
+        if self._is_witness and self._replica.keyspaces.has_voters(tombstone.keyspace):
+            self._replica.floors.close(turn, tombstone.keyspace, floor_at(self._time.time_ms(turn.now)))
 
     def full_voters(self, keyspace: int) -> list[NodeId]:
         """Return the current voters of a keyspace, except other members that are witnesses."""

@@ -6,6 +6,9 @@ response. A read therefore reflects every commit that was acknowledged before th
 
 No write-back phase is needed. A value that any voter has applied is already decided, and every later majority
 encounters either the value or its lock.
+
+A witness purges a tombstone once the full voters have it, which they may not have had when they responded. If a
+witness has no entry for a key, the other voters are therefore asked again.
 """
 
 from __future__ import annotations
@@ -92,6 +95,8 @@ class GroupRead:
     def __init__(self, read: ReadRequest, voters: tuple[NodeId, ...], pending: PendingQuorumRead) -> None:
         self.request, self.voters, self.parent = read, voters, pending
         self.responses: dict[NodeId, ReadResponse] = {}
+        self.earlier: dict[NodeId, ReadResponse] = {}
+        """The responses of witnesses that had arrived before this request was sent."""
 
 
 class PendingQuorumRead:
@@ -215,8 +220,17 @@ class QuorumReader:
         if group_read is None or sender not in group_read.voters or not step.values:
             return
         group_read.responses[sender] = step
-        if len(group_read.responses) >= majority(len(group_read.voters)):
+        if len(group_read.responses) < majority(len(group_read.voters)):
+            return
+        lacking = {voter: it for voter, it in group_read.responses.items() if it.lacks_deletes}
+        if lacking.keys() <= group_read.earlier.keys():
             self._complete_group_read(turn, group_read)
+        else:
+            read = group_read.request
+            self._remove(turn, group_read)
+            self._start_group_read(
+                turn, read.voter_group, read.keys, group_read.parent, is_continuation=True, earlier=lacking
+            )
 
     def _read_until_stable(
         self, turn: Turn, task: ReadTask, deadline_s: float, previous: dict[FullKey, VersionedValue] | None
@@ -271,10 +285,13 @@ class QuorumReader:
         pending: PendingQuorumRead,
         *,
         is_continuation: bool,
+        earlier: dict[NodeId, ReadResponse] | None = None,
     ) -> None:
         self._last_read_id += 1
         read = ReadRequest(self._last_read_id, voter_group, keys, pending.request_id)
         group_read = GroupRead(read, self._voter_config.voters(voter_group), pending)
+        if earlier:
+            group_read.earlier, group_read.responses = earlier, dict(earlier)
         self._group_reads[self._last_read_id] = group_read
         pending.outstanding.add(self._last_read_id)
         if (size := self._expected_bytes(voter_group[0], keys)) > READ_UNPACED_BYTES_MAX:

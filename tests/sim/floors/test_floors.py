@@ -11,7 +11,7 @@ from peernode.protocol.clock import JUMP_HOLD_S
 from peernode.protocol.commit import lock_record
 from peernode.protocol.commit.closing import Closing
 from peernode.protocol.commit.idle_locks import IdleLockSweeper
-from peernode.protocol.commit.messages import Prepare, Steps
+from peernode.protocol.commit.messages import Prepare, ReadRequest, ReadResponse, Steps
 from peernode.protocol.commit.reconfig import state_transfer
 from peernode.protocol.commit.recovery import TxnRecoveries
 from peernode.protocol.commit.replica_adapter import ReplicaAdapter
@@ -277,6 +277,47 @@ def witness_has_the_only_other_copy():
     swarm.settle()
 
 
+def witness_responds_after_its_purge(*, swaps):
+    """A stale voter responds to a request and then catches up. The request reaches the witness after its purge."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TxnRecoveries, "begin", lambda *_: None)  # or the purge would have to take under 0.5 s
+        swarm = formed("v v w")
+    one, stale, witness = swarm.hosts.values()
+    version = write(swarm, one, b"k", b"old").timestamp
+    swarm.block(*swarm.paths_of(stale))
+    swarm.advance(2.0)
+    delete_and_purge(swarm, b"k", one)
+    held, receive, tick = [], CommitProtocol.receive, CommitProtocol.tick
+
+    def hold(commit, turn, sender, steps):
+        if not any(isinstance(it, Prepare | ReadRequest) for it in steps.steps):
+            receive(commit, turn, sender, steps)
+        elif commit.outbox.me == witness.keys.node_id:
+            held.append((sender, steps))
+
+    def release(commit, turn):
+        tick(commit, turn)
+        while held and commit.outbox.me == witness.keys.node_id and not is_kept():
+            receive(commit, turn, *held.pop(0))
+
+    def is_kept():
+        return (swarm.data, b"k") in witness.disk.entries
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(CommitProtocol, "receive", hold)
+        patch.setattr(CommitProtocol, "tick", release)
+        one.is_clogged = witness.is_clogged = True
+        swarm.unblock(*swarm.paths_of(stale))
+        swarm.advance(4.0)
+        require(swarm.values_on(stale).get(b"k") == b"old", "the voter is no longer stale")
+        swarm.clients.write(stale, b"k", b"new", version) if swaps else swarm.clients.read(stale, b"k")
+        swarm.until(lambda: held, 1.0, "the witness is not asked")
+        one.is_clogged = witness.is_clogged = False
+        swarm.until(lambda: not is_kept(), 4.0, "the witness does not purge")
+        swarm.advance(0.9)
+    swarm.settle()
+
+
 def witness_has_missed_a_delete():
     """The witness of the new voters is active, and never got a delete. Its state alone activates no stale voter."""
     swarm = formed("v v w n n")
@@ -369,6 +410,8 @@ SCENARIOS = {
     "lost row, only copy": only_copy_loses_a_row,
     "witness first": stale_member_meets_the_witness_first,
     "witness's copy": witness_has_the_only_other_copy,
+    "late witness, read": partial(witness_responds_after_its_purge, swaps=False),
+    "late witness, swap": partial(witness_responds_after_its_purge, swaps=True),
     "stale witness": witness_has_missed_a_delete,
     "stalled acquisition": acquisition_stalls,
     "clock jump": clocks_jump_ahead,
@@ -483,6 +526,18 @@ def witness_passes_over_purged_deletes(patch):
 def witness_purges_at_once(patch):
     """A witness purges a tombstone that a full voter lacks."""
     patch.setattr(VotedTombstones, "is_needed", lambda *_: False)
+
+
+@caught_by(SCENARIOS["late witness, read"], "Q1")
+def combines_any_responses(patch):
+    """A reader combines a witness's response with one that precedes the witness's purge."""
+    patch.setattr("peernode.protocol.commit.voter.ReadResponse", lambda *fields: ReadResponse(*fields[:3]))
+
+
+@caught_by(SCENARIOS["late witness, swap"], "Q1")
+def witness_closes_nothing(patch):
+    """A witness votes on a transaction that began before its purge."""
+    patch.setattr(VotedTombstones, "on_purged", lambda *_: None)
 
 
 @caught_by(witness_has_missed_a_delete, "Q1")
