@@ -38,27 +38,29 @@ def timestamp_offsets(batch: list[ActiveTask]) -> list[tuple[ActiveTask, int]]:
 
     The version reported to the task's client is the transaction's timestamp minus this offset.
     """
+    if len(batch) == 1:
+        return [(batch[0], 0)]
     offsets: list[tuple[ActiveTask, int]] = []
-    later_writes: dict[object, int] = {}
+    later_writes: dict[FullKey, int] = {}
     for active in reversed(batch):
-        key = frozenset(active.full_keys)
-        offsets.append((active, later_writes.get(key, 0)))
-        later_writes[key] = later_writes.get(key, 0) + 1
+        (full_key,) = active.full_keys
+        later_writes[full_key] = offset = later_writes.get(full_key, -1) + 1
+        offsets.append((active, offset))
     return offsets[::-1]
 
 
-def overwrite_bases(batch: list[ActiveTask], timestamp: int) -> dict[FullKey, int]:
+def overwrite_bases(offsets: list[tuple[ActiveTask, int]], timestamp: int) -> dict[FullKey, int]:
     """For each key written several times in a batch, return the newest timestamp it may already have.
 
     The batch's writes to such a key use consecutive versions that end at `timestamp`. Voters check the returned
     bound, so that no other transaction can have used one of these versions.
     """
-    first_offsets = {
-        full_key: offset
-        for active, offset in reversed(timestamp_offsets(batch))
+    return {
+        full_key: timestamp - offset - 1
+        for active, offset in reversed(offsets)
+        if offset
         for full_key in active.full_keys
     }
-    return {full_key: timestamp - offset - 1 for full_key, offset in first_offsets.items() if offset}
 
 
 def split_into_batches(tasks: Iterable[ActiveTask]) -> Iterator[list[ActiveTask]]:

@@ -277,12 +277,10 @@ class Coordinator:
             # This process was paused past the deadline. The client may already have a response from another node.
             return
         self._flush_outcomes()
-        key_timestamps = [
-            *timestamps.values(),
-            *(self._local_value(change.full_key).timestamp for change in task.changes),
-        ]
-        max_timestamp = max([*(active.max_seen_timestamp for active in batch), *key_timestamps])
-        max_timestamp += max(offset for _, offset in timestamp_offsets(batch))
+        offsets = timestamp_offsets(batch)
+        key_timestamps = [self._local_value(change.full_key).timestamp for change in task.changes]
+        key_timestamps += [active.max_seen_timestamp for active in batch]
+        max_timestamp = max([*timestamps.values(), *key_timestamps]) + max(offset for _, offset in offsets)
         self._counter += 1
         txid = TxnId(self._outbox.me, self._run, self._counter)
         timestamp = self._clock.tick_above(max_timestamp, turn.now)
@@ -294,11 +292,11 @@ class Coordinator:
         vote_counts = [VoteCount(group_voters, participants) for group_voters in voters]
         attempt = Attempt(batch, task, header, participants, vote_counts, turn.now.mono_s)
         self._attempts[txid] = attempt
-        self._queue.acquire(task.full_keys)
+        self._queue.acquire(attempt.full_keys)
         for active in batch:
             active.tries += 1
         prepare = Prepare(
-            header, build_ops(task, voter_groups, timestamps | overwrite_bases(batch, timestamp))
+            header, build_ops(task, voter_groups, timestamps | overwrite_bases(offsets, timestamp))
         )
         for node in sorted(participants):
             self._outbox.send(node, prepare)
