@@ -59,7 +59,7 @@ def ignores_failed_sync(patch):
     wrap(patch, Runtime, "on_commit_outcome", on_commit_outcome)
 
 
-@caught_by(history(0), r"\w+: \d+ operations can be put in an order")
+@caught_by(history(1), r"\w+: \d+ operations can be put in an order")
 def reads_one_voter(patch):
     """The response of one voter is enough for a quorum read."""
     commit_mutants.reads_one_voter(patch)
