@@ -30,8 +30,8 @@ CALLS = "pwrite64,write,fdatasync,fsync,sendto,sendmsg,recvfrom"
 SYNCHRONOUS_OFF = """
 from peernode.store import writer
 honest = writer.open_writer
-def hasty(path, say):
-    connection = honest(path, say)
+def hasty(*arguments):
+    connection = honest(*arguments)
     connection.execute("PRAGMA synchronous=OFF")
     return connection
 writer.open_writer = hasty
