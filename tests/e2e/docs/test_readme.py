@@ -37,7 +37,7 @@ from ..redis.servers import require_program
 ROOT = Path(__file__).parents[3]
 NPM_S = 100.0
 READS = re.compile(
-    r"bin/peernode (get|members|health|status|doctor|trace|top|ls|keyspace show|watch \S+ --timeout)\b"
+    r"peernode (get|members|health|status|doctor|trace|top|ls|keyspace show|watch \S+ --timeout)\b"
 )
 PLACEHOLDER = re.compile(r"(<[a-z-]+>|\.\.\.)")
 FILE_NAME = re.compile(r"(?:#|//) (\S+\.(?:py|mjs))$")
@@ -346,6 +346,7 @@ class Shell:
             cwd=directory,
             env={
                 **environment(directory),
+                "PATH": f"{ROOT}/bin:{ROOT}/.venv/bin:{os.environ['PATH']}",
                 "PEERNODE_LISTEN": "127.0.0.1:0",
                 "NPM_CONFIG_PREFER_OFFLINE": "true",
                 "NPM_CONFIG_UPDATE_NOTIFIER": "false",
