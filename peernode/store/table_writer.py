@@ -8,8 +8,10 @@ from __future__ import annotations
 import sqlite3
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from functools import cache
 from itertools import chain, islice
+from operator import length_hint
 from typing import Any
 
 from msgspec.structs import astuple
@@ -55,6 +57,8 @@ SNAPSHOT_ROWS = (1024, 128, 16, 1)
 """The row counts of the statements that insert a snapshot block. Each count needs a compiled statement."""
 DELETED_ROWS_MAX = 512
 """The most rows that one statement deletes. SQLite limits a chain of `OR` to 1,000 terms."""
+KEPT_BYTES, KEPT_BYTES_PER_PARAMETER = 8192, 64
+"""How much of its last parameters a cached statement may keep: about as much as the statement itself takes."""
 
 
 class ChangeWriter:
@@ -183,9 +187,7 @@ class TableWriter:
             replica.__xor__, plain_checksums(keyspace, (keys, nodes, lineages, seqs, hlcs), values)
         )
         rows = chain.from_iterable(zip(keys, origin_ids, seqs, hlcs, checksums, values, strict=True))
-        self._connection.execute(
-            plain_statement(self._tables, len(keys)), [*scope_of(replica), keyspace, *rows]
-        )
+        self._execute(plain_statement(self._tables, len(keys)), [*scope_of(replica), keyspace, *rows])
         return True
 
     def insert_block(self, rows: RowBlock) -> None:
@@ -208,7 +210,7 @@ class TableWriter:
             limit = min(remaining, self._parameters_max // width - 1)
             count = next(size for size in SNAPSHOT_ROWS if size <= limit)
             parameters = [rows.keyspace, *values[done * width : (done + count) * width]]
-            self._connection.execute(block_statement(count), parameters)
+            self._execute(block_statement(count), parameters)
             done += count
 
     def _insert(self, template: str, rows: list[Row]) -> None:
@@ -216,7 +218,7 @@ class TableWriter:
         while done < len(rows):
             block = rows if len(rows) < BLOCK_ROWS[-1] else self._block(rows, done, BLOCK_ROWS[0])
             statement = insert_statement(self._tables, template, len(rows[0]), len(block))
-            self._connection.execute(statement, [*chain.from_iterable(block)])
+            self._execute(statement, [*chain.from_iterable(block)])
             done += len(block)
 
     def _delete(self, table: str, condition: str, keys: list[Row]) -> None:
@@ -224,8 +226,19 @@ class TableWriter:
         while done < len(keys):
             block = self._block(keys, done, DELETED_ROWS_MAX)
             statement = delete_statement(self._tables, table, condition, len(block))
-            self._connection.execute(statement, [*chain.from_iterable(block)])
+            self._execute(statement, [*chain.from_iterable(block)])
             done += len(block)
+
+    def _execute(self, statement: str, parameters: list[Any]) -> None:
+        """Execute a statement, and free SQLite's copies of its parameters if they are large.
+
+        A cached statement keeps those copies until it is bound again, and the module sqlite3 has no call that clears
+        them. Zeros therefore replace them. The last parameter cannot be bound, so the statement does not run again.
+        """
+        self._connection.execute(statement, parameters)
+        if sum(map(length_hint, parameters)) > KEPT_BYTES_PER_PARAMETER * len(parameters) + KEPT_BYTES:
+            with suppress(OverflowError):
+                self._connection.execute(statement, [0] * (len(parameters) - 1) + [1 << 64])
 
     def _block(self, rows: list[Row], start: int, rows_max: int) -> list[Row]:
         """Return the rows for the next statement."""
