@@ -10,6 +10,8 @@ MEMORY_BYTES_MIN = 80 << 20
 MEMORY_BASE_BYTES = 76 << 20
 """The part of the target that caches cannot have: 62 MiB of an idle daemon, and the requests and commits in
 progress."""
+MEMORY_TIGHT_BYTES = 128 << 20
+"""Up to this target, the allocator keeps no large buffers for reuse. That costs CPU time in large transfers."""
 MEMORY_FULL_BYTES = 512 << 20
 """The target from which all caches and histories have the sizes on this page. A lower one reduces them."""
 MEMORY_EXCESS_FACTOR = 1.25

@@ -34,7 +34,7 @@ from ..frontends.http.config import HttpConfig as HttpSetup
 from ..frontends.redis.config import RedisConfig as RedisSetup
 from ..frontends.remote_clients import serve_remote_client
 from ..frontends.socket.server import serve as serve_clients
-from ..limits import CLOSE_WAIT_S, FIRST_SYNC_S, NOT_READY_MAX_S, NOT_READY_S
+from ..limits import CLOSE_WAIT_S, FIRST_SYNC_S, MEMORY_TIGHT_BYTES, NOT_READY_MAX_S, NOT_READY_S
 from ..log import Log
 from ..memory_budget import FULL_BUDGET, MemoryBudget
 from ..net.listener import PeerListener
@@ -51,7 +51,7 @@ from ..store.committer import CommitOutcome, Committer
 from ..store.reader import StoreReader
 from ..store.wal import StorageFull
 from ..store.writer import StoreWriter
-from ..system.memory import release_free_memory
+from ..system.memory import release_free_memory, release_large_blocks_when_freed
 from ..version import VERSION
 from .advertise import follow_own_address
 from .console import notice_if_slow
@@ -120,6 +120,8 @@ async def serve(
     `on_ready` is called after the initial replication (the first sync), with the member that supplied the data, if
     any. Returns whether the daemon must restart immediately with a higher run id. Raises `Halted`.
     """
+    if setup.memory.target_bytes <= MEMORY_TIGHT_BYTES:
+        release_large_blocks_when_freed()
     with (
         answering_probes(setup.http, "is recovering, migrating or compacting its database"),
         notice_if_slow(f"the database is being opened and recovered; {KILL_IS_SAFE}"),

@@ -15,6 +15,9 @@ from pathlib import Path
 PROCESS = Path("/proc/self")
 LIMIT_FILES = {"cgroup": ("memory.limit_in_bytes",), "cgroup2": ("memory.max", "memory.high")}
 """The files that limit a cgroup's memory, by the type of the file system: version 1 or 2."""
+M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3
+LARGE_BLOCK_BYTES = 128 << 10
+"""The initial value of both thresholds in glibc."""
 
 
 def machine_bytes() -> int:
@@ -26,6 +29,17 @@ def resident_bytes() -> int | None:
     """Return the resident memory of this process, or None on a system without /proc."""
     fields = _read(PROCESS / "statm").split()
     return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if fields else None
+
+
+def release_large_blocks_when_freed() -> None:
+    """Make the allocator return each large block to the system as soon as it is freed.
+
+    glibc otherwise raises its thresholds with each such block, and then keeps about 10 MiB of free memory after a burst
+    of large requests. Setting a threshold, even to its default, turns that off: see M_MMAP_THRESHOLD in mallopt(3).
+    """
+    if sys.platform == "linux" and hasattr(libc := ctypes.CDLL(None), "mallopt"):
+        libc.mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES)
+        libc.mallopt(M_TRIM_THRESHOLD, LARGE_BLOCK_BYTES)
 
 
 def release_free_memory() -> None:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -66,3 +68,23 @@ def test_an_ordinary_machine_gets_the_limits_and_a_small_one_less_of_each() -> N
     assert (ordinary.core_caches, ordinary.entry_cache_bytes) == (CacheSizes(), CACHE_BYTES_MAX)
     small, full = ((*astuple(it)[:-1], *astuple(it.core_caches)) for it in (least, ordinary))
     assert all(0 < low < high for low, high in zip(small, full, strict=True))
+
+
+BURST = """
+from peernode.system.memory import release_large_blocks_when_freed, resident_bytes
+{setup}
+bytes(8 << 20)  # glibc raises its thresholds to this size, unless they are fixed
+before = resident_bytes()
+blocks = [b"x" * (1 << 20) for _ in range(12)]
+del blocks
+print(resident_bytes() - before)
+"""
+
+
+def test_freed_buffers_are_returned() -> None:
+    """The allocator keeps the buffers of a burst by default, and returns them with the setting for small targets."""
+    by_default, with_setting = (
+        int(subprocess.check_output([sys.executable, "-c", BURST.format(setup=it)]))
+        for it in ("", "release_large_blocks_when_freed()")
+    )
+    assert with_setting < MIB < by_default
