@@ -116,6 +116,13 @@ def test_every_example_has_a_test():
     check_sections(PAGE, ("Look up a service", "nginx", "HAProxy", "systemd-resolved", "Unbound"))
 
 
+@pytest.mark.fast
+def test_the_services_guide_registers_in_the_same_way():
+    """The only indented example of the guide to services is a command that `test_lookups` runs."""
+    [command] = re.findall(r"^    \S.*\n", (ROOT / "docs/guide/services.md").read_text(), re.MULTILINE)
+    assert command in (ROOT / PAGE).read_text()
+
+
 def test_lookups(tmp_path):
     """The commands register an instance, and dig prints what the page shows."""
     require_program("dig", "bind9-dnsutils")
