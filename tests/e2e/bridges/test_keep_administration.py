@@ -173,13 +173,13 @@ def test_a_wal_that_a_power_cut_has_shortened_reverts_nothing(bridges):
 
 
 def test_the_guide_backs_up_a_standby_and_restores_on_the_writer(bridges):
-    """The backup and restore procedure in the SQL guide works.
+    """The backup and restore procedure in the failover guide works.
 
     VACUUM INTO on a standby gives a writable file. A restore through SQLite on the writer reaches the standby, even
     if the backup was made with `.backup`.
     """
     one, two, _, _ = start_pair(bridges)
-    guide = (Path(__file__).parents[3] / "docs/guide/sql.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs/guide/sqlite-failover.md").read_text()
     assert "sqlite3 app.db \"VACUUM INTO 'copy.db'\"" in guide
     copy, read_only = bridges.directory / "copy.db", back_up(two, bridges.directory / "sealed.db")
     write(two, f"VACUUM INTO '{copy}'")

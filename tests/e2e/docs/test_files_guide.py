@@ -1,4 +1,4 @@
-"""Runs every example of the file synchronization guide on two machines."""
+"""Runs every example of the file synchronization guide and reference on two machines."""
 
 import os
 import re
@@ -10,13 +10,12 @@ from ..bridges.held_transfers import prefix_for
 from ..bridges.running import ROOT, wait_for_value
 from .machines import check_sections, examples_in, two_machines, write_program
 
-PAGE = "docs/guide/file-sync.md"
+PAGE, REFERENCE = "docs/guide/file-sync.md", "docs/reference/file-sync.md"
 SITES = (
     "Share a directory",
     "Check the status",
     "Undo a mistake",
     "One-way directories",
-    "When changes are sent and applied",
     "Restoring a backup",
     "Ignore files",
 )
@@ -42,8 +41,9 @@ def machines(tmp_path):
 
 @pytest.mark.fast
 def test_every_example_has_a_test():
-    """The page has no example outside the sections that the tests below run completely."""
-    check_sections(PAGE, SITES + LARGE)
+    """The pages have no example outside the sections that the tests below run completely."""
+    check_sections(PAGE, SITES)
+    check_sections(REFERENCE, LARGE)
 
 
 def test_sites(machines):
@@ -58,6 +58,7 @@ def test_sites(machines):
         wait_for_value(lambda: (texts(one), texts(two)), (expected, expected))
 
     with examples_in(PAGE, SITES) as examples:
+        assert a.run("peernode files status") == "no `peernode files` command is running in this cluster\n"
         write(one, files)
         write(two, {"shop.conf": "from an image"})
         a.start(share := examples.take("peernode files /etc", LOCAL), says="synchronizing")
@@ -67,9 +68,9 @@ def test_sites(machines):
         wait_for_value((b.directory / "reloaded").exists, True)
         b.run_until(examples.take("peernode files status", LOCAL))
         b.run_until(examples.take("peernode files verify DIR", LOCAL))
-        assert "files sites -- CMD" in a.run(examples.take("peernode service", LOCAL))
+        health = examples.take("peernode health")
         for machine in machines:
-            machine.run_until(examples.take("peernode health"))
+            machine.run_until(health)
 
         a.run("cp -a sites backup")
         (b.directory / "reloaded").unlink()
@@ -115,7 +116,7 @@ def test_sites(machines):
 def test_large_files(machines):
     """The status shows the progress of a transfer, and a file above `--max-file-size` is skipped."""
     a, b = machines
-    with examples_in(PAGE, LARGE) as examples:
+    with examples_in(REFERENCE, LARGE) as examples:
         progress, share = (examples.take(it, LOCAL) for it in ("transferring", "peernode files"))
         (gate := b.directory / "gate").touch()
         (a.directory / "www/video").write_bytes(content := os.urandom(3 << 20))

@@ -1,4 +1,4 @@
-"""Runs every example of the SQL guide on two machines."""
+"""Runs every example of the SQL guides and their reference on two machines."""
 
 import re
 from contextlib import closing
@@ -13,19 +13,14 @@ from ..bridges.sync import Database
 from ..redis.servers import require_program
 from .machines import check_sections, examples_in, parse_examples, two_machines, write_program
 
-PAGE = "docs/guide/sql.md"
-KEEP = (
-    "Replicating SQL databases",
-    "Replicate a SQLite file with failover",
-    "Large files",
-    "What happens in a failover",
-    "Back up and restore",
-)
+KEEP_PAGE, SYNC_PAGE = "docs/guide/sqlite-failover.md", "docs/guide/sql-sync.md"
+REFERENCE = "docs/reference/sql.md"
+KEEP = ("Replicate a SQLite file with failover", "Check the replicas", "Back up and restore")
+LARGE = ("Large files",)
 SYNC = (
     "Synchronize tables between several writers",
     "Resolve conflicts",
     "Find rows that are not synchronized",
-    "Verify and repair",
     "Restore a database",
 )
 VARYING = {r"\d{4}-\d\d-\d\dT\S+Z|(?<=token )\d+|\b(241|262144)\b|[\d.]+ (s|[MG]iB|%)": "..."}
@@ -44,8 +39,10 @@ def machines(tmp_path):
 
 @pytest.mark.fast
 def test_every_example_has_a_test():
-    """The page has no example outside the sections that the tests below run completely."""
-    check_sections(PAGE, KEEP + SYNC)
+    """The pages have no example outside the sections that the tests below run completely."""
+    check_sections(KEEP_PAGE, KEEP)
+    check_sections(SYNC_PAGE, SYNC)
+    check_sections(REFERENCE, LARGE)
 
 
 @pytest.mark.fast
@@ -56,7 +53,7 @@ def test_examples_are_found_and_must_be_run():
         heading: [(it.command, it.shown) for it in steps] for heading, steps in parse_examples(page).items()
     }
     assert found == {"A": [("one", ["1"]), ("peernode x", [])], "B": [("# two", []), ("three", [])]}
-    with pytest.raises(AssertionError, match="no test runs"), examples_in(PAGE, KEEP):
+    with pytest.raises(AssertionError, match="no test runs"), examples_in(KEEP_PAGE, KEEP):
         pass
 
 
@@ -75,10 +72,10 @@ def test_sql_keep(machines):
         "sqlite3 app.db \"CREATE TABLE note AS SELECT 'first' AS text;"
         f' CREATE TABLE bulk AS SELECT randomblob({BASE_IMAGE_FILE_BYTES_MIN})"'
     )
-    with examples_in(PAGE, KEEP) as examples:
-        assert "sql keep app.db -- ./serve" in a.run(examples.take("peernode service"))
+    assert a.run("peernode sql status") == "no `sql keep` or `sql sync` command is running in this cluster\n"
+    with examples_in(KEEP_PAGE, KEEP) as examples, examples_in(REFERENCE, LARGE) as large:
         writer, standby = (examples.take("peernode sql keep", VARYING | LONG_LEASE) for _ in machines)
-        current, transferring = (examples.take("peernode sql status", VARYING) for _ in range(2))
+        current, transferring = (it.take("peernode sql status", VARYING) for it in (examples, large))
         a.start(writer)
         (hold := b.daemon.home / "hold-receiving").touch()
         waiting = b.start(standby.command, PATCHES="holds_transfers")
@@ -90,8 +87,9 @@ def test_sql_keep(machines):
         a.run_until(current)
         assert [(it.directory / "serving").exists() for it in machines] == [True, False]
         b.run_until(examples.take("peernode sql verify"))
+        health = examples.take("peernode health")
         for machine in machines:
-            machine.run_until(examples.take("peernode health"))
+            machine.run_until(health)
 
         b.run(examples.take('sqlite3 app.db "VACUUM'))
         a.run("sqlite3 -cmd '.timeout 30000' app.db \"UPDATE note SET text = 'second'\"")
@@ -109,7 +107,7 @@ def test_sql_sync(machines):
         postgres() as server,
         closing(Database(a.directory / "stock.db")) as lite,
         closing(Database(server.database())) as pg,
-        examples_in(PAGE, SYNC) as examples,
+        examples_in(SYNC_PAGE, SYNC) as examples,
     ):
 
         def wait_for_amount(amount):
