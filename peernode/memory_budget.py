@@ -1,7 +1,18 @@
 """Derives the sizes of all caches and histories from one memory target for the process (`run --memory`).
 
 What the target leaves beyond `MEMORY_BASE_BYTES` scales every size by the same factor, between a minimum at which it
-still works and its limit. Limits that clients rely on are not scaled: see docs/operations/memory.md.
+still works and its limit. Limits that clients rely on are not scaled: see docs/operations/requirements.md.
+
+A smaller size never evicts a key or makes a write less durable. It has these costs:
+
+- Entries, responses and small collections: more reads go to SQLite. `EXEC` fails more often after a `WATCH` of a
+  collection that was evicted.
+- The key filter and the missing keys: beyond about a million keys, writes of new keys and reads of absent ones
+  slow down.
+- Journal segments and SQLite's caches: sustained writes, checks and rebuilds are slower, and write more bytes.
+- Changes: a slow watcher skips to the latest values sooner.
+- Gossip and pushed rows: after a short outage or a burst of writes, a peer more often needs a sync session.
+- Contended keys: the conflict log can list more values that were merely overwritten.
 """
 
 from __future__ import annotations

@@ -28,7 +28,7 @@ kind: PodDisruptionBudget
 metadata:
   name: peernode
 spec:
-  maxUnavailable: 1
+  maxUnavailable: 1 # locks have three voters, of which two must run
   selector:
     matchLabels:
       app.kubernetes.io/name: peernode
@@ -99,6 +99,7 @@ spec:
               containerPort: 7755
             - name: http
               containerPort: 7750
+          # /livez fails if the node hangs, but not while its peers are down or it migrates or repairs its database.
           # With PEERNODE_TLS_CERT, add "scheme: HTTPS" to each httpGet.
           startupProbe:
             httpGet: {path: /livez, port: http}
@@ -109,9 +110,11 @@ spec:
             httpGet: {path: /livez, port: http}
             timeoutSeconds: 5
             failureThreshold: 6
+          # A new pod gets no requests until it has the data. One with a full volume stays in the Service, for reads
+          # and deletes. If the volumes differ in size, use /readyz, so that writes avoid a full pod.
           readinessProbe:
-            httpGet: {path: "/readyz?reads", port: http} # also passes on a full disk
-            initialDelaySeconds: 10 # paces a rolling update
+            httpGet: {path: "/readyz?reads", port: http}
+            initialDelaySeconds: 10 # paces a rolling update; with Parallel, some versions ignore minReadySeconds
             periodSeconds: 5
             timeoutSeconds: 5
           lifecycle:
