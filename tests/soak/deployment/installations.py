@@ -2,12 +2,13 @@
 
     python -m tests.soak.deployment.installations
 
-This needs `uv` and a package index, because each installation resolves its own dependencies.
+This needs `uv`, `pipx` and a package index, because each installation resolves its own dependencies.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import shutil
 import subprocess
 import sys
@@ -16,35 +17,63 @@ from http.client import HTTPConnection
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+from ...e2e.docs.machines import parse_examples
 from ...e2e.harness.daemons import environment
 from ...e2e.harness.old_releases import extract_commit
 from .manifests import dockerfile
+
+MANUAL = Path(__file__).parents[3] / "docs/operations/deployment.md"
 
 
 def run(directory: Path, *command: str | Path, **variables: str) -> str:
     return subprocess.check_output(command, cwd=directory, env=environment(directory) | variables, text=True)
 
 
-def pip_install(source: str | Path, target: Path) -> None:
-    run(target, sys.executable, "-m", "venv", ".")
-    run(target, "bin/pip", "install", "--quiet", source)
+def run_examples(heading: str, source: str | Path, target: Path, starts: str = "") -> None:
+    """Run the manual's commands under `heading` that begin with `starts`. They install into `target`/bin."""
+    (target / "bin").mkdir(exist_ok=True)
+    replacements = {
+        "SOURCE": source,
+        "/opt/peernode": target / "opt",
+        "/usr/local": target,
+        "python3": sys.executable,
+    }
+    variables = {
+        "UV_TOOL_DIR": f"{target}/tools",
+        "UV_TOOL_BIN_DIR": f"{target}/bin",
+        "UV_PYTHON": sys.executable,
+    }
+    variables |= {
+        "PIPX_HOME": f"{target}/tools",
+        "PIPX_BIN_DIR": f"{target}/bin",
+        "PIPX_MAN_DIR": f"{target}/man",
+    }
+    for step in parse_examples(MANUAL.read_text())[heading]:
+        if step.command.startswith(starts):
+            command = re.sub("|".join(replacements), lambda it: str(replacements[it[0]]), step.command)
+            run(target, "sh", "-c", command, **variables)
 
 
-def wheel(sources: Path, target: Path) -> None:
+def wheel_for_all_users(sources: Path, target: Path) -> None:
     run(target, sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", sources)
-    pip_install(next(target.glob("*.whl")), target)
+    run_examples("Install for all users", next(target.glob("*.whl")), target)
 
 
-def git_url(sources: Path, target: Path) -> None:
+def offline(sources: Path, target: Path) -> None:
+    run_examples("Install for all users", sources, target, "python3")
+    run_examples("Install without a network", sources, target)
+    run_examples("Install for all users", sources, target, "ln")
+
+
+def pipx_from_git_url(sources: Path, target: Path) -> None:
     identity = ("-c", "user.name=somebody", "-c", "user.email=somebody@localhost")
     for command in (("init", "--quiet"), ("add", "--all"), (*identity, "commit", "--message", "all")):
         run(sources, "git", *command)
-    pip_install(f"git+{sources.as_uri()}", target)
+    run_examples("Install", f"git+{sources.as_uri()}", target, "pipx")
 
 
 def uv_tool(sources: Path, target: Path) -> None:
-    directories = {"UV_TOOL_DIR": f"{target}/tools", "UV_TOOL_BIN_DIR": f"{target}/bin"}
-    run(target, "uv", "tool", "install", "--quiet", "--python", sys.executable, sources, **directories)
+    run_examples("Install", sources, target, "uv")
 
 
 def dockerfile_build_stage(sources: Path, target: Path) -> None:
@@ -79,9 +108,9 @@ def check_cluster(target: Path) -> None:
 
 
 def main() -> None:
-    if not shutil.which("uv"):
-        sys.exit("uv is not on the PATH; install it with: pip install uv")
-    for install in (wheel, git_url, uv_tool, dockerfile_build_stage):
+    if not (shutil.which("uv") and shutil.which("pipx")):
+        sys.exit("uv or pipx is not on the PATH; install them with: pip install uv pipx")
+    for install in (wheel_for_all_users, offline, pipx_from_git_url, uv_tool, dockerfile_build_stage):
         with TemporaryDirectory() as target:
             with TemporaryDirectory() as sources:
                 extract_commit("HEAD", Path(sources))

@@ -75,7 +75,7 @@ def check_proxy(deployment: Deployment) -> None:
 
 def main() -> None:
     if missing := [program for program, *_ in VALIDATORS if not shutil.which(program)]:
-        sys.exit(f"not on the PATH: {', '.join(missing)}; see docs/deploy/README.md")
+        sys.exit(f"not on the PATH: {', '.join(missing)}; see tests/soak/deployment/__init__.py")
     for command in VALIDATORS:
         isolated = ("unshare", "--net", "env", "DOCKER_HOST=tcp://127.0.0.1:1")
         subprocess.run([*isolated, *command], cwd=DEPLOY, check=True)
