@@ -1,7 +1,7 @@
 """Judges the claims of a node from the completeness of its own stores and from what the members report.
 
 Each method returns the reasons that speak against a claim, so an empty result means that the node may make it.
-docs/operations/readiness.md defines the claims for users.
+docs/reference/readiness.md defines the claims for users.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The states that say how complete a store is. docs/operations/readiness.md explains what each one permits."""
+"""The states that say how complete a store is. docs/reference/readiness.md explains what each one permits."""
 
 from __future__ import annotations
 

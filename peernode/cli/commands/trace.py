@@ -71,6 +71,11 @@ def trace(context: Context, key: str, keyspace: str | None, version: str | None,
     For each write, the output shows which node accepted it, when each node stored it, and which write replaced it.
     Times are in cluster time. Each node keeps the history of its last 20,000 to 60,000 writes until it restarts.
 
+    With --json, each write has `steps` with the fields node, at_ms, cause and what. `what` is one of: taken (from a
+    client), stored, fetched (from the node in `cause`), lost or replaced (by the version in `cause`), erased
+    (expired), dropped (tombstone purged), skipped (a later write arrived first), lacks, held back (timestamp in the
+    future), silent (no response), and holds or forgotten (present or absent, and older than the node's history).
+
     \b
     peernode trace color
     peernode trace color --limit 10 --json
