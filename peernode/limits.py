@@ -1,6 +1,7 @@
 """The limits of the runtime, each with its reason. The protocol's limits are in protocol/limits.py.
 
-`python -m tests.reference` generates docs/reference/limits.md from the section comments and docstrings.
+A limit that users can meet also has a row in tests/reference/limits.toml, from which `python -m tests.reference`
+generates docs/reference/limits.md.
 """
 
 # Memory
@@ -13,7 +14,8 @@ progress."""
 MEMORY_TIGHT_BYTES = 128 << 20
 """Up to this target, the allocator keeps no large buffers for reuse. That costs CPU time in large transfers."""
 MEMORY_FULL_BYTES = 512 << 20
-"""The target from which all caches and histories have the sizes on this page. A lower one reduces them."""
+"""The target from which all caches and histories have the sizes in the two limits.py files. A lower one
+reduces them."""
 MEMORY_EXCESS_FACTOR = 1.25
 """`doctor` reports a daemon whose resident memory exceeds this multiple of its target."""
 

@@ -1,6 +1,7 @@
 """The limits of the protocol, each with its reason. The runtime's limits are in peernode/limits.py.
 
-`python -m tests.reference` generates docs/reference/limits.md from the section comments and docstrings.
+A limit that users can meet also has a row in tests/reference/limits.toml, from which `python -m tests.reference`
+generates docs/reference/limits.md.
 """
 
 # Keys and values

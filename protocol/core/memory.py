@@ -3,6 +3,8 @@
 A node has the root store and up to `LOCAL_REPLICAS_MAX` shard replicas. A limit per store would be multiplied by that
 number, and an equal split would leave too little for one busy shard. The stores therefore draw on common limits.
 Caches use a *pool*, which evicts across stores. Queues, whose items cannot be evicted, use a `Quota`.
+
+Besides these limits, an empty replica takes about 60 KB, and its digest buckets grow by about as much when it fills.
 """
 
 from __future__ import annotations

@@ -1,27 +1,35 @@
-"""The reference of limits, generated from the section comments, values and docstrings of the two limits modules."""
+"""The reference of the limits that users meet: the rows of limits.toml, with their values from the code."""
 
 from __future__ import annotations
 
-import ast
-from collections.abc import Iterator
-from itertools import pairwise
+import re
+import tomllib
 from pathlib import Path
-from types import ModuleType
 
 from peernode import limits as runtime_limits
+from peernode.bridges.files.path_versions import PATH_BYTES_MAX
+from peernode.frontends.redis.shared_services import DATABASE_COUNT
 from peernode.protocol import limits as protocol_limits
+from peernode.protocol.blobs.format import BLOB_CHUNKS_MAX
+from peernode.protocol.config import Config
 
-from .markdown import escaped, page, table
+from .markdown import page, table
 
 INTRODUCTION = """\
-These limits are constants in the source code, and cannot be configured. The [README](../../README.md#limits) lists
-those that most often decide whether peernode fits an application. Times for internal work are approximate. A *turn*
-is one step in which a node handles a batch of inputs; the [glossary](../glossary.md) defines the other terms.
+These are the limits that you can meet when you use peernode. They are fixed, unless a row names an option. The
+[glossary](../glossary.md) defines the terms. The sizes of internal queues, caches and messages are explained where
+they are defined, mostly in [protocol/limits.py](../../protocol/limits.py) and
+[peernode/limits.py](../../peernode/limits.py)."""
 
-A slow peer or client delays only itself. The root store and all shard replicas of a node share their memory limits.
-The change feed, the collection caches and the stored request ids evict across stores. Queues, such as waiting reads,
-guarantee each store an equal share, so together they can reach twice their limit. In addition, an empty replica takes
-about 60 KB, and its digest buckets grow by about as much when it fills with keys."""
+VALUES = {
+    **vars(protocol_limits),
+    **vars(runtime_limits),
+    "BLOB_CHUNKS_MAX": BLOB_CHUNKS_MAX,
+    "DATABASE_COUNT": DATABASE_COUNT,
+    "MESH_MEMBERS_MAX": Config(name="", address="").mesh_max,
+    "PATH_BYTES_MAX": PATH_BYTES_MAX,
+}
+"""The constants that limits.toml can name."""
 
 BYTE_UNITS = ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 TIME_UNITS = ((86400, "d"), (3600, "h"), (60, "min"))
@@ -29,29 +37,15 @@ TIME_UNITS = ((86400, "d"), (3600, "h"), (60, "min"))
 
 def text() -> str:
     blocks = [INTRODUCTION]
-    for title, module in (("Protocol limits", protocol_limits), ("Runtime limits", runtime_limits)):
-        blocks += [f"## {title}", *sections(module)]
-    return page("Limits", "protocol/limits.py and peernode/limits.py", blocks)
+    for heading, limits in tomllib.loads(Path(__file__).with_suffix(".toml").read_text()).items():
+        rows = ((subject, with_values(limit), effect) for subject, (limit, effect) in limits.items())
+        blocks += [f"## {heading}", table(("What", "Limit", "What happens at the limit"), rows)]
+    return page("Limits", "tests/reference/limits.toml and the code", blocks)
 
 
-def sections(module: ModuleType) -> Iterator[str]:
-    """Yield a heading for each top-level comment, and a table of the limits below it."""
-    source = Path(str(module.__file__)).read_text()
-    headings = {at: line[2:] for at, line in enumerate(source.splitlines(), 1) if line.startswith("# ")}
-    rows: dict[int, list[tuple[str, str, str]]] = {at: [] for at in headings}
-    for statement, below in pairwise(ast.parse(source).body):
-        if isinstance(statement, ast.Assign):
-            name = ast.unparse(statement.targets[0])
-            assert isinstance(below, ast.Expr), f"{name} needs a docstring"
-            row = (
-                f"`{name}`",
-                with_unit(name, getattr(module, name)),
-                escaped(ast.literal_eval(below.value)),
-            )
-            rows[max(at for at in headings if at < statement.lineno)].append(row)
-    for at, heading in headings.items():
-        yield f"### {heading}"
-        yield table(("Name", "Value", "Meaning"), rows[at])
+def with_values(template: str) -> str:
+    """Replace each `{NAME}` with the value of that constant."""
+    return re.sub(r"\{(\w+)\}", lambda found: with_unit(found[1], VALUES[found[1]]), template)
 
 
 def with_unit(name: str, value: float) -> str:
