@@ -3,6 +3,9 @@
 Only a pull shows that a peer is behind. A peer redials at once after a closed link, but backs off after a failed
 handshake, so its handshakes are rejected for a while. It may then try again, because a member that has not purged
 yet may have brought it up to date.
+
+Such a peer would pass on a cut without its floor, and its receivers would keep deleted values. Even a new one is
+unsafe: as a voter it reports absent keys without the floor, and it accepts old copies from stale members.
 """
 
 from __future__ import annotations

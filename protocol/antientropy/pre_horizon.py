@@ -14,6 +14,21 @@ pre-horizon entry from any other peer, this node can no longer determine whether
 A lifted entry also outranks later writes of nodes that are still away. The node that sees such an *inverted* pair
 lifts the later write above the earlier one. Rank therefore stays a total order, which convergence needs, and the
 last write wins. Each repair raises the `write_hlc` of the key's winning entry, so repairs terminate.
+
+A batch that contains a pre-horizon entry or an inverted pair is left to anti-entropy. Ephemeral keys are never
+pre-horizon. A TTL refresh of a lifted entry keeps `hlc` and adds 1 to the rank.
+
+A new counter ranks at the entry that it replaces, or at timestamp 1 if it started from nothing. It can therefore
+look older than it is, and needs further rules (see also replica/gc_horizon.py):
+
+- A counter with base value 0 is pre-horizon only if its own `hlc` is at or before the horizon, and never becomes a
+  delete. A counter row can be pre-horizon only if it has a source, and is never lifted.
+- A counter that refreshes an expiry or delete at or before the horizon becomes pre-horizon when it is 5 minutes
+  old. This holds even if the key has a younger counter that started from nothing, unless the incoming entry is a
+  tombstone that outranks that counter.
+- For an incoming live value that was written earlier, a local counter that started from nothing counts as no entry.
+- A counter that started from nothing wins against a tombstone that predates it by 5 minutes, and against an earlier
+  counter delete that is 5 minutes old. The tombstone then counts as purged.
 """
 
 from __future__ import annotations

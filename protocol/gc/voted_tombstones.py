@@ -2,6 +2,9 @@
 
 A full replica purges those up to its floor (replica/floors.py). A witness has no floor. It purges a tombstone that
 every full voter has received: witnesses are a minority of the voters, so a member of each quorum knows it.
+
+A peer that lacks a tombstone which a witness has purged may not adopt its head. The exception is a voter that was
+installed by force, which may have no other source.
 """
 
 from __future__ import annotations

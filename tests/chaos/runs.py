@@ -1,4 +1,11 @@
-"""One chaos run: starts a cluster and clients, injects and heals rounds of faults, and checks the results."""
+"""One chaos run: starts a cluster and clients, injects and heals rounds of faults, and checks the results.
+
+After each round, `health` must pass on every node. The only operator actions allowed are to forget a machine that
+was lost with its keys, to replace it as a voter, and to choose between two definitions of a keyspace. Coordinated
+keyspaces must have been linearizable, and no lock may have had two holders. All nodes must hold every acknowledged
+write, or a later one of its key. A write may be lost with a disk only if it had no `acks`, and was accepted after
+another node last caught up with that disk.
+"""
 
 from __future__ import annotations
 

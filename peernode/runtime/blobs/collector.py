@@ -2,6 +2,11 @@
 
 Blobs share chunks, and no reference counts are stored that a crash could leave wrong. A collection reads the chunk
 list of every blob in the catalog, and deletes all other files. It runs only when something has become unneeded.
+
+An upload or a transfer that begins during a collection claims its chunks, which protects them from the sweep. After
+an ordinary start, collection waits for one sync, unless all other members are dead or have left. After a possible
+loss of entries, it waits until this node has caught up with all members, none of them is unreachable, and any
+reported data loss is repaired or acknowledged.
 """
 
 from __future__ import annotations

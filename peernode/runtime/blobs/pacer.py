@@ -1,4 +1,7 @@
-"""Slows transfers while clients write small values, which compete with them for the event loop and the disk."""
+"""Slows transfers while clients write small values, which compete with them for the event loop and the disk.
+
+Writes to a keyspace that has blobs do not count, because their client is usually waiting for its own transfers.
+"""
 
 from __future__ import annotations
 

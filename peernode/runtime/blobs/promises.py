@@ -3,6 +3,9 @@
 A writer counts a member's copy before any entry names the blob. The member therefore stores a promise, which never
 expires. It releases the promise once the writer has declared the write finished, and this node durably has all
 entries that the writer had at that moment.
+
+A writer that may have lost entries refuses to declare anything. A promise to a member that has left or was
+forgotten ends once this node has caught up with all remaining members.
 """
 
 from __future__ import annotations

@@ -5,6 +5,10 @@ tail*: a commit that was interrupted, and never acknowledged. A valid record tha
 an acknowledged commit is lost. Later commits depend on it, so only those before the gap are replayed.
 
 A corrupt last record looks like a torn tail. The commit counter reveals that loss (rollback_detection.py).
+
+After a gap, the journal's files are saved as `*.damaged`. Commits without a commit counter are reported as a
+possible loss. If the disk has too little space for the replay, the node serves reads, including the journaled rows,
+until there is space.
 """
 
 from __future__ import annotations

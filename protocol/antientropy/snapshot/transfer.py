@@ -7,6 +7,12 @@ A snapshot never advances the version vector. It ends as a resume point, as if a
 after its last row, and an ordinary session follows. This is sound for the same reason as resuming (see
 ../sender.py): an entry that the offer's cut covers, and that is still current when that session starts, was current
 all the time, so some block contained it.
+
+A donor has had its own first sync, and has at least `Config.snapshot_keys_min` keys. It serves blocks only to the
+peer and for the store of its offer, so a shard's tag rule holds. A receiver awaits its first sync, has no GC
+horizon, and has either fewer keys than that or an unfinished snapshot. Ordinary sync takes over after `sync skip`,
+or if the receiver purges or retracts an entry. A rebuild of the receiver's database forgets the position, because
+rows before it may be lost.
 """
 
 from __future__ import annotations

@@ -12,6 +12,21 @@
 The counter's value is the sum of all three, which is the only rule that earlier peernode versions know. Among the
 resets of one increment row, the one that observed the most wins. A *generation* is one lifetime of a counter, with
 its own rows; an expiry starts a new one. A deleted counter has a third number in its value: its former expiry time.
+
+An increment row and its reset row contribute their sum if the increment row is newer than the version that the
+reset observed, and nothing otherwise. The counter entry is encoded as follows (see also expiry_encoding.py):
+
+- A new counter refreshes the entry that it replaces: timestamp 1 for an absent key, and the expiry time for an
+  expired one. It is weak, unless it replaces a refresh that is not weak.
+- A set writes a counter of the same generation, or an ordinary value if the value is not a number.
+- A delete has `expires_ms` 1 and the value `0 GENERATION EXPIRY`. It is a weak refresh if it replaces a weak
+  counter with base value 0, and otherwise an original write, with `refreshes` equal to 2^61.
+- With a TTL, the value is `BASE GENERATION`, and `refreshes` is 2^61 + timestamp. If the entry is a refresh that is
+  not weak, its first TTL adds 1 to that timestamp.
+- The first generation is 1, and each later one is the preceding expiry time.
+
+Before protocol version 5, a row's key ends with the node id and bytes unique to the run, and
+`legacy_generation_after` gives the generation. Before version 4, a row's value is only the total.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Chooses the peers with which this node exchanges pings while it is quiet."""
+"""Chooses the peers with which this node exchanges pings while it is quiet.
+
+They are the next members on a ring of ids, among the healthy links of the best kind: those to members that can be
+dialed and have the fastest profile. Every partition therefore cuts a link that carries pings.
+"""
 
 from __future__ import annotations
 
