@@ -1,4 +1,4 @@
-"""Runs every console block in README.md and docs/, and compares the output with the page.
+"""Runs the console blocks in docs/, and compares the output with the page. test_three_machines.py runs the README.
 
 Rules for writing a block:
 
@@ -47,23 +47,20 @@ DONE = re.compile(r"\n?\x1e(\d+)\x1e\n")
 
 MONITORING, DEPLOYMENT = "docs/operations/monitoring.md", "docs/operations/deployment.md"
 NETWORKS = "docs/operations/networks.md"
-BACKUP, SOCKET = "docs/operations/backup-and-upgrade.md", "docs/reference/rpc.md"
+BACKUP, SOCKET = "docs/operations/backup.md", "docs/reference/rpc.md"
 REDIS, HTTP = "docs/reference/redis.md", "docs/reference/http.md"
 README, INDEX, GETTING_STARTED = "README.md", "docs/README.md", "docs/guide/getting-started.md"
+TASKS = [f"docs/operations/{it}.md" for it in ("upgrading", "undo", "replace-a-machine")]
+"""The pages that test_tasks.py runs."""
 SHARDING, DNS = "docs/guide/sharding.md", "docs/guide/dns.md"
 """The pages that test_guide.py in tests/e2e/sharding and in tests/e2e/dns runs."""
 GUIDE_PAGES = [
     f"docs/{it}" for it in re.findall(r"^\| \[.*?\]\((guide/.*?)\)", (ROOT / INDEX).read_text(), re.M)
 ]
 SECTIONS: dict[str, tuple[str | None, ...]] = {
-    MONITORING: (None,),
-    NETWORKS: (None,),
-    README: ("Quick start",),
-    GETTING_STARTED: (None,),
+    **dict.fromkeys((README, GETTING_STARTED, MONITORING, NETWORKS, BACKUP, *GUIDE_PAGES, *TASKS), (None,)),
     INDEX: ("Run the examples",),
-    **dict.fromkeys(GUIDE_PAGES, (None,)),
     DEPLOYMENT: ("Add a machine", "Configuration file", "Run as a systemd service"),
-    BACKUP: (None,),
     SOCKET: ("Python, with nothing but msgpack", "Node.js"),
     REDIS: ("Start",),
     HTTP: ("Start", "Socket methods"),
@@ -87,13 +84,11 @@ def test_every_block_is_run() -> None:
 
 
 @pytest.mark.fast
-def test_quick_start(tmp_path: Path) -> None:
-    """The quick start and the getting-started page produce their documented output, from demo to cleanup."""
+def test_getting_started(tmp_path: Path) -> None:
+    """The getting-started page produces its documented output, and leaves nothing behind."""
     with shell_in(tmp_path) as shell:
         shell.run(AT_HOME)
-        bindings: dict[str, str] = {}
-        run_section(README, "Quick start", shell, bindings)
-        run_section(GETTING_STARTED, None, shell, bindings)
+        run_section(GETTING_STARTED, None, shell, {})
         assert shell.run("ls -A .local/state/peernode/dev") == ""
 
 
@@ -274,11 +269,13 @@ def run_section(page: str, section: str | None, shell: Shell, bindings: dict[str
             (shell.directory / name[1]).write_text("\n".join(block.lines) + "\n")
 
 
-def run_step(step: Step, shell: Shell, bindings: dict[str, str]) -> dict[str, str]:
-    """Run one command, check its output, and return the updated placeholder bindings."""
+def run_step(
+    step: Step, shell: Shell, bindings: dict[str, str], reads: re.Pattern[str] = READS
+) -> dict[str, str]:
+    """Run one command, check its output, and return the updated placeholder bindings. `reads` may be retried."""
     command = PLACEHOLDER.sub(lambda found: bindings[found[0].strip("<>")], step.command)
     output = shell.run(command)
-    if READS.search(command):
+    if reads.search(command):
 
         def ask_again() -> bool:
             nonlocal output
@@ -333,24 +330,16 @@ def line_pattern(line: str, bindings: dict[str, str], new: list[str]) -> str:
 class Shell:
     """A shell that writes to a pseudo-terminal, so that commands format their output as for a user."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, variables: dict[str, str], prefix: tuple[str, ...] = ()) -> None:
         self.directory = directory
-        for name in ("bin", ".venv"):
-            (directory / name).symlink_to(ROOT / name)
         self._terminal, theirs = os.openpty()
         self.process = subprocess.Popen(
-            ["sh"],
+            [*prefix, "sh"],
             stdin=subprocess.PIPE,
             stdout=theirs,
             stderr=theirs,
             cwd=directory,
-            env={
-                **environment(directory),
-                "PATH": f"{ROOT}/bin:{ROOT}/.venv/bin:{os.environ['PATH']}",
-                "PEERNODE_LISTEN": "127.0.0.1:0",
-                "NPM_CONFIG_PREFER_OFFLINE": "true",
-                "NPM_CONFIG_UPDATE_NOTIFIER": "false",
-            },
+            env=variables,
             start_new_session=True,
         )
         os.close(theirs)
@@ -366,6 +355,14 @@ class Shell:
         if command.endswith("&") and "ready " not in output:
             output += self._read_until(re.compile("^ready .*()\n", re.MULTILINE), command)
         return JOB_NOTICE.sub("", DONE.sub("", output))
+
+    def start(self, step: Step) -> None:
+        """Run a command that ends in `&`, and wait for its documented output. The shell must run nothing else."""
+        assert self.process.stdin is not None
+        self.process.stdin.write(f"{step.command}\n".encode())
+        self.process.stdin.flush()
+        lines = "".join(line_pattern(line, {}, []) for line in step.shown)
+        self._read_until(re.compile(f"^{lines}", re.MULTILINE), step.command)
 
     def close(self) -> None:
         """Kill the shell's process group, which includes the processes that it started."""
@@ -397,7 +394,16 @@ class Shell:
 
 @contextmanager
 def shell_in(directory: Path) -> Iterator[Shell]:
-    shell = Shell(directory)
+    """Yield a shell with this checkout's `peernode` and `python`, whose nodes listen on free local ports."""
+    for name in ("bin", ".venv"):
+        (directory / name).symlink_to(ROOT / name)
+    variables = {
+        "PATH": f"{ROOT}/bin:{ROOT}/.venv/bin:{os.environ['PATH']}",
+        "PEERNODE_LISTEN": "127.0.0.1:0",
+        "NPM_CONFIG_PREFER_OFFLINE": "true",
+        "NPM_CONFIG_UPDATE_NOTIFIER": "false",
+    }
+    shell = Shell(directory, environment(directory) | variables)
     try:
         yield shell
     finally:
@@ -405,7 +411,7 @@ def shell_in(directory: Path) -> Iterator[Shell]:
 
 
 def two_daemons(daemons: Daemons) -> dict[str, str]:
-    """Start the two-node cluster of the quick start. Return the placeholder binding for the socket of `b`."""
+    """Start the two-node cluster of the getting-started page. Return the placeholder binding for the socket of `b`."""
     a = daemons("a").start()
     b = daemons("b").start("--seed", a.address)
     wait_until(lambda: a.state_of("b") == b.state_of("a") == "alive", what="a and b to know each other")

@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from .test_readme import Shell, Step, blocks_of, run_section, run_step, shell_in, steps_of
+from .test_readme import TASKS, Shell, Step, blocks_of, run_section, run_step, shell_in, steps_of
 
-UPGRADING, UNDO = "docs/operations/upgrading.md", "docs/operations/undo.md"
 REPLACE = "docs/operations/replace-a-machine.md"
 
 
@@ -31,7 +30,7 @@ def expect(shell: Shell, command: str, *shown: str) -> None:
     run_step(Step(command, list(shown)), shell, {})
 
 
-@pytest.mark.parametrize("page", [UPGRADING, UNDO, REPLACE])
+@pytest.mark.parametrize("page", TASKS)
 def test_page(shell: Shell, page: str) -> None:
     """The examples on the page work. The first block starts their cluster."""
     run_section(page, None, shell, {})

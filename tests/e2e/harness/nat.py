@@ -72,7 +72,7 @@ class Internet:
 
     def spawn(self, name: str, *options: str, prefix: tuple[str, ...] = ()) -> None:
         """Start a daemon on a new machine. The first one founds the cluster, unless `options` has `--expect`."""
-        self.hosts[name] = self._add_hub(name) if name.startswith("hub") else self._add_site_machine(name)
+        self.hosts[name] = self.add_hub(name) if name.startswith("hub") else self.add_site_machine(name)
         if self.nodes or "--expect" in options:
             options += ("--seed", f"{PUBLIC}.1:{PORT}")
         else:
@@ -139,13 +139,13 @@ class Internet:
             finally:
                 process.kill()
 
-    def _add_hub(self, name: str) -> Host:
+    def add_hub(self, name: str) -> Host:
         hub = self._spaces.add(Host(name, f"{PUBLIC}.{name.removeprefix('hub') or 1}"))
         self._backbone.attach(hub)
         hub.run(f"ip route add default via {GATEWAY}")
         return hub
 
-    def _add_site_machine(self, name: str) -> Host:
+    def add_site_machine(self, name: str) -> Host:
         site, number = (name[:-1], 11) if name.endswith("2") else (name, 10)
         if site not in self.routers:
             router = Router(f"{site}-router", f"{PUBLIC}.{100 + len(self.routers)}")
