@@ -34,8 +34,8 @@ def resident_bytes() -> int | None:
 def release_large_blocks_when_freed() -> None:
     """Make the allocator return each large block to the system as soon as it is freed.
 
-    glibc otherwise raises its thresholds with each such block, and then keeps about 10 MiB of free memory after a burst
-    of large requests. Setting a threshold, even to its default, turns that off: see M_MMAP_THRESHOLD in mallopt(3).
+    glibc otherwise raises its thresholds with each such block, and then keeps about 10 MiB of free memory after a
+    burst of large requests. Setting a threshold, even to its default, turns that off: see mallopt(3).
     """
     if sys.platform == "linux" and hasattr(libc := ctypes.CDLL(None), "mallopt"):
         libc.mallopt(M_MMAP_THRESHOLD, LARGE_BLOCK_BYTES)

@@ -394,7 +394,7 @@ class Shell:
 
 @contextmanager
 def shell_in(directory: Path) -> Iterator[Shell]:
-    """Yield a shell with this checkout's `peernode` and `python`, whose nodes listen on free local ports."""
+    """Yield a shell with this checkout's `peernode` and `python`. Its nodes listen on free local ports."""
     for name in ("bin", ".venv"):
         (directory / name).symlink_to(ROOT / name)
     variables = {
