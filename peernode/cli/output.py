@@ -20,8 +20,11 @@ from ..text.terminal import display_width, padded
 from ..text.terminal import one_line as one_line
 
 FORMATS = ("table", "json", "jsonl", "raw")
-UNSAFE_CHARS = re.compile("[\x7f-\x9f\u061c\u200e\u200f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Characters that JSON leaves unescaped but that are unsafe in a terminal: controls, bidi marks and surrogates."""
+UNSAFE_CHARS = re.compile(
+    "[\x7f-\x9f\xad\u061c\u180e\u200b\u200e\u200f\u2028-\u202e\u2060-\u206f\ud800-\udfff\ufeff\ufff9-\ufffb"
+    "\U000e0000-\U000e007f]"
+)
+"""Characters that JSON leaves unescaped but a terminal would obey or hide, such as bidi marks, and surrogates."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +111,7 @@ def to_safe_json(value: object, indent: int | None = None) -> str:
 
 def _as_json_escape(match: re.Match[str]) -> str:
     char = match[0]
-    return json.dumps(one_line(char))[1:-1] if "\ud800" <= char <= "\udfff" else f"\\u{ord(char):04x}"
+    return json.dumps(one_line(char) if "\ud800" <= char <= "\udfff" else char)[1:-1]
 
 
 def print_error(

@@ -136,7 +136,7 @@ def request(context: Context, topic: str, data: str, want: int | None) -> None:
             text = (
                 printable(reply.data) if reply.data is not None else f"failed: {one_line(reply.error or '')}"
             )
-            print(reply.origin, text, sep="  ")
+            print(one_line(reply.origin), text, sep="  ")
     successes = sum(reply.data is not None for reply in replies)
     if successes < (want or 1):
         text = (

@@ -17,6 +17,7 @@ from ...text.progress import ProgressBar, progress_text
 from .. import argument_parsers
 from ..global_options import Context, Duration, WrapperCommand, client_command
 from ..log_timestamps import with_timestamps
+from ..output import one_line
 from .doctor import EXIT_DEGRADED
 
 LEASE_MS_MIN = 1000
@@ -104,7 +105,7 @@ def verify_replica(context: Context, path: Path, *, repair: bool) -> int:
         rows = [{"table": "", "key": [], "status": "differs", "why": it} for it in reasons]
         context.output.document({"equal": not reasons, "differences": rows})
     elif reasons:
-        print(*reasons, sep="\n")
+        print(*map(one_line, reasons), sep="\n")
     else:
         context.output.notice("all pages equal the cluster's copy of the database")
     return EXIT_DEGRADED if reasons else 0

@@ -86,7 +86,22 @@ def test_cluster_logs_escapes_control_characters(
     assert capsys.readouterr().out == "Traceback:\n\tat \\x1b[2J\n"
 
 
-@pytest.mark.parametrize("char", ["\x1b", "\x07", "\x9b", "\x7f", "\u202e", "\u2066", "\u2028", "\udcff"])
+@pytest.mark.parametrize(
+    "char",
+    [
+        "\x1b",
+        "\x07",
+        "\x9b",
+        "\x7f",
+        "\u202e",
+        "\u2066",
+        "\u2028",
+        "\udcff",
+        "\u200b",
+        "\ufeff",
+        "\U000e0041",
+    ],
+)
 def test_messages_errors_and_log_escape_control_characters(
     char: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
