@@ -91,6 +91,8 @@ class Status(TypedDict):
     members: dict[str, int]
     """The number of members in each state."""
     keys: int
+    user_keys: NotRequired[int | None]
+    """Unlike `keys`, includes `shard_keys` and omits the keyspaces of locks and bridges. None until it is counted."""
     digest: str
     """A hash of the store's content. Nodes with equal content have equal digests."""
     shard_replicas: int
@@ -465,6 +467,7 @@ class MetricsReport(TypedDict):
     version: str
     uptime_ms: int
     keys: int
+    user_keys: NotRequired[int | None]
     digest: str
     disk_bytes: int
     behind: int

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
@@ -235,6 +236,16 @@ class StoreQueries:
         return (
             None if sizes is None else (sizes[keyspace, False] + sizes[keyspace, True], sizes[keyspace, True])
         )
+
+    def keys_by_keyspace(self) -> Counter[str] | None:
+        """Return the counts of `size_of` by name, without dropped keyspaces, or None if they are not known yet."""
+        if (sizes := self._store.replica.digests.key_counts) is None:
+            return None
+        counts = Counter[str]()
+        for (keyspace, _), size in sizes.items():
+            if size and (name := self._store.replica.keyspaces.name_of(keyspace)) is not None:
+                counts[name] += size
+        return counts
 
     def count_keys(self, keyspace: int, now: Instant) -> int:
         """Return the number of live keys among the first `KEYS_COUNTED_MAX` entries of a keyspace."""

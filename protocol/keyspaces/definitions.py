@@ -288,6 +288,12 @@ class Keyspaces:
             return definition.policy == LWW
         return keyspace in self._implicit_names or keyspace == DEFAULT_ID
 
+    def name_of(self, keyspace: int) -> str | None:
+        """Return the name of a created or implicit keyspace, or None if it was dropped or replaced."""
+        if (definition := self._by_id.get(keyspace)) is not None:
+            return definition.name
+        return DEFAULT_KEYSPACE if keyspace == DEFAULT_ID else self.implicit_name(keyspace)
+
     def implicit_name(self, keyspace: int) -> str | None:
         """Return the name of an implicit keyspace: one that was written to without being created.
 

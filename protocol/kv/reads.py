@@ -30,8 +30,6 @@ from ..errors import RequestError
 from ..expiry_encoding import COUNTER_REFRESHES_MIN, TIME_MS_MAX, ephemeral_expiry
 from ..inputs import ACKS_WAIT_MS, WaitForHeads
 from ..keyspaces.definitions import (
-    DEFAULT_ID,
-    DEFAULT_KEYSPACE,
     INTERNAL_KEYSPACES,
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
@@ -345,14 +343,8 @@ class KeyReader(Component):
         The name is None if clients cannot read the entry, because its node is gone or its keyspace was dropped.
         """
         for entry in self._store.expiring(ephemeral_expiry(0, 0) - 1, COUNTER_MAX):
-            if self._replica.is_owner_gone(entry):
-                yield None, entry
-            elif (definition := self._keyspaces.by_id(entry.keyspace)) is not None:
-                yield definition.name, entry
-            elif entry.keyspace == DEFAULT_ID:
-                yield DEFAULT_KEYSPACE, entry
-            else:
-                yield self._keyspaces.implicit_name(entry.keyspace), entry
+            is_gone = self._replica.is_owner_gone(entry)
+            yield None if is_gone else self._keyspaces.name_of(entry.keyspace), entry
 
     def implicit_keyspaces(self, time_ms: int) -> list[KeyspaceDefinition]:
         """Return the keyspaces that hold keys without having been created, except the default keyspace."""

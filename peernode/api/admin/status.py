@@ -19,6 +19,7 @@ from ..diagnostics.witness_fault_tolerance import describe_fault_tolerance
 from ..display_names import name_of
 from ..rpc_types import NoParams, Responder
 from ..sharding.local_shards import complete_replicas, key_count
+from .key_counts import user_key_count
 
 
 def info(api: Api, _: NoParams, respond: Responder[Info]) -> None:
@@ -60,6 +61,7 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
             "dead_after_ms": node.record.dead_after_ms,
             "members": dict(states),
             "keys": api.store.queries.content.keys,
+            "user_keys": user_key_count(api),
             "digest": f"{api.store.queries.content.content_digest:032x}",
             "shard_replicas": len(replicas),
             "shard_keys": sum(key_count(api, it) for it in replicas),

@@ -22,6 +22,7 @@ from peernode.protocol.types import node_text
 from ...method_table import REPORT_TOPIC
 from ...responses import MetricsReport
 from ...version import VERSION
+from ..admin.key_counts import shard_counts, user_key_count
 from ..admin.log import LineCount, read_log_page
 from ..api import Api
 from ..data import event
@@ -36,7 +37,8 @@ class ReportRequest(msgspec.Struct, frozen=True):
 
     For the log report, `after` maps node ids to log cursors, and a node without a cursor returns its `last` lines.
     For a write trace, `keyspace` and `key` select the key. With `with_links`, the reply also lists the ids of the
-    members to which the node has a live direct link.
+    members to which the node has a live direct link. With `with_shard_counts`, it has the number of keys in each of
+    the node's shard replicas.
     """
 
     about: str
@@ -45,6 +47,7 @@ class ReportRequest(msgspec.Struct, frozen=True):
     keyspace: str = DEFAULT_KEYSPACE
     key: bytes = b""
     with_links: bool = False
+    with_shard_counts: bool = False
 
 
 def start(api: Api) -> None:
@@ -73,6 +76,8 @@ def start(api: Api) -> None:
                         for it in api.node.live_peers(api.now())
                         if it not in api.node.indirect_peers
                     ]
+                if request.with_shard_counts:
+                    document["shard_counts"] = shard_counts(api)
                 payload = msgspec.json.encode(document)
                 event.reply(api, event.EventReplyParams(params["request"], payload), lambda _: None, sink)
 
@@ -99,6 +104,7 @@ def metrics_report(api: Api) -> MetricsReport:
         "version": VERSION,
         "uptime_ms": api.uptime_ms,
         "keys": api.store.queries.content.keys,
+        "user_keys": user_key_count(api),
         "digest": f"{api.store.queries.content.content_digest:032x}",
         "disk_bytes": runtime.store_bytes()[0],
         "behind": max((api.store.queries.lag(member).behind for member in node.members), default=0),

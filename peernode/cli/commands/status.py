@@ -12,7 +12,7 @@ from ...responses import OkToStop
 from ...system.python_build import ADVICE
 from ..global_options import Context, Duration, client_command
 from ..output import format_age, one_line, profile_text
-from .status_all import collect_rows, show_health, show_status
+from .status_all import collect_rows, key_count_text, show_health, show_status
 
 RECHECK_S = 0.25
 CHECK_TIMEOUT_S = 15.0
@@ -25,6 +25,9 @@ ALL = click.option("--all", "of_all", is_flag=True, help="Query every member, no
 @ALL
 def status(context: Context, of_all: bool) -> None:
     """Show this node's identity, state, storage and member counts.
+
+    The number of keys covers what the node stores, including its shard replicas. It omits the keyspaces that locks,
+    `files` and `sql` use by default. In JSON, this number is `user_keys`.
 
     \b
     peernode status
@@ -54,7 +57,7 @@ def status(context: Context, of_all: bool) -> None:
         "network": profile_text(info),
         "members": members,
         "seeds": seeds,
-        "keys": info["keys"],
+        "keys": key_count_text(info),
         "shards": f"{info['shard_replicas']} replicas, {info['shard_keys']} keys"
         if info.get("shard_replicas")
         else "",

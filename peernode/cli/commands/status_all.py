@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any
 
 from ...client import Client
@@ -37,12 +38,18 @@ def cells_of(row: Row) -> tuple[object, ...]:
     if row["keys"] is not None:
         metrics = (
             format_age(row["uptime_ms"]),
-            row["keys"],
+            key_count_text(row),
             row["digest"][:8],
             f"{row['disk_bytes'] >> 20} MiB",
             row["behind"],
         )
     return row["name"], row["state"], row["version"], *metrics, problem_summary(row)
+
+
+def key_count_text(figures: Mapping[str, Any]) -> str:
+    """Return the number of users' keys on a node. One that is older than 0.4 reports only `keys`."""
+    count = figures.get("user_keys", figures["keys"])
+    return "-" if count is None else str(count)
 
 
 def problem_summary(row: Row) -> str:

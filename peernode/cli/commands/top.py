@@ -14,7 +14,7 @@ from ...text.terminal import truncate
 from ..global_options import Context, Duration, client_command
 from ..output import Output
 from ..polling import poll
-from .status_all import Row, collect_rows, problem_summary
+from .status_all import Row, collect_rows, key_count_text, problem_summary
 
 COLUMNS = (
     "NAME",
@@ -50,10 +50,10 @@ CLEAR_SCREEN = "\x1b[H\x1b[J"
 def top(context: Context, every_ms: int, count: int | None) -> None:
     """Show the load of every member, updated each second until interrupted.
 
-    CALLS counts client requests, WRITES the writes made on that node, and STORED the writes that it stores from all
-    nodes. IN and OUT are the bytes exchanged with other nodes. FSYNC is the time that a commit waits for the disk,
-    and LOOP is the event loop's lag. BEHIND is the number of writes that the node has not received yet. WRONG shows
-    the problems that `health` reports on that node.
+    KEYS is counted as by `status`. CALLS counts client requests, WRITES the writes made on that node, and STORED the
+    writes that it stores from all nodes. IN and OUT are the bytes exchanged with other nodes. FSYNC is the time that
+    a commit waits for the disk, and LOOP is the event loop's lag. BEHIND is the number of writes that the node has
+    not received yet. WRONG shows the problems that `health` reports on that node.
 
     \b
     peernode top
@@ -93,7 +93,8 @@ def cells_of(row: Row) -> tuple[object, ...]:
         rates = [*map(abbreviate, counts), f"{cpu_ms / 10:.0f}%"]
     keys, *others = ["-"] * 4
     if row["keys"] is not None:
-        keys, others = row["keys"], [f"{row['sync_ms']:.1f}ms", f"{row['loop_lag_ms']:.0f}ms", row["behind"]]
+        keys = key_count_text(row)
+        others = [f"{row['sync_ms']:.1f}ms", f"{row['loop_lag_ms']:.0f}ms", row["behind"]]
     return row["name"], row["state"], keys, *rates, *others, problem_summary(row)
 
 

@@ -70,3 +70,17 @@ def shows_the_writes(rows: list[dict]) -> bool:
     rates = {row["name"]: (bool(row.get("written_per_s")), bool(row.get("stored_per_s"))) for row in rows}
     assert not rates["b"][0], "b writes nothing"
     return rates == {"a": (True, True), "b": (False, True)}
+
+
+def test_tables_count_the_keys_of_users(daemons: Daemons) -> None:
+    """The tables count a node's sharded keys and not its internal ones. The JSON field `keys` does the opposite."""
+    with daemons("a").start().connect() as node:
+        node.create_keyspace("big", shards=2, replicas=1)
+        node.put_many(((f"{it}", "v") for it in range(10)), keyspace="big")
+        for keyspace in ("default", "files", "sql/app.db"):
+            node.put("k", "v", keyspace=keyspace)
+        assert node.status()["keys"] == 3
+    assert ["keys", "11"] in map(str.split, daemons.command("--node", "a", "status").stdout.splitlines())
+    for command in (("status", "--all"), ("top", "--every", "10ms")):
+        header, row = map(str.split, daemons.command("--node", "a", *command).stdout.splitlines())
+        assert row[header.index("KEYS")] == "11"
