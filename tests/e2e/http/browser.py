@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from urllib.parse import quote
 
 from ...waiting import wait_until
 from ..harness.daemons import Daemon, cut
@@ -39,6 +40,11 @@ class Browser:
         """Return the texts of the visible elements that match `selector`."""
         return self(f"page.locator('{selector}:visible').allTextContents()")
 
+    def visit(self, port: int, headers: dict[str, str] | None = None) -> None:
+        """Open a dashboard, and send these headers with each of its requests."""
+        self(f"page.goto('about:blank').then(() => page.setExtraHTTPHeaders({json.dumps(headers or {})}))")
+        self(f"page.goto('http://127.0.0.1:{port}/').then(() => null)")
+
     def go_to(self, fragment: str) -> None:
         """Change the fragment of the dashboard's URL, and wait until the page has been notified."""
         self.wait_for_text("#link", "live")
@@ -57,6 +63,24 @@ class Browser:
         wait_until(lambda: self.press("Tab") or self.texts(":focus") == [text], what=f"the focus on {text}")
 
 
+def open_key(browser: Browser, key: str | bytes, keyspace: str = "default") -> None:
+    browser.go_to(f"keyspace={quote(keyspace)}&key={quote(key)}")
+    browser("page.locator('#editor').waitFor()")
+
+
+def submit(browser: Browser, outcome: str, **fields: str) -> None:
+    for name, text in fields.items():
+        browser(f"page.fill('#{name}', {json.dumps(text)})")
+    browser("page.press('#save', 'Enter')")
+    browser.wait_for_text("#outcome", outcome)
+
+
+def delete(browser: Browser, outcome: str) -> None:
+    browser("page.press('#delete', 'Enter')")
+    browser("page.press('#confirm', 'Enter')")
+    browser.wait_for_text("#outcome", outcome)
+
+
 def check_layout(browser: Browser) -> None:
     """Check accessibility and page width, in dark mode at phone size and in light mode at desktop size."""
     for scheme, width in (("dark", 320), ("light", 1200)):
@@ -72,7 +96,7 @@ def browser_at(port: int) -> Iterator[Browser]:
     command = ["node", Path(__file__).with_name("browser.mjs"), installed("node"), chromium]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
         browser = Browser(process)
-        browser(f"page.goto('http://127.0.0.1:{port}/').then(() => null)")
+        browser.visit(port)
         yield browser
 
 

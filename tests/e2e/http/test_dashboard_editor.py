@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from urllib.parse import quote
 
 import pytest
 
@@ -13,56 +11,12 @@ from peernode.limits import DASHBOARD_SCANS_MAX
 
 from ...waiting import wait_until
 from ..access.users import add_user, grant_params
-from ..harness.daemons import daemons_in
 from ..redis.packages.installed import INSTALL_S_MAX
-from ..sharding.deadlines import PATIENT
-from .browser import MARKUP, Browser, browser_at, check_layout
+from .browser import MARKUP, Browser, check_layout, delete, open_key, submit
 from .http_client import HttpClient
 
 pytestmark = pytest.mark.timeout(INSTALL_S_MAX + 120)
 HOUR_MS = 3_600_000
-
-
-@pytest.fixture(scope="module")
-def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[HttpClient, Browser]]:
-    with daemons_in(tmp_path_factory.mktemp("editor")) as daemons:
-        web = HttpClient(daemons("a")).start(prefix=PATIENT)
-        with web.daemon.connect() as node:
-            node.create_keyspace("voted", "coordinated", voters=["a"])
-            node.create_keyspace("sharded", shards=2, replicas=1)
-            node.create_keyspace("manual", "manual")
-        with browser_at(web.port) as browser:
-            yield web, browser
-
-
-@pytest.fixture
-def browser(site: tuple[HttpClient, Browser]) -> Iterator[Browser]:
-    yield site[1]
-    assert site[1]("errors.splice(0)") == []
-
-
-@pytest.fixture
-def node(site: tuple[HttpClient, Browser]) -> Iterator[Client]:
-    with site[0].daemon.connect() as client:
-        yield client
-
-
-def open_key(browser: Browser, key: str | bytes, keyspace: str = "default") -> None:
-    browser.go_to(f"keyspace={keyspace}&key={quote(key)}")
-    browser("page.locator('#editor').waitFor()")
-
-
-def submit(browser: Browser, outcome: str, **fields: str) -> None:
-    for name, text in fields.items():
-        browser(f"page.fill('#{name}', {json.dumps(text)})")
-    browser("page.press('#save', 'Enter')")
-    browser.wait_for_text("#outcome", outcome)
-
-
-def delete(browser: Browser, outcome: str) -> None:
-    browser("page.press('#delete', 'Enter')")
-    browser("page.press('#confirm-delete', 'Enter')")
-    browser.wait_for_text("#outcome", outcome)
 
 
 def test_flag_is_changed_by_keyboard_alone(browser: Browser, node: Client) -> None:
@@ -210,10 +164,8 @@ def test_user_works_within_prefix_grants(
     node.put_many([("mine/flag", "off"), ("shared/motd", "hello"), ("secret/k", "hidden")], keyspace="team")
     shared = "read --keyspace team --prefix shared/"
     password = add_user(node, "ann", "write --keyspace team --prefix mine/", shared)
-    browser("page.goto('about:blank').then(() => null)")
-    browser(f"page.setExtraHTTPHeaders({{authorization: 'Bearer {password}'}})")
     try:
-        browser(f"page.goto('http://127.0.0.1:{site[0].port}/').then(() => null)")
+        browser.visit(site[0].port, {"authorization": f"Bearer {password}"})
         browser.wait_for_text("#logins", "ann")
         browser("page.click('#keys a')")
         submit(browser, "Saved", value="on")
@@ -230,6 +182,4 @@ def test_user_works_within_prefix_grants(
         browser.wait_for_text("#remark", "peernode user grant ann read")
         assert browser("page.inputValue('#value')") == ""
     finally:
-        browser("page.goto('about:blank').then(() => page.setExtraHTTPHeaders({}))")
-        browser(f"page.goto('http://127.0.0.1:{site[0].port}/').then(() => null)")
-        browser.wait_for_text("#link", "live")
+        browser.visit(site[0].port)

@@ -20,7 +20,20 @@ CONTENT_SECURITY_POLICY = (
 Trusted Types keep text from becoming markup, even if the page has a bug.
 """
 MODULES = tuple(
-    f"{it}.js" for it in ("api", "clients", "cluster", "dom", "editor", "events", "format", "keys")
+    f"{it}.js"
+    for it in (
+        "api",
+        "clients",
+        "cluster",
+        "dom",
+        "editor",
+        "events",
+        "format",
+        "json",
+        "keys",
+        "sections",
+        "undo",
+    )
 )
 
 

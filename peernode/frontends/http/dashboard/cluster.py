@@ -9,6 +9,7 @@ import msgspec
 from peernode.protocol.errors import DECODE_ERRORS
 
 from ....api.access.redaction import visible_finding, visible_reasons
+from ....api.admin.key_counts import ShardCounts
 from ....api.api import Api
 from ....api.diagnostics.advisories import advisory_findings
 from ....api.diagnostics.health import health_findings
@@ -18,6 +19,7 @@ from ....text.placement import state_text
 from ..api_adapter import call_for
 from ..messages import HttpRequest, HttpResponse, encode_json
 from .grants import keyspace_names, may_read
+from .key_counts import key_counts
 
 PEER_REPORT_TIMEOUT_MS = 1500
 OVERVIEW_METHODS = {"status": "node.status", "members": "members.list"}
@@ -30,11 +32,12 @@ class ReportedHealth(msgspec.Struct, frozen=True):
 
 
 class MemberReport(msgspec.Struct, frozen=True):
-    """A member's reply on the report topic. Versions before 0.3 do not report their `links`."""
+    """A member's reply on the report topic. It has `links` since version 0.3, and `shard_counts` since 0.4."""
 
     id: str
     figures: ReportedHealth
     links: list[str] | None = None
+    shard_counts: ShardCounts = {}
 
 
 async def overview(api: Api, request: HttpRequest) -> HttpResponse:
@@ -64,21 +67,25 @@ async def overview(api: Api, request: HttpRequest) -> HttpResponse:
 
 async def others(api: Api, request: HttpRequest) -> HttpResponse:
     """Return as `troubles` the problems that only other members report, such as a full disk. `reports` has the
-    `links` and `problems` of each member that responded."""
-    data = '{"about": "figures", "with_links": true}'
+    `links` and `problems` of each member that responded, and `key_counts` the size of each keyspace."""
+    data = '{"about": "figures", "with_links": true, "with_shard_counts": true}'
     params = {"topic": REPORT_TOPIC, "data": data, "timeout_ms": PEER_REPORT_TIMEOUT_MS}
     by_subject: dict[str, str] = {}
-    reports = []
+    reports, shard_counts = [], {}
     for reply in (await call_for(api, request, "event.request", params))["replies"]:
         with suppress(*DECODE_ERRORS, KeyError):  # on older nodes, any client can reply on this topic
             report = msgspec.json.decode(reply["data"], type=MemberReport)
             reasons, name = report.figures.reasons, reply["origin"]
             reports.append({"id": report.id, "name": name, "links": report.links, "problems": reasons})
+            shard_counts[report.id] = report.shard_counts
             for reason in reasons:
                 by_subject.setdefault(subject_of(reason), f"On {name}: {reason}")
     for reason in visible_reasons(request.login, (it["text"] for it in health_findings(api))):
         by_subject.pop(subject_of(reason), None)
-    return HttpResponse(encode_json({"troubles": list(by_subject.values()), "reports": reports}))
+    counts = key_counts(api, request.login, shard_counts)
+    return HttpResponse(
+        encode_json({"troubles": [*by_subject.values()], "reports": reports, "key_counts": counts})
+    )
 
 
 def subject_of(reason: str) -> str:

@@ -12,6 +12,7 @@ import trio
 
 from peernode.protocol.collections.packed import packed_kind
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
+from peernode.protocol.keyspaces.policies import LWW
 from peernode.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 
 from ....api.api import Api
@@ -58,8 +59,8 @@ def child_prefix(parent: bytes, key: bytes) -> bytes:
 
 
 async def key_details(api: Api, request: HttpRequest) -> HttpResponse:
-    """Return a key as `kv.get` does, with its `type`: string, counter, hash, set or zset. A collection has its first
-    `members` instead of a value, and no version if it is too large to compare."""
+    """Return a key as `kv.get` does, with its keyspace's `policy` and its `type`: string, counter, hash, set or zset.
+    A collection has its first `members` instead of a value, and no version if it is too large to compare."""
     params = params_of(request, "kv.get")
     keyspace = params.get("keyspace", DEFAULT_KEYSPACE)
     try:
@@ -73,9 +74,9 @@ async def key_details(api: Api, request: HttpRequest) -> HttpResponse:
         details = await call_for(api, request, "kv.members", page) | {"value": None}
     else:
         details = {"type": "counter" if _is_counter(item) else "string"}
-    return HttpResponse(
-        encode_json(item | details | {"keyspace": api.node.canonical_keyspace_name(keyspace)})
-    )
+    name = api.node.canonical_keyspace_name(keyspace)
+    policy = next((it.policy for it in api.node.keyspaces() if it.name == name), LWW)
+    return HttpResponse(encode_json(item | details | {"keyspace": name, "policy": policy}))
 
 
 def _is_counter(item: dict[str, Any]) -> bool:

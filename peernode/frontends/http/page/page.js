@@ -1,12 +1,13 @@
 // The dashboard's main loop. It polls the daemon once a second, and at once when a member changes.
 
-import { hasGrant, read, session, whoami } from "./modules/api.js";
+import { hasGrant, isInternal, read, session, whoami } from "./modules/api.js";
 import { showClients, withoutVerdicts } from "./modules/clients.js";
 import { showCluster, showTroubles } from "./modules/cluster.js";
 import { html, setText, setVisible, show } from "./modules/dom.js";
 import { closeStreams, followEvents } from "./modules/events.js";
-import { counted, duration } from "./modules/format.js";
+import { duration, escapeInvisible } from "./modules/format.js";
 import { initKeys, refreshKeys } from "./modules/keys.js";
+import { initSections } from "./modules/sections.js";
 
 const POLL_MS = 1000, SLOW_POLL_MS = 2500, RETRY_MS = 300, DEBOUNCE_MS = 50;
 const UNAUTHORIZED = 401;
@@ -65,6 +66,7 @@ const pollOthers = throttled(SLOW_POLL_MS, async () => {
   const result = await read("v1/overview/others");
   if (others === NO_REPORTS) refreshSoon();
   others = { ...NO_REPORTS, ...result };
+  showKeyCount();
 });
 
 const pollClients = throttled(SLOW_POLL_MS, async () => {
@@ -72,6 +74,7 @@ const pollClients = throttled(SLOW_POLL_MS, async () => {
   clients = result.detail ? Object.fromEntries(Object.entries(clients).map(([name, it]) => [name, it && failed])) : result;
   session.keyspaces = result.keyspaces ?? session.keyspaces;
   session.bridgeKeyspaces = [...new Set([...session.bridgeKeyspaces, ...(result.bridges?.items ?? []).map((it) => it.keyspace)])];
+  showKeyCount();
   showClients(clients, others.reports);
 });
 
@@ -87,10 +90,18 @@ function showHeader(overview) {
   setVisible({ "own-grants": session.grants.length });
   show("grants", session.grants.map((it) => html("li", {}, html("code", {}, it.text))));
   if (!overview) return;
-  const { name, keys, disk_bytes, uptime_ms, version } = overview.status;
-  document.title = `${name} · peernode`;
+  const { name, disk_bytes, uptime_ms, version } = overview.status;
+  document.title = `${escapeInvisible(name)} · peernode`;
   setText("name", name);
-  setText("about", `${counted(keys, "key")} · ${(disk_bytes / 1e6).toFixed(1)} MB · up ${duration(uptime_ms)} · version ${version}`);
+  setText("about", `${(disk_bytes / 1e6).toFixed(1)} MB · up ${duration(uptime_ms)} · version ${version}`);
+}
+
+// Waits for the list of bridges too, because it tells which keyspaces are internal.
+function showKeyCount() {
+  const counts = "bridges" in clients ? (others.key_counts ?? []).filter((it) => !isInternal(it.keyspace)) : [];
+  const total = counts.reduce((sum, it) => sum + it.keys, 0), text = `${total.toLocaleString("en")} ${total === 1 ? "key" : "keys"}`;
+  setVisible({ count: counts.length });
+  setText("count", counts.every((it) => it.complete) ? text : total ? `at least ${text}` : "keys not counted");
 }
 
 function showFailure({ status, detail }) {
@@ -104,5 +115,6 @@ function showFailure({ status, detail }) {
 }
 
 initKeys();
+initSections();
 document.onvisibilitychange = refresh;
 refresh();

@@ -1,10 +1,17 @@
 // Builds and updates elements. Stored data only ever becomes text nodes and attribute values, never markup.
+// All text passes through `build` or `setText`, which make its invisible characters visible.
+
+import { escapeInvisible } from "./format.js";
+
+const TEXT_ATTRIBUTES = ["aria-label", "title"];
 
 export const byId = (id) => document.getElementById(id);
 
 function build(element, attributes, children) {
-  for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-  element.append(...children.flat().filter(Boolean));
+  for (const [name, value] of Object.entries(attributes)) {
+    element.setAttribute(name, TEXT_ATTRIBUTES.includes(name) ? escapeInvisible(value) : value);
+  }
+  element.append(...children.flat().filter(Boolean).map((it) => (typeof it === "string" ? escapeInvisible(it) : it)));
   return element;
 }
 export const html = (tag, attributes, ...children) => build(document.createElement(tag), attributes, children);
@@ -35,7 +42,8 @@ function patchChildren(parent, children) {
 }
 
 export function setText(id, text, className = byId(id).className) {
-  if (byId(id).textContent !== text) byId(id).textContent = text;
+  const shown = escapeInvisible(text);
+  if (byId(id).textContent !== shown) byId(id).textContent = shown;
   byId(id).className = className;
 }
 

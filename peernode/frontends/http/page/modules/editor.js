@@ -1,13 +1,15 @@
-// Creates, changes and deletes one key.
+// Creates, changes and deletes one key, and undoes these writes.
 //
 // A change or deletion names the version in the form, and a new key must be absent. Polling never replaces that
 // version: it only reports that a newer one exists.
 
 import { errorText, isInternal, may, read, write } from "./api.js";
 import { byId, faint, html, note, setText, setVisible, show } from "./dom.js";
-import { bytesOf, counted, display, duration, fromHex, preview, toBytes, toHex, toText, typedBytes } from "./format.js";
+import { bytesOf, counted, display, duration, escapeInvisible, fromHex, preview, toBytes, toHex, toText, typedBytes } from "./format.js";
+import { isJsonDocument, jsonErrorIndex } from "./json.js";
+import { canUndo, remember, undoLast } from "./undo.js";
 
-const NEWER_VALUE_CHARS = 1000;
+const NEWER_VALUE_CHARS = 1000, ROWS_MIN = 4, ROWS_MAX = 16;
 const UNITS_MS = { ms: 1, s: 1e3, m: 6e4, min: 6e4, h: 36e5, d: 864e5 };
 const TYPE_NAMES = { counter: "counter", hash: "hash", set: "set", zset: "sorted set" };
 const STALE = "Nothing was written, because the key has changed since you opened it.";
@@ -19,8 +21,13 @@ class Refusal extends Error {}
 // loaded. Each load makes a new object, by which late responses are recognized.
 let form = { key: "" }, keyBrowser;
 
-const readKey = ({ keyspace, key, token }) => read("v1/overview/key", { keyspace, key, after: token });
-const setOutcome = (text, className = "dead") => setText("outcome", text, className);
+const readKey = async ({ keyspace, key, token }) =>
+  ({ ...await read("v1/overview/key", { keyspace, key, after: token }), readMs: Date.now() });
+
+function setOutcome(text, className = "dead") {
+  setText("outcome", text, className);
+  setVisible({ earlier: false });
+}
 
 // Opens the selected key, or checks whether the open one has changed.
 export async function syncEditor({ keyspace, key }) {
@@ -59,15 +66,15 @@ function fill(filled) {
   const { item, isNew, key } = (form = filled), value = bytesOf(item, "value");
   const isWritable = isNew || (item.version && !isInternal(item.keyspace) && may("write", item.keyspace, key));
   const isString = item.type === "string", isCounter = item.type === "counter";
-  const isEditable = isWritable && isString && item.expires_in_ms !== 0;
+  const isEditable = isWritable && isString && item.expires_in_ms !== 0 && item.policy !== "fww";
   byId("editor").reset();
   setText("editor-title", isNew ? "New key" : display(key));
   setText("remark", isNew ? "" : remark(item, key));
   setText("save", isNew ? "Create" : isCounter ? "Add" : "Save");
   byId("ttl").placeholder = item.expires_in_ms ? "unchanged" : "never";
   byId("value").readOnly = !isEditable;
-  byId("value").rows = isCounter ? 1 : 4;
-  showValue(value, editableText(value) === null ? "hex" : "text");
+  showValue(value, formatFor(value));
+  byId("value").rows = isCounter ? 1 : Math.max(ROWS_MIN, value.split("\n", ROWS_MAX).length);
   show("collection", [
     ...(item.members ?? []).map((it) => html("li", {}, html("code", {}, preview(it, "name")), " ", faint(preview(it, "value")))),
     bytesOf(item, "next") && note(`Only the first ${counted(item.members.length, "member")} are shown.`),
@@ -88,6 +95,7 @@ function remark(item, key) {
   if (!may("write", item.keyspace, key)) return "Read-only: you have no grant to write this key.";
   if (!item.version) return "This collection is too large to have a version. Change or delete it with a Redis client.";
   if (item.members) return "Change the members of a collection with a Redis client.";
+  if (item.policy === "fww") return "The first write wins in this keyspace. To change the value, delete the key first.";
   return item.expires_in_ms === 0 ? "This key is ephemeral. It cannot be edited here, because it would then outlive its owner." : "";
 }
 
@@ -121,17 +129,34 @@ function editableText(bytes) {
   return hasMixedEndings || /[^\t\r\n -~\x80-\xff]/.test(bytes) ? null : toText(bytes);
 }
 
+// A leading byte order mark is common and harmless, so it is no reason to show escapes.
+function formatFor(bytes) {
+  const text = editableText(bytes)?.replace(/^\ufeff/, "");
+  return text === undefined ? "hex" : escapeInvisible(text) === text ? "text" : "escaped";
+}
+
+const withEscapes = (text) => text && escapeInvisible(text.replaceAll("\\", "\\\\"));
+
+const withoutEscapes = (text) =>
+  text.replace(/\\(?:\\|x([0-7][\da-fA-F])|u([\da-fA-F]{4})|u\{([\da-fA-F]+)\}|.?)/gu, (escape, ascii, short, long) => {
+    const code = escape === "\\\\" ? 0x5c : parseInt(ascii ?? short ?? long, 16);
+    if (code < 0xd800 || (code > 0xdfff && code <= 0x10ffff)) return String.fromCodePoint(code);
+    throw new Refusal(`${escape} is not an escape for a character. Write a backslash as \\\\, or a character as in \\u202e.`);
+  });
+
 function showValue(bytes, format) {
-  const text = format === "hex" ? toHex(bytes, " ").trim() : editableText(bytes);
+  const text = format === "hex" ? toHex(bytes, " ").trim() : format === "text" ? editableText(bytes) : withEscapes(editableText(bytes));
   if (text === null) throw new Refusal("This value is not plain text, so it can be edited only as hexadecimal bytes.");
   Object.assign(form, { format, newline: bytes.includes("\r\n") ? "\r\n" : "\n" });
   byId("value").value = text;
   byId("format").value = format;
+  setVisible({ escapes: format === "escaped" });
 }
 
 function enteredValue() {
-  if (form.format === "text") return toBytes(byId("value").value.replaceAll("\n", form.newline));
-  const groups = byId("value").value.split(/\s+/);
+  const text = byId("value").value.replaceAll("\n", form.newline);
+  if (form.format !== "hex") return toBytes(form.format === "text" ? text : withoutEscapes(text));
+  const groups = text.split(/\s+/);
   if (groups.some((it) => it.length % 2 || /[^\da-f]/i.test(it))) throw new Refusal("Enter two hexadecimal digits for each byte, such as: 00 ff 1a");
   return fromHex(groups.join(""));
 }
@@ -155,7 +180,7 @@ function changeFormat() {
 
 function save(edited) {
   if (byId("save").hidden) return;
-  return edited.isNew ? create(edited) : edited.item.type === "counter" ? increment(edited) : change(edited);
+  return edited.isNew ? create(edited) : edited.item.type === "counter" ? increment(edited) : changeUnlessBroken(edited);
 }
 
 async function create(edited) {
@@ -163,7 +188,19 @@ async function create(edited) {
   if (!target.key) throw new Refusal("Enter a name for the key.");
   const result = await write("kv.put", target, { value_b64: btoa(enteredValue()), ttl_ms: enteredTtlMs(null), if_absent: true });
   if (result.code === "exists") throw new Refusal("Nothing was written, because this key already exists.");
+  if (!result.detail && canUndo(await readKey({ ...target, token: result.token }))) remember({ ...target, before: null, version: result.version });
   await finish(edited, result, target.key, "Created.");
+}
+
+function changeUnlessBroken(edited) {
+  const text = toText(enteredValue()), index = jsonErrorIndex(text ?? "");
+  if (index === null || !isJsonDocument(toText(bytesOf(edited.item, "value")) ?? "")) return change(edited);
+  const before = (text ?? "").slice(0, index).replaceAll("\r\n", "\n"), lines = before.split("\n");
+  const found = text?.length > index ? `unexpected ${display(toBytes(String.fromCodePoint(text.codePointAt(index))))}` : "unexpected end";
+  const mistake = text === null ? "it is not UTF-8 text" : `${found} at line ${lines.length}, column ${[...lines.at(-1)].length + 1}`;
+  const cursor = { text: before, escaped: withEscapes(before), hex: toHex(toBytes(text?.slice(0, index) ?? ""), " ") }[edited.format].length;
+  byId("value").setSelectionRange(cursor, cursor + 1);
+  ask(`The stored value is valid JSON, but the new one is not: ${mistake}.`, ["Keep editing", "value"], ["Save anyway", change]);
 }
 
 // A write replaces the TTL, so the time that remains is read just before it.
@@ -174,7 +211,9 @@ async function change(edited) {
     if (current.detail) return finish(edited, current);
     params.ttl_ms = current.expires_in_ms || null;
   }
-  await finish(edited, await write("kv.put", edited, params), edited.key, "Saved.");
+  const result = await write("kv.put", edited, params);
+  if (!result.detail) rememberWrite(edited, result.version);
+  await finish(edited, result, edited.key, "Saved.");
 }
 
 // An increment overwrites nothing, so it needs no version.
@@ -184,10 +223,34 @@ async function increment(edited) {
   await finish(edited, await write("kv.incr", edited, { by }), edited.key, `Added ${by}.`);
 }
 
+function askToDelete() {
+  const question = `Delete this key on all members?${canUndo(form.item) ? "" : " This cannot be undone."}`;
+  ask(question, ["Cancel", "delete"], ["Delete key", remove]);
+}
+
 async function remove(edited) {
-  askToDelete(false);
   const result = await write("kv.delete", edited, { if_version: edited.item.version });
+  if (!result.detail) rememberWrite(edited, null);
   await finish(edited, result, "", `Deleted ${display(edited.key)}.`);
+}
+
+function rememberWrite({ keyspace, key, item }, version) {
+  if (canUndo(item)) remember({ keyspace, key, before: item, version });
+}
+
+// Shows the key as it is now, unless that would discard what the user may be typing for another key.
+async function undo(edited) {
+  const { keyspace, key, before, token, outcome, isUndone } = await undoLast();
+  keyBrowser.onWritten();
+  if (edited === form && !form.isNew && form.keyspace === keyspace && [key, ""].includes(form.key)) {
+    const shown = isUndone && !before ? "" : key;
+    await Promise.all([openKey({ keyspace, key: shown, token }), keyBrowser.select({ key: shown })]);
+  }
+  setOutcome(outcome, isUndone ? "alive" : "dead");
+  byId("outcome").focus();
+  if (isUndone || !before) return;
+  setText("earlier-value", before.value ?? toHex(bytesOf(before, "value"), " ").trim());
+  setVisible({ earlier: true });
 }
 
 // Shows `key` after a write has succeeded. After a failure, the form keeps what the user has typed.
@@ -199,8 +262,9 @@ async function finish(edited, result, key, outcome) {
   if (result.detail) throw new Refusal(errorText(result));
   keyBrowser.onWritten();
   if (edited !== form) return;
-  if (!key) byId("keys-title").focus();
-  await Promise.all([openKey({ keyspace: edited.keyspace, key, token: result.token }, outcome), keyBrowser.select({ key })]);
+  const opening = openKey({ keyspace: edited.keyspace, key, token: result.token }, outcome);
+  if (!key) byId("outcome").focus();
+  await Promise.all([opening, keyBrowser.select({ key })]);
 }
 
 // Returns an event handler that runs one action on the form at a time, and shows why it was refused.
@@ -220,10 +284,25 @@ const handler = (action) => async (event) => {
   }
 };
 
-function askToDelete(isAsking) {
-  setVisible({ confirmation: isAsking, actions: !isAsking });
-  byId(isAsking ? "cancel-delete" : "delete").focus();
+// Shows a question in place of the form's buttons. The answer "no" moves the focus to the element `returnId`.
+function ask(question, [no, returnId], [yes, action]) {
+  function dismiss() {
+    setAsking(false);
+    byId(returnId).focus();
+  }
+  setText("question", question);
+  setText("cancel", no);
+  setText("confirm", yes);
+  byId("cancel").onclick = dismiss;
+  byId("confirm").onclick = handler((edited) => {
+    dismiss();
+    return action(edited);
+  });
+  setAsking(true);
+  byId("cancel").focus();
 }
+
+const setAsking = (isAsking) => setVisible({ confirmation: isAsking, actions: !isAsking });
 
 function close() {
   (byId("keys").querySelector("[aria-current=true]") ?? byId("keys-title")).focus();
@@ -236,9 +315,9 @@ export function initEditor(browser) {
   keyBrowser = browser;
   byId("editor").onsubmit = handler(save);
   byId("format").onchange = handler(changeFormat);
-  byId("confirm-delete").onclick = handler(remove);
-  byId("delete").onclick = () => askToDelete(true);
-  byId("cancel-delete").onclick = () => askToDelete(false);
+  byId("value").oninput = () => setAsking(false);
+  byId("delete").onclick = askToDelete;
+  byId("undo").onclick = handler(undo);
   byId("reload").onclick = () => openKey(form);
   byId("close").onclick = close;
   byId("editor").onkeydown = (event) => {

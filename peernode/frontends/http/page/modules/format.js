@@ -1,6 +1,10 @@
 // Converts between bytes, text and URLs. Keys and values are kept as byte strings, with one character for each byte.
 
 const PREVIEW_CHARS = 80;
+// Characters that are not drawn or that reorder the text around them, except tabs and line endings. Joiners and variation
+// selectors belong to many emoji and scripts, so they are kept after a visible character that is not ASCII.
+const INVISIBLE =
+  /(?![\t\n]|\r\n|(?<=[^\0-\x7f\p{C}\p{DI}]\ufe0f?)[\u200c\u200d\ufe0e\ufe0f]|\ufe0f\u20e3)[\p{Cc}\p{Cs}\p{Zl}\p{Zp}\p{DI}\ufff9-\ufffb]/gu;
 const UTF8 = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 
 export const number = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 }).format;
@@ -28,10 +32,18 @@ export function toText(bytes) {
 // The API sends bytes as text, or in base64 under another name.
 export const bytesOf = (item, field) => (item[`${field}_b64`] ? atob(item[`${field}_b64`]) : toBytes(item[field] ?? ""));
 
-// Control characters and bytes that are not text are shown as escapes, so that different keys look different.
-export const display = (bytes) =>
-  toText(bytes)?.replace(/[\p{Cc}\p{Bidi_Control}\u200b\ufeff]/gu, (it) => toHex(toBytes(it), "\\x"))
-  ?? bytes.replace(/[^ -~]/g, (it) => toHex(it, "\\x"));
+function escapeChar(char) {
+  const digits = char.codePointAt().toString(16);
+  return char < "\x80" ? toHex(char, "\\x") : digits.length > 4 ? `\\u{${digits}}` : `\\u${digits.padStart(4, "0")}`;
+}
+
+export const escapeInvisible = (text) => text.replace(INVISIBLE, escapeChar);
+
+// Shows a name on one line. Line endings and bytes that are not text are escaped too, so that different keys look different.
+export function display(bytes) {
+  const text = toText(bytes);
+  return text === null ? bytes.replace(/[^ -~]/g, (it) => toHex(it, "\\x")) : escapeInvisible(text).replace(/[\t\r\n]/g, escapeChar);
+}
 
 // Converts the text of a field that was filled with `display(prefix)`. Only the escapes of that prefix stand for bytes.
 export const typedBytes = (typed, prefix) =>
@@ -39,7 +51,7 @@ export const typedBytes = (typed, prefix) =>
 
 export function preview(item, field, charsMax = PREVIEW_CHARS) {
   const text = item[field] ?? display(bytesOf(item, field).slice(0, 4 * charsMax + 1));
-  return text.length > charsMax ? `${text.slice(0, charsMax)}…` : text;
+  return text.length > charsMax ? `${text.slice(0, charsMax).replace(/\p{Cs}$/u, "")}…` : text;
 }
 
 // `keyspace` is text, and the other fields are byte strings, which URLSearchParams cannot represent.
