@@ -411,7 +411,7 @@ def shell_in(directory: Path) -> Iterator[Shell]:
 
 
 def two_daemons(daemons: Daemons) -> dict[str, str]:
-    """Start the two-node cluster of the getting-started page. Return the placeholder binding for the socket of `b`."""
+    """Start the nodes of the getting-started page. Return the placeholder binding for the socket of `b`."""
     a = daemons("a").start()
     b = daemons("b").start("--seed", a.address)
     wait_until(lambda: a.state_of("b") == b.state_of("a") == "alive", what="a and b to know each other")

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import subprocess
 import sys
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 import pytest
@@ -57,8 +58,16 @@ def install(installer: str, source: object, home: Path) -> Path:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("installer", ["uv", "pipx"])
 def test_readme(installer: str, tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """Installed by uv from a git URL, or by pipx from a wheel, every command has the output that the README shows."""
-    for program, package in (("dig", "bind9-dnsutils"), ("redis-cli", "redis"), ("sqlite3", "sqlite3")):
+    """Installed by uv from a git URL, or by pipx from a wheel, every command has the output that the README shows.
+
+    The application then fails over, as the README says, when all processes of its machine are killed.
+    """
+    for program, package in (
+        ("dig", "bind9-dnsutils"),
+        ("redis-cli", "redis"),
+        ("sqlite3", "sqlite3"),
+        ("curl", "curl"),
+    ):
         require_program(program, package)
     if installer == "uv":
         source = request.getfixturevalue("repository")
@@ -84,8 +93,8 @@ def test_readme(installer: str, tmp_path: Path, request: pytest.FixtureRequest) 
             else:
                 bindings.update(run_step(step, shells[name], bindings, READS))
 
-        page = shells["a"].run("curl -s http://127.0.0.1:7750")
-        assert "<title>" in page
-        (writer,) = re.findall(r"\d+", shells["b"].run("peernode status --json | grep -o '\"pid\": *[0-9]*'"))
-        shells["b"].run(f"kill -9 {writer}")
+        assert "<title>" in shells["a"].run("curl -s http://127.0.0.1:7750")
+        for pid in subprocess.check_output(["ip", "netns", "pids", hosts["b"].name]).split():
+            with suppress(ProcessLookupError):
+                os.kill(int(pid), signal.SIGKILL)
         run_step(Step("peernode sql status", ["...", "app.db c writes ...", "..."]), shells["c"], {}, READS)
