@@ -1,4 +1,4 @@
-"""Measures the CPU time of the Redis commands that applications send: this checkout, a release and Redis.
+"""Measures the CPU time of the Redis commands that applications send, against Redis.
 
     python -m tests.bench.application_mix [--only mix incr] [--nodes 1] [--against DIR]
 
@@ -20,9 +20,7 @@ from random import Random
 from tempfile import TemporaryDirectory
 from threading import Event
 
-from ..e2e.harness.old_releases import extract_commit
 from ..e2e.redis.resp import RespClient, encode
-from ..release import NEWEST
 from ..waiting import wait_until
 from .measurements import interleaved
 from .results import Table
@@ -164,7 +162,7 @@ def measure(
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.application_mix", description=__doc__)
-    parser.add_argument("--against", type=Path, metavar="DIR", help="a checkout; default: the newest release")
+    parser.add_argument("--against", type=Path, metavar="DIR", help="another checkout to measure")
     parser.add_argument("--only", nargs="+", choices=LOADS, default=DEFAULT_LOADS, help="the loads")
     parser.add_argument(
         "--nodes", nargs="+", type=int, default=(1, 2), help="above 1, a receiver is measured"
@@ -174,9 +172,7 @@ def main() -> None:
     options = parser.parse_args()
     with TemporaryDirectory() as directory:
         home = Path(directory)
-        if options.against is None:
-            extract_commit(NEWEST, home / NEWEST, "peernode", "protocol")
-        servers = kinds((options.against or home / NEWEST).absolute())
+        servers = kinds(options.against and options.against.absolute())
         for nodes in options.nodes:
             table = measure(servers, home, options.only, nodes, options.rounds, options.commands)
             print(table.markdown([kind.name for kind in servers]))
