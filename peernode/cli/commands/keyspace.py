@@ -388,7 +388,7 @@ def drop(context: Context, name: str, keyspace_id: str, purge: bool) -> None:
 
     Its keys cannot be accessed under NAME until the keyspace is created again. A sharded keyspace keeps its
     replicas, and requests that use its name are rejected until then. With --purge, all members erase its replicas,
-    even if it was dropped earlier.
+    even if it was dropped earlier. A keyspace with voters gets its keys back only with its original voters.
 
     \b
     peernode keyspace drop bank --id 627e8f2a3f0c1d55

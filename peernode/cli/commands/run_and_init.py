@@ -284,7 +284,7 @@ def run(output: str | None, no_voter: bool, **given: Any) -> int:
 
     With an empty data directory and no seed, ticket or secret, the node creates a new cluster. With --seed, it joins
     that member's cluster. Joining requires a secret or a ticket from `peernode invite`, unless the member runs on
-    this machine as the same user. Ctrl-C leaves the cluster gracefully and stops the node.
+    this machine as the same user. Ctrl-C stops the node cleanly, and the next `run` rejoins.
 
     With --json, the `ready` line and any fatal error are printed as JSON objects.
 
