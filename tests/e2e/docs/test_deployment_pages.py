@@ -70,6 +70,7 @@ def test_secret(machine: Machine, daemons: Daemons) -> None:
         machine.start(
             secret.take("peernode run", {"nodes.internal": seed}), says="ready ", PEERNODE_LISTEN=seed
         )
+        machine.run(secret.take("cp "))
         machine.run(secret.take("peernode secret create next.secret"))
         machine.run_until(secret.take("peernode secret retire"))
     (late := daemons("d")).spawn(*options)
