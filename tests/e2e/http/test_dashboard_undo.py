@@ -8,6 +8,7 @@ import pytest
 
 from peernode.client import Client
 
+from ...waiting import wait_until
 from ..redis.packages.installed import INSTALL_S_MAX
 from .browser import Browser, check_layout, delete, open_key, submit
 
@@ -163,3 +164,65 @@ def test_no_undo_where_a_write_cannot_restore_the_key(browser: Browser, node: Cl
         browser.wait_for_text("#outcome", f"Deleted {key}")
     assert node.get("seat", keyspace="fww") is None
     assert browser.texts("#undo") == []
+
+
+def test_undo_restores_a_key_that_a_mistaken_ttl_has_expired(browser: Browser, node: Client) -> None:
+    """The key is gone because of the save that is undone, not because of another client."""
+    node.put("short", "kept")
+    open_key(browser, "short")
+    submit(browser, "Saved", ttl="1ms")
+    wait_until(lambda: node.get("short") is None)
+    undo(browser)
+    assert node.get("short").value == b"kept"
+
+
+@pytest.mark.parametrize("keyspace", ["default", "voted"])
+def test_undo_can_be_repeated_after_a_lost_response(browser: Browser, node: Client, keyspace: str) -> None:
+    """The second attempt reports the success of the first, instead of blaming another client for its change."""
+    node.put("lost", "old", keyspace=keyspace)
+    open_key(browser, "lost", keyspace)
+    submit(browser, "Saved", value="new")
+    drop_response = "async (route) => { await route.fetch(); await route.abort(); }"
+    browser(f"page.route('**/kv.put', {drop_response}, {{ times: 1 }}).then(() => null)")
+    undo(browser, "may or may not")
+    browser("errors.splice(0)")  # the browser logs the failed request
+    undo(browser)
+    assert node.get("lost", keyspace=keyspace).value == b"old"
+
+
+def test_unsaved_text_is_kept_until_the_form_is_closed(browser: Browser, node: Client) -> None:
+    """Neither opening another key nor an undo discards what was typed."""
+    node.put_many([("typed", "one"), ("aside", "")])
+    open_key(browser, "typed")
+    submit(browser, "Saved", value="two")
+    browser("page.fill('#value', 'three')")
+    open_key(browser, "aside")
+    open_key(browser, "typed")
+    browser.wait_for_text("#outcome", "not saved")
+    undo(browser)
+    assert (node.get("typed").value, browser("page.inputValue('#value')")) == (b"one", "three")
+    browser("page.click('#close')")
+    open_key(browser, "typed")
+    assert browser("page.inputValue('#value')") == "one"
+
+
+def test_an_added_byte_order_mark_is_a_mistake_in_json(browser: Browser, node: Client) -> None:
+    """Many parsers refuse the mark, and the editor does not show it."""
+    node.put("marked", "{}")
+    open_key(browser, "marked")
+    browser(r"page.fill('#value', '\ufeff{}')")
+    browser("page.click('#save')")
+    browser.wait_for_text("#question", "line 1, column 1")
+
+
+def test_the_outcome_is_scrolled_into_view(browser: Browser, node: Client) -> None:
+    """On a small phone, the form is taller than the screen."""
+    node.put("tall", "line\n" * 20)
+    size = browser("page.viewportSize()")
+    browser("page.setViewportSize({width: 320, height: 480})")
+    open_key(browser, "tall")
+    submit(browser, "Saved")
+    assert (
+        browser("page.locator('#undo').evaluate((it) => it.getBoundingClientRect().bottom - innerHeight)") < 1
+    )
+    browser(f"page.setViewportSize({json.dumps(size)})")

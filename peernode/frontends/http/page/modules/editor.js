@@ -21,12 +21,17 @@ class Refusal extends Error {}
 // loaded. Each load makes a new object, by which late responses are recognized.
 let form = { key: "" }, keyBrowser;
 
+// What was typed but not saved, as { format, text }, for each version of a key. Closing the form discards it.
+const drafts = new Map();
+const draftId = ({ keyspace, key, item }) => JSON.stringify([keyspace, key, item?.version]);
+
 const readKey = async ({ keyspace, key, token }) =>
   ({ ...await read("v1/overview/key", { keyspace, key, after: token }), readMs: Date.now() });
 
 function setOutcome(text, className = "dead") {
   setText("outcome", text, className);
   setVisible({ earlier: false });
+  if (text) byId("outcome").parentElement.scrollIntoView({ block: "nearest" });
 }
 
 // Opens the selected key, or checks whether the open one has changed.
@@ -56,8 +61,18 @@ async function openKey({ keyspace, key, token }, outcome = "") {
   const item = await readKey(opened);
   if (opened !== form) return;
   fill({ ...opened, item });
-  setOutcome(outcome, "alive");
   byId("editor-title").focus();
+  setOutcome(outcome, "alive");
+  const draft = drafts.get(draftId(form));
+  if (!draft) return;
+  showValue(bytesOf(item, "value"), draft.format);
+  byId("value").value = draft.text;
+  setOutcome("This value has changes that are not saved.");
+}
+
+function onInput() {
+  setAsking(false);
+  if (!form.isNew) drafts.set(draftId(form), { format: form.format, text: byId("value").value });
 }
 
 // The form
@@ -193,8 +208,9 @@ async function create(edited) {
 }
 
 function changeUnlessBroken(edited) {
-  const text = toText(enteredValue()), index = jsonErrorIndex(text ?? "");
-  if (index === null || !isJsonDocument(toText(bytesOf(edited.item, "value")) ?? "")) return change(edited);
+  const text = toText(enteredValue()), stored = toText(bytesOf(edited.item, "value")) ?? "";
+  const index = text?.startsWith("\ufeff") && !stored.startsWith("\ufeff") ? 0 : jsonErrorIndex(text ?? "");
+  if (index === null || !isJsonDocument(stored)) return change(edited);
   const before = (text ?? "").slice(0, index).replaceAll("\r\n", "\n"), lines = before.split("\n");
   const found = text?.length > index ? `unexpected ${display(toBytes(String.fromCodePoint(text.codePointAt(index))))}` : "unexpected end";
   const mistake = text === null ? "it is not UTF-8 text" : `${found} at line ${lines.length}, column ${[...lines.at(-1)].length + 1}`;
@@ -212,7 +228,7 @@ async function change(edited) {
     params.ttl_ms = current.expires_in_ms || null;
   }
   const result = await write("kv.put", edited, params);
-  if (!result.detail) rememberWrite(edited, result.version);
+  if (!result.detail) rememberWrite(edited, result.version, params.ttl_ms);
   await finish(edited, result, edited.key, "Saved.");
 }
 
@@ -234,15 +250,17 @@ async function remove(edited) {
   await finish(edited, result, "", `Deleted ${display(edited.key)}.`);
 }
 
-function rememberWrite({ keyspace, key, item }, version) {
-  if (canUndo(item)) remember({ keyspace, key, before: item, version });
+function rememberWrite({ keyspace, key, item }, version, ttlMs) {
+  drafts.delete(draftId({ keyspace, key, item }));
+  if (canUndo(item)) remember({ keyspace, key, before: item, version }, ttlMs);
 }
 
-// Shows the key as it is now, unless that would discard what the user may be typing for another key.
+// Shows the key as it is now, unless that would discard what the user has typed.
 async function undo(edited) {
+  setOutcome("Undoing…", "");
   const { keyspace, key, before, token, outcome, isUndone } = await undoLast();
   keyBrowser.onWritten();
-  if (edited === form && !form.isNew && form.keyspace === keyspace && [key, ""].includes(form.key)) {
+  if (edited === form && !form.isNew && !drafts.has(draftId(form)) && form.keyspace === keyspace && [key, ""].includes(form.key)) {
     const shown = isUndone && !before ? "" : key;
     await Promise.all([openKey({ keyspace, key: shown, token }), keyBrowser.select({ key: shown })]);
   }
@@ -305,6 +323,7 @@ function ask(question, [no, returnId], [yes, action]) {
 const setAsking = (isAsking) => setVisible({ confirmation: isAsking, actions: !isAsking });
 
 function close() {
+  drafts.delete(draftId(form));
   (byId("keys").querySelector("[aria-current=true]") ?? byId("keys-title")).focus();
   openKey({ keyspace: form.keyspace, key: "" });
   keyBrowser.select({ key: "" });
@@ -315,7 +334,7 @@ export function initEditor(browser) {
   keyBrowser = browser;
   byId("editor").onsubmit = handler(save);
   byId("format").onchange = handler(changeFormat);
-  byId("value").oninput = () => setAsking(false);
+  byId("value").oninput = onInput;
   byId("delete").onclick = askToDelete;
   byId("undo").onclick = handler(undo);
   byId("reload").onclick = () => openKey(form);

@@ -1,6 +1,7 @@
 // Remembers the latest writes of this page, so that they can be undone in reverse order.
 //
-// An undo is a conditional write: the key must still have the version that the write gave it, or still be absent.
+// An undo is a conditional write: the key must still have the version that the write gave it, or be absent if the
+// write deleted it or its TTL has ended.
 
 import { errorText, write } from "./api.js";
 import { setText, setVisible } from "./dom.js";
@@ -9,16 +10,18 @@ import { bytesOf, display } from "./format.js";
 const STEPS_MAX = 20;
 const CONDITION_FAILED = ["conflict", "exists", "not_found"];
 
-// Each step is { keyspace, key, before, version }. `before` is the key as it was read, and `version` the one that was
-// written. Either is null if the key was absent.
+// Each step is { keyspace, key, before, version, expiresMs, requestId }. `before` is the key as it was read, and `version`
+// the one that was written. Either is null if the key was absent. With `requestId`, an undo whose response was lost can
+// be repeated.
 let steps = [];
 
 // A write stores a plain value, so it cannot restore the increments of a counter, the members of a collection or the
 // owner of an ephemeral key. Under `fww`, it cannot restore the rank of a write, and a delete also removes later claims.
 export const canUndo = ({ type, expires_in_ms, policy }) => type === "string" && expires_in_ms !== 0 && policy !== "fww";
 
-export function remember(step) {
-  steps.push(step);
+export function remember(step, ttlMs) {
+  const requestId = crypto.getRandomValues(new Uint32Array(4)).join().padEnd(16);
+  steps.push({ ...step, requestId, expiresMs: ttlMs ? Date.now() + ttlMs : Infinity });
   if (steps.length > STEPS_MAX) steps.shift();
   showButton();
 }
@@ -40,11 +43,12 @@ export async function undoLast() {
 }
 
 function restore(step) {
-  const { before, version } = step, condition = version ? { if_version: version } : { if_absent: true };
-  if (!before) return write("kv.delete", step, condition);
+  const { before, version, requestId: request_id } = step;
+  if (!before) return write("kv.delete", step, { if_version: version, request_id });
+  const condition = version && Date.now() < step.expiresMs ? { if_version: version } : { if_absent: true };
   const ttl_ms = before.expires_in_ms ? before.readMs + before.expires_in_ms - Date.now() : null;
   if (ttl_ms !== null && ttl_ms <= 0) return { isExpired: true };
-  return write("kv.put", step, { value_b64: btoa(bytesOf(before, "value")), ttl_ms, ...condition });
+  return write("kv.put", step, { value_b64: btoa(bytesOf(before, "value")), ttl_ms, request_id, ...condition });
 }
 
 const describe = ({ keyspace, key, before, version }) =>
