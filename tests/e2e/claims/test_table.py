@@ -63,10 +63,10 @@ def test_bridge_claims(tmp_path: Path, bridge_fault: str) -> None:
 
 
 def end_fault(bed: Testbed) -> Truth:
-    """Forget the fault, of which nothing may remain but the writes."""
+    """Forget the fault, of which nothing may remain but the writes, and the NAT of sites."""
     truth = bed.truth
     assert not truth.down and not truth.cuts, "the fault has not ended"
-    bed.truth = Truth(truth.members, truth.replicas, batches=truth.batches)
+    bed.truth = Truth(truth.members, truth.replicas, batches=truth.batches, hub=truth.hub)
     bed.truth.spread()
     return truth
 
