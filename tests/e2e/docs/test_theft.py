@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 from contextlib import ExitStack
 from pathlib import Path
@@ -60,7 +61,8 @@ def test_procedure_locks_the_thief_out(daemons: Daemons, tmp_path: Path) -> None
         wait_until(lambda: new_id in str(owner.members()) and "second-door" in users_of(owner))
         retire = page.take("peernode secret retire")
         refusal = shell.run(retire, code=6)
-        assert f"n3 (id {new_id}, at {n3.address}), after n3 was revoked" in refusal and "n2" not in refusal
+        assert f"n3 (id {new_id}, at {n3.address}), after n3 was revoked" in refusal
+        assert not re.search(r"\bn2\b", refusal)
         shell.run_until(page.take("peernode revoke ID", {"ID": new_id}))
         kept = shell.run_until(retire)
         assert f"n1 has the id {owner.members()[0]['id']}" in kept and "n2 has" in kept and "n3 " not in kept
