@@ -13,7 +13,7 @@ from hypothesis import HealthCheck, settings
 from .e2e.harness.daemons import IS_MEASURING_COVERAGE, Daemons, daemons_in
 from .e2e.harness.forking import FORK_SERVERS
 
-pytest_plugins = ["tests.tiers"]
+pytest_plugins = ["tests.sampling", "tests.tiers"]
 
 # Property tests draw the same examples in every run, and have no time limit, because the machine may be busy.
 settings.register_profile(
@@ -43,7 +43,6 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--commit-seed", type=int, help="run only this seed of the commit model")
     parser.addoption("--commit-seeds", type=int, default=60, help="number of seeds to simulate")
     parser.addoption("--scrub-writes", type=int, default=4000, help="number of writes in the scrub test")
-    parser.addoption("--all-releases", action="store_true", help="replay the tests of every release")
     parser.addoption("--full-outages", action="store_true", help="run the profiles' outages in tests/e2e/nat")
     parser.addoption(
         "--all-nat-cases", action="store_true", help="run every layout and fault of tests/e2e/nat"

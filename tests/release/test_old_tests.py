@@ -1,4 +1,4 @@
-"""Replays the README and the CLI tests of the newest release, or with `--all-releases` of each, on the current code.
+"""Replays the README and the CLI tests of the newest release, or in the long run of each, on the current code.
 
 They run in a checkout of the released commit in which only `bin` and `.venv` are current. A test therefore imports
 the released modules, regardless of later renames, but the processes that it starts run the current code.
@@ -39,7 +39,7 @@ DEADLINE_S = 60.0
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    commits = COMMITS if metafunc.config.getoption("--all-releases") else [NEWEST]
+    commits = [pytest.param(it, marks=[pytest.mark.sampled(0)] * (it != NEWEST)) for it in COMMITS]
     metafunc.parametrize("released", commits, indirect=True, scope="module")
 
 

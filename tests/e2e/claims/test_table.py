@@ -1,9 +1,9 @@
 """Every claim of columns.py and bridge_columns.py under every fault of rows.py, through each member.
 
-By default, a seeded sample of the faults runs. These commands run all of them, and one:
+By default, a sample of the faults runs. These commands run all of them, and one:
 
-    bin/test tests/e2e/claims/test_table.py --all-faults
-    bin/test tests/e2e/claims/test_table.py --all-faults -k power_cut
+    bin/test --long faults
+    bin/test 'tests/e2e/claims/test_table.py::test_claims[power_cut]'
 """
 
 from __future__ import annotations
@@ -26,6 +26,8 @@ Judge = Callable[[Claim, Testbed, str], None]
 
 
 @pytest.mark.timeout(600)
+@pytest.mark.sampled(3)
+@pytest.mark.parametrize("fault", FAULTS)
 def test_claims(bed: Testbed, fault: str) -> None:
     """No claim is false during the fault, and every claim is made after it."""
     for moment in FAULTS[fault](bed):
@@ -42,10 +44,12 @@ def test_claims(bed: Testbed, fault: str) -> None:
 
 
 @pytest.mark.timeout(600)
-def test_bridge_claims(tmp_path: Path, bridge_fault: str) -> None:
+@pytest.mark.sampled(1)
+@pytest.mark.parametrize("fault", FAULTS)
+def test_bridge_claims(tmp_path: Path, fault: str) -> None:
     """No claim of a bridge is false during the fault, and after it all copies are complete and are called equal."""
     with open_testbed(tmp_path, BridgedTestbed) as bed:
-        for moment in FAULTS[bridge_fault](bed):
+        for moment in FAULTS[fault](bed):
             bed.add_items()
             ask(
                 bed,
