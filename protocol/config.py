@@ -17,9 +17,7 @@ from .limits import (
     TOMBSTONES_KEPT,
 )
 from .network_profile import DEAD_AFTER_S, Network
-
-PROTOCOL_MAX = 7
-"""The highest peer protocol version that this code supports."""
+from .versions import PROTOCOL_MAX
 
 
 class CacheSizes(msgspec.Struct, frozen=True):

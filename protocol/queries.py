@@ -22,19 +22,18 @@ from .keyspaces.definitions import (
 )
 from .keyspaces.epochs import NextVoters
 from .keyspaces.voter_identity import VoterCandidate, VoterId
-from .kv.conflicts.row_repair import PURGE_SINCE
 from .lifecycle.removal import PreparedRevocation
 from .membership.admission.revocation import REVOCATION_RECORD
 from .membership.detector.evidence import TcpAckState
 from .membership.record import MemberRecord
 from .membership.table import Member, MemberState
 from .primary.lease_view import FencedLease
-from .replica.floors import FLOORS_SINCE
 from .sharding.placement.move_monitor import MoveMonitor
 from .sharding.replicas.queries import ShardQueries
 from .sharding.replicas.replica import ShardReplica
 from .store_queries import StoreQueries
 from .types import Instant, LinkId, NodeId
+from .versions import FLOORS_SINCE, PURGE_SINCE
 from .wiring import Components
 
 

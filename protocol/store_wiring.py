@@ -15,7 +15,6 @@ from .antientropy.pull_session import PullControl
 from .antientropy.push import EntryPusher
 from .antientropy.receiver import SyncReceiver
 from .antientropy.sender import SyncSender
-from .antientropy.snapshot.blocks import SNAPSHOTS_SINCE
 from .antientropy.write_readiness import Readiness
 from .clock import ClusterTime, HybridClock
 from .collections.cache import CollectionCache
@@ -70,6 +69,7 @@ from .replica.replica import HLC_META_KEY, Replica
 from .replica.store import Store
 from .replica.witness import WitnessReplica
 from .types import Instant, LinkId, NodeId
+from .versions import SNAPSHOTS_SINCE
 
 if TYPE_CHECKING:
     from random import Random

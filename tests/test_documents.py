@@ -17,6 +17,7 @@ from peernode import limits as runtime_limits
 from peernode.client.errors import EXIT_CODES
 from peernode.frontends.dispatch import METHODS
 from peernode.protocol import limits as protocol_limits
+from peernode.protocol import versions
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.identity import certificates
@@ -90,6 +91,18 @@ def test_frame_kinds_are_specified() -> None:
 def test_every_close_reason_is_specified() -> None:
     """The specification lists every close reason, because any of them can be sent to a peer."""
     assert names_under(SPECIFICATION, "## Close reasons") == [fault.value for fault in CloseReason]
+
+
+def test_the_table_of_versions_matches_the_code() -> None:
+    """The specification lists exactly the features of versions.py, and its title names the highest version."""
+    specified = [
+        (name.strip("`"), int(version)) for version, name, _ in rows_under(SPECIFICATION, "## Versions")
+    ]
+
+    assert specified == [
+        (name, version) for name, version in vars(versions).items() if name.endswith("_SINCE")
+    ]
+    assert SPECIFICATION.startswith(f"# The peer protocol, versions 1 to {versions.PROTOCOL_MAX}\n")
 
 
 def test_documented_limits_match_the_code() -> None:

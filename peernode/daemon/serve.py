@@ -22,8 +22,8 @@ from peernode.protocol.lifecycle.drain import Leave
 from peernode.protocol.network_profile import Network
 from peernode.protocol.node import Node
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_PENDING
-from peernode.protocol.replica.witness import WITNESS_SINCE
 from peernode.protocol.types import NodeId
+from peernode.protocol.versions import WITNESS_SINCE
 
 from ..api.api import Api, DaemonState
 from ..api.connection_limit import files_max, files_reserved

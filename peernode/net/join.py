@@ -20,7 +20,6 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
-from peernode.protocol.config import PROTOCOL_MAX
 from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestError
 from peernode.protocol.identity.certificates import public_key_of
 from peernode.protocol.identity.keys import NodeKey
@@ -44,6 +43,7 @@ from peernode.protocol.identity.tickets import (
     ticket_signature,
 )
 from peernode.protocol.types import Grant, NodeId
+from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 
 from ..limits import JOIN_ATTEMPT_S

@@ -12,13 +12,13 @@ from typing import Protocol
 
 import trio
 
-from peernode.protocol.blobs.format import BLOBS_SINCE
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Input
 from peernode.protocol.links.bulk_dial import DialBulk, RequestBulkDial
 from peernode.protocol.membership.relays.relayed_links import RequestRelayedBulk
 from peernode.protocol.types import LinkId, NodeId
+from peernode.protocol.versions import BLOBS_SINCE
 from peernode.protocol.wire.hello import EstablishedLink
 
 from ..limits import HANDSHAKE_S

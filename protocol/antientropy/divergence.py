@@ -30,10 +30,11 @@ from ..core.component import Component, MessageHandler
 from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
 from ..replica.digest_history import VECTOR_DIGEST_BYTES, VECTOR_DIGEST_MODULUS
-from ..replica.digests import GROUP_HASHES_SINCE, short_hash
-from ..replica.messages import STRANDED_SINCE, TOMBSTONES_SINCE, Pull
+from ..replica.digests import short_hash
+from ..replica.messages import Pull
 from ..replica.replica import Replica
 from ..types import LinkId, NodeId, Payload, node_text
+from ..versions import GROUP_HASHES_SINCE, STRANDED_SINCE, TOMBSTONES_SINCE
 from .receiver import SyncReceiver
 
 if TYPE_CHECKING:

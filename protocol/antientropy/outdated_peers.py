@@ -10,8 +10,8 @@ unsafe: as a voter it reports absent keys without the floor, and it accepts old 
 
 from __future__ import annotations
 
-from ..replica.floors import FLOORS_SINCE
 from ..types import NodeId
+from ..versions import FLOORS_SINCE
 
 REJECTED_S = 60.0
 

@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING
 from ..config import Config
 from ..core.component import Component, MessageHandler, by_link
 from ..core.turn import Turn
-from ..replica.messages import STRANDED_SINCE, Pull
+from ..replica.messages import Pull
 from ..replica.replica import Replica
 from ..replica.store import Origin
 from ..types import CommitNumber, LinkId, Payload
+from ..versions import STRANDED_SINCE
 from .receiver import SyncReceiver
 
 if TYPE_CHECKING:

@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from ..config import Config
-from ..core.completeness import COMPLETENESS_SINCE
 from ..core.component import Component, InputHandler, MessageHandler, by_link
 from ..core.disk import DiskCondition
 from ..core.durability_queue import AwaitedCommit
@@ -36,10 +35,11 @@ from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
 from ..replica.manifest import Manifest
-from ..replica.messages import PREFETCH_SINCE, Chunk, DurableAck, Pull, SkippedRows, as_heads, as_vector
+from ..replica.messages import Chunk, DurableAck, Pull, SkippedRows, as_heads, as_vector
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
+from ..versions import COMPLETENESS_SINCE, PREFETCH_SINCE, SNAPSHOTS_SINCE
 from ..wire.fields import Head
 from .chunk_timeouts import ChunkTimeouts
 from .missing_heads import MissingHeads
@@ -56,7 +56,6 @@ from .pull_session import (
     ResumePoint,
 )
 from .reconcile import Reconciler
-from .snapshot.blocks import SNAPSHOTS_SINCE
 from .snapshot.transfer import BlockFetched, SnapshotReceiver
 from .space_wait import SpaceWait
 

@@ -27,17 +27,15 @@ import msgspec
 from msgspec.structs import replace
 
 from ..config import Config
-from ..core.completeness import COMPLETENESS_SINCE, Completeness
+from ..core.completeness import Completeness
 from ..core.component import Component, MessageHandler
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import CloseReason
 from ..limits import LOST_KEYS_MAX, MANIFEST_CHUNK_MAX, SYNC_ROWS_MAX
 from ..recovery.first_sync import FirstSync
-from ..replica.floors import FLOORS_SINCE
 from ..replica.manifest import ManifestBuilder
 from ..replica.messages import (
-    MANIFESTS_SINCE,
     Chunk,
     ChunkRequest,
     Floor,
@@ -54,6 +52,7 @@ from ..replica.snapshot_scan import BucketScan, SnapshotScan
 from ..replica.store import CorruptRow, Origin, Store
 from ..replica.vector_checkpoints import Vector, is_checkpoint
 from ..types import FullKey, LinkId, NodeId, Payload
+from ..versions import COMPLETENESS_SINCE, FLOORS_SINCE, MANIFESTS_SINCE
 from ..wire.fields import Head
 from .outdated_peers import OutdatedPeers, missed_deletes_reason
 

@@ -7,8 +7,8 @@ from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
-from ..replica.messages import MANIFESTS_SINCE
 from ..types import NodeId
+from ..versions import MANIFESTS_SINCE
 from .receiver import SyncReceiver
 
 

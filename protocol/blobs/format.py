@@ -13,9 +13,6 @@ from typing import NamedTuple
 
 from ..limits import CHUNK_BYTES_MAX
 
-BLOBS_SINCE = 6
-"""The protocol version that introduced blobs and bulk connections."""
-
 REF_MAGIC = b"\x95\xc4\x3dpeernodeblob1"
 """The first bytes of a reference. UTF-8 text cannot start with them. The first three are MessagePack headers, so that
 older file bridges preserve such values: see peernode/bridges/files/large/large_format.py."""

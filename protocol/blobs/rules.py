@@ -15,8 +15,9 @@ from ..inputs import Input
 from ..membership.membership import Membership
 from ..store_wiring import StoreComponents
 from ..types import NodeId
+from ..versions import BLOBS_SINCE
 from .catalog import BlobCatalog
-from .format import BLOBS_SINCE, REF_MAGIC, BlobRef, reference_in
+from .format import REF_MAGIC, BlobRef, reference_in
 from .references import references_of, referrer_of
 
 

@@ -6,10 +6,11 @@ from typing import Annotated
 
 import msgspec
 
-from ..core.completeness import COMPLETENESS_SINCE, Completeness
+from ..core.completeness import Completeness
 from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..limits import LOCAL_REPLICAS_MAX, MEMBERS_MAX
 from ..types import Payload
+from ..versions import COMPLETENESS_SINCE
 from ..wire.fields import Counter, Heads, Id32
 from ..wire.registry import MessageRoute, MessageStream
 

@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping
 from math import inf
 from typing import NamedTuple
 
-from ..core.completeness import COMPLETENESS_SINCE, Completeness
+from ..core.completeness import Completeness
 from ..core.component import Component, InputHandler, MessageHandler, by_link
 from ..core.effects import Reply
 from ..core.turn import Turn
@@ -34,6 +34,7 @@ from ..sharding.replicas.shard_map import ShardMap
 from ..sharding.replicas.supervisor import placement_of
 from ..store_wiring import StoreComponents
 from ..types import LinkId, NodeId, Payload
+from ..versions import COMPLETENESS_SINCE
 from ..wire.envelope import UnverifiedEnvelope
 from .messages import ROOT_STORE, AskStores, StoreId, StoreReport, StoreReports
 

@@ -25,7 +25,8 @@ from ..membership.cluster_view import ClusterView
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import CommitNumber, LinkId, node_text
-from .layout import COLLECTIONS_SINCE, is_header
+from ..versions import COLLECTIONS_SINCE
+from .layout import is_header
 
 if TYPE_CHECKING:
     from ..links.peer import PeerLink

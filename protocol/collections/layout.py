@@ -29,9 +29,6 @@ import msgspec
 from ..core.rows import Entry
 from ..types import FullKey
 
-COLLECTIONS_SINCE = 6
-"""The protocol version that introduced the row format of collections."""
-
 HEADER_MAGIC = b"\xffrows\xa9\x1d\x83"
 HEADER_BYTES = len(HEADER_MAGIC) + 1
 PREFIX_BYTES = 24

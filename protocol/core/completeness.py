@@ -4,9 +4,6 @@ from __future__ import annotations
 
 from enum import IntEnum
 
-COMPLETENESS_SINCE = 7
-"""The first protocol version in which members tell each other how complete their stores are."""
-
 
 class Completeness(IntEnum):
     """How complete the root store or a shard replica is. antientropy/completeness.py derives it from evidence."""

@@ -30,8 +30,8 @@ from ..limits import EVENTS_BYTES_MAX, PUBLISHERS_WAITING_MAX, TOPIC_CHARS_MAX, 
 from ..membership.cluster_view import ClusterView
 from ..outcomes import Published
 from ..types import LinkId, Payload
+from ..versions import EVENTS_SINCE
 from .messages import (
-    EVENTS_SINCE,
     EventAck,
     EventBatch,
     EventBody,

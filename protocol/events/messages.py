@@ -8,11 +8,9 @@ import msgspec
 
 from ..limits import CLOSE_TEXT_CHARS_MAX, EVENT_OVERHEAD_BYTES, GOSSIP_STREAMS_MAX, TOPIC_CHARS_MAX
 from ..types import Payload
+from ..versions import EVENTS_SINCE
 from ..wire.fields import Counter, Head, Id32, ValueBytes
 from ..wire.registry import MessageRoute, MessageStream
-
-EVENTS_SINCE = 2
-"""The protocol version that introduced events. Older peers relay them as opaque messages."""
 
 StreamHeads = Annotated[list[Head], msgspec.Meta(max_length=GOSSIP_STREAMS_MAX)]
 

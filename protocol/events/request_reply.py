@@ -32,7 +32,8 @@ from ..limits import (
 from ..membership.cluster_view import ClusterView
 from ..outcomes import CollectedReplies, Done, SubscriberReply
 from ..types import NodeId
-from .messages import EVENTS_SINCE, EventReply, RelayedEventReply
+from ..versions import EVENTS_SINCE
+from .messages import EventReply, RelayedEventReply
 from .replay_buffer import BufferedEvent, EventCursor, StreamId
 
 EventId = tuple[NodeId, int, int]

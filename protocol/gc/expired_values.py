@@ -20,10 +20,10 @@ from ..errors import RequestError
 from ..limits import VALUE_PURGE_BYTES_MAX, VALUE_PURGE_PER_S, VALUE_PURGE_ROWS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.entry import NEVER_MS, row_bytes
-from ..replica.messages import TOMBSTONES_SINCE
 from ..replica.replica import VALUES_PURGED_META_KEY, Replica
 from ..replica.store import Store
 from ..types import CommitNumber, Instant
+from ..versions import TOMBSTONES_SINCE
 
 
 class ExpiredValuePurger(Component):

@@ -22,10 +22,10 @@ from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..limits import CHECKPOINT_HEADS_MAX, ORIGINS_KNOWN_MAX, ORIGINS_MAX, ORIGINS_SPARE
 from ..membership.cluster_view import ClusterView
 from ..replica import vector_checkpoints
-from ..replica.messages import CHECKPOINTS_SINCE
 from ..replica.replica import Replica
 from ..replica.store import Origin
 from ..types import LinkId
+from ..versions import CHECKPOINTS_SINCE
 
 if TYPE_CHECKING:
     from random import Random

@@ -17,9 +17,10 @@ from ..config import Config
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
-from ..replica.floors import FLOORS_SINCE, floor_at
+from ..replica.floors import floor_at
 from ..replica.replica import Replica
 from ..types import NodeId
+from ..versions import FLOORS_SINCE
 
 
 class VotedTombstones:

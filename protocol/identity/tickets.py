@@ -52,8 +52,6 @@ PROOF_DOMAIN = b"peernode/join/v1\0"
 SIGNATURE_DOMAIN = b"peernode/join-sig/v1\0"
 SIGNING_KEY_DOMAIN = b"peernode/ticket-key/v1\0"
 GRANT_KEY_DOMAIN = b"peernode/ticket-grant/v1\0"
-SHARED_TICKETS_SINCE = 6
-"""The first protocol version in which a member redeems the node tickets of other members."""
 CLIENT_TICKET_ERROR = "this ticket is for a remote client; to create one for a node: peernode invite"
 NODE_TICKET_ERROR = "this ticket is for a node; to create one for a remote client: peernode invite --client"
 NO_SUCH_TICKET = "no such ticket"

@@ -13,8 +13,6 @@ from ..limits import SHARD_REPLICAS_MAX, SHARDS_MAX, TAGS_MAX
 
 SHARDED = "sharded"
 """The policy name in a stored sharded definition. Older nodes do not know it, and so refuse the keyspace."""
-SHARDS_SINCE = 6
-"""The first protocol version with sharded keyspaces."""
 HASH_SLOTS = 16384
 
 ShardId = tuple[int, int]

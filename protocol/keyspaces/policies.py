@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from ..expiry_encoding import versioned_expiry
+from ..versions import PRIMARIES_SINCE, SIBLINGS_SINCE
 
 LWW, COORDINATED, FWW, MANUAL, PRIMARY = "lww", "coordinated", "fww", "manual", "primary"
 
@@ -37,18 +38,18 @@ POLICIES: dict[str, Policy] = {
         "every node always accepts writes; the first write wins until the key is deleted",
         sibling_tag=versioned_expiry(1),
         keeps_first=True,
-        since=4,
+        since=SIBLINGS_SINCE,
     ),
     MANUAL: Policy(
         "every node always accepts writes; concurrent values stay until you resolve them",
         sibling_tag=versioned_expiry(0),
-        since=4,
+        since=SIBLINGS_SINCE,
     ),
     PRIMARY: Policy(
         "one node orders the writes; all nodes serve reads and report their staleness",
         has_voters=True,
         has_primary=True,
-        since=4,
+        since=PRIMARIES_SINCE,
     ),
 }
 

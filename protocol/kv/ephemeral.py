@@ -18,9 +18,9 @@ from ..errors import RequestError
 from ..inputs import OwnerDisconnected
 from ..limits import CLIENT_EPHEMERAL_KEYS_MAX
 from ..membership.cluster_view import ClusterView
-from ..replica.messages import REFRESH_SINCE
 from ..replica.replica import Replica
 from ..types import CommitNumber, FullKey
+from ..versions import REFRESH_SINCE
 
 DELETE_RETRY_S = 1.0
 """The delay before retrying deletes of ephemeral keys whose commit failed because the disk was full."""

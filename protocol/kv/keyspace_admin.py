@@ -36,7 +36,7 @@ from ..keyspaces.definitions import (
     key_prefix,
 )
 from ..keyspaces.epochs import automatic_voters_key
-from ..keyspaces.placement import SHARDS_SINCE, Placement
+from ..keyspaces.placement import Placement
 from ..keyspaces.policies import LWW, POLICIES
 from ..keyspaces.shard_directory import PURGED_PREFIX, directory_key
 from ..keyspaces.voter_identity import VoterCandidate, VoterId
@@ -48,6 +48,7 @@ from ..recovery.write_gate import WriteGate
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import node_text
+from ..versions import SHARDS_SINCE
 from .write_validation import DISK_BACKLOGGED
 from .writes import KeyWriter
 

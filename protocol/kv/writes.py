@@ -32,10 +32,11 @@ from ..keyspaces.definitions import KeyspaceDefinition, Keyspaces
 from ..keyspaces.policies import LWW
 from ..membership.cluster_view import ClusterView
 from ..outcomes import CountResult, KeyAbsent, Written
-from ..replica.messages import REFRESH_SINCE, SILENCE_SINCE, TOMBSTONES_SINCE, DurableAck
+from ..replica.messages import DurableAck
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import CommitNumber, FullKey, Payload
+from ..versions import REFRESH_SINCE, SILENCE_SINCE, TOMBSTONES_SINCE
 from .conflicts.resolution import SiblingWrites
 from .counters.increment import Counters
 from .counters.layout import refresh_fields

@@ -22,10 +22,8 @@ from ..limits import ACCESS_ROWS_MAX
 from ..membership.admission.revocation import Revocations
 from ..replica.replica import Replica
 from ..types import NodeId
+from ..versions import USER_TICKETS_SINCE
 from .users import AccessWriter
-
-USER_TICKETS_SINCE = 6
-"""The first protocol version whose clients accept a certificate that names a ticket."""
 
 
 class UserTickets:

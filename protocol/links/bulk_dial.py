@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ..blobs.format import BLOBS_SINCE
 from ..core.component import Component, InputHandler, MessageHandler, by_link
 from ..core.effects import Effect
 from ..core.turn import Turn
 from ..inputs import Input
 from ..types import LinkId, Payload
+from ..versions import BLOBS_SINCE
 from ..wire.registry import MessageRoute, MessageStream
 from .peer import PeerLink
 

@@ -13,9 +13,9 @@ from ..core.effects import Halt
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
 from ..inputs import LinkDown, LinkUp, Received
-from ..membership.heartbeats.link_pace import QUIET_SINCE
 from ..membership.record import Heartbeat, MemberRecord
 from ..types import LinkId, NodeId, Payload
+from ..versions import QUIET_SINCE
 from ..wire.envelope import UnverifiedEnvelope, check_signature, read_header
 from ..wire.frames import HEADER
 from ..wire.registry import MessageStream, UnknownGossip

@@ -15,6 +15,7 @@ import msgspec
 
 from ..limits import MEMBERS_MAX
 from ..types import Payload
+from ..versions import FORGETTING_SINCE
 from ..wire.fields import Head
 from ..wire.registry import MessageRoute, MessageStream
 
@@ -33,6 +34,6 @@ class ForgottenBefore(Forgotten, frozen=True):
 
 
 ROUTES = (
-    MessageRoute(14, ForgottenBefore, MessageStream.LINK, since=2),
-    MessageRoute(1011, Forgotten, MessageStream.GOSSIP, since=2),
+    MessageRoute(14, ForgottenBefore, MessageStream.LINK, since=FORGETTING_SINCE),
+    MessageRoute(1011, Forgotten, MessageStream.GOSSIP, since=FORGETTING_SINCE),
 )

@@ -10,11 +10,9 @@ from ..commit.request_types import KeyCheck, KeyWrite
 from ..commit.transaction import RequestId, TxnId, VoterGroup
 from ..limits import CLOSE_TEXT_CHARS_MAX, TRANSFER_VALUES_MAX, TXN_OPS_MAX
 from ..types import Payload
+from ..versions import PRIMARIES_SINCE
 from ..wire.fields import Counter, Heads, KeyBytes, Timestamp, ValueBytes
 from ..wire.registry import MessageRoute, MessageStream
-
-PRIMARIES_SINCE = 4
-"""The protocol version that introduced keyspaces with a primary and their messages."""
 
 Text = Annotated[str, msgspec.Meta(max_length=CLOSE_TEXT_CHARS_MAX)]
 OpsLimit = msgspec.Meta(max_length=TXN_OPS_MAX)

@@ -53,8 +53,6 @@ SHORT_HASH_BYTES = 4
 SHORT_HASH_MASK = (1 << 8 * SHORT_HASH_BYTES) - 1
 GROUP_HASHES = struct.Struct(f">{ROW_GROUPS}I")
 """The encoding of the short hashes of all groups."""
-GROUP_HASHES_SINCE = 6
-"""The first protocol version in which a repair may compare groups instead of buckets."""
 KEY_COUNTS_META_KEY = "key_counts"
 HASHES_PER_REPORT = 64
 """The number of entries that are hashed between two progress reports: about 30 ms with the largest values."""

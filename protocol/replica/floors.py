@@ -24,7 +24,6 @@ from ..keyspaces.epochs import Epochs
 from ..types import CommitNumber, FullKey
 from .messages import Floor
 
-FLOORS_SINCE = 7
 FLOORS_META_KEY = "floors"
 LAST_TICK = (1 << COUNTER_BITS) - 1
 

@@ -78,35 +78,6 @@ class Pull(Payload, frozen=True):
     has_stranded: bool = False
 
 
-STRANDED_SINCE = 7
-"""The first protocol version in which nodes exchange the entries beyond a permanent gap, and compare digests then."""
-
-TOMBSTONES_SINCE = 3
-"""The first protocol version in which expired entries may lack their value, and row digests ignore that value."""
-
-REFRESH_SINCE = 4
-"""The first protocol version in which an entry may refresh the TTL of an earlier write."""
-
-SILENCE_SINCE = 4
-"""The first protocol version in which an ephemeral key may be hidden after its node has been silent for a given
-time.
-"""
-
-CHECKPOINTS_SINCE = 5
-"""The first protocol version in which a version vector may refer to vector checkpoints."""
-
-PREFETCH_SINCE = 5
-"""The first protocol version in which a sync receiver may request two chunks at once."""
-
-MANIFESTS_SINCE = 5
-"""The first protocol version in which tombstones may be purged, and sync sessions may end with a manifest."""
-
-COUNTER_RESETS_SINCE = 5
-"""The first protocol version in which a set or delete resets a counter, which then continues, instead of replacing
-it.
-"""
-
-
 class Horizon(Payload, frozen=True):
     """The GC horizon of one keyspace, which summarizes its purged tombstones.
 

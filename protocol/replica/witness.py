@@ -28,11 +28,6 @@ from ..types import CommitNumber
 from .replica import Replica
 from .store import Origin, Store
 
-WITNESS_SINCE = 5
-"""The lowest protocol version that a witness accepts.
-
-Older nodes would assume that a witness holds every entry that the version vector in its pulls covers.
-"""
 CLEANUP_INTERVAL_S = 0.05
 
 

@@ -26,6 +26,7 @@ from peernode.protocol.membership.admission.revocation import Revocation
 from peernode.protocol.membership.table import Member, MemberState
 from peernode.protocol.outcomes import CollectedReplies
 from peernode.protocol.types import NodeId
+from peernode.protocol.versions import CONFIRMS_REVOCATIONS_SINCE
 
 from ...limits import USER_CHANGE_WAIT_MS
 from ..api import Api
@@ -33,8 +34,6 @@ from ..data import event
 from ..subscriptions import NotificationSink
 from .reserved_topics import CONFIRMATION_TOPIC
 
-CONFIRMS_REVOCATIONS_SINCE = 7
-"""The first protocol version whose members can tell that they hold a revocation."""
 HELD = b"\1"
 """A request on `CONFIRMATION_TOPIC` consists of ids. A member replies `HELD` if it holds all of them durably.
 

@@ -12,6 +12,7 @@ from itertools import pairwise
 from peernode.protocol.core.effects import MemberChanged
 from peernode.protocol.membership.table import GONE_STATES
 from peernode.protocol.types import NodeId
+from peernode.protocol.versions import PROFILES_SINCE
 
 from ...limits import CLIENTS_MAX, MEMORY_EXCESS_FACTOR, RESTART_LOOP_MIN, RESTARTS_APART_S
 from ...responses import NodeFinding
@@ -22,8 +23,6 @@ from .findings import warning
 from .health import network_remedy
 
 CLIENTS_WARNING_FRACTION = 0.75
-PROFILES_SINCE = 7
-"""The first protocol version whose members honor network profiles."""
 
 
 MEMBER_STARTS: FeatureState[dict[NodeId, deque[tuple[int, float]]]] = FeatureState(lambda _: {})

@@ -23,9 +23,9 @@ from peernode.protocol.keyspaces.policies import LWW
 from peernode.protocol.kv.write_validation import DISK_BACKLOGGED
 from peernode.protocol.limits import KEY_BYTES_MAX, STAGED_BYTES_MAX, VALUE_BYTES_MAX
 from peernode.protocol.outcomes import CountResult, KeyAbsent
-from peernode.protocol.replica.messages import REFRESH_SINCE
 from peernode.protocol.replica.store import corrupt_row_error
 from peernode.protocol.types import FullKey
+from peernode.protocol.versions import REFRESH_SINCE
 
 from ...api.access.needs import key_need
 from ...limits import WRITE_BATCH_KEYS

@@ -28,9 +28,6 @@ from ...types import FullKey, NodeId, Payload
 from ...wire.fields import Counter, Id32, KeyBytes, Timestamp, ValueBytes
 from .limits import BLOCK_BYTES_MAX, BLOCK_ROWS_MAX
 
-SNAPSHOTS_SINCE = 6
-"""The first protocol version with snapshots."""
-
 DIGEST_BYTES = 16
 
 Position = tuple[Counter, KeyBytes]

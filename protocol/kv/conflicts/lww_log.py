@@ -48,6 +48,7 @@ from ...replica.observers import MergeObserver
 from ...replica.replica import Replica
 from ...replica.store import Store
 from ...types import FullKey, NodeId, Payload
+from ...versions import CONFLICT_LOG_SINCE
 from ...wire.fields import COUNTER_MAX, Counter, Id32, KeyBytes, Timestamp, ValueBytes
 from ..counters.layout import expiry_of, with_sum
 from ..counters.reset import CounterReset
@@ -64,9 +65,6 @@ UNCONFIRMED_MAX = 100
 
 If there are more, either the oldest have been delivered or the link is about to fail.
 """
-
-CONFLICT_LOG_SINCE = 4
-"""The first protocol version that supports conflict log rows."""
 
 
 class LocalWrite(NamedTuple):

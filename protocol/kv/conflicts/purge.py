@@ -26,8 +26,9 @@ from ...replica.entry import dead_since_ms
 from ...replica.gc_horizon import gc_flag_key
 from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Store
+from ...versions import PURGE_SINCE
 from .row_names import RowAuthors
-from .row_repair import PURGE_SINCE, SiblingRepair, delete_row, newest_rows
+from .row_repair import SiblingRepair, delete_row, newest_rows
 from .siblings import ROW_PREFIX_BYTES, KeyVersions, user_entry_of_version, version_prefix
 
 KEY_COST_ROWS = 2

@@ -28,6 +28,7 @@ from ...replica.entry import version_text
 from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Store
 from ...types import FullKey, Instant, NodeId
+from ...versions import PURGE_SINCE
 from ..write_validation import (
     DISK_BACKLOGGED,
     PreparedWrite,
@@ -40,7 +41,7 @@ from ..write_validation import (
 )
 from .lww_log import ConflictLog
 from .row_names import RowNames
-from .row_repair import PURGE_SINCE, newest_rows
+from .row_repair import newest_rows
 from .siblings import (
     CausalContext,
     KeyVersions,

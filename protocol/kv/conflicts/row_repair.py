@@ -24,9 +24,6 @@ from ...replica.store import CorruptRow, Store
 from ...types import FullKey
 from .siblings import ROW_PREFIX_BYTES, KeyVersions, version_prefix
 
-PURGE_SINCE = 7
-"""The first protocol version that keeps these rules. Deleted keys are purged only if all members have it."""
-
 
 class SiblingRepair(Component, MergeObserver):
     """Notes the version rows and placeholders that a turn removes, and repairs their keys at its end."""

@@ -27,10 +27,10 @@ from ...keyspaces.definitions import KeyspaceDefinition, Keyspaces
 from ...keyspaces.policies import LWW
 from ...membership.cluster_view import ClusterView
 from ...outcomes import CountResult, KeyAbsent
-from ...replica.messages import REFRESH_SINCE, TOMBSTONES_SINCE
 from ...replica.replica import Replica
 from ...replica.store import CorruptRow, corrupt_row_error
 from ...types import FullKey
+from ...versions import COUNTER_ID_SINCE, REFRESH_SINCE, TOMBSTONES_SINCE
 from ..write_validation import (
     DISK_BACKLOGGED,
     check_item,
@@ -44,10 +44,6 @@ from .sums import CounterSums
 
 COUNTER_VALUE_MAX = (1 << 63) - 1
 """The largest absolute value of a counter: that of a signed 64-bit integer, as in other stores."""
-
-
-COUNTER_ID_SINCE = 4
-"""The first protocol version that can read an increment row with the counter's id after the amount."""
 
 
 class Counters(Component):

@@ -22,11 +22,11 @@ from ...expiry_encoding import EARLIEST_HLC, TIME_MS_MAX, counter_expiry
 from ...keyspaces.definitions import COUNTERS_KEYSPACE, Keyspaces
 from ...limits import COUNTER_CHECKS_MAX
 from ...membership.cluster_view import ClusterView
-from ...replica.messages import COUNTER_RESETS_SINCE, REFRESH_SINCE
 from ...replica.observers import MergeObserver
 from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Store
 from ...types import CommitNumber, FullKey
+from ...versions import COUNTER_RESETS_SINCE, REFRESH_SINCE
 from . import layout as counters
 from .layout import (
     FIRST_GENERATION,

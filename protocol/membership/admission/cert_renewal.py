@@ -27,6 +27,7 @@ from ...identity.certificates import PathTooLong
 from ...inputs import Input
 from ...limits import CREDENTIAL_CERTIFICATES_MAX
 from ...types import Grant, Keys, LinkId, Payload
+from ...versions import CERT_RENEWAL_SINCE
 from ...wire.registry import MessageRoute, MessageStream
 from ..membership import Membership
 from ..record import Certificate, Heartbeat
@@ -67,7 +68,7 @@ class CertificatesInstalled(Input, frozen=True):
     """Reports that the runtime has installed new certificates, so `Keys.credential` has changed."""
 
 
-ROUTES = (MessageRoute(15, Certificates, MessageStream.LINK, since=2),)
+ROUTES = (MessageRoute(15, Certificates, MessageStream.LINK, since=CERT_RENEWAL_SINCE),)
 
 
 class CertificateRenewal(Component):

@@ -18,7 +18,6 @@ from ...core.turn import Turn
 from ...errors import Outcome, RequestError
 from ...identity.certificates import PathTooLong
 from ...identity.tickets import (
-    SHARED_TICKETS_SINCE,
     TICKET_ENDED,
     ClientTicketRow,
     JoinGranted,
@@ -34,6 +33,7 @@ from ...inputs import Input
 from ...limits import TICKET_ADDRESSES_MAX, TICKET_TTL_MS_MAX, TICKET_USES_MAX, TICKETS_MAX
 from ...outcomes import Done, TicketCreated, TicketRedeemed
 from ...types import Grant, Keys, NodeId
+from ...versions import SHARED_TICKETS_SINCE
 from ..cluster_view import ClusterView
 from .revocation import Revocations
 

@@ -12,7 +12,6 @@ from ..record import MemberRecord
 from ..table import Member, MemberState
 from ..topology.dialer import ActiveLink
 
-QUIET_SINCE = 7
 PING = frame(FrameKind.ENVELOPE, b"")
 
 QUIET_HEARTBEAT_S, METERED_HEARTBEAT_S = 60.0, 600.0

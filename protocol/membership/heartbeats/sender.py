@@ -35,11 +35,12 @@ from ...core.turn import Outgoing, Turn
 from ...limits import HEARTBEAT_REPORTS_MAX
 from ...network_profile import PING_S
 from ...types import LinkId, NodeId
+from ...versions import QUIET_SINCE
 from ..detector.evidence import HeartbeatReport
 from ..record import PREFIX_BYTES, Heartbeat, HeartbeatPayload, MemberRecord, Pace
 from ..table import GONE_STATES, MemberTable
 from ..topology.dialer import ActiveLink, Dialer
-from .link_pace import KEEP_MAPPING_S, PING, QUIET_SINCE, LinkPace
+from .link_pace import KEEP_MAPPING_S, PING, LinkPace
 from .neighbors import choose_neighbors
 from .timer import RoundTimer
 

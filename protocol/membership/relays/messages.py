@@ -10,10 +10,10 @@ import msgspec
 from ...core.effects import Effect
 from ...limits import NEIGHBORS_MAX
 from ...types import LinkId, NodeId, Payload
+from ...versions import RELAYS_SINCE
 from ...wire.fields import Counter, Id32
 from ...wire.registry import MessageRoute, MessageStream
 
-RELAYS_SINCE = 7
 TOKEN_BYTES = 16
 
 

@@ -24,9 +24,10 @@ from ...core.turn import Turn
 from ...errors import CloseReason
 from ...inputs import Input
 from ...types import Keys, LinkId, NodeId, Payload
+from ...versions import RELAYS_SINCE
 from ..membership import Membership
 from ..topology.dialer import ActiveLink
-from .messages import RELAYS_SINCE, TOKEN_BYTES, JoinRelay, LinkIdle, OpenRelay, RelayOffer, RelayRequest
+from .messages import TOKEN_BYTES, JoinRelay, LinkIdle, OpenRelay, RelayOffer, RelayRequest
 
 if TYPE_CHECKING:
     from ...links.peer import PeerLink

@@ -20,9 +20,10 @@ from ...config import Config
 from ...core.turn import Turn
 from ...limits import NEIGHBORS_MAX
 from ...types import LinkId, NodeId
+from ...versions import RELAYS_SINCE
 from ..table import Member, MemberState, MemberTable
 from ..topology.dialer import Dialer
-from .messages import RELAYS_SINCE, Contact, Neighbor, Neighbors
+from .messages import Contact, Neighbor, Neighbors
 
 SHARED_CLOCK_STEP_MS = 100
 

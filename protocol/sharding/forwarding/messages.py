@@ -11,8 +11,8 @@ from enum import IntEnum
 
 import msgspec
 
-from ...keyspaces.placement import SHARDS_SINCE
 from ...types import Payload
+from ...versions import SHARDS_SINCE
 from ...wire.fields import Counter, Heads
 from ...wire.registry import MessageRoute, MessageStream
 

@@ -21,7 +21,7 @@ from ...core.effects import Reply
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...keyspaces.definitions import Keyspaces
-from ...keyspaces.placement import SHARDS_SINCE, ShardId
+from ...keyspaces.placement import ShardId
 from ...limits import (
     FORWARD_BODY_BYTES_MAX,
     FORWARD_LINK_BYTES_MAX,
@@ -34,6 +34,7 @@ from ...links.peer import PeerLink
 from ...membership.membership import Membership
 from ...membership.table import MemberState
 from ...types import LinkId, NodeId, Payload
+from ...versions import SHARDS_SINCE
 from ..replicas.local_replicas import LocalReplicas
 from ..replicas.replica import ShardReplica
 from ..replicas.shard_map import ShardMap

@@ -19,10 +19,11 @@ from ...core.rows import ShardRows
 from ...core.turn import AfterCommit, Outgoing, Turn
 from ...errors import RequestError
 from ...inputs import Input, WaitForReplicas
-from ...keyspaces.placement import SHARDS_SINCE, ShardId
+from ...keyspaces.placement import ShardId
 from ...kv.startup_queue import GatedRequest
 from ...links.peer import PeerLink
 from ...types import CommitNumber, Payload
+from ...versions import SHARDS_SINCE
 from ...wire.envelope import UnverifiedEnvelope
 from .messages import ITEM_REGISTRY, ReplicaState, ShardBulk, ShardControl, ShardStatus
 from .outbox import ShardOutbox

@@ -7,11 +7,11 @@ from typing import Annotated
 
 import msgspec
 
-from ...keyspaces.placement import SHARDS_SINCE
 from ...limits import SHARD_RETRACTIONS_MAX
 from ...membership.record import ShortHash
 from ...replica import messages as replication
 from ...types import Payload
+from ...versions import SHARDS_SINCE
 from ...wire.fields import Counter, Heads, Id32, Timestamp
 from ...wire.registry import MessageRegistry, MessageRoute, MessageStream
 

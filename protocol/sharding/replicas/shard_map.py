@@ -5,14 +5,14 @@ from __future__ import annotations
 from math import isfinite
 from typing import Literal, NamedTuple
 
-from ...core.completeness import COMPLETENESS_SINCE
 from ...keyspaces.definitions import Keyspaces
-from ...keyspaces.placement import SHARDS_SINCE, Placement, ShardId
+from ...keyspaces.placement import Placement, ShardId
 from ...keyspaces.shard_directory import Holding
 from ...membership.membership import Membership
 from ...membership.record import MemberRecord
 from ...membership.table import GONE_STATES
 from ...types import NodeId
+from ...versions import COMPLETENESS_SINCE, SHARDS_SINCE
 
 
 class ShardLocation(NamedTuple):

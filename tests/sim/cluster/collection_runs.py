@@ -15,8 +15,9 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
-from peernode.protocol.collections.layout import COLLECTIONS_SINCE, CollectionKind
+from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.core.effects import Stage
+from peernode.protocol.versions import COLLECTIONS_SINCE
 
 from . import faults
 from .checks import Violation

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from peernode.protocol.config import PROTOCOL_MAX
+from peernode.protocol.versions import PROTOCOL_MAX
 
 from .hosts import Host
 from .scripted import KEY, KEYSPACE, ScriptedCluster, pull_session

@@ -9,9 +9,10 @@ from peernode.protocol.keyspaces.policies import FWW, MANUAL
 from peernode.protocol.kv.conflicts import resolution
 from peernode.protocol.kv.conflicts.purge import DeadKeyPurger, PlaceholderScan
 from peernode.protocol.kv.conflicts.row_names import RowNames, origin_tag
-from peernode.protocol.kv.conflicts.row_repair import PURGE_SINCE, SiblingRepair
+from peernode.protocol.kv.conflicts.row_repair import SiblingRepair
 from peernode.protocol.kv.conflicts.siblings import KeyVersions, decode
 from peernode.protocol.kv.watcher import Watcher
+from peernode.protocol.versions import PURGE_SINCE
 
 from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from .checks import require

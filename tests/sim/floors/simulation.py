@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from peernode.protocol.commit.request_types import ReadSnapshot
-from peernode.protocol.config import PROTOCOL_MAX
 from peernode.protocol.inputs import CreateKeyspace, LinkUp, QuorumRead, SetVoters
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.outcomes import KeyspaceCreated
+from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..cluster import faults
 from ..cluster.checks import InvariantChecker, Violation, require

@@ -16,13 +16,13 @@ from __future__ import annotations
 from dataclasses import replace
 
 from peernode.protocol.commit.request_types import TxnCommitted
-from peernode.protocol.config import PROTOCOL_MAX
 from peernode.protocol.core.effects import DialOutcome, MemberChanged
 from peernode.protocol.inputs import CreateKeyspace, LinkUp, Put
 from peernode.protocol.membership.relays.messages import JoinRelay, OpenRelay
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.outcomes import KeyspaceCreated, Written
 from peernode.protocol.types import LinkId
+from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.hello import EstablishedLink
 
 from ..cluster import faults

@@ -10,10 +10,11 @@ from peernode.protocol.config import Config
 from peernode.protocol.membership.detector.indirect import IndirectRules
 from peernode.protocol.membership.detector.quorum import ObserverReport, ObserverView
 from peernode.protocol.membership.heartbeats import sender
-from peernode.protocol.membership.heartbeats.link_pace import QUIET_SINCE, LinkPace
+from peernode.protocol.membership.heartbeats.link_pace import LinkPace
 from peernode.protocol.membership.heartbeats.sender import HeartbeatSender
 from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.membership.table import MemberState
+from peernode.protocol.versions import QUIET_SINCE
 
 from ..large_cluster.scenarios import Cluster
 from ..mutation import Seeded, caught_by, mutants_of

@@ -14,7 +14,7 @@ from math import inf
 from random import Random
 from typing import Protocol
 
-from peernode.protocol.config import PROTOCOL_MAX, Config
+from peernode.protocol.config import Config
 from peernode.protocol.core.effects import (
     Dial,
     DialOutcome,
@@ -43,6 +43,7 @@ from peernode.protocol.node import Node
 from peernode.protocol.recovery.write_gate import next_identity
 from peernode.protocol.sharding.replicas.messages import ITEM_REGISTRY, ShardBulk, ShardControl
 from peernode.protocol.types import Instant, LinkId
+from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.envelope import read_header
 from peernode.protocol.wire.frames import HEADER
 from peernode.protocol.wire.hello import EstablishedLink

@@ -10,12 +10,13 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from peernode.protocol.antientropy.snapshot.blocks import SNAPSHOTS_SINCE, BlockBuilder, BlockRequest
+from peernode.protocol.antientropy.snapshot.blocks import BlockBuilder, BlockRequest
 from peernode.protocol.antientropy.snapshot.transfer import BlockFetched, FetchBlock
 from peernode.protocol.core.effects import Effect, EmitLog, Stage
 from peernode.protocol.core.rows import MetaRow, RowBlock, StoreRow
 from peernode.protocol.inputs import Delete, Put
 from peernode.protocol.recovery.first_sync import FIRST_SYNC_META_KEY, FirstSyncCause
+from peernode.protocol.versions import SNAPSHOTS_SINCE
 
 from ..cluster import faults
 from ..cluster.checks import require

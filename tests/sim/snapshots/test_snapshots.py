@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from peernode.protocol.antientropy.snapshot import blocks, insertion
+from peernode.protocol.antientropy.snapshot import insertion
 from peernode.protocol.antientropy.snapshot.limits import SNAPSHOT_FAILURES_MAX
 from peernode.protocol.antientropy.snapshot.transfer import SnapshotReceiver
 from peernode.protocol.inputs import SkipFirstSync
@@ -13,6 +13,7 @@ from peernode.protocol.limits import BLOCKS_STAGED_MAX
 from peernode.protocol.replica.future_entries import FutureEntries
 from peernode.protocol.replica.messages import as_heads
 from peernode.protocol.replica.pending_writes import StagedEntries
+from peernode.protocol.versions import SNAPSHOTS_SINCE
 
 from ..cluster.checks import Violation, require
 from ..cluster.fakes import FakeKeys
@@ -28,7 +29,7 @@ class Join(SnapshotSwarm, ScriptedCluster):
     """One donor with `KEYS`, an expiring key and a counter, and a node that is about to join it."""
 
     def __init__(self, nodes: int = 1, **changes) -> None:
-        super().__init__(nodes, **{"protocol": blocks.SNAPSHOTS_SINCE, "snapshot_keys_min": 30, **changes})
+        super().__init__(nodes, **{"protocol": SNAPSHOTS_SINCE, "snapshot_keys_min": 30, **changes})
         self.donor = self.nodes[0]
         self.block(("n2", "n3"), ("n3", "n2"))  # a second member only confirms the time, which GC requires
         self.put(self.donor, b"expiring")

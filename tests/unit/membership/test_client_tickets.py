@@ -8,12 +8,12 @@ import pytest
 from msgspec.structs import astuple, replace
 
 from peernode.protocol.access.rows import AccessRow, CredentialKind, UserCredential
-from peernode.protocol.config import PROTOCOL_MAX
 from peernode.protocol.errors import RequestError
 from peernode.protocol.identity.tickets import CLIENT_TICKET_ERROR, ClientJoinRequest
 from peernode.protocol.lifecycle.users import ChangeAccess
 from peernode.protocol.membership.admission.invitations import RedeemTicket
 from peernode.protocol.outcomes import TicketRedeemed
+from peernode.protocol.versions import PROTOCOL_MAX
 
 from ..fixtures.messages import ALICE, key
 from ..fixtures.node import Rig, outcomes

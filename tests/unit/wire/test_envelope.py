@@ -9,13 +9,13 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from peernode.protocol.config import PROTOCOL_MAX
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.limits import KEY_BYTES_MAX, VALUE_BYTES_MAX
 from peernode.protocol.membership.record import LeaveAck
 from peernode.protocol.replica.entry import WireEntry
 from peernode.protocol.replica.messages import Batch
 from peernode.protocol.types import Payload
+from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.envelope import (
     DOMAIN,
     Envelope,

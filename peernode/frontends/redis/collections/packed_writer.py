@@ -21,6 +21,7 @@ from peernode.protocol.collections.writer import corrupt_collection_error
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.limits import VALUE_BYTES_MAX
 from peernode.protocol.types import NodeId
+from peernode.protocol.versions import SETS_SINCE
 
 from ..context import RequestContext
 from ..database import MemberUpdate, RedisDatabase, to_command_error, type_name
@@ -39,8 +40,6 @@ PRUNE_INTERVAL_S = 0.1
 """How often to check, from the peers' heartbeats, which remembered writes can no longer conflict and can be
 forgotten.
 """
-SETS_SINCE = 5
-"""The protocol version that introduced sets, sorted sets and fields with a TTL."""
 
 Fields = dict[bytes, PackedField]
 

@@ -11,9 +11,10 @@ import pytest
 
 from peernode.protocol.antientropy import reconcile
 from peernode.protocol.clock import COUNTER_BITS
-from peernode.protocol.collections.layout import COLLECTIONS_SINCE, CollectionKind, is_converted
+from peernode.protocol.collections.layout import CollectionKind, is_converted
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
+from peernode.protocol.versions import COLLECTIONS_SINCE
 
 from ..checks import require
 from ..collection_history import Command

@@ -1,0 +1,84 @@
+"""The versions of the peer protocol, and the first version that has each feature.
+
+A link uses the highest version that both of its nodes support, and a member publishes its highest version in its
+record. Code compares those numbers only with the constants of this module. A feature without a constant is part of
+version 1. The section "Versions" of README.md has the same list, and explains how to extend it.
+"""
+
+PROTOCOL_MAX = 7
+"""The highest version that this code supports."""
+
+EVENTS_SINCE = 2
+"""Nodes deliver events. Older peers relay them as opaque messages."""
+REVOCATION_SINCE = 2
+"""Nodes exchange revocations, and a revoked peer receives the proof when its link is closed."""
+FORGETTING_SINCE = 2
+"""Nodes tell each other which members they have forgotten."""
+CERT_RENEWAL_SINCE = 2
+"""Nodes renew certificates over a link."""
+LARGE_CLUSTERS_SINCE = 2
+"""Nodes flood failure reports, compare member tables by bucket, and prune the gossip tree."""
+
+TOMBSTONES_SINCE = 3
+"""Expired entries may lack their value, and row digests ignore it. Counters and ephemeral keys need this version."""
+
+REFRESH_SINCE = 4
+"""An entry may refresh the TTL of an earlier write."""
+SIBLINGS_SINCE = 4
+"""A keyspace may keep concurrent values as siblings."""
+CONFLICT_LOG_SINCE = 4
+"""Nodes support the rows of the conflict log."""
+COUNTER_ID_SINCE = 4
+"""An increment row may have the counter's id after the amount."""
+SILENCE_SINCE = 4
+"""An ephemeral key may be hidden after its node has been silent for a given time."""
+PRIMARIES_SINCE = 4
+"""A keyspace may have a primary."""
+
+MANIFESTS_SINCE = 5
+"""Tombstones may be purged, and sync sessions may end with a manifest."""
+CHECKPOINTS_SINCE = 5
+"""A version vector may refer to vector checkpoints."""
+COUNTER_RESETS_SINCE = 5
+"""A set or delete resets a counter, which then continues, instead of replacing it."""
+WITNESS_SINCE = 5
+"""A member may be a witness, which accepts no lower version.
+
+Older nodes would assume that a witness holds every entry that the version vector in its pulls covers.
+"""
+PREFETCH_SINCE = 5
+"""A sync receiver may request two chunks at once."""
+SETS_SINCE = 5
+"""A packed Redis value may be a set, a sorted set, or a hash whose fields have a TTL."""
+
+COLLECTIONS_SINCE = 6
+"""Collections may be stored as rows."""
+SHARDS_SINCE = 6
+"""A keyspace may be sharded."""
+BLOBS_SINCE = 6
+"""Nodes store blobs, and open bulk connections."""
+SNAPSHOTS_SINCE = 6
+"""A new node may receive a snapshot."""
+GROUP_HASHES_SINCE = 6
+"""A repair may compare groups instead of buckets."""
+SHARED_TICKETS_SINCE = 6
+"""A member redeems the node tickets of other members."""
+USER_TICKETS_SINCE = 6
+"""Clients accept a certificate that names a ticket."""
+
+COMPLETENESS_SINCE = 7
+"""Members tell each other how complete their stores are."""
+STRANDED_SINCE = 7
+"""Nodes exchange the entries beyond a permanent gap, and compare digests then."""
+FLOORS_SINCE = 7
+"""A keyspace with voters has a floor, below which its tombstones may be purged."""
+PURGE_SINCE = 7
+"""Nodes keep the rules of kv/conflicts/row_repair.py, so deleted keys with siblings may be purged."""
+RELAYS_SINCE = 7
+"""Members that cannot dial each other connect through a relay."""
+QUIET_SINCE = 7
+"""A link may be quiet between rare heartbeats, and an empty envelope is a ping."""
+PROFILES_SINCE = 7
+"""Members honor each other's network profiles."""
+CONFIRMS_REVOCATIONS_SINCE = 7
+"""A member can tell that it holds a revocation."""
