@@ -27,8 +27,14 @@ from .speed_assertions import speed_assertions
 
 ROOT = Path(__file__).parents[1]
 LINES_MAX = 500
-LENGTH_EXCEPTIONS: dict[str, str] = {}
-"""The files that may exceed `LINES_MAX`, each with the reason."""
+LENGTH_EXCEPTIONS = {
+    "protocol/antientropy/receiver.py": "`SyncReceiver` takes a sync session from its queue to its last chunk",
+    "protocol/replica/replica.py": "`Replica` stages every write and merge, and keeps their invariants",
+}
+"""The files that may exceed `LINES_MAX`, each with the one job of its central class.
+
+A file with two jobs is split instead. Code is never compressed, or moved away from its only user, to fit.
+"""
 
 IMPURE = re.compile(
     r"(asyncio|concurrent|fcntl|io|logging|multiprocessing|os|pathlib|queue|random|sched|secrets|select|selectors|"
@@ -220,6 +226,15 @@ def test_no_file_is_too_long() -> None:
                 yield violation(path, count, f"{count} lines; the limit is {LINES_MAX}")
 
     assert_none(long())
+
+
+def test_every_length_exception_is_needed() -> None:
+    """Each file in `LENGTH_EXCEPTIONS` exists, and has more than `LINES_MAX` lines of code."""
+    assert_none(
+        violation(ROOT / name, 1, "remove it from LENGTH_EXCEPTIONS")
+        for name in LENGTH_EXCEPTIONS
+        if not (ROOT / name).is_file() or code_lines(ROOT / name) <= LINES_MAX
+    )
 
 
 def test_no_comment_marks_unfinished_work() -> None:

@@ -82,8 +82,12 @@ class SyncReceiver(Component):
         pulls: PullControl,
         disk: DiskCondition,
     ) -> None:
-        self._config, self._replica, self._store = config, replica, store
-        self._write_gate, self._first_sync, self._versions = write_gate, first_sync, replica.versions
+        self._config = config
+        self._replica = replica
+        self._store = store
+        self._write_gate = write_gate
+        self._first_sync = first_sync
+        self._versions = replica.versions
         self.pre_horizon = PreHorizonEntries(replica, write_gate)
         self.reconciler = Reconciler(replica, store, self.pre_horizon, write_gate)
         self.snapshots = SnapshotReceiver(config, replica, store, first_sync, self._merge_entries)
@@ -110,7 +114,9 @@ class SyncReceiver(Component):
         The next session waits for it, or it would fetch those rows again.
         """
         self._retry_at_s = float("inf")
-        self.pulls, self._disk, self._space = pulls, disk, SpaceWait(config, disk, self.missing_heads)
+        self.pulls = pulls
+        self._disk = disk
+        self._space = SpaceWait(config, disk, self.missing_heads)
         self._refetched_peers: set[NodeId] = set()
         """The peers that have completed a re-fetch session since the last call of `refetch`."""
         self._resume = ResumePoint.load(self._store)
@@ -139,7 +145,8 @@ class SyncReceiver(Component):
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         """Pull from a new peer."""
-        self._links[link.id], self._established[link.id] = link.peer, link.established
+        self._links[link.id] = link.peer
+        self._established[link.id] = link.established
         if link.established.is_witness:
             self.peer_heads.pop(link.peer, None)
         self._enqueue(turn, QueuedPull(link.id, link.known_run))
@@ -166,8 +173,9 @@ class SyncReceiver(Component):
         self._enqueue(turn, QueuedPull(link, is_repair=True))
 
     def on_link_down(self, turn: Turn, link: PeerLink) -> None:
-        for of_links in (self._links, self._established, self.received_from_stale):
-            of_links.pop(link.id, None)
+        self._links.pop(link.id, None)
+        self._established.pop(link.id, None)
+        self.received_from_stale.pop(link.id, None)
         self._queue.suspended.discard(link.id)
         self._cancel_pulls(turn, link)
 
@@ -193,7 +201,8 @@ class SyncReceiver(Component):
     def tick(self, turn: Turn) -> None:
         """Pull announced entries that have not arrived in time, and abort a stalled session."""
         now_s = turn.now.mono_s
-        if (session := self._session) is not None and now_s >= self._timeouts.deadline_s(session):
+        session = self._session
+        if session is not None and now_s >= self._timeouts.deadline_s(session):
             self._timeouts.on_timeout(session.link)
             self._abort_and_requeue(turn, session)
         for link in self.missing_heads.links_to_pull(now_s):
@@ -223,7 +232,8 @@ class SyncReceiver(Component):
         self._resume = ResumePoint.load(self._store)
         if self.is_busy:
             self._retry_at_s = self._space.on_commit_failed(turn.now.mono_s)
-        self._session = self._staged_from_stale = None
+        self._session = None
+        self._staged_from_stale = None
         self._awaited_commit.cancel()
         self._synced_runs.clear()
         self.compared.clear()
@@ -270,8 +280,10 @@ class SyncReceiver(Component):
 
     def forget(self, node: NodeId) -> None:
         """Discard the sync state of a node that is no longer a member."""
-        for by_peer in (self.peer_heads, self.last_sync_ms, self.compared, self._synced_runs):
-            by_peer.pop(node, None)
+        self.peer_heads.pop(node, None)
+        self.last_sync_ms.pop(node, None)
+        self.compared.pop(node, None)
+        self._synced_runs.pop(node, None)
         self.pulls.forget(node)
         self._refetched_peers.discard(node)
 
@@ -296,8 +308,10 @@ class SyncReceiver(Component):
 
     def is_source(self, link: LinkId) -> bool:
         """Return whether the running session receives rows on `link`, and will count as a full sync."""
-        it = self._session
-        return it is not None and it.link == link and it.next_index > 0 and self._counts_as_full_sync(it)
+        session = self._session
+        if session is None or session.link != link:
+            return False
+        return session.next_index > 0 and self._counts_as_full_sync(session)
 
     def has_fetched_run(self, node: NodeId, run: int) -> bool:
         """Return whether the peer has restarted since `run`, and was fully synced from afterwards.
@@ -309,7 +323,7 @@ class SyncReceiver(Component):
     @property
     def replica_peer_count(self) -> int:
         """The number of connected peers that hold a full replica, which excludes witnesses."""
-        return sum(not it.is_witness for it in self._established.values())
+        return sum(not link.is_witness for link in self._established.values())
 
     def lag(self, node: NodeId) -> ReplicationLag:
         """Return the replication lag between this node and a peer, in both directions."""
@@ -333,8 +347,10 @@ class SyncReceiver(Component):
             self._abort_and_requeue(turn, session)
             return
         if chunk.cut is not None:
-            session.cut, session.synced_until = as_vector(chunk.cut), chunk.synced_until
-            session.source, session.floors = chunk.source, chunk.floors
+            session.cut = as_vector(chunk.cut)
+            session.synced_until = chunk.synced_until
+            session.source = chunk.source
+            session.floors = chunk.floors
             if self._replica.floors.may_be_too_high(chunk.floors):
                 self._defer(turn, session)  # the next session must repeat the rows that this one discards
             has_manifest = chunk.has_manifest and not session.refetch_above
@@ -347,7 +363,8 @@ class SyncReceiver(Component):
                 return
             if self._resume is None or self._resume.lineage != chunk.lineage:
                 # The resume point refers to a different store.
-                session.resume_vector, session.position = ({}, None)
+                session.resume_vector = {}
+                session.position = None
         if self._replica.horizons.by_keyspace and not (
             session.sender_is_stale or session.is_repair or self._is_witness(link)
         ):
@@ -365,7 +382,8 @@ class SyncReceiver(Component):
             self._merge_chunk(turn, session, chunk)
 
     def _on_block(self, turn: Turn, fetched: BlockFetched) -> None:
-        if (session := self._session) is not None and session.id == fetched.request.session:
+        session = self._session
+        if session is not None and session.id == fetched.request.session:
             self._resume = self.snapshots.on_block(turn, session, fetched) or self._resume
             if session.snapshot is None:
                 self._queue.appendleft(QueuedPull(session.link))  # the resume point suits no other peer
@@ -407,11 +425,11 @@ class SyncReceiver(Component):
         if session.manifest is not None:
             self.reconciler.replace_stale_counters(turn, origin, entries, session.cut)
         staged = len(turn.rows)
-        if merged := self._replica.merge(turn, origin, entries, include_covered=session.refetch_above > 0):
+        merged = self._replica.merge(turn, origin, entries, include_covered=session.refetch_above > 0)
+        if merged:
             session.rows += merged
-            turn.emit(
-                EntriesFetched(session.node, tuple(row for row in turn.rows[staged:] if type(row) is Entry))
-            )
+            fetched = tuple(row for row in turn.rows[staged:] if type(row) is Entry)
+            turn.emit(EntriesFetched(session.node, fetched))
         if self._replica.set_aside and not self.pre_horizon.resolve_set_aside(turn, session):
             self._defer(turn, session)
         session.has_deferred = session.has_deferred or origin in self._replica.future.deferred
@@ -432,7 +450,8 @@ class SyncReceiver(Component):
     def _record_stale_session(self, turn: Turn, session: PullSession) -> None:
         if session.sender_is_stale and not session.has_deferred:
             self._staged_from_stale = (session.link, session.cut)
-            if resurrected := self.pre_horizon.resurrected_count - session.resurrected_before:
+            resurrected = self.pre_horizon.resurrected_count - session.resurrected_before
+            if resurrected:
                 session.log_resurrected(turn, resurrected)
 
     def _apply_manifest(self, turn: Turn, session: PullSession, manifest: Manifest, chunk: Chunk) -> None:
@@ -485,16 +504,16 @@ class SyncReceiver(Component):
             turn.emit_after_commit(Synced(session.node, session.rows, not session.source.awaits_first_sync))
         elif session.source.awaits_first_sync:  # it may become complete without announcing any new write
             self._unfit_sessions += 1
-            self._schedule_retry(
-                turn, min(self._config.catch_up_s * self._unfit_sessions, self._config.sync_idle_s)
-            )
+            delay_s = self._config.catch_up_s * self._unfit_sessions
+            self._schedule_retry(turn, min(delay_s, self._config.sync_idle_s))
         self._close_session(turn)
 
     def _close_session(self, turn: Turn) -> None:
         self._session = None
-        self._awaited_commit.cancel()
         if turn.rows:
             self._awaited_commit.wait_for(turn.commit_number)
+        else:
+            self._awaited_commit.cancel()
         self._start_next(turn)
 
     def _adopt_cut(self, turn: Turn, session: PullSession) -> None:
@@ -556,20 +575,29 @@ class SyncReceiver(Component):
     def _start_next(self, turn: Turn) -> None:
         if self.is_busy:
             return
-        if self._staged_from_stale is not None and self._staged_from_stale[0] in self._links:
-            self.received_from_stale[self._staged_from_stale[0]] = self._staged_from_stale[1]
-        self._staged_from_stale = None
-        if not self._queue or not self.pulls.may_start(turn.now.mono_s):
-            return
-        queued = self._queue.popleft()
-        node, now_s = self._links[queued.link], turn.now.mono_s
+        if self._staged_from_stale is not None:
+            link, vector = self._staged_from_stale
+            if link in self._links:
+                self.received_from_stale[link] = vector
+            self._staged_from_stale = None
+        if self._queue and self.pulls.may_start(turn.now.mono_s):
+            self._start_session(turn, self._queue.popleft())
+
+    def _start_session(self, turn: Turn, queued: QueuedPull) -> None:
+        """Make a queued pull the running session, and send its first request."""
+        node = self._links[queued.link]
+        now_s = turn.now.mono_s
         self.pulls.last_id += 1
-        refetch_above = self._refetch_above if queued.is_refetch else REFETCH_ALL if queued.is_repair else 0
-        session = self._session = PullSession(
-            queued.link, node, self.pulls.last_id, now_s, now_s, refetch_above
-        )
+        refetch_above = 0
+        if queued.is_refetch:
+            refetch_above = self._refetch_above
+        elif queued.is_repair:
+            refetch_above = REFETCH_ALL
+        session = PullSession(queued.link, node, self.pulls.last_id, now_s, now_s, refetch_above)
+        self._session = session
         established = self._established[queued.link]
-        session.peer_run, session.started_s = established.run, now_s
+        session.peer_run = established.run
+        session.started_s = now_s
         session.requested_s = session.received_s = turn.now.steady_s
         session.resurrected_before = self.pre_horizon.resurrected_count
         if self._replica.unsynced_error is not None:

@@ -6,14 +6,13 @@ with SQLite (`peernode.store`), and tests with an in-memory store.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Sequence
 from contextlib import AbstractContextManager
 from itertools import islice
 from typing import Protocol
 
 from ..core.rows import Entry, ReplicaRow
 from ..errors import RequestError
-from ..keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces
 from ..types import FullKey, NodeId
 from .seq_ranges import Coverage
 
@@ -218,14 +217,6 @@ The check is frequent and only advisory, so a sample suffices.
 """
 
 
-def has_row(store: Store, full_key: FullKey) -> bool:
-    """Return whether a key has a committed row, even a corrupt one."""
-    try:
-        return store.get(*full_key) is not None
-    except CorruptRow:
-        return True
-
-
 def holds_keys(store: Store, keyspace: int) -> bool:
     """Return whether any of the first `KEYS_SAMPLED_MAX` entries of a keyspace has a client's value."""
     first = first_present(store, keyspace, 0, KEYS_SAMPLED_MAX)
@@ -236,17 +227,3 @@ def first_present(store: Store, keyspace: int, time_ms: int, count: int) -> Iter
     """Return the first `count` entries that `Store.scan_present` finds, not counting its samples of tombstones."""
     entries = store.scan_present(keyspace, b"", None, time_ms, [])
     return islice((it for it in entries if it.value is not None or it.is_versioned), count)
-
-
-def load_system_keyspace(store: Store, keyspaces: Keyspaces) -> Iterator[Entry]:
-    """Add each stored entry of the system keyspace to `keyspaces`, and yield it.
-
-    Raises `CorruptRow` if an entry is corrupt and the node cannot run without it.
-    """
-    corrupt: list[bytes] = []
-    for entry in store.scan(SYSTEM_KEYSPACE, b"", None, corrupt):
-        keyspaces.apply_entry(entry.key, entry.value, entry.hlc)
-        yield entry
-    for key in corrupt:
-        if not keyspaces.apply_corrupt_entry(key):
-            raise CorruptRow(f"key {key!r} fails its checksum")
