@@ -301,17 +301,17 @@ class StoreQueries:
         return self._store.completeness.damaged_keys
 
     @property
-    def unsynced_error(self) -> RequestError | None:
+    def filling_error(self) -> RequestError | None:
         """The error for listings and absent keys while this node lacks its first sync, or None if they are
         reliable.
         """
-        return self._store.replica.unsynced_error
+        return self._store.replica.completeness.filling_error
 
     @property
     def may_lack_keys(self) -> bool:
         """Whether this store is waiting for its first sync, or has lost keys."""
         replica = self._store.replica
-        return bool(replica.unsynced_error or replica.keyspaces.unsynced_error or replica.lost_keys.keys)
+        return bool(replica.completeness.outdated_error or replica.lost_keys.keys)
 
     @property
     def is_catching_up(self) -> bool:

@@ -163,7 +163,7 @@ class StoreComponents(ABC):
             rng=self._rng,
             publish=self._publish_store_id,
         )
-        self.first_sync = FirstSync(config, replica, self.keyspaces, store, self.identity.copy_id)
+        self.first_sync = FirstSync(config, replica, store, self.identity.copy_id)
 
     def _build_anti_entropy(self, pulls: PullControl, *, reports_skipped_rows: bool) -> None:
         config, replica, store, cluster = self.config, self.replica, self.store, self.cluster

@@ -340,7 +340,7 @@ class Components(StoreComponents):
         heads = self.broadcast.next_heads(turn.now.mono_s)
         streams = self.gossip.heads_to_announce(turn.now)
         # Do not scrub while a joining node is busy with its first sync.
-        if self.replica.unsynced_error is None or not self.sync_receiver.is_catching_up:
+        if self.replica.completeness.filling_error is None or not self.sync_receiver.is_catching_up:
             self.scrubber.scrub_step(turn)
         # Garbage collection takes its steps at fractions of the retention period, which may be shortened.
         is_busy = self.config.tombstone_age_s < TOMBSTONE_AGE_S or not self.replica.digests.scrub.is_complete

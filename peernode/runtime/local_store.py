@@ -114,7 +114,7 @@ class LocalStore:
         components = self._components
         self._is_writable = self._is_writable or components.startup_queue.try_open(self._open_turn())
         return self._is_writable and (
-            components.keyspaces.unsynced_error is None
+            components.keyspaces.completeness.outdated_error is None
             or self._open_turn().now.mono_s >= components.first_sync.wait_until_s
         )
 

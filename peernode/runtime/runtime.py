@@ -146,7 +146,7 @@ class Runtime:
         self.write_trace = WriteTrace(
             keys.node_id,
             lambda: self.node.time_ms(environment.now()),
-            lambda: bool(self.node.root_store.unsynced_error),
+            lambda: bool(self.node.root_store.filling_error),
             self.memory.trace_bytes,
         )
         self.dialer = OutboundConnector(self, self.node, keys, contexts, environment, log)
@@ -369,7 +369,7 @@ class Runtime:
             case CommitDurable(stages, changes, segment, sync_s):
                 self.disk.on_durable(changes.size, sync_s)
                 self.disk.on_finished(stages[-1].commit_number)
-                self.reader.on_durable(changes, segment, is_bulk=bool(self.node.root_store.unsynced_error))
+                self.reader.on_durable(changes, segment, is_bulk=bool(self.node.root_store.filling_error))
                 for listener in (self.write_trace.on_durable, self.blobs.on_durable, *self.on_durable):
                     if changes.row_count > GROUP_ROWS_MAX:
                         self.keepalives.send_if_late()

@@ -53,6 +53,7 @@ class CompletenessTracker(Component):
         self._first_sync, self._sync, self._cluster = first_sync, sync, cluster
         self._links, self._disk, self._head_of = links, disk, replica.versions.checkpoints.head_of
         self._divergence, self._vanished = divergence, replica.lost_keys.vanished_rows
+        self._completeness = replica.completeness
         self._started_s = inf
         self._is_starting = True
         self._uncompared: set[NodeId] = set()
@@ -64,7 +65,7 @@ class CompletenessTracker(Component):
 
     @property
     def state(self) -> Completeness:
-        if (best := self._first_sync.completeness) is not Completeness.CURRENT:
+        if (best := self._completeness.best_state) is not Completeness.CURRENT:
             return best
         has_damaged_keys = (self._store.corrupt_keys or self._lost.keys) and self.damaged_keys
         if has_damaged_keys or self._disk.has_lost_commits or self.awaits_refetch:
@@ -120,7 +121,7 @@ class CompletenessTracker(Component):
     def tick(self, turn: Turn) -> None:
         now_s = turn.now.mono_s
         self._started_s = min(self._started_s, now_s)
-        if self._first_sync.completeness is Completeness.COPIED:
+        if self._completeness.best_state is Completeness.COPIED:
             self._complete_copy(turn)
         if self._lost.keys and now_s >= self._check_lost_at_s:
             self._check_lost_at_s = now_s + LOST_KEYS_CHECK_S

@@ -600,7 +600,7 @@ class SyncReceiver(Component):
         session.started_s = now_s
         session.requested_s = session.received_s = turn.now.steady_s
         session.resurrected_before = self.pre_horizon.resurrected_count
-        if self._replica.unsynced_error is not None:
+        if self._replica.completeness.filling_error is not None:
             session.staged_max = self._config.caches.first_sync_chunks
             session.prefetch = int(established.version >= PREFETCH_SINCE)
         session.start_vector = queued.vector(self._versions.checkpoints)

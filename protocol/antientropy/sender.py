@@ -205,7 +205,7 @@ class SyncSender(Component):
         alone, it refuses requests until its pull ends, which must not take as long as the whole copy.
         """
         is_older = link in self._links and self._links[link].established.version < COMPLETENESS_SINCE
-        is_filling = self._first_sync.completeness is Completeness.FILLING
+        is_filling = self._replica.completeness.best_state is Completeness.FILLING
         return not (is_older and is_filling) or self._is_source(link)
 
     def _withholds(self, link: LinkId) -> bool:
@@ -274,7 +274,7 @@ class SyncSender(Component):
             replica.digests.durable.keys >= self._config.snapshot_keys_min
             and link in self._links
             and not (self._config.is_witness or self._links[link].established.is_witness)
-            and not (replica.unsynced_error or replica.retractions.has_any)
+            and not (replica.completeness.filling_error or replica.retractions.has_any)
             and not (self._last_intact_seqs or self._store.has_untraceable_rows())
             and self._supports_snapshots()
         )
@@ -392,7 +392,7 @@ class SyncSender(Component):
             chunk,
             cut=session.cut,
             synced_until=synced_until,
-            source=self._first_sync.completeness,
+            source=self._replica.completeness.best_state,
             floors=session.floors,
         )
         if session.scan.manifest is None:

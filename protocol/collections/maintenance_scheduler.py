@@ -143,7 +143,7 @@ class RepairQueue(Component, MergeObserver):
         if self._awaited_commit.finish(commit_number):
             self._next_step_s = turn.now.mono_s + STEP_INTERVAL_S
         self._now_s = turn.now.mono_s
-        if self._gate.has_rows and self._replica.unsynced_error is None:
+        if self._gate.has_rows and self._replica.completeness.filling_error is None:
             # The first scan covers the first sync.
             self._queue_committed()
         if self._urgent and not self._awaited_commit.is_pending:

@@ -207,7 +207,7 @@ class CollectionQueries:
     def may_replace_string(self, full_key: FullKey) -> bool:
         """Return whether members may have replaced the string under a key, without reading any row."""
         replica = self._replica
-        if replica.unsynced_error is not None or replica.retractions.has_any:
+        if replica.completeness.filling_error is not None or replica.retractions.has_any:
             return True
         return self._gate.has_rows and (
             self._repair.may_need_repair(full_key) or prefix_of(full_key) in replica.staging.members
@@ -230,13 +230,13 @@ class CollectionQueries:
         Return an error if the collection is corrupt, or if its rows may be missing because the first sync is
         incomplete.
         """
-        unsynced_error = self._replica.unsynced_error
+        filling_error = self._replica.completeness.filling_error
         try:
-            if unsynced_error is not None or self._replica.lost_keys.keys or not self._gate.has_rows:
+            if filling_error is not None or self._replica.lost_keys.keys or not self._gate.has_rows:
                 if (entry := self._reader.entry(full_key)) is None:
                     return self._replica.absence_error(full_key)
-                if packed_kind(entry.value) is None and (unsynced_error or not self._gate.has_rows):
-                    return unsynced_error if is_header(entry) else None
+                if packed_kind(entry.value) is None and (filling_error or not self._gate.has_rows):
+                    return filling_error if is_header(entry) else None
             view = self._cache.view(full_key, time_ms)
         except _CORRUPTION_ERRORS:
             return corrupt_collection_error(full_key[1])

@@ -80,7 +80,7 @@ class CollectionKeys:
 
     def _render(self, full_key: FullKey, time_ms: int) -> Entry | RequestError | None:
         try:
-            return self._replica.unsynced_error or self._renderer.render_staged(
+            return self._replica.completeness.filling_error or self._renderer.render_staged(
                 self._entry(full_key), time_ms
             )
         except CorruptRow:

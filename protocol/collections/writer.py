@@ -133,7 +133,7 @@ class CollectionWriter(Component):
         if keyspace.policy != LWW:
             text = f"the keyspace {write.keyspace!r} is {keyspace.policy}, and cannot hold collections"
             return RequestError("invalid", text, "use an lww keyspace")
-        if (error := _check_limits(write) or self._replica.unsynced_error) is not None:
+        if (error := _check_limits(write) or self._replica.completeness.filling_error) is not None:
             return error
         if names := self._gate.blockers():
             return outdated_members_error(names, "cannot read this collection format")

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from enum import IntEnum
 
+from ..errors import RequestError
+
 
 class Completeness(IntEnum):
     """How complete the root store or a shard replica is. antientropy/completeness.py derives it from evidence."""
@@ -23,3 +25,35 @@ class Completeness(IntEnum):
     def awaits_first_sync(self) -> bool:
         """Whether the store may lack any part of the data, so that a sync from it proves nothing."""
         return self >= Completeness.COPIED
+
+
+class StoreCompleteness:
+    """What the first sync of a store has proved so far, and which requests must therefore fail.
+
+    The store's replica and keyspace index share one instance, which only `FirstSync` updates. The errors are plain
+    attributes, because every read checks them.
+
+    | The store                              | `filling_error` | `outdated_error` |
+    |----------------------------------------|-----------------|------------------|
+    | is new, or has lost its data           | set             | set              |
+    | started from a copy                    | None            | set              |
+    | has restarted, and is linked to a peer | None            | set              |
+    | has synced, or has restarted alone     | None            | None             |
+    """
+
+    __slots__ = ("best_state", "filling_error", "outdated_error")
+
+    def __init__(self) -> None:
+        self.best_state = Completeness.CURRENT
+        """The state of the store unless it is behind or damaged (see antientropy/completeness.py)."""
+        self.filling_error: RequestError | None = None
+        """Set while any key may not have arrived yet.
+
+        It is returned instead of an absent key, a listing, or a value that consists of several rows.
+        """
+        self.outdated_error: RequestError | None = None
+        """Set while the store may have missed the keyspaces, users and writes that other members have added.
+
+        It is returned for a request whose effect a missed change could make wrong, such as an increment or a write
+        to an unknown keyspace.
+        """

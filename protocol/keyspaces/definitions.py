@@ -26,6 +26,7 @@ import msgspec
 
 from ..access.directory import UserDirectory
 from ..access.rows import is_access_key
+from ..core.completeness import StoreCompleteness
 from ..errors import DECODE_ERRORS, RequestError
 from ..limits import KEYSPACE_CHARS_MAX, KEYSPACE_IDS_CACHED_MAX, KEYSPACES_MAX
 from .epochs import EPOCH_KEY_PREFIX, Epochs
@@ -152,11 +153,11 @@ class Keyspaces:
         """The errors for the names and ids of sharded keyspaces, which must never refer to the root store."""
         self.shard_directory = ShardDirectory()
         self.epochs, self.users = Epochs(), UserDirectory()
-        self.unsynced_error: RequestError | None = None
-        """The error to return while this node has not yet synced with the cluster, otherwise None.
+        self.completeness = StoreCompleteness()
+        """The completeness of the store that holds the definitions.
 
-        While it is set, an unknown name is not treated as an implicit `lww` keyspace: the real keyspace might have
-        voters, which would never see the write.
+        While it is outdated, an unknown name is not treated as an implicit `lww` keyspace: the real keyspace might
+        have voters, which would never see the write.
         """
 
     def __len__(self) -> int:
@@ -329,7 +330,7 @@ class Keyspaces:
 
     def resolve(self, name: str) -> KeyspaceDefinition | RequestError:
         """Return the definition of the keyspace called `name`, or an error if the name cannot be used."""
-        if self.unsynced_error is not None:
+        if self.completeness.outdated_error is not None:
             return self._resolve(self.normalize_name(name))
         if (cached := self._resolve_cache.get(name)) is not None:
             return cached
@@ -355,7 +356,11 @@ class Keyspaces:
         if name in self._name_by_id_text and name not in self._by_name:
             return _id_as_name_error(name, self._name_by_id_text[name])
         is_defined = name in self._by_name or name == DEFAULT_KEYSPACE
-        return self._lookup(name) if is_defined else self.unsynced_error or implicit_definition(name)
+        return (
+            self._lookup(name)
+            if is_defined
+            else self.completeness.outdated_error or implicit_definition(name)
+        )
 
     def resolve_local(self, name: str) -> KeyspaceDefinition | RequestError:
         """Resolve a keyspace name from local definitions, even if this node has not synced yet.

@@ -200,8 +200,8 @@ class KeyspaceAdmin(Component):
         existing = self._definitions_of(create.name)
         if existing:
             return match_existing(existing, create.policy, explicit, sharded.placement if sharded else None)
-        if (unsynced_error := self._keyspaces.unsynced_error) is not None:
-            return unsynced_error
+        if (outdated_error := self._keyspaces.completeness.outdated_error) is not None:
+            return outdated_error
         # Nodes that create it concurrently must pick the same voters, even if they pick only one.
         if create.name in BUILTIN_NAMES:
             candidates.sort(key=lambda candidate: candidate.voter)

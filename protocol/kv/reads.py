@@ -253,11 +253,11 @@ class KeyReader(Component):
                 entry = Entry(resolved.id, key, 0, *self._replica.origin, 0, None, policy_tag)
             if entry is None:
                 return None
-            if self._replica.unsynced_error is not None and (
+            if self._replica.completeness.filling_error is not None and (
                 entry.is_counter or entry.is_versioned or is_header(entry)
             ):
                 # Some of the rows that make up the value may not have arrived.
-                return self._replica.unsynced_error
+                return self._replica.completeness.filling_error
             if self._may_be_staged(entry):
                 self.mark_staged_exposed()  # a commit can be readable on disk before it is reported as durable
             visible = visible_entry(entry, self._store, time_ms, self._replica.is_owner_gone)
@@ -274,7 +274,7 @@ class KeyReader(Component):
         get, staged = self._store.get, self._replica.staging
         is_staged = self._replica.is_staged if staged.by_full_key or staged.dropped else None
         with suppress(CorruptRow):
-            if self._replica.unsynced_error or self._replica.lost_keys.keys:
+            if self._replica.completeness.filling_error or self._replica.lost_keys.keys:
                 return
             for key in keys:
                 if not key or (is_staged and is_staged((keyspace, key))):
@@ -307,7 +307,7 @@ class KeyReader(Component):
         bytes_max: int = SCAN_BYTES_MAX,
     ) -> ScanPage | RequestError:
         """Return one page of the keys that begin with `prefix` and sort after `after` (see `read_page`)."""
-        error = self._replica.unsynced_error or self._replica.lost_keys.listing_error
+        error = self._replica.completeness.filling_error or self._replica.lost_keys.listing_error
         resolved = error or self._keyspaces.resolve_local(keyspace)
         if isinstance(resolved, RequestError):
             return resolved

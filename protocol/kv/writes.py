@@ -370,7 +370,9 @@ class KeyWriter(Component):
         newest = self._replica.newest_or_error(full_keys[0])
         if isinstance(newest, RequestError):
             is_unconditional = isinstance(write, Delete) and write.if_version is None
-            return None if is_unconditional and newest is not self._replica.unsynced_error else newest
+            # Such a delete may replace a damaged row, but must wait for a key that has not arrived yet.
+            is_allowed = is_unconditional and self._replica.newest_or_damage(full_keys[0]) is not None
+            return None if is_allowed else newest
         current: Entry | RequestError | None = newest if self._replica.is_visible(newest, time_ms) else None
         if self._collections.has_rows(full_keys[0], time_ms):
             current = self._collections.entry_for_conditions(full_keys[0], write, time_ms)

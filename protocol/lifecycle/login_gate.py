@@ -29,7 +29,7 @@ class LoginGate(Component):
         if self._keyspaces.users.damaged:
             return DAMAGED_USERS
         is_early = self._is_starting and not self._first_sync.is_informed
-        return self._keyspaces.unsynced_error or (JUST_STARTED if is_early else None)
+        return self._keyspaces.completeness.outdated_error or (JUST_STARTED if is_early else None)
 
     @property
     def deadline_s(self) -> float:

@@ -43,7 +43,7 @@ class UserTickets:
     @property
     def is_complete(self) -> bool:
         """Whether this node has no reason to suspect that it lacks a removal."""
-        return not self._directory.damaged and self._keyspaces.unsynced_error is None
+        return not self._directory.damaged and self._keyspaces.completeness.outdated_error is None
 
     def find(self, ticket_id: bytes) -> UserTicketRow | None:
         """Return a ticket with its uses, or None if it is unknown, was revoked, or its user was removed."""

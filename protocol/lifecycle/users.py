@@ -99,7 +99,7 @@ class AccessWriter(Component):
 
     def _store(self, turn: Turn, request: ChangeAccess) -> AccessChanged | RequestError:
         existing = plan_change(self._directory, request.row, self._time.time_ms(turn.now), len(self.staged))
-        incomplete = DAMAGED_USERS if self._directory.damaged else self._keyspaces.unsynced_error
+        incomplete = DAMAGED_USERS if self._directory.damaged else self._keyspaces.completeness.outdated_error
         # A missing row could void an addition, or make a refusal wrong. A new removal is always safe.
         if incomplete is not None and not (request.row.is_removal and existing == ()):
             return incomplete

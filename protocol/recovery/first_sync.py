@@ -23,7 +23,6 @@ from ..core.durability_queue import AwaitedCommit
 from ..core.rows import MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
-from ..keyspaces.definitions import Keyspaces
 from ..replica.replica import Replica
 from ..replica.store import Store
 from ..types import CommitNumber, LinkId
@@ -95,16 +94,14 @@ def cause_rows(cause: FirstSyncCause, copy_id: bytes) -> tuple[MetaRow, ...]:
 
 
 class FirstSync(Component):
-    """Tracks whether the first sync is complete, and sets the errors that lookups return until then."""
+    """Tracks whether the first sync is complete, and keeps the `StoreCompleteness` up to date."""
 
-    def __init__(
-        self, config: Config, replica: Replica, keyspaces: Keyspaces, store: Store, copy_id: bytes = b""
-    ) -> None:
+    def __init__(self, config: Config, replica: Replica, store: Store, copy_id: bytes = b"") -> None:
         self._copy_id = copy_id
         self.is_from_copy = bool(copy_id) and copy_id != store.get_meta(COMPARED_META_KEY)
         """Whether the store, as it was opened, came from a copy of a data directory and had not compared since."""
-        self._keyspaces = keyspaces
-        self._config, self._replica = config, replica
+        self._config = config
+        self._replica = replica
         self._cause = FirstSyncCause(store.get_meta(FIRST_SYNC_META_KEY) or FirstSyncCause.COMPLETE.value)
         self._links: set[LinkId] = set()
         self.wait_until_s = -inf
@@ -123,17 +120,12 @@ class FirstSync(Component):
         self._cause_commit = AwaitedCommit()
         self._is_cause_unstored = False
         """Whether the commit that recorded the cause has failed."""
-        self._update_errors()
+        self._update_completeness()
 
     @property
     def is_pending(self) -> bool:
         """Whether this node must still complete a first sync, however long that takes."""
         return self._cause is not FirstSyncCause.COMPLETE
-
-    @property
-    def completeness(self) -> Completeness:
-        """The best state that the store can have, given what its first sync has proved."""
-        return _COMPLETENESS[self._cause]
 
     @property
     def has_synced_this_run(self) -> bool:
@@ -169,7 +161,7 @@ class FirstSync(Component):
     def assume(self, cause: FirstSyncCause) -> None:
         """Await the first sync for `cause` until the node stops, without changing what is stored."""
         self._cause = cause
-        self._update_errors()
+        self._update_completeness()
 
     def complete(self, turn: Turn, *, has_deferred: bool) -> bool:
         """Complete the first sync as soon as the rows that a finished session has staged are durable.
@@ -199,7 +191,7 @@ class FirstSync(Component):
             self._informing_commit.wait_for(staged[-1].number)
         else:
             self.is_informed = True
-            self._update_errors()
+            self._update_completeness()
 
     def on_sync_idle(self, turn: Turn) -> None:
         """Retry completing a first sync that deferred entries. Called when no session is running or queued."""
@@ -218,30 +210,30 @@ class FirstSync(Component):
         if not self._links and not self._has_synced_this_run:
             self.wait_until_s = turn.now.mono_s + self._config.first_sync_s
         self._links.add(link.id)
-        self._update_errors()
+        self._update_completeness()
 
     def on_link_down(self, turn: Turn, link: PeerLink) -> None:
         self._links.discard(link.id)
         if not self._links:
             self.wait_until_s, self._is_partial = turn.now.mono_s, False
-        self._update_errors()
+        self._update_completeness()
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         self._cause_commit.finish(commit_number)
         if self._informing_commit.finish(commit_number):
             self.is_informed = True
-            self._update_errors()
+            self._update_completeness()
         if self._awaited_commit.finish(commit_number):
             self._finish(turn)
         elif self._replica.staging.committed_blocks:
-            self._update_errors()
+            self._update_completeness()
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._awaited_commit.cancel()
         self._informing_commit.cancel()
         self._is_cause_unstored |= self._cause_commit.is_pending
         self._cause_commit.cancel()
-        self._update_errors()
+        self._update_completeness()
 
     def end_turn(self, turn: Turn) -> None:
         """Add an unstored cause to the next commit. After a restart, rows without it would pass for complete."""
@@ -252,7 +244,7 @@ class FirstSync(Component):
         self._cause, self._is_cause_unstored = cause, False
         self._cause_commit.wait_for(turn.commit_number)
         self._stage_cause(turn, cause)
-        self._update_errors()
+        self._update_completeness()
 
     def _stage_cause(self, turn: Turn, cause: FirstSyncCause) -> None:
         for row in cause_rows(cause, self._copy_id):
@@ -263,13 +255,15 @@ class FirstSync(Component):
         self._cause = FirstSyncCause.COMPLETE
         self._awaited_commit.cancel()
         self._has_synced_this_run = self.is_informed = True
-        self._update_errors()
+        self._update_completeness()
 
-    def _update_errors(self) -> None:
+    def _update_completeness(self) -> None:
         is_early = self._links and not self.is_informed
         # Caches are not told of the rows in a block, so no key is reported as absent while one is staged.
         is_filling = self.is_pending or self._replica.staging.blocks
         pending = NOT_FORMED if self.is_forming else FIRST_SYNC_PENDING if is_filling else None
-        self._keyspaces.unsynced_error = pending or (JUST_STARTED if is_early else None)
         is_copy = self._cause in (FirstSyncCause.COPIED, FirstSyncCause.SALVAGED)
-        self._replica.unsynced_error = None if is_copy else pending
+        completeness = self._replica.completeness
+        completeness.best_state = _COMPLETENESS[self._cause]
+        completeness.filling_error = None if is_copy else pending
+        completeness.outdated_error = pending or (JUST_STARTED if is_early else None)

@@ -169,12 +169,10 @@ class GcHorizons:
         entry: Entry,
         time_ms: int,
         look_up: Callable[[FullKey], Entry | RequestError | None],
-        unsynced_error: RequestError | None,
     ) -> bool:
         """Return whether a purged tombstone may have superseded an incoming entry.
 
-        `look_up` is `Replica.newest_or_error`, which returns `unsynced_error` for an absent key before the first
-        sync.
+        `look_up` is `Replica.newest_or_damage`.
         """
         if self.collection_rules is not None and self.collection_rules.is_pre_horizon(entry):
             return True
@@ -186,7 +184,7 @@ class GcHorizons:
             return False
         current = look_up((entry.keyspace, entry.key))
         if not isinstance(current, Entry):
-            return current in (None, unsynced_error)
+            return current is None
         if current.refreshed_hlc != EARLIEST_HLC:
             return False
         # A counter created on an absent key may have replaced a purged tombstone, but ranks below all writes.

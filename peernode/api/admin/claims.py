@@ -103,7 +103,7 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
         )
         api.runtime.flush_clients()
 
-    if error := api.store.queries.unsynced_error:
+    if error := api.store.queries.filling_error:
         respond(error)
     else:
         api.runtime.start_task(catch_up)

@@ -182,8 +182,8 @@ def list_all(api: Api, _: KeyspaceList, respond: Responder[list[Keyspace]]) -> N
             [keyspace_view(api, definition) for definition in sorted(definitions, key=lambda one: one.name)]
         )
 
-    if api.store.queries.unsynced_error is not None:
-        respond(api.store.queries.unsynced_error)
+    if api.store.queries.filling_error is not None:
+        respond(api.store.queries.filling_error)
     else:
         api.when_durable(read)
 

@@ -54,8 +54,8 @@ def check(api: Api, params: StoreCheck, respond: Responder[EmptyResponse]) -> No
                 api, params.keyspaces, StoreCheck(params.fresh), respond, skips_unavailable=params.partial
             )
 
-    if api.store.queries.unsynced_error is not None:
-        respond(api.store.queries.unsynced_error)
+    if api.store.queries.filling_error is not None:
+        respond(api.store.queries.filling_error)
     else:
         check_database(api, params, on_finding)
 

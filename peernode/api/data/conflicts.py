@@ -65,8 +65,8 @@ def read_conflicts_page(api: Api, params: KvConflicts) -> Conflicts | RequestErr
 
     The cursor is the keyspace id in 8 bytes, followed by the last key examined.
     """
-    if api.store.queries.unsynced_error is not None:
-        return api.store.queries.unsynced_error
+    if api.store.queries.filling_error is not None:
+        return api.store.queries.filling_error
     if params.keyspace is None:
         used = [
             *api.node.keyspaces(),

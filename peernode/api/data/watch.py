@@ -210,7 +210,7 @@ def watch(api: Api, params: KvWatch, respond: Responder[WatchResponse], sink: No
     Changes arrive as `watch` notifications: {watch, token, events, more}. A `resync` notification signals that
     history was lost and a full listing follows.
     """
-    resolved = api.store.queries.unsynced_error or api.store.queries.resolve(params.keyspace)
+    resolved = api.store.queries.filling_error or api.store.queries.resolve(params.keyspace)
     if isinstance(resolved, RequestError):
         respond(resolved)
         return

@@ -82,7 +82,7 @@ class Zone:
             return rcode.NOTIMP
         if query.rdclass != IN or query.rdtype in (AXFR, IXFR) or not query.name.is_subdomain(self._origin):
             return rcode.REFUSED
-        if self._is_offline or self._api.store.queries.unsynced_error is not None:
+        if self._is_offline or self._api.store.queries.filling_error is not None:
             return rcode.SERVFAIL
         now_s = trio.current_time()
         while self._cache and next(iter(self._cache.values()))[0] <= now_s:

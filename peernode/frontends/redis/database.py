@@ -434,7 +434,7 @@ class RedisDatabase:
         A small store is counted now, so the result excludes keys that expired a moment ago.
         """
         context, keyspace = self.context, self.id
-        if (error := self.queries.unsynced_error) is not None:
+        if (error := self.queries.filling_error) is not None:
             raise to_command_error(error)
         if context.api.runtime.store_bytes()[1] > EXACT_COUNT_BYTES_MAX:
             context.needs_commit |= self.queries.has_staged

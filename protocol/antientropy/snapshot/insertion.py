@@ -53,7 +53,7 @@ def occupied_keys(replica: Replica, store: Store, rows: RowBlock) -> set[bytes]:
     if len(stored) == SYNC_SCANNED_MAX:
         return set(rows.keys)
     staged = [it for it in (*replica.staging.by_full_key, *replica.staging.dropped) if first <= it <= last]
-    if replica.newest_or_error(first) is not replica.unsynced_error:
+    if replica.newest_or_damage(first) is not None:
         stored.append(first)
     return {key for _, key in stored + staged}
 

@@ -137,7 +137,7 @@ class SnapshotReceiver:
     def _may_insert(self) -> bool:
         """Whether a key without an entry has never had one here, and no client was told that it is absent."""
         replica = self._replica
-        is_new = self._first_sync.is_pending and replica.unsynced_error is not None
+        is_new = self._first_sync.is_pending and replica.completeness.filling_error is not None
         return is_new and not (
             self._config.is_witness or replica.horizons.by_keyspace or replica.retractions.has_any
         )

@@ -201,10 +201,9 @@ class SiblingWrites(Component):
             text = f"{', '.join(names)} cannot use the policy {keyspace.policy} (older peernode version)"
             return RequestError("unavailable", text, "upgrade all members first")
         # An fww key may have been written while this node was down. A second write would be accepted and then lose.
-        unsynced_error = (
-            self._keyspaces.unsynced_error if keyspace.rules.keeps_first else self._replica.unsynced_error
-        )
-        return DISK_BACKLOGGED if self._replica.is_backlogged else unsynced_error
+        completeness = self._replica.completeness
+        error = completeness.outdated_error if keyspace.rules.keeps_first else completeness.filling_error
+        return DISK_BACKLOGGED if self._replica.is_backlogged else error
 
     def _check_versions(
         self,

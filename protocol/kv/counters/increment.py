@@ -123,7 +123,7 @@ class Counters(Component):
         """
         if may_have_old_members and (names := self._cluster.members_below(TOMBSTONES_SINCE)):
             return outdated_members_error(names, "cannot replicate counters")
-        return DISK_BACKLOGGED if self._replica.is_backlogged else self._keyspaces.unsynced_error
+        return DISK_BACKLOGGED if self._replica.is_backlogged else self._keyspaces.completeness.outdated_error
 
     def latest(self, full_key: FullKey, time_ms: int) -> Entry | RequestError | None:
         """Return the entry that clients would read under an `lww` key if all staged writes were durable.
@@ -140,7 +140,7 @@ class Counters(Component):
         if not newest.is_counter:
             return newest
         try:
-            return self._replica.unsynced_error or msgspec.structs.replace(
+            return self._replica.completeness.filling_error or msgspec.structs.replace(
                 newest, value=b"%d" % self._sums.sum_of(full_key, newest).total
             )
         except CorruptRow:

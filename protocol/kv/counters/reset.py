@@ -201,7 +201,7 @@ class CounterReset(Component, MergeObserver):
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         # During the first sync, the peer that serves it has already checked these rows.
-        if self._replica.unsynced_error is None:
+        if self._replica.completeness.filling_error is None:
             for row in self._replica.committed_entries:
                 if (
                     row.keyspace == COUNTERS_KEYSPACE

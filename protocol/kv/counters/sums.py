@@ -121,8 +121,8 @@ class CounterSums:
         return computed
 
     def _read_share(self, key: bytes) -> CounterShare | None:
-        rows = [self._replica.newest_or_error((COUNTERS_KEYSPACE, it)) for it in (key, key + RESET_SUFFIX)]
-        if any(isinstance(it, RequestError) and it is not self._replica.unsynced_error for it in rows):
+        rows = [self._replica.newest_or_damage((COUNTERS_KEYSPACE, it)) for it in (key, key + RESET_SUFFIX)]
+        if any(isinstance(it, RequestError) for it in rows):
             raise CorruptRow
         return next(iter(shares_in(it for it in rows if isinstance(it, Entry))), None)
 

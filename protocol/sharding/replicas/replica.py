@@ -133,7 +133,7 @@ class ShardReplica:
         )
         self.state = ReplicaState.FILLING if components.first_sync.is_pending else ReplicaState.READY
         self.state_since_s = now.mono_s
-        if components.first_sync.completeness is Completeness.COPIED:
+        if components.replica.completeness.best_state is Completeness.COPIED:
             components.first_sync.assume(FirstSyncCause.SALVAGED)
         elif components.first_sync.is_from_copy and self.state is ReplicaState.READY:
             components.first_sync.assume(FirstSyncCause.COPIED)

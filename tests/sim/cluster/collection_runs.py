@@ -110,7 +110,7 @@ class CollectionSwarm(GcSwarm):
         are_linked = all(
             it.sync_receiver.replica_peer_count == len(self.hosts) - 1
             and not it.sync_receiver.is_catching_up
-            and it.replica.unsynced_error is None
+            and it.replica.completeness.filling_error is None
             for it in components
         )
         return are_linked and all(
@@ -120,7 +120,11 @@ class CollectionSwarm(GcSwarm):
 
     def _issue_command(self) -> None:
         host, key = faults.random_host(self), self.rng.choice(KEYS)
-        if host.node is None or host.is_paused or host.node.components.replica.unsynced_error is not None:
+        if (
+            host.node is None
+            or host.is_paused
+            or host.node.components.replica.completeness.filling_error is not None
+        ):
             return
         operation, view = self.rng.choice(self._commands), self.clients.read(host, key)
         if command := self._command(operation, key, view, self.clients.time_ms(host)):

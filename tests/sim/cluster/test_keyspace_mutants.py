@@ -16,7 +16,7 @@ from .scenarios import keyspaces as keyspace_scenarios
 @caught_by(drill(keyspace_scenarios.store_lost, 3), "K1")
 def unknown_keyspace_is_assumed_ordinary(patch):
     """A node treats an unknown keyspace name as an ordinary keyspace, even after losing its store."""
-    patch.setattr(FirstSync, "_update_errors", lambda self: None)
+    patch.setattr(FirstSync, "_update_completeness", lambda self: None)
 
 
 @caught_by(drill(keyspace_scenarios.store_lost, 3), "K1")

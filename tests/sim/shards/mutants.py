@@ -281,7 +281,7 @@ def fill_without_horizon(patch):
         patch,
         Replica,
         "advance_gc_horizon",
-        lambda original, self, *args: self.unsynced_error or original(self, *args),
+        lambda original, self, *args: self.completeness.filling_error or original(self, *args),
     )
 
 

@@ -119,7 +119,7 @@ class Question:
                 self._cluster.submit(primary, shard, WaitForHeads(self._reader(primary, shard), tuple(heads)))
 
     def _read_root(self) -> None:
-        can_read = not (self.is_void or self._machine.node.queries.root_store.unsynced_error)
+        can_read = not (self.is_void or self._machine.node.queries.root_store.filling_error)
         if can_read and not self._components.claims.members_ahead(self._survey):
             self._reader(self._machine, ROOT)(Done())
 

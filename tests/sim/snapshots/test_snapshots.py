@@ -72,7 +72,7 @@ class Join(SnapshotSwarm, ScriptedCluster):
 
     def finish(self) -> None:
         """Check all invariants as soon as the first sync is complete, and again when the cluster is idle."""
-        self.step_until(lambda: self.replica.unsynced_error is None)
+        self.step_until(lambda: self.replica.completeness.filling_error is None)
         self.checks.check_coverage()
         self.heal()
         self.checks.at_quiet(self.instant, self._true_ms - self.plan.max_clock_error_ms)
@@ -184,7 +184,7 @@ def test_skipped_first_sync():
     join.handle(join.joiner, SkipFirstSync(ignore))
     join.advance(0.5)
     require(len(join.replica.staging.blocks) == 1, "N3: a block is staged after the first sync")
-    assert join.replica.unsynced_error is not None
+    assert join.replica.completeness.filling_error is not None
     join.release_disk()
     join.finish()
 

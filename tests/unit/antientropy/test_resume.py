@@ -42,9 +42,7 @@ class Store:
             (self.id, 1), self.disk, HybridClock(ClusterTime(Instant(0.0, 0))), Keyspaces()
         )
         self.receiver = new_receiver(config, self.replica, self.disk)
-        self.sender = SyncSender(
-            config, self.replica, self.disk, FirstSync(config, self.replica, Keyspaces(), self.disk)
-        )
+        self.sender = SyncSender(config, self.replica, self.disk, FirstSync(config, self.replica, self.disk))
         self.commits, self.now_s = 0, 1.0
 
     def turn(self) -> Turn:
@@ -89,7 +87,7 @@ def new_receiver(config: Config, replica: Replica, disk: Disk) -> SyncReceiver:
         replica,
         disk,
         write_gate,
-        FirstSync(config, replica, Keyspaces(), disk),
+        FirstSync(config, replica, disk),
         PullControl(),
         DiskCondition(),
     )
@@ -303,7 +301,7 @@ def test_resume_vector_is_ignored_after_sender_restore() -> None:
         (restored.id, 2), restored.disk, HybridClock(ClusterTime(Instant(0.0, 0))), Keyspaces()
     )
     config = Config("s", "s:1", sync_rows_max=1)
-    first_sync = FirstSync(config, restored.replica, Keyspaces(), restored.disk)
+    first_sync = FirstSync(config, restored.replica, restored.disk)
     restored.sender = SyncSender(config, restored.replica, restored.disk, first_sync)
 
     assert Session(reader, restored).finish().rows == [b"k0", b"k1", b"k2"]

@@ -166,7 +166,7 @@ def keyspace(session: RedisSession) -> dict[str, object]:
     fields: dict[str, object] = {}
     databases = session.frontend.databases[: 1 if session.is_cluster else None]
     for database_number, database in enumerate(
-        () if session.context.api.store.queries.unsynced_error else databases
+        () if session.context.api.store.queries.filling_error else databases
     ):
         if not session.may_read(database, b""):
             continue

@@ -42,9 +42,9 @@ def tombstone_outranks_new_counter(patch):
 def counter_admits_deleted_value(patch):
     """An entry is never pre-horizon if its key has a local entry, even a counter that started from zero."""
 
-    def late_without_an_entry(original, self, entry, time_ms, look_up, blank):
+    def late_without_an_entry(original, self, entry, time_ms, look_up):
         has_entry = isinstance(look_up((entry.keyspace, entry.key)), Entry)
-        return original(self, entry, time_ms, look_up, blank) and (
+        return original(self, entry, time_ms, look_up) and (
             not has_entry or self.is_stale_counter(entry, time_ms)
         )
 
