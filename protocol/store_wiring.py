@@ -42,7 +42,8 @@ from .gc.expired_values import ExpiredValuePurger
 from .gc.orphan_entry_rewrite import OrphanRewriter
 from .gc.vector_compaction import VectorCompactor
 from .gc.voted_tombstones import VotedTombstones
-from .keyspaces.definitions import KeyspaceDefinition, Keyspaces
+from .keyspaces.definitions import KeyspaceDefinition
+from .keyspaces.index import Keyspaces
 from .kv.change_feed import ChangeFeed
 from .kv.conflicts.lww_log import ConflictLog
 from .kv.conflicts.purge import DeadKeyPurger, PlaceholderScan

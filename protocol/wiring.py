@@ -33,7 +33,8 @@ from .events.request_reply import RequestTracker
 from .gossip import Gossip
 from .inputs import CreateKeyspace
 from .invalidation import Invalidations
-from .keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition, Keyspaces
+from .keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition
+from .keyspaces.index import Keyspaces
 from .keyspaces.voter_identity import VoterId
 from .kv.keyspace_admin import KeyspaceAdmin
 from .kv.write_validation import Write

@@ -7,7 +7,8 @@ It needs the system keyspace to hand off its shards, and tombstones to gain spac
 from __future__ import annotations
 
 from ..core.rows import Entry
-from ..keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces
+from ..keyspaces.definitions import SYSTEM_KEYSPACE
+from ..keyspaces.index import Keyspaces
 from ..replica.replica import Replica
 
 

@@ -15,7 +15,7 @@ from ..core.disk import DiskCondition
 from ..core.head_announcements import Announcements
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
-from ..keyspaces.definitions import Keyspaces
+from ..keyspaces.index import Keyspaces
 from ..limits import HEARTBEAT_HEADS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.messages import Batch, DurableAck

@@ -32,7 +32,8 @@ from ..core.turn import Turn
 from ..errors import RequestError
 from ..expiry_encoding import TIME_MS_MAX
 from ..inputs import ExpireCollection, WriteMembers
-from ..keyspaces.definitions import MEMBERS_KEYSPACE, KeyspaceDefinition, Keyspaces
+from ..keyspaces.definitions import MEMBERS_KEYSPACE, KeyspaceDefinition
+from ..keyspaces.index import Keyspaces
 from ..keyspaces.policies import LWW
 from ..kv.counters.reset import CounterReset
 from ..kv.write_validation import (

@@ -31,7 +31,8 @@ from ..inputs import (
     Transact,
     Vouch,
 )
-from ..keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition, Keyspaces
+from ..keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition
+from ..keyspaces.index import Keyspaces
 from ..keyspaces.policies import COORDINATED
 from ..kv.write_validation import Write, check_item, check_request_id
 from ..limits import READ_KEYS_MAX, TXN_BYTES_MAX, TXN_OPS_MAX, TXN_VOTER_GROUPS_MAX

@@ -14,7 +14,8 @@ from ..core.component import Component
 from ..core.effects import NewChanges
 from ..core.rows import Entry
 from ..core.turn import Turn
-from ..keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE, Keyspaces
+from ..keyspaces.definitions import COUNTERS_KEYSPACE, SIBLINGS_KEYSPACE
+from ..keyspaces.index import Keyspaces
 from ..limits import CHANGES_KEPT_BYTES_MAX
 from ..membership.node_ephemeral_keys import EphemeralOwners
 from ..replica.digests import is_internal, is_version_tombstone

@@ -27,15 +27,16 @@ from ..keyspaces.definitions import (
     BUILTIN_NAMES,
     SYSTEM_KEYSPACE,
     KeyspaceDefinition,
-    Keyspaces,
     check_name,
     decode,
     define,
+    define_unpurged,
     encode,
     id_text,
     key_prefix,
 )
 from ..keyspaces.epochs import automatic_voters_key
+from ..keyspaces.index import Keyspaces
 from ..keyspaces.placement import Placement
 from ..keyspaces.policies import LWW, POLICIES
 from ..keyspaces.shard_directory import PURGED_PREFIX, directory_key
@@ -196,7 +197,8 @@ class KeyspaceAdmin(Component):
         explicit = find_members(candidates, create.voters)
         if isinstance(explicit, RequestError):
             return explicit
-        sharded = self._keyspaces.define_unpurged(create.name, create.placement) if create.placement else None
+        purged = self._keyspaces.shard_directory.purged
+        sharded = define_unpurged(create.name, create.placement, purged) if create.placement else None
         existing = self._definitions_of(create.name)
         if existing:
             return match_existing(existing, create.policy, explicit, sharded.placement if sharded else None)

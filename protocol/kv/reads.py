@@ -29,12 +29,8 @@ from ..core.turn import Turn
 from ..errors import RequestError
 from ..expiry_encoding import COUNTER_REFRESHES_MIN, TIME_MS_MAX, ephemeral_expiry
 from ..inputs import ACKS_WAIT_MS, WaitForHeads
-from ..keyspaces.definitions import (
-    INTERNAL_KEYSPACES,
-    SYSTEM_KEYSPACE,
-    KeyspaceDefinition,
-    Keyspaces,
-)
+from ..keyspaces.definitions import INTERNAL_KEYSPACES, SYSTEM_KEYSPACE, KeyspaceDefinition
+from ..keyspaces.index import Keyspaces
 from ..keyspaces.policies import LWW
 from ..limits import (
     KEY_BYTES_MAX,

@@ -42,7 +42,7 @@ from ..inputs import (
     WriteKeys,
     WriteMembers,
 )
-from ..keyspaces.definitions import Keyspaces
+from ..keyspaces.index import Keyspaces
 from ..limits import WRITES_WAITING_MAX
 from ..outcomes import Done
 from ..recovery.first_sync import FirstSync

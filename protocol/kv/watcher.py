@@ -25,7 +25,6 @@ import msgspec
 from ..collections.layout import is_header
 from ..core.rows import Entry
 from ..keyspaces.definitions import MEMBERS_KEYSPACE
-from ..keyspaces.siblings import sibling_tag_of
 from ..limits import SCAN_BYTES_MAX, SCAN_ITEMS_MAX, SCAN_ROWS_MAX
 from ..replica.digests import is_version_tombstone
 from ..replica.entry import PackedCollectionEntry, row_bytes
@@ -485,7 +484,7 @@ class Watcher:
         """Return the put, delete or expire change to report for `entry`. Collections are rendered later."""
         if isinstance(entry, MemberChange):
             return "put", entry
-        if entry.value is None and (policy_tag := sibling_tag_of(self._feed.keyspaces, entry.keyspace)):
+        if entry.value is None and (policy_tag := self._feed.keyspaces.sibling_tag_of(entry.keyspace)):
             entry = msgspec.structs.replace(
                 entry, expires_ms=policy_tag
             )  # a write may have survived the delete

@@ -10,13 +10,8 @@ from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..inputs import Delete, Put, PutMany
-from ..keyspaces.definitions import (
-    BUILTIN_NAMES,
-    SYSTEM_KEYSPACE,
-    KeyspaceDefinition,
-    Keyspaces,
-    implicit_name_key,
-)
+from ..keyspaces.definitions import BUILTIN_NAMES, SYSTEM_KEYSPACE, KeyspaceDefinition, implicit_name_key
+from ..keyspaces.index import Keyspaces
 from ..limits import (
     KEY_BYTES_MAX,
     REQUEST_ID_BYTES_MAX,

@@ -28,7 +28,8 @@ from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..expiry_encoding import ephemeral_expiry
 from ..inputs import Delete, Put, PutMany, SetExpiry, Touch, WaitForReplicas, WriteKeys
-from ..keyspaces.definitions import KeyspaceDefinition, Keyspaces
+from ..keyspaces.definitions import KeyspaceDefinition
+from ..keyspaces.index import Keyspaces
 from ..keyspaces.policies import LWW
 from ..membership.cluster_view import ClusterView
 from ..outcomes import CountResult, KeyAbsent, Written

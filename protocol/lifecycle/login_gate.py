@@ -8,7 +8,7 @@ from ..access.directory import DAMAGED_USERS
 from ..core.component import Component
 from ..core.turn import Turn
 from ..errors import RequestError
-from ..keyspaces.definitions import Keyspaces
+from ..keyspaces.index import Keyspaces
 from ..recovery.first_sync import JUST_STARTED, FirstSync
 from ..recovery.write_gate import WriteGate
 

@@ -33,7 +33,7 @@ from ..core.effects import Halt
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..inputs import Input
-from ..keyspaces.definitions import Keyspaces
+from ..keyspaces.index import Keyspaces
 from ..kv.keyspace_admin import ID_CHARS_MIN, find_members
 from ..limits import DEPARTED_KEPT_MS, DEPARTED_MAX, MEMBERS_MAX
 from ..links.peer import PeerLink

@@ -17,7 +17,8 @@ from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
 from ..identity.tickets import JoinRequest, UserTicketRow
-from ..keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces
+from ..keyspaces.definitions import SYSTEM_KEYSPACE
+from ..keyspaces.index import Keyspaces
 from ..limits import ACCESS_ROWS_MAX
 from ..membership.admission.revocation import Revocations
 from ..replica.replica import Replica

@@ -20,7 +20,8 @@ from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..inputs import Input
-from ..keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces
+from ..keyspaces.definitions import SYSTEM_KEYSPACE
+from ..keyspaces.index import Keyspaces
 from ..limits import ACCESS_CHANGES_WAITING_MAX
 from ..membership.admission.invitations import NOT_READY
 from ..replica.replica import Replica

@@ -18,7 +18,8 @@ from ..core.component import Component, InputHandler, MessageHandler, by_peer
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..inputs import MeasureLag, ReadFresh, SetPrimary
-from ..keyspaces.definitions import KeyspaceDefinition, Keyspaces
+from ..keyspaces.definitions import KeyspaceDefinition
+from ..keyspaces.index import Keyspaces
 from ..keyspaces.policies import PRIMARY
 from ..keyspaces.primary_lease_record import PrimaryLease
 from ..kv.keyspace_admin import find_members

@@ -27,7 +27,7 @@ from ..core.durability_queue import AwaitedCommit
 from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import RequestError
-from ..keyspaces.definitions import Keyspaces
+from ..keyspaces.index import Keyspaces
 from ..limits import RETRACTIONS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.replica import HLC_META_KEY, Replica

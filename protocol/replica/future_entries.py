@@ -7,7 +7,7 @@ import msgspec
 from ..clock import HybridClock
 from ..core.rows import Entry
 from ..core.turn import Turn
-from ..keyspaces.definitions import Keyspaces
+from ..keyspaces.index import Keyspaces
 from ..types import Instant, node_text
 from .retractions import Retractions
 from .store import Origin

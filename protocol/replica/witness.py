@@ -21,8 +21,9 @@ from ..core.memory import NodeMemory
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import RequestError
-from ..keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces
+from ..keyspaces.definitions import SYSTEM_KEYSPACE
 from ..keyspaces.epochs import EPOCH_KEY_PREFIX
+from ..keyspaces.index import Keyspaces
 from ..limits import WITNESS_CLASSIFIED_MAX
 from ..types import CommitNumber
 from .replica import Replica

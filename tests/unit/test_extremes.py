@@ -26,9 +26,10 @@ from peernode.protocol.commit.request_types import (
 from peernode.protocol.commit.transaction import Op
 from peernode.protocol.core.effects import Disconnect
 from peernode.protocol.keyspaces import definitions
-from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces, define
+from peernode.protocol.keyspaces.definitions import SYSTEM_KEYSPACE, define
 from peernode.protocol.keyspaces.definitions import encode as encode_definition
 from peernode.protocol.keyspaces.epochs import Epochs, NextVoters, encode, epoch_key
+from peernode.protocol.keyspaces.index import Keyspaces
 from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.limits import NESTING_MAX
 from peernode.protocol.replica.entry import WireEntry

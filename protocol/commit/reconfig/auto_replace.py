@@ -20,13 +20,9 @@ from collections.abc import Callable, Mapping
 from ...config import Config
 from ...core.turn import Turn
 from ...errors import Outcome
-from ...keyspaces.definitions import (
-    BUILTIN_NAMES,
-    SYSTEM_KEYSPACE,
-    KeyspaceDefinition,
-    Keyspaces,
-)
+from ...keyspaces.definitions import BUILTIN_NAMES, SYSTEM_KEYSPACE, KeyspaceDefinition
 from ...keyspaces.epochs import NextVoters, encode, epoch_key
+from ...keyspaces.index import Keyspaces
 from ...keyspaces.voter_identity import FIRST_EPOCH, VoterCandidate, VoterId
 from ...keyspaces.voter_selection import AUTOMATIC_VOTER_COUNT, prefer_full_members
 from ...membership.membership import Membership

@@ -16,8 +16,9 @@ from ...config import Config
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import SetVoters
-from ...keyspaces.definitions import SYSTEM_KEYSPACE, Keyspaces
+from ...keyspaces.definitions import SYSTEM_KEYSPACE
 from ...keyspaces.epochs import ForcedChange, NextVoters, encode, epoch_key
+from ...keyspaces.index import Keyspaces
 from ...keyspaces.policies import COORDINATED
 from ...keyspaces.voter_identity import VoterCandidate, VoterId
 from ...keyspaces.voter_selection import check_voter_set

@@ -8,8 +8,9 @@ import msgspec
 
 from ...core.rows import RecordRow
 from ...core.turn import Turn
-from ...keyspaces.definitions import Keyspaces, id_text
+from ...keyspaces.definitions import id_text
 from ...keyspaces.epochs import NextVoters
+from ...keyspaces.index import Keyspaces
 from ...keyspaces.voter_identity import FIRST_EPOCH, VoterId
 from ...recovery.write_gate import WriteGate
 from ...types import NodeId

@@ -32,7 +32,8 @@ from ...core.rows import Entry
 from ...core.turn import Turn
 from ...errors import DECODE_ERRORS, RequestError
 from ...inputs import Resolve
-from ...keyspaces.definitions import CONFLICT_LOG_KEYSPACE, INTERNAL_KEYSPACES, Keyspaces
+from ...keyspaces.definitions import CONFLICT_LOG_KEYSPACE, INTERNAL_KEYSPACES
+from ...keyspaces.index import Keyspaces
 from ...keyspaces.policies import LWW
 from ...limits import (
     CONFLICT_LOG_BYTES_MAX,

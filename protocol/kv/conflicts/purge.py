@@ -19,7 +19,8 @@ from ...clock import timestamp_ms
 from ...config import Config
 from ...core.rows import Entry
 from ...core.turn import Turn
-from ...keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE, Keyspaces
+from ...keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
+from ...keyspaces.index import Keyspaces
 from ...limits import DELETED_KEYS_KEPT_MAX
 from ...membership.cluster_view import ClusterView
 from ...replica.entry import dead_since_ms

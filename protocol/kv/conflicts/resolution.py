@@ -19,7 +19,8 @@ from ...core.rows import Entry
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import Delete, Put, PutMany, Resolve
-from ...keyspaces.definitions import SIBLINGS_KEYSPACE, KeyspaceDefinition, Keyspaces
+from ...keyspaces.definitions import SIBLINGS_KEYSPACE, KeyspaceDefinition
+from ...keyspaces.index import Keyspaces
 from ...keyspaces.policies import LWW
 from ...limits import SIBLINGS_MAX, VERSION_BYTES_MAX
 from ...membership.cluster_view import ClusterView

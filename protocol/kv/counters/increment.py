@@ -23,7 +23,8 @@ from ...core.rows import Entry
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import Increment
-from ...keyspaces.definitions import KeyspaceDefinition, Keyspaces
+from ...keyspaces.definitions import KeyspaceDefinition
+from ...keyspaces.index import Keyspaces
 from ...keyspaces.policies import LWW
 from ...membership.cluster_view import ClusterView
 from ...outcomes import CountResult, KeyAbsent

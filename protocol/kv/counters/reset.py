@@ -19,7 +19,8 @@ from ...core.component import Component
 from ...core.rows import Entry
 from ...core.turn import Turn
 from ...expiry_encoding import EARLIEST_HLC, TIME_MS_MAX, counter_expiry
-from ...keyspaces.definitions import COUNTERS_KEYSPACE, Keyspaces
+from ...keyspaces.definitions import COUNTERS_KEYSPACE
+from ...keyspaces.index import Keyspaces
 from ...limits import COUNTER_CHECKS_MAX
 from ...membership.cluster_view import ClusterView
 from ...replica.observers import MergeObserver

@@ -20,7 +20,7 @@ from ...core.component import Component, InputHandler, MessageHandler, by_link
 from ...core.effects import Reply
 from ...core.turn import Turn
 from ...errors import RequestError
-from ...keyspaces.definitions import Keyspaces
+from ...keyspaces.index import Keyspaces
 from ...keyspaces.placement import ShardId
 from ...limits import (
     FORWARD_BODY_BYTES_MAX,

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from ...core.component import Component
 from ...core.turn import Turn
-from ...keyspaces.definitions import Keyspaces
+from ...keyspaces.index import Keyspaces
 from ...keyspaces.placement import ShardId
 from ...types import NodeId
 from ..replicas.local_replicas import LocalReplicas

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from ...keyspaces.definitions import Keyspaces
+from ...keyspaces.index import Keyspaces
 from .local_replicas import LocalReplicas
 from .shard_map import ShardMap
 from .supervisor import ShardSupervisor

@@ -23,7 +23,8 @@ from ...core.rows import Entry, MetaRow, ReplicaRow
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...inputs import Input, WaitForReplicas
-from ...keyspaces.definitions import KeyspaceDefinition, Keyspaces
+from ...keyspaces.definitions import KeyspaceDefinition
+from ...keyspaces.index import Keyspaces
 from ...limits import SHARD_DIGEST_HISTORY_MAX
 from ...links.peer import PeerLink
 from ...membership.membership import Membership

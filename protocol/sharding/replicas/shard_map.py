@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import isfinite
 from typing import Literal, NamedTuple
 
-from ...keyspaces.definitions import Keyspaces
+from ...keyspaces.index import Keyspaces
 from ...keyspaces.placement import Placement, ShardId
 from ...keyspaces.shard_directory import Holding
 from ...membership.membership import Membership

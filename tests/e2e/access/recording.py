@@ -23,7 +23,8 @@ from peernode.api.data.local_memory_cache import TtlCache
 from peernode.protocol.access.rights import Level, Permission, Rights, Scope
 from peernode.protocol.collections.queries import CollectionQueries
 from peernode.protocol.events.replay_buffer import EventCursor
-from peernode.protocol.keyspaces.definitions import INTERNAL_KEYSPACES, KeyspaceDefinition, Keyspaces
+from peernode.protocol.keyspaces.definitions import INTERNAL_KEYSPACES, KeyspaceDefinition
+from peernode.protocol.keyspaces.index import Keyspaces
 from peernode.protocol.kv.counters.increment import Counters
 from peernode.protocol.kv.reads import KeyReader
 from peernode.protocol.store_queries import StoreQueries

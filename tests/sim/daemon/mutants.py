@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.commit import coordinator
 from peernode.protocol.inputs import Durable
-from peernode.protocol.keyspaces.definitions import Keyspaces
+from peernode.protocol.keyspaces.index import Keyspaces
 from peernode.protocol.replica.messages import as_heads
 from peernode.runtime.runtime import Runtime
 from peernode.store.committer import StoreFailed

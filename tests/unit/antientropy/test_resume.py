@@ -15,7 +15,7 @@ from peernode.protocol.config import Config
 from peernode.protocol.core.disk import DiskCondition
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Outgoing, Turn
-from peernode.protocol.keyspaces.definitions import Keyspaces
+from peernode.protocol.keyspaces.index import Keyspaces
 from peernode.protocol.recovery.first_sync import FirstSync
 from peernode.protocol.recovery.seq_reuse import SeqReuseRepair
 from peernode.protocol.recovery.write_gate import RunIdentity, WriteGate

@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import (
     KeyspaceDefinition,
-    Keyspaces,
     decode,
     define,
     encode,
     implicit_name_key,
 )
+from peernode.protocol.keyspaces.index import Keyspaces
 from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.keyspaces.voter_identity import VoterId
 from peernode.protocol.limits import KEY_BYTES_MAX, KEYSPACE_CHARS_MAX, VOTERS_MAX

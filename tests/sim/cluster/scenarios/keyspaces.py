@@ -10,7 +10,8 @@ They raise a `Violation` in these cases:
 from __future__ import annotations
 
 from peernode.protocol.inputs import CreateKeyspace, Put
-from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition, Keyspaces, define
+from peernode.protocol.keyspaces.definitions import LOCKS_KEYSPACE, KeyspaceDefinition, define
+from peernode.protocol.keyspaces.index import Keyspaces
 from peernode.protocol.keyspaces.policies import COORDINATED
 from peernode.protocol.outcomes import KeyspaceCreated
 
