@@ -185,12 +185,10 @@ class Node:
         self._all.tick(turn)
 
     def _on_durable(self, turn: Turn, durable: Durable) -> None:
-        self.components.commit_error = ""
         self._all.on_durable(turn, durable.commit_number)
         turn.effects += self._after_commit.on_durable(durable.commit_number)
 
     def _on_commit_failed(self, turn: Turn, failure: PersistFailed) -> None:
-        self.components.commit_error = failure.reason
         self._batcher.on_commit_failed()
         error = storage_full(failure.reason)
         self._all.on_commit_failed(turn, error)

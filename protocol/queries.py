@@ -119,11 +119,6 @@ class NodeQueries:
         return self._components.membership.is_isolated
 
     @property
-    def commit_error(self) -> str:
-        """The reason why the last commit failed, or an empty string if it succeeded."""
-        return self._components.commit_error
-
-    @property
     def has_formed_cluster(self) -> bool:
         """Whether this run of the node formed a new cluster from a secret."""
         return self._components.formation.has_formed_cluster

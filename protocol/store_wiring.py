@@ -33,7 +33,7 @@ from .commit.idle_locks import IdleLockSweeper
 from .commit.request_types import TxnTask
 from .config import Config
 from .core.component import Component
-from .core.disk import DiskCondition
+from .core.disk import DiskView
 from .core.memory import NodeMemory
 from .core.turn import Turn
 from .gc.collector import GarbageCollector, GcTask, TombstonePurger
@@ -98,7 +98,7 @@ class StoreComponents(ABC):
         cluster: ClusterView,
         ephemeral_owners: EphemeralOwners,
         memory: NodeMemory,
-        disk: DiskCondition,
+        disk: DiskView,
         pulls: PullControl,
         digest_history_max: int,
         reports_skipped_rows: bool,

@@ -23,7 +23,7 @@ from .commit.request_handlers import Transactions
 from .commit.request_types import TxnTask
 from .config import Config
 from .core.component import Component
-from .core.disk import DiskCondition
+from .core.disk import DiskView
 from .core.memory import NodeMemory
 from .core.turn import Turn
 from .errors import CloseReason
@@ -114,8 +114,6 @@ class Components(StoreComponents):
         self.registry = build_registry()
         self.close_counts: Counter[CloseReason] = Counter()
         """The number of links closed for each reason."""
-        self.commit_error = ""
-        """The reason why the last commit failed, or an empty string if it succeeded."""
         self.lag_ms = 0
         """The recent lag of the event loop. The runtime sets it, and heartbeats report it to peers."""
 
@@ -144,7 +142,7 @@ class Components(StoreComponents):
             cluster=ClusterView(self.membership, *me),
             ephemeral_owners=EphemeralOwners(me, self.membership.table, store.expired_entries, now),
             memory=NodeMemory(config.caches),
-            disk=DiskCondition(),
+            disk=DiskView(),
             pulls=PullControl(),
             digest_history_max=DIGEST_HISTORY_MAX,
             reports_skipped_rows=False,
@@ -238,7 +236,10 @@ class Components(StoreComponents):
         self.overrides = Overrides(self, self.sharding.replicas)
         self.state_publisher = StatePublisher(self, membership)
         self.surveyor = Surveyor(
-            self, membership, *shards, lambda: bool(self.disk.problem) or self.is_unready_voter
+            self,
+            membership,
+            *shards,
+            lambda: bool(self.disk.state.unwritable_reason) or self.is_unready_voter,
         )
         self.claims = Claims(self, membership, self.formation, *shards, self.sharding.initial_replicas)
         self.stop_check = StopCheck(self, membership, self.transactions.voter_sets, *shards)
@@ -307,7 +308,7 @@ class Components(StoreComponents):
         return self.transactions.precedes_commit(author, batch)
 
     def _cannot_store(self, keyspace: int, value: bytes | None) -> bool:
-        lacks_space = self.disk.is_full and value is not None and keyspace != SYSTEM_KEYSPACE
+        lacks_space = self.disk.state.refuses_values and value is not None and keyspace != SYSTEM_KEYSPACE
         return lacks_space or self.blobs.lacks_blob_of(keyspace, value)
 
     def _coordinate(self, turn: Turn, write: Write, keyspace: KeyspaceDefinition) -> None:

@@ -13,6 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from peernode.protocol.config import Config
+from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import Stage
 from peernode.protocol.identity.keys import Ed25519Keys
 from peernode.protocol.inputs import Input
@@ -76,7 +77,7 @@ class ReadOnlyRuntime(Runtime):
         if isinstance(input_, Leave):
             self.stopped.set()
         elif callable(answer := getattr(input_, "ref", None)):
-            answer(replace(storage_full(self.node.commit_error), hint=READ_ONLY_HINT))
+            answer(replace(storage_full(self.disk.commit_error), hint=READ_ONLY_HINT))
 
 
 async def wait_for_disk_space(
@@ -90,16 +91,17 @@ async def wait_for_disk_space(
     Returns None if the daemon is stopped first.
     """
     read_only = startup.create_node(is_read_only=True)
-    read_only.components.commit_error, read_only.components.disk.problem = why, "its disk is full"
+    read_only.components.disk.state = DiskState(recent_error=why)
     async with trio.open_nursery() as nursery:
         runtime = serve_reads(read_only, nursery)
+        runtime.disk.on_start_failed(why)
         while not (stop.is_set() or runtime.stopped.is_set()):
             with trio.move_on_after(FREE_SPACE_POLL_S):
                 await stop.wait()
             try:
                 node = startup.create_node()
             except StorageFull as full:
-                read_only.components.commit_error = str(full)
+                runtime.disk.on_start_failed(str(full))
             else:
                 nursery.cancel_scope.cancel()
                 return node

@@ -150,7 +150,7 @@ def call(
         )
     if name not in DATA_METHODS and is_administrative(name, needs):
         respond = audited(api, name, checked, sink, respond, is_owner=is_owner)
-    if api.node.disk.is_full:
+    if api.node.disk.state.refuses_values:
         api.runtime.report_disk()  # space may have been freed since the last periodic check
     if type(checked) is KvPut and puts.add(checked, respond):
         return

@@ -21,6 +21,7 @@ import trio
 
 from peernode.protocol.antientropy.snapshot.transfer import FetchBlock
 from peernode.protocol.claims.publisher import DiskChecked
+from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import (
     Dial,
     Disconnect,
@@ -385,28 +386,32 @@ class Runtime:
             case JournalApplied(segment):
                 self.reader.on_applied(segment)
             case JournalStalled(why):
-                self.disk.on_commit_failed(0, why, self._free_page_bytes())
+                self.disk.on_journal_stalled(why, self._free_page_bytes())
             case StoreFailed(error):
                 self._nursery.start_soon(raise_fatal, error)
 
-    def report_disk(self) -> None:
-        """Tell the core if the condition of the disk has changed, because it limits what the stores may claim."""
-        is_measured = self.node.shards.placed or self.node.disk.problem
-        condition = self.disk.condition(
-            bool(self.losses.incidents), self._free_page_bytes() if is_measured else None
+    def measure_disk(self, free_page_bytes: int | None = None) -> DiskState:
+        """Return the present state of the disk. The core's view of it may be as old as the last report."""
+        return self.disk.measure(
+            has_lost_commits=bool(self.losses.incidents), free_page_bytes=free_page_bytes
         )
-        if self.disk.space().needs_reserve and self.committer is not None:
+
+    def report_disk(self) -> None:
+        """Tell the core if the state of the disk has changed, because it limits what the stores may claim."""
+        reported = self.node.disk.state
+        free_page_bytes = (
+            self._free_page_bytes() if self.node.shards.placed or reported.unwritable_reason else None
+        )
+        self.disk.clear_error_if_space_was_freed(free_page_bytes or 0)
+        state = self.measure_disk(free_page_bytes)
+        if state.needs_reserve and self.committer is not None:
             self.committer.check_space()
-        if condition != self.node.disk:
-            self.dispatch(DiskChecked(condition))
+        if state != reported:
+            self.dispatch(DiskChecked(state))
 
     def _free_page_bytes(self) -> int:
         total_bytes, used_bytes = self.store_bytes()
         return total_bytes - used_bytes
-
-    def disk_full_reason(self) -> str:
-        """Return why the store accepts no writes, or only small ones, or "" if it has enough space."""
-        return self.node.commit_error or self.disk.full_reason() or self.disk.space().shortage
 
     @property
     def corrupt_keys(self) -> set[FullKey]:

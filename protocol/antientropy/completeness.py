@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from ..config import Config
 from ..core.completeness import Completeness
 from ..core.component import Component
-from ..core.disk import DiskCondition
+from ..core.disk import DiskView
 from ..core.effects import Synced
 from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
@@ -47,7 +47,7 @@ class CompletenessTracker(Component):
         divergence: DivergenceDetector,
         cluster: ClusterView,
         links: Mapping[LinkId, PeerLink],
-        disk: DiskCondition,
+        disk: DiskView,
     ) -> None:
         self._behind_s, self._store, self._lost = config.behind_s, store, replica.lost_keys
         self._first_sync, self._sync, self._cluster = first_sync, sync, cluster
@@ -68,15 +68,15 @@ class CompletenessTracker(Component):
         if (best := self._completeness.best_state) is not Completeness.CURRENT:
             return best
         has_damaged_keys = (self._store.corrupt_keys or self._lost.keys) and self.damaged_keys
-        if has_damaged_keys or self._disk.has_lost_commits or self.awaits_refetch:
+        if has_damaged_keys or self._disk.state.has_lost_commits or self.awaits_refetch:
             return Completeness.DAMAGED
         return Completeness.BEHIND if self.lag_reason else Completeness.CURRENT
 
     @property
     def lag_reason(self) -> str:
         """Why a store that has had its first sync is behind, or an empty string if it is not."""
-        if self._disk.problem:
-            return self._disk.problem
+        if reason := self._disk.state.unwritable_reason:
+            return reason
         if self._is_lagging or (self._uncompared and self._lacks_from_uncompared()):
             return "it has not yet received writes that other members have"
         return (

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 from ..config import Config
 from ..core.component import Component, MessageHandler
-from ..core.disk import DiskCondition
+from ..core.disk import DiskView
 from ..core.head_announcements import Announcements
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
@@ -42,7 +42,7 @@ class EntryPusher(Component):
         needs_ack: Callable[[], bool],
         precedes_commit: Callable[[NodeId, Batch], bool],
         cluster: ClusterView,
-        disk: DiskCondition,
+        disk: DiskView,
         keyspaces: Keyspaces,
     ) -> None:
         self._disk, self._keyspaces = disk, keyspaces
@@ -86,7 +86,7 @@ class EntryPusher(Component):
             )
         author, lineage = envelope.author, batch.lineage
         can_wait = not turn.is_urgent and self._precedes_commit(author, batch)
-        fits = not self._disk.is_full or all(
+        fits = not self._disk.state.refuses_values or all(
             may_fit(self._keyspaces, it) and takes_no_space(self._replica, it) for it in batch.entries(author)
         )
         ack_link = link.id if link.peer == author else self._cluster.relayed_link(author)

@@ -26,7 +26,7 @@ from msgspec.structs import replace
 
 from ..config import Config
 from ..core.component import Component, InputHandler, MessageHandler, by_link
-from ..core.disk import DiskCondition
+from ..core.disk import DiskView
 from ..core.durability_queue import AwaitedCommit
 from ..core.effects import EntriesFetched, Synced
 from ..core.rows import Entry, MetaRow
@@ -80,7 +80,7 @@ class SyncReceiver(Component):
         write_gate: WriteGate,
         first_sync: FirstSync,
         pulls: PullControl,
-        disk: DiskCondition,
+        disk: DiskView,
     ) -> None:
         self._config = config
         self._replica = replica
@@ -608,7 +608,7 @@ class SyncReceiver(Component):
             session.start_vector = self._write_gate.seq_reuse.heads_for(node, session.start_vector)
         if established.version >= SNAPSHOTS_SINCE:
             self.snapshots.prepare(session, self._resume)
-        if self._disk.is_full and not (refetch_above or self._first_sync.is_pending):
+        if self._disk.state.refuses_values and not (refetch_above or self._first_sync.is_pending):
             session.is_disk_full = established.version >= COMPLETENESS_SINCE
         pull = session.first_request(queued, self._versions.max_seqs_of(node), self._resume)
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit

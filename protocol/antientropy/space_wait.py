@@ -5,7 +5,7 @@ from __future__ import annotations
 from math import inf
 
 from ..config import Config
-from ..core.disk import DiskCondition
+from ..core.disk import DiskView
 from .missing_heads import MissingHeads
 from .pull_session import PullSession
 
@@ -16,7 +16,7 @@ FULL_RETRY_MAX_S, QUOTA_RETRY_MAX_S = 600.0, 30.0
 class SpaceWait:
     """Puts off the pulls of a store that lacks space, and says when to repeat them."""
 
-    def __init__(self, config: Config, disk: DiskCondition, missing_heads: MissingHeads) -> None:
+    def __init__(self, config: Config, disk: DiskView, missing_heads: MissingHeads) -> None:
         self._config, self._disk, self._missing_heads = config, disk, missing_heads
         self._is_waiting = False
         self._failing_since_s = self._retry_at_s = inf
@@ -31,9 +31,10 @@ class SpaceWait:
 
     def on_commit_failed(self, now_s: float) -> float:
         """Return when to pull the lost entries again. The pause grows while the disk's problem lasts."""
-        self._failing_since_s = min(self._failing_since_s, now_s) if self._disk.problem else now_s
-        self._is_waiting |= self._disk.is_full
-        limit_s = FULL_RETRY_MAX_S if self._disk.is_full else QUOTA_RETRY_MAX_S
+        disk = self._disk.state
+        self._failing_since_s = min(self._failing_since_s, now_s) if disk.unwritable_reason else now_s
+        self._is_waiting |= disk.refuses_values
+        limit_s = FULL_RETRY_MAX_S if disk.refuses_values else QUOTA_RETRY_MAX_S
         pause_s = min(limit_s, (now_s - self._failing_since_s) / 2)
         if pause_s > self._config.sync_idle_s:
             self._missing_heads.postpone(now_s + pause_s)
@@ -41,9 +42,10 @@ class SpaceWait:
 
     def poll(self, now_s: float) -> bool:
         """Return True once when it is time to pull from all peers again."""
-        has_space = self._is_waiting and not self._disk.is_full
-        if has_space or not self._disk.problem:
+        disk = self._disk.state
+        has_space = self._is_waiting and not disk.refuses_values
+        if has_space or not disk.unwritable_reason:
             self._failing_since_s = inf
         if is_due := has_space or now_s >= self._retry_at_s:
-            self._is_waiting, self._retry_at_s = self._disk.is_full, inf
+            self._is_waiting, self._retry_at_s = disk.refuses_values, inf
         return is_due

@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-import msgspec
-
 from ..core.completeness import Completeness
 from ..core.component import Component, InputHandler
-from ..core.disk import DiskCondition
+from ..core.disk import DiskState
 from ..core.turn import Turn
 from ..inputs import Input
 from ..membership.membership import Membership
@@ -20,9 +18,9 @@ from ..store_wiring import StoreComponents
 
 
 class DiskChecked(Input, frozen=True):
-    """Reports the present condition of the node's disk."""
+    """Reports the present state of the node's disk."""
 
-    condition: DiskCondition
+    state: DiskState
 
 
 class StatePublisher(Component):
@@ -42,11 +40,10 @@ class StatePublisher(Component):
             self._current_s = now_s
         if record.forming or now_s <= self._current_s + self._root.config.behind_s:
             state = Completeness.CURRENT
-        cannot_store = bool(self._root.disk.problem)
+        cannot_store = bool(self._root.disk.state.unwritable_reason)
         if (state, cannot_store) != (record.completeness, record.cannot_store) and not record.left:
             self._membership.publish_record(turn, completeness=state, cannot_store=cannot_store)
 
     def _on_disk_checked(self, turn: Turn, checked: DiskChecked) -> None:
-        for field, value in msgspec.structs.asdict(checked.condition).items():
-            setattr(self._root.disk, field, value)  # all stores share the object
+        self._root.disk.state = checked.state
         self.tick(turn)

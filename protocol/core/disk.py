@@ -1,24 +1,78 @@
-"""The core's view of the disk, which the runtime keeps up to date with the input `DiskChecked`."""
+"""The state of the disk that all stores of a node share.
+
+The runtime measures it (runtime/disk_health.py), and reports each change to the core with the input `DiskChecked`.
+"""
 
 from __future__ import annotations
 
+from functools import cached_property
 from math import inf
 
 import msgspec
 
 
-class DiskCondition(msgspec.Struct):
-    """What the runtime knows about the disk that all stores of a node share."""
+class DiskState(msgspec.Struct, frozen=True, dict=True):
+    """What is known about the disk at one moment, and the questions that depend on it.
 
-    problem: str = ""
-    """Why the disk is not expected to store further rows, or an empty string."""
+    The questions differ, because a wrong answer has a different cost for each. Their answers are cached, because
+    every write asks them.
+
+    | Question            | Holds if                          | Who asks                                          |
+    |---------------------|-----------------------------------|---------------------------------------------------|
+    | `needs_reserve`     | little space is free              | the store's reserve, long Redis commands          |
+    | `unwritable_reason` | recent error, no space, or stuck  | completeness, the member record, voting, catalog  |
+    | `full_reason`       | any error, or only the reserve    | `/readyz`, `health`, `status`, `INFO`, systemd    |
+    | `refuses_values`    | recent error and only the reserve | writes, transactions, pushed and pulled entries   |
+    """
+
+    commit_error: str = ""
+    """Why the last commit failed, or an empty string if it succeeded."""
+    recent_error: str = ""
+    """Why a commit or the journal failed, until there is evidence that the disk has space again."""
+    lacks_space: bool = False
+    """Whether the file system has next to no free space, or cannot be measured."""
+    needs_reserve: bool = False
+    """Whether the file system has little free space, and is large enough for the store to keep a reserve on it."""
+    is_stuck: bool = False
+    """Whether commits have waited for a long time without any of them finishing."""
     has_lost_commits: bool = False
     """Whether acknowledged writes are gone from the disk, and neither a sync nor an operator has dealt with that."""
-    is_full: bool = False
-    """Whether a commit has failed, and the file system has no free space apart from the reserve.
-
-    Commits that add no user data then use the store's reserve. A commit that fails takes all later staged ones with
-    it, so the node refuses values before it stages them.
-    """
     room_bytes: float = inf
-    """Roughly how much new shard replicas may still take."""
+    """Roughly how much new shard replicas may still take. It is infinite if it was not measured."""
+
+    @cached_property
+    def unwritable_reason(self) -> str:
+        """Why further commits are not expected to succeed, even if none has failed yet, or an empty string."""
+        if self.recent_error or self.lacks_space:
+            return "its disk is full"
+        return "its disk does not respond" if self.is_stuck else ""
+
+    @cached_property
+    def full_reason(self) -> str:
+        """Why the store accepts no writes, or only small ones, or an empty string.
+
+        The reserve can hide a full disk from commits, so this does not wait for one to fail.
+        """
+        return (
+            self.commit_error or self.recent_error or ("the disk is full" if self._has_only_reserve else "")
+        )
+
+    @cached_property
+    def refuses_values(self) -> bool:
+        """Whether the node refuses values before it stages them.
+
+        Commits that add no user data then use the reserve, and a failed commit would take all later staged ones with
+        it. Under an exceeded quota values are still tried, because only a commit can show that it was raised.
+        """
+        return bool(self.recent_error) and self._has_only_reserve
+
+    @property
+    def _has_only_reserve(self) -> bool:
+        return self.lacks_space and self.needs_reserve
+
+
+class DiskView:
+    """Holds the state that the runtime reported last. The components of all stores of a node share one view."""
+
+    def __init__(self) -> None:
+        self.state = DiskState()

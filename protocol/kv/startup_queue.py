@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol
 
 from ..core.component import Component, InputHandler
-from ..core.disk import DiskCondition
+from ..core.disk import DiskView
 from ..core.effects import Reply
 from ..core.memory import StoreMemory
 from ..core.turn import Turn
@@ -103,7 +103,7 @@ class StartupQueue(Component):
         keyspaces: Keyspaces,
         compactor: VectorCompactor,
         memory: StoreMemory,
-        disk: DiskCondition,
+        disk: DiskView,
     ) -> None:
         self._compactor, self._disk = compactor, disk
         self._write_gate, self._first_sync, self._keyspaces = write_gate, first_sync, keyspaces
@@ -165,7 +165,7 @@ class StartupQueue(Component):
 
     def _dispatch(self, turn: Turn, handler: InputHandler, request: GatedRequest) -> None:
         error = self._compactor.check_first_write()
-        if self._disk.problem and not isinstance(request, NON_WRITE_REQUESTS):
+        if self._disk.state.unwritable_reason and not isinstance(request, NON_WRITE_REQUESTS):
             error = error or self._admit_on_full_disk(turn, request)
         if error is None or isinstance(request, NON_WRITE_REQUESTS):
             handler(turn, request)
@@ -178,7 +178,7 @@ class StartupQueue(Component):
         A part of an atomic request must fail together with the rest. `KeyWriter` decides about a `Put`, which may
         be a retry or belong to voters.
         """
-        may_refuse = self._disk.is_full and turn.now is not self._atomic_at
+        may_refuse = self._disk.state.refuses_values and turn.now is not self._atomic_at
         if _only_removes(request):
             turn.removes_data = True
         elif may_refuse and isinstance(request, WriteKeys | WriteMembers | Increment | Touch):

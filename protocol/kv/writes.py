@@ -21,7 +21,7 @@ import msgspec
 from ..antientropy.receiver import SyncReceiver
 from ..clock import ClusterTime
 from ..core.component import Component, InputHandler, MessageHandler
-from ..core.disk import DiskCondition
+from ..core.disk import DiskView
 from ..core.effects import Reply
 from ..core.rows import Entry
 from ..core.turn import Turn
@@ -110,7 +110,7 @@ class KeyWriter(Component):
         sibling_writes: SiblingWrites,
         run: int,
         cluster: ClusterView,
-        disk: DiskCondition,
+        disk: DiskView,
     ) -> None:
         self._disk = disk
         self._keyspaces = keyspaces
@@ -332,7 +332,7 @@ class KeyWriter(Component):
             turn.reply_after_commit(write.ref, too_few_members(count, write.acks))
         elif isinstance(prepared, KeyAbsent):
             turn.reply_after_commit(write.ref, prepared)
-        elif self._disk.is_full and not isinstance(write, Delete):
+        elif self._disk.state.refuses_values and not isinstance(write, Delete):
             turn.reply_after_commit(write.ref, DISK_FULL)
         else:
             record_keyspace_name(turn, self._replica, self._keyspaces, keyspace)

@@ -21,7 +21,7 @@ from peernode.protocol.claims.overrides import AcknowledgeDamage
 from peernode.protocol.claims.publisher import DiskChecked
 from peernode.protocol.claims.survey import SurveyStores
 from peernode.protocol.collections.layout import CollectionKind
-from peernode.protocol.core.disk import DiskCondition
+from peernode.protocol.core.disk import DiskState
 from peernode.protocol.core.effects import DialOutcome, Effect, Reply
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
@@ -294,7 +294,7 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
     RevokeTicket: st.builds(RevokeTicket, ref, ticket_id),
     CertificatesInstalled: st.builds(CertificatesInstalled),
     DiskChecked: st.builds(
-        DiskChecked, st.builds(DiskCondition, texts, st.booleans(), st.booleans(), st.integers(0, 1 << 40))
+        DiskChecked, st.builds(DiskState, texts, texts, *[st.booleans()] * 4, st.integers(0, 1 << 40))
     ),
     **{it: st.builds(it, ref) for it in (SurveyStores, AcknowledgeDamage)},
     SetVotingStatus: st.builds(SetVotingStatus, texts),

@@ -162,18 +162,13 @@ def test_full_disk_returns_an_error() -> None:
     effects = rig.fail()
     assert outcomes(effects) == [STORAGE_FULL, STORAGE_FULL]
     assert effects_of(effects, Send) == []
-    assert (value(rig, b"kept"), value(rig, b"lost"), rig.node.components.commit_error) == (
-        b"old",
-        None,
-        "disk full",
-    )
+    assert (value(rig, b"kept"), value(rig, b"lost")) == (b"old", None)
     assert not rig.node.queries.root_store.is_staged("default", b"lost")
 
     rig.handle(put(b"lost"))
     (batch,) = payloads(rig.commit(), Batch)
     assert isinstance(batch, Batch)
     assert (batch.first, batch.last, [row.seq for row in batch.rows]) == (2, 4, [4])
-    assert rig.node.components.commit_error == ""
 
 
 def test_write_conditional_on_failed_write_fails_too() -> None:

@@ -78,7 +78,7 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
             "received_bytes": api.runtime.traffic.received,
             "sent_bytes": api.runtime.traffic.sent,
             "clock": clock_view(api),
-            "store": "full" if api.runtime.disk_full_reason() else "ok",
+            "store": "full" if api.runtime.measure_disk().full_reason else "ok",
             "sync_ms": round(api.runtime.disk.sync_s * 1000, 3),
             "disk_bytes": disk_bytes,
             "used_bytes": used_bytes,

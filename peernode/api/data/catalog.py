@@ -47,7 +47,7 @@ def read_page(api: Api, service: str | None, after: bytes | None) -> CatalogPage
         prefix = service_prefix(service)
     except ValueError as error:
         return RequestError("invalid", str(error))
-    if problem := api.node.disk.problem:
+    if problem := api.node.disk.state.unwritable_reason:
         text = f"this node misses changes of services, because {problem}"
         return RequestError(
             "unavailable", text, "free space on its disk, or ask another node", retryable=True
@@ -68,7 +68,7 @@ def instance_view(api: Api, entry: Entry) -> ServiceInstance | None:
     service, registration = parsed
     # The entry is visible, so its writer is this node or a live member.
     record = api.node.record if entry.node == api.node.node_id else api.node.members[entry.node].record
-    if registration.state == "passing" and (record.cannot_store or api.node.disk.problem):
+    if registration.state == "passing" and (record.cannot_store or api.node.disk.state.unwritable_reason):
         name = record.name if record.cannot_store else api.node.record.name
         reason = f"the disk of {name} is full or does not respond, so a failure would go unnoticed"
         registration = registration._replace(state="failing", reason=reason)

@@ -140,9 +140,8 @@ def check_completeness(api: Api) -> Iterator[NodeFinding]:
     claims, own_name = api.node.claims, api.node.config.name
     for text in claims.unready_reasons():
         yield problem("sync", own_name, text)
-    if not (
-        store_problems(api) or api.runtime.disk_full_reason()
-    ):  # `check_disk` reports these with their remedies
+    # `check_disk` reports these with their remedies.
+    if not (store_problems(api) or api.runtime.measure_disk().full_reason):
         for text in claims.own_problems():
             yield problem("sync", f"{own_name} {text}", text, "wait, and see: peernode sync status")
     for node, text in claims.member_problems().items():
@@ -238,7 +237,7 @@ def check_voters(api: Api) -> Iterator[NodeFinding]:
     """
     nodes = {voter.node for keyspace in api.node.keyspaces() for voter in api.node.voters(keyspace.id)}
     nodes.update(member.node for member in api.node.members.values() if member.record.witness)
-    for node in sorted(nodes - {api.node.node_id} if api.runtime.disk_full_reason() else nodes):
+    for node in sorted(nodes - {api.node.node_id} if api.runtime.measure_disk().full_reason else nodes):
         if reason := cannot_vote_reason(api, node):
             name = api.node.label_of(node)
             yield problem(
@@ -248,7 +247,7 @@ def check_voters(api: Api) -> Iterator[NodeFinding]:
 
 def check_disk(api: Api) -> Iterator[NodeFinding]:
     own_name = api.node.config.name
-    if reason := api.runtime.disk_full_reason():
+    if reason := api.runtime.measure_disk().full_reason:
         yield full_disk_finding(
             api, f"the database cannot accept writes, or accepts only small ones: {reason}"
         )

@@ -42,7 +42,7 @@ def count_available_voters(api: Api, keyspace: int) -> int:
 def cannot_vote_reason(api: Api, node: NodeId) -> str:
     """Return a live node's self-reported reason for being unable to vote, or an empty string if none."""
     if node == api.node.node_id:
-        return api.runtime.disk.unwritable_reason() or (
+        return api.runtime.measure_disk().unwritable_reason or (
             UNREADY if api.node.record.cannot_vote == UNREADY else ""
         )
     member = api.node.members.get(node)
@@ -62,6 +62,6 @@ async def publish_status(api: Api) -> None:
         if not api.node.is_unready_voter:
             ready_s = trio.current_time()
         is_unready = trio.current_time() > ready_s + VOTER_UNREADY_S
-        reason = api.runtime.disk.unwritable_reason() or (UNREADY if is_unready else "")
+        reason = api.runtime.measure_disk().unwritable_reason or (UNREADY if is_unready else "")
         if reason != api.node.record.cannot_vote:
             api.dispatch(SetVotingStatus(reason))

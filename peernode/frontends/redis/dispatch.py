@@ -110,7 +110,7 @@ class CommandDispatcher:
             len(arguments) <= (3 if command.keys[1] < 0 else FEW_ARGUMENTS_MAX)
             and command.indexed is None
             and session.queue is None
-            and not self._disk.is_full
+            and not self._disk.state.refuses_values
         ):
             return session.run(command, arguments)  # the most frequent case of `_run`
         return self._run(command, arguments)
@@ -131,7 +131,7 @@ class CommandDispatcher:
         session, key = self._session, arguments[1]
         if (
             session.queue is not None
-            or self._disk.is_full
+            or self._disk.state.refuses_values
             or (session.locks and session.locks.has_lock([key]))
             or (self._needs_routing and not self._router.is_unsharded())
         ):
@@ -181,7 +181,7 @@ class CommandDispatcher:
         session = self._session
         if session.queue is not None and not command.bypasses_multi:
             return self._queue_command(command, arguments)
-        if self._disk.is_full and self._lacks_space(command, arguments):
+        if self._disk.state.refuses_values and self._lacks_space(command, arguments):
             return self._reject(str(to_command_error(DISK_FULL)))
         if command.indexed is not None and not self._preload_indexes(command, arguments):
             return session.connection.retry_later(arguments)
@@ -196,7 +196,9 @@ class CommandDispatcher:
         if not command.writes or any(word in command.name for word in REMOVAL_WORDS):
             return False
         session.context.api.runtime.report_disk()
-        return self._disk.is_full and not (session.locks and session.locks.has_lock(arguments[1:2]))
+        return self._disk.state.refuses_values and not (
+            session.locks and session.locks.has_lock(arguments[1:2])
+        )
 
     def _preload_indexes(self, command: Command, arguments: list[bytes]) -> bool:
         """Load one slice of the member indexes that a request needs. Returns whether the request can run now."""
@@ -270,7 +272,7 @@ class CommandDispatcher:
             session.queue is not None
             or not session.is_authenticated
             or session.frontend.changes.observes_commands
-            or self._disk.is_full
+            or self._disk.state.refuses_values
             or bool(session.subscriptions or session.replies_to_skip or session.locks)
         )
 

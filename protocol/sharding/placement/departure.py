@@ -111,7 +111,7 @@ class Departure(Component):
         if away := [name_of(it) for it in assigned if it not in self._map.reachable]:
             return f"{away[0]}, which is unreachable from here: start it, repair the link, or forget it if it is lost"
         if self._map.me in assigned:
-            problem = self._root.disk.problem
+            problem = self._root.disk.state.unwritable_reason
             return (
                 f"a new plan, which this node may be unable to store: {problem}" if problem else "a new plan"
             )

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from math import inf
 
-from ...core.disk import DiskCondition
+from ...core.disk import DiskView
 from ...limits import SHARD_ROOM_RETRY_S
 
 CHUNK_ROOM_BYTES = 2 << 20
@@ -20,14 +20,14 @@ RETRY_FACTOR = 1.25
 class ReplicaRoom:
     """Remembers, for each keyspace, how much room was too little for one of its shards."""
 
-    def __init__(self, disk: DiskCondition) -> None:
+    def __init__(self, disk: DiskView) -> None:
         self._disk = disk
         self._refusals: dict[int, tuple[float, float]] = {}
         """For each keyspace, the room that another attempt needs, and the time until which it needs that."""
 
     @property
     def room_bytes(self) -> float:
-        return self._disk.room_bytes
+        return self._disk.state.room_bytes
 
     def may_start(self, keyspace: int, now_s: float) -> bool:
         needed_bytes, until_s = self._refusals.get(keyspace, (0, -inf))

@@ -123,18 +123,19 @@ class ShardSupervisor(Component):
         """Return whether anything is new that `_check` depends on. A clock jump or new space wakes all replicas."""
         root = self._root
         offset_ms = root.time.time_ms(turn.now) - round(1000 * turn.now.mono_s)
-        has_new_space, self._was_full = self._was_full and not root.disk.is_full, root.disk.is_full
+        disk = root.disk.state
+        has_new_space = self._was_full and not disk.refuses_values
+        self._was_full = disk.refuses_values
         if has_new_space or abs(offset_ms - self._clock_offset_ms) > CLOCK_NOISE_MS:
             self._clock_offset_ms = offset_ms
             for replica in self._local.replicas.values():
                 self._local.turn_of(turn, replica)
-        disk = (root.disk.problem, root.disk.is_full, root.disk.has_lost_commits)
         inputs = (
             self._map.version,
             root.keyspaces.version,
             self.is_leaving,
             root.first_sync.is_pending,
-            disk,
+            (disk.unwritable_reason, disk.refuses_values, disk.has_lost_commits),
         )
         before, self._inputs = self._inputs, inputs
         return inputs != before

@@ -247,12 +247,12 @@ def test_failure_handled_after_space_is_freed_is_not_taken_for_quota(tmp_path: P
         disk = DiskHealth(directory, Log("error", lambda: 0), now_s=lambda: 0.0)
         (directory / "ballast").write_bytes(bytes(2000 << 10))
         disk.on_commit_failed(8000, "full")
-        assert disk.full_reason() == "full"
+        assert disk.measure().recent_error == "full"
         (directory / "ballast").unlink()
         disk.on_commit_failed(10, "full")
-        assert disk.full_reason() == ""
+        assert disk.measure().recent_error == ""
         disk.on_commit_failed(10, "a quota")
-        assert disk.full_reason() == "a quota"
+        assert disk.measure().recent_error == "a quota"
 
 
 def refused_put(client: Client) -> PeernodeError:

@@ -9,7 +9,7 @@ from itertools import count
 from msgspec.structs import replace
 
 from peernode.protocol.claims.publisher import DiskChecked
-from peernode.protocol.core.disk import DiskCondition
+from peernode.protocol.core.disk import DiskState
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID, DEFAULT_KEYSPACE
@@ -140,13 +140,15 @@ class ClaimCluster(ShardCluster):
         self._report_disk(machine)
 
     def _report_disk(self, machine: Machine) -> None:
-        condition = DiskCondition()
+        state = DiskState()
         if machine in self.full_disks:
-            condition.problem = "its disk is full"
+            state = DiskState(recent_error="disk full")
             if self.has_reserves:
-                condition.is_full, condition.room_bytes = True, 0
+                state = DiskState(
+                    recent_error="disk full", lacks_space=True, needs_reserve=True, room_bytes=0
+                )
         if machine.node:
-            self.handle(machine, DiskChecked(condition))
+            self.handle(machine, DiskChecked(state))
 
     def corrupt(self, machine: Machine, store: int, key: FullKey) -> None:
         self.note("corrupt", machine, key[1])

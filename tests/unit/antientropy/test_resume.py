@@ -12,7 +12,7 @@ from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.clock import ClusterTime, HybridClock
 from peernode.protocol.config import Config
-from peernode.protocol.core.disk import DiskCondition
+from peernode.protocol.core.disk import DiskView
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Outgoing, Turn
 from peernode.protocol.keyspaces.index import Keyspaces
@@ -89,7 +89,7 @@ def new_receiver(config: Config, replica: Replica, disk: Disk) -> SyncReceiver:
         write_gate,
         FirstSync(config, replica, disk),
         PullControl(),
-        DiskCondition(),
+        DiskView(),
     )
 
 

@@ -121,7 +121,7 @@ def persistence(session: RedisSession) -> dict[str, object]:
         "rdb_bgsave_in_progress": 0,
         "rdb_last_bgsave_status": "ok",
         "aof_enabled": 1,
-        "aof_last_write_status": "err" if session.context.api.runtime.disk_full_reason() else "ok",
+        "aof_last_write_status": "err" if session.context.api.runtime.measure_disk().full_reason else "ok",
         "aof_last_fsync_usec": round(session.context.api.runtime.disk.last_sync_s * 1e6),
     }
 
