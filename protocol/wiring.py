@@ -239,6 +239,7 @@ class Components(StoreComponents):
             self,
             membership,
             *shards,
+            self.sharding.router,
             lambda: bool(self.disk.state.unwritable_reason) or self.is_unready_voter,
         )
         self.claims = Claims(self, membership, self.formation, *shards, self.sharding.initial_replicas)

@@ -6,8 +6,8 @@ needs reports that were made after it. One survey runs at a time, for all reques
 An idle link can be broken for minutes before its ends notice. If a request depends on the links between the other
 members, each of them first asks its peers for a heartbeat, and counts only the links on which one is echoed.
 
-A member of an earlier version cannot be asked, and is described by what it has announced. In a cluster that is too
-large for a full mesh, this node's neighbors and the holders of shards stand for all members.
+A member of an earlier version cannot be asked, so its reports are inferred (see inferred_reports.py). In a cluster
+that is too large for a full mesh, this node's neighbors and the holders of shards stand for all members.
 """
 
 from __future__ import annotations
@@ -17,33 +17,27 @@ from collections.abc import Callable, Iterator, Mapping
 from math import inf
 from typing import NamedTuple
 
-from ..core.completeness import Completeness
 from ..core.component import Component, InputHandler, MessageHandler, by_link
 from ..core.effects import Reply
 from ..core.turn import Turn
 from ..errors import Outcome, RequestError
 from ..inputs import Input
-from ..keyspaces.shard_directory import Holding
 from ..limits import LOCAL_REPLICAS_MAX, SURVEY_MESSAGE_HEADS, SURVEY_REQUESTS_MAX
 from ..links.peer import PeerLink
 from ..membership.membership import Membership
 from ..membership.table import GONE_STATES, Member, MemberState
 from ..replica.messages import as_truncated_heads
+from ..sharding.forwarding.router import ShardRequestRouter
 from ..sharding.replicas.local_replicas import LocalReplicas
 from ..sharding.replicas.shard_map import ShardMap
-from ..sharding.replicas.supervisor import placement_of
 from ..store_wiring import StoreComponents
 from ..types import LinkId, NodeId, Payload
 from ..versions import COMPLETENESS_SINCE
 from ..wire.envelope import UnverifiedEnvelope
+from .inferred_reports import InferredReports
 from .messages import ROOT_STORE, AskStores, StoreId, StoreReport, StoreReports
 
 CHECK_S = 0.1
-COMPLETENESS_OF_HOLDING: dict[int, Completeness] = {
-    Holding.FILLING: Completeness.FILLING,
-    Holding.READY: Completeness.BEHIND,
-    Holding.CURRENT: Completeness.CURRENT,
-}
 TOO_MANY_SURVEYS = RequestError(
     "overloaded", "too many requests are waiting for the reports of the members", retryable=True
 )
@@ -70,13 +64,12 @@ class Paths(NamedTuple):
 class Survey(Outcome, frozen=True):
     """The reports on each store by member, including this node's own, and the members that made none.
 
-    `inferred` are the members of an earlier version. `voters` are the members that answered and are able to vote.
-    `last_pull` is the id of the last sync session that the root store had started when the survey began.
+    `voters` are the members that answered and are able to vote. `last_pull` is the id of the last sync session that
+    the root store had started when the survey began.
     """
 
     reports: dict[StoreId, dict[NodeId, StoreReport]]
     unreached: list[NodeId]
-    inferred: set[NodeId]
     voters: set[NodeId]
     paths: dict[NodeId, Paths]
     """The paths of each member that answered."""
@@ -106,9 +99,11 @@ class Surveyor(Component):
         membership: Membership,
         shard_map: ShardMap,
         local: LocalReplicas,
+        router: ShardRequestRouter,
         abstains: Callable[[], bool],
     ) -> None:
         self._root, self._membership, self._map, self._local = root, membership, shard_map, local
+        self._router = router
         self._abstains = abstains
         self._number = 0
         self._requests: list[SurveyStores] = []
@@ -117,7 +112,8 @@ class Surveyor(Component):
         self._awaited: dict[NodeId, LinkId | None] = {}
         """The members that have yet to answer, each with the link on which it was asked."""
         self._parts: dict[NodeId, list[StoreReport]] = {}
-        self._result = Survey({}, [], set(), set(), {})
+        self._inferred: dict[NodeId, InferredReports] = {}
+        self._result = Survey({}, [], set(), {})
         self._until_s = self._deadline_s = self._answer_at_s = inf
         self._checking: dict[LinkId, tuple[AskStores, float]] = {}
         """The surveys of peers that wait for the check of this node's links, each with the time of its arrival."""
@@ -142,7 +138,7 @@ class Surveyor(Component):
 
     def without_peers(self) -> Survey:
         """Return the result of a survey that has reached no member."""
-        return self._with_own(Survey({}, sorted(self._membership.table.members), set(), set(), {}))
+        return self._with_own(Survey({}, sorted(self._membership.table.members), set(), {}))
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {SurveyStores: self._on_request}
@@ -174,7 +170,7 @@ class Surveyor(Component):
         self._requests, self._next_requests, self._number = self._next_requests, [], self._number + 1
         self._checks_links = any(it.checks_links for it in self._requests)
         last_pull = self._root.sync_receiver.pulls.last_id
-        self._result, self._parts = Survey(defaultdict(dict), [], set(), set(), {}, last_pull), {}
+        self._result, self._parts = Survey(defaultdict(dict), [], set(), {}, last_pull), {}
         self._until_s = turn.now.mono_s + self._root.config.survey_s * (2 if self._checks_links else 1)
         self._awaited = dict.fromkeys(self._members_to_ask())
         self._advance(turn)
@@ -201,34 +197,21 @@ class Surveyor(Component):
                     self._give_up(node)
             elif (link := membership.link_to(node)) != asked_on and link in self._root.links:
                 self._ask(turn, member, self._root.links[link])
+            elif node in self._inferred and (reports := self._inferred[node].result()) is not None:
+                self._accept(node, reports, abstains=bool(member.record.cannot_vote))
         self._deadline_s = now_s + CHECK_S if self._awaited else inf
         if not self._awaited:
             self._finish(turn)
 
     def _ask(self, turn: Turn, member: Member, link: PeerLink) -> None:
+        self._awaited[member.node], self._parts[member.node] = link.id, []
+        self._inferred.pop(member.node, None)
         if link.established.version >= COMPLETENESS_SINCE:
-            self._awaited[member.node], self._parts[member.node] = link.id, []
             turn.send((link.id,), AskStores(self._number, self._checks_links))
         else:
-            self._result.inferred.add(member.node)
-            reports = [] if member.record.witness else list(self._infer_reports(member))
-            self._accept(member.node, reports, abstains=bool(member.record.cannot_vote))
-
-    def _infer_reports(self, member: Member) -> Iterator[StoreReport]:
-        def announced(store: StoreComponents | None) -> list[tuple[bytes, int, int]]:
-            return as_truncated_heads(store.sync_receiver.peer_heads.get(member.node, {})) if store else []
-
-        state = Completeness.FILLING if member.record.forming else Completeness.CURRENT
-        yield StoreReport(ROOT_STORE, state, announced(self._root))
-        for definition in self._root.keyspaces.placed.values():
-            for shard in ((definition.id, index) for index in range(placement_of(definition).shards)):
-                if holding := self._map.holders(shard).get(member.node):
-                    replica = self._local.replicas.get(shard)
-                    yield StoreReport(
-                        shard,
-                        COMPLETENESS_OF_HOLDING[holding],
-                        announced(replica.components if replica else None),
-                    )
+            inferred = InferredReports(self._root, self._membership, member, turn.now.mono_s)
+            inferred.ask_replicas(self._map, self._router, link.id)
+            self._inferred[member.node] = inferred
 
     def _on_reports(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, message: StoreReports) -> None:
         if message.survey != self._number or self._awaited.get(link.peer) != link.id:
@@ -261,7 +244,9 @@ class Surveyor(Component):
     def _finish(self, turn: Turn) -> None:
         self._map.refresh(turn.now.mono_s)
         result, requests = self._with_own(self._result), self._requests
-        self._requests, self._parts, self._result = [], {}, Survey({}, [], set(), set(), {})
+        self._requests, self._parts, self._result = [], {}, Survey({}, [], set(), {})
+        self._inferred.clear()
+        self._router.abandon_head_requests()
         for request in requests:
             turn.emit(Reply(request.ref, result))
         if self._next_requests:

@@ -153,14 +153,7 @@ class Claims:
         # A member that was stopped keeps its assignment, and misses writes until it is back or is replaced.
         holders = (it for it in self._map.holders(shard) if not self._root.cluster.has_left(it))
         reports, expected = survey.of(shard), {*self._map.assigned(shard), *holders}
-        # The version vector of an older member is known only for a shard that this node holds too. For the others,
-        # it has to be enough that the member is current, and that no replica has lost its link to another.
-        unknown = () if shard in self._local.replicas else survey.inferred
-        vectors = {
-            frozenset(head for head in it.heads if head[2])
-            for node, it in reports.items()
-            if node not in unknown
-        }
+        vectors = {frozenset(head for head in it.heads if head[2]) for it in reports.values()}
         return (
             bool(reports)
             and expected <= reports.keys()

@@ -10,7 +10,7 @@ rejects the rest of that generation, and the lane changes its target only when n
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import count
 from math import inf
 from typing import NamedTuple
@@ -35,6 +35,7 @@ from ...membership.membership import Membership
 from ...membership.table import MemberState
 from ...types import LinkId, NodeId, Payload
 from ...versions import SHARDS_SINCE
+from ...wire.fields import Head
 from ..replicas.local_replicas import LocalReplicas
 from ..replicas.replica import ShardReplica
 from ..replicas.shard_map import ShardMap
@@ -61,6 +62,8 @@ RETARGET_WAIT_S = 10.0
 
 LaneKey = tuple[ShardId, bool, bool, int]
 """The shard, `at_primary`, `is_remote`, and 0, or a unique number for the lane of a long poll."""
+HeadsHandler = Callable[[ShardId, list[Head] | None], None]
+"""Receives the version vector of a member's replica of a shard, or None if that replica serves no requests."""
 
 
 class Target(NamedTuple):
@@ -109,6 +112,8 @@ class ShardRequestRouter(Component):
         self._lanes: dict[LaneKey, Lane] = {}
         self._to_advance: dict[Lane, None] = {}
         self._lane_of: dict[int, Lane] = {}
+        self._head_requests: dict[tuple[LinkId | None, int], tuple[ShardId, HeadsHandler]] = {}
+        """The unanswered requests of `ask_for_heads`, by link and number."""
         self._link_bytes: Counter[LinkId | None] = Counter()
         self._numbers = count(1)
         self._count = self._bytes = 0
@@ -128,6 +133,19 @@ class ShardRequestRouter(Component):
     def _is_preferred(self, replica: ShardReplica) -> bool:
         """Return whether a local replica should serve requests that do not need the primary."""
         return replica.completeness is Completeness.CURRENT or not self._map.has_current_server(replica.shard)
+
+    def ask_for_heads(self, link: LinkId, shard: ShardId, on_heads: HeadsHandler) -> None:
+        """Ask a member for the version vector of its replica. No answer comes if the link is full or goes down.
+
+        The request has an empty body. The member refuses it, and attaches its version vector as to any response.
+        """
+        if self._has_room(link):
+            number = next(self._numbers)
+            self._head_requests[link, number], self._has_work = (shard, on_heads), True
+            self._channels.send(link, ForwardedRequest(number, number, shard, False, False, [], b""))
+
+    def abandon_head_requests(self) -> None:
+        self._head_requests.clear()
 
     def begin_drain(self) -> None:
         self._server.is_stopping = True
@@ -302,6 +320,10 @@ class ShardRequestRouter(Component):
     # Responses and failures
 
     def _on_response(self, turn: Turn, link: LinkId | None, response: ForwardedResponse) -> None:
+        if self._head_requests and (link, response.number) in self._head_requests:
+            shard, on_heads = self._head_requests.pop((link, response.number))
+            on_heads(shard, None if response.disposition is Disposition.NOT_HERE else response.heads)
+            return
         lane, now_s = self._lane_of.get(response.number), turn.now.mono_s
         if lane is None or lane.target.link != link:
             return  # the request was abandoned while the member was silent

@@ -20,10 +20,9 @@ from peernode.client import Client
 from peernode.runtime.fault_injection import set_packet_loss
 
 from ...integration.net.certificates import ROOT, Issued, install
-from ...release import NEWEST
+from ...release import NEWEST, SCHEMA_6
 from ...waiting import wait_until
 from ..access.users import add_user, login_outcome
-from ..harness import old_releases
 from ..harness.daemons import environment
 from ..harness.full_disk import enlarge, fill_up
 from .testbed import Testbed, await_none
@@ -421,14 +420,21 @@ def reports_of_anonymous_clients(bed: Testbed, name: str) -> list[str]:
 
 @fault
 def previous_release(bed: Testbed) -> Moments:
-    try:
-        bed.nodes["b"].prefix = ("env", f"PYTHONPATH={old_releases.code_of(NEWEST, bed.home / 'release')}")
-    except old_releases.NoHistory as missing:
-        old_releases.skip(missing)
+    yield from released_replica(bed, NEWEST)
+
+
+@fault
+def release_0_3(bed: Testbed) -> Moments:
+    """This release does not answer the surveys on which the claims rest."""
+    yield from released_replica(bed, SCHEMA_6)
+
+
+def released_replica(bed: Testbed, commit: str) -> Moments:
+    bed.use_release("b", commit)
     bed.unasked = {"b"}
     bed.form()
     bed.write("abc")
-    yield "b runs the previous release"
+    yield "b runs an earlier release"
     yield from cut_replicas(bed)
     bed.stop("b")
     bed.nodes["b"].prefix = ()

@@ -20,6 +20,7 @@ from peernode.client import Client, PeernodeError
 
 from ...integration.net.certificates import client_context
 from ...waiting import DEADLINE_S, wait_until
+from ..harness import old_releases
 from ..harness.daemons import Daemon, Daemons, daemons_in, environment
 from ..harness.full_disk import small_disk
 from ..redis.servers import free_port
@@ -116,6 +117,13 @@ class Testbed:
 
     def use_small_disk(self, name: str) -> None:
         self._mounts.enter_context(small_disk(self.nodes[name].daemon.directory, SMALL_DISK_MIB))
+
+    def use_release(self, name: str, commit: str) -> None:
+        try:
+            code = old_releases.code_of(commit, self.home / "release")
+        except old_releases.NoHistory as missing:
+            old_releases.skip(missing)
+        self.nodes[name].prefix = ("env", f"PYTHONPATH={code}")
 
     def start_from_secret(self) -> None:
         """Start all members with the same secret, and wait until they have formed a cluster."""
