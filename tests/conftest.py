@@ -29,7 +29,6 @@ for number in (signal.SIGINT, signal.SIGHUP):
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--swarm-seed", type=int, help="run only this seed of the swarm simulator")
     parser.addoption(
         "--kill-rounds", type=int, default=4, help="how often a node of three is killed under load"
     )
@@ -37,16 +36,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--kill-seed", type=int, default=1, help="seed that selects the node to kill in each round"
     )
-    parser.addoption("--swarm-seeds", type=int, default=8, help="number of seeds to simulate")
-    parser.addoption("--drill-seeds", type=int, default=1, help="number of seeds for each scenario")
-    parser.addoption("--swarm-first", type=int, default=0, help="first seed of the swarm simulator")
-    parser.addoption("--commit-seed", type=int, help="run only this seed of the commit model")
-    parser.addoption("--commit-seeds", type=int, default=60, help="number of seeds to simulate")
     parser.addoption("--scrub-writes", type=int, default=4000, help="number of writes in the scrub test")
-    parser.addoption("--full-outages", action="store_true", help="run the profiles' outages in tests/e2e/nat")
-    parser.addoption(
-        "--all-nat-cases", action="store_true", help="run every layout and fault of tests/e2e/nat"
-    )
     parser.addoption("--write-golden", action="store_true", help="write golden files that are missing")
     parser.addoption("--fresh-interpreters", action="store_true", help="start no daemon from a fork server")
 

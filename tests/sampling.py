@@ -4,10 +4,13 @@
     @pytest.mark.parametrize("fault", FAULTS)
     def test_claims(fault): ...
 
-`bin/test --long` runs all cases that have the mark. Other runs take three consecutive ones, so that a simulator that
-chooses its layout by the remainder of the seed meets different layouts. They start at the first case, or at one that
-is derived from the option `--sample`, to which CI passes its commit. `sampled(0)` leaves the cases to the long run. A
-case that is named on the command line always runs.
+    @pytest.mark.seeds(200, sample=4)
+    def test_random_faults(seed): ...
+
+`bin/test --long` runs all cases. Other runs take consecutive ones, so that a simulator that chooses its layout by the
+remainder of the seed meets different layouts. They start at the first case, or at one that is derived from the option
+`--sample`, to which CI passes its commit. `sampled(0)` leaves the cases to the long run. A case that is named on the
+command line always runs.
 """
 
 from collections import defaultdict
@@ -19,21 +22,6 @@ import pytest
 ALL = "all"
 
 
-def seeds(count, *, sample, fast=0, pinned=()):
-    """Parametrize a test with `count` seeds, of which CI runs `sample`.
-
-    The first `fast` seeds are in the fast tier. They and the `pinned` seeds run in addition to every sample.
-    """
-
-    def marks_of(seed):
-        if seed < fast:
-            return [pytest.mark.fast]
-        return [pytest.mark.slow, *[pytest.mark.sampled(sample)] * (seed not in pinned)]
-
-    cases = [pytest.param(it, marks=marks_of(it)) for it in sorted({*range(count), *pinned})]
-    return pytest.mark.parametrize("seed", cases)
-
-
 def pytest_addoption(parser):
     parser.addoption(
         "--sample", metavar="TEXT", help=f"derive the sample of cases from this text, or run them `{ALL}`"
@@ -41,47 +29,71 @@ def pytest_addoption(parser):
     parser.addoption(
         "--all-faults", "--all-releases", action="store_const", const=ALL, dest="sample", help="--sample all"
     )
+    parser.addoption("--seed", type=int, help="run the tests that are marked `seeds` with this seed only")
+    parser.addoption("--seeds", type=int, help="run the tests that are marked `seeds` with this many seeds")
+
+
+def pytest_generate_tests(metafunc):
+    if (marker := metafunc.definition.get_closest_marker("seeds")) is None:
+        return
+    seed, count = metafunc.config.getoption("--seed"), metafunc.config.getoption("--seeds")
+    if seed is not None:
+        metafunc.parametrize("seed", [seed])
+    else:
+        metafunc.parametrize("seed", range(count) if count else seed_cases(*marker.args, **marker.kwargs))
+
+
+def seed_cases(count, *, sample, fast=0, pinned=()):
+    """Return `count` seeds. The first `fast` are in the fast tier. They and the `pinned` ones are in every run."""
+
+    def marks_of(seed):
+        if seed < fast:
+            return [pytest.mark.fast]
+        return [pytest.mark.slow] if seed in pinned else [pytest.mark.slow, pytest.mark.sampled(sample)]
+
+    return [pytest.param(seed, marks=marks_of(seed)) for seed in sorted({*range(count), *pinned})]
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(config, items):
     if (text := config.getoption("sample")) == ALL:
         return
-    cases_of = defaultdict(list)
+    groups = defaultdict(list)
     for item in items:
         if item.get_closest_marker("sampled"):
-            cases_of[function_of(item.nodeid)].append(item)
+            groups[group_of(item)].append(item)
     left_out = set()
-    for test, cases in cases_of.items():
+    for group, cases in groups.items():
         [size] = cases[0].get_closest_marker("sampled").args
-        left_out |= {*cases} - {*sample_of(cases, size, text and f"{text} {test}")}
-    left_out = {item for item in left_out if item.nodeid not in config.args}
+        start = Random(f"{text} {group}").randrange(len(cases)) if text else 0
+        left_out.update(it for it in [*cases[start:], *cases[:start]][size:] if it.nodeid not in config.args)
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]
 
 
-def sample_of(cases, size, text):
-    """Return `size` consecutive cases, from a position that `text` determines, or from the first without a text."""
-    start = Random(text).randrange(len(cases)) if text else 0
-    return [*cases[start:], *cases[:start]][:size]
-
-
-def function_of(nodeid):
-    return nodeid.partition("[")[0]
+def group_of(item):
+    """Name the cases from which one sample is drawn: those of a test, or those that differ only in their seed."""
+    if item.get_closest_marker("seeds"):
+        return item.nodeid.replace(f"[{item.callspec.params['seed']}", "[", 1)
+    return item.nodeid.partition("[")[0]
 
 
 def pytest_terminal_summary(terminalreporter, config):
     """Print the cases that the sample consisted of, and the command that replays each failure."""
-    stats, text = terminalreporter.stats, config.getoption("sample")
-    if text not in (None, ALL):
+
+    def reports_of(*outcomes):
+        return [report for outcome in outcomes for report in terminalreporter.stats.get(outcome, ())]
+
+    if (text := config.getoption("sample")) not in (None, ALL):
         cases_of = defaultdict(list)
-        for report in (it for outcome in ("passed", "failed", "xfailed") for it in stats.get(outcome, ())):
+        for report in reports_of("passed", "failed", "xfailed"):
             if "sampled" in report.keywords:
-                test = function_of(report.nodeid)
-                cases_of[test].append(report.nodeid.removeprefix(test))
+                test, _, case = report.nodeid.removesuffix("]").partition("[")
+                cases_of[test].append(case)
         for test, cases in sorted(cases_of.items()):
-            terminalreporter.write_line(f"sample {text}: {test} {' '.join(cases)}")
-    for nodeid in dict.fromkeys(
-        it.nodeid for outcome in ("failed", "error") for it in stats.get(outcome, ())
-    ):
-        terminalreporter.write_line(f"replay: bin/test {quote(nodeid)}")
+            terminalreporter.write_line(f"sample {text}: {test}: {', '.join(cases)}")
+    options = [
+        f"{it} {config.getoption(it)}" for it in ("--seed", "--seeds") if config.getoption(it) is not None
+    ]
+    for nodeid in dict.fromkeys(report.nodeid for report in reports_of("failed", "error")):
+        terminalreporter.write_line(" ".join(["replay: bin/test", quote(nodeid), *options]))

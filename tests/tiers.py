@@ -4,6 +4,7 @@ Tests that start processes or run simulations are slow unless they are marked `f
 they are marked `slow`. A new end-to-end test therefore cannot lengthen `bin/test` by accident.
 """
 
+import re
 from pathlib import Path
 
 import pytest
@@ -44,12 +45,8 @@ def tier_of(item):
 def pytest_ignore_collect(collection_path, config):
     """Do not import modules without fast tests: pytest rewrites each one, in every worker."""
     is_slow_module = collection_path.match("test_*.py") and is_slow_by_default(collection_path)
-    if (
-        config.getoption("--tier") == "fast"
-        and is_slow_module
-        and "mark.fast" not in collection_path.read_text()
-    ):
-        return True
+    if config.getoption("--tier") == "fast" and is_slow_module:
+        return None if re.search(r"mark\.fast|\bfast=", collection_path.read_text()) else True
     return None
 
 

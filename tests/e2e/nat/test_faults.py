@@ -1,4 +1,4 @@
-"""Failures of sites, hubs and routers, and unusual layouts. Each test has its own cluster: see `--all-nat-cases`."""
+"""Failures of sites, hubs and routers, and unusual layouts. Each has its own cluster, and waits for the long run."""
 
 from __future__ import annotations
 
@@ -22,6 +22,8 @@ from ..harness import old_releases
 from ..harness.nat import PORT, PRIVATE, PUBLIC, Internet
 from ..harness.patched_daemon import patched
 from ..sharding.zoned_cluster import is_placed
+
+pytestmark = pytest.mark.sampled(0)
 
 OUTAGE_S = 15.0
 """The length of an outage that is long enough for a member without a link to be declared dead."""

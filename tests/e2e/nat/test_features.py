@@ -1,7 +1,7 @@
 """What works on a LAN works from the site `a`, with the voters and replicas on sites.
 
 Each feature is first used right after a restart of `a`, when it has no relayed link. No request is retried. The tests
-share a cluster; `--all-nat-cases` repeats them with a witness as the hub, and with two hubs.
+share a cluster; the long run repeats them with a witness as the hub, and with two hubs.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ TWICE = ("first", "again")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    layouts = LAYOUTS if metafunc.config.getoption("--all-nat-cases") else LAYOUTS[:1]
+    layouts = [LAYOUTS[0], *(pytest.param(it, marks=pytest.mark.sampled(0)) for it in LAYOUTS[1:])]
     metafunc.parametrize("net", layouts, indirect=True, scope="module")
 
 

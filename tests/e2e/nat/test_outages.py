@@ -1,4 +1,4 @@
-"""Members ride out the outages that their network profiles allow. `--full-outages` uses the profiles' own times."""
+"""Members ride out the outages that their network profiles allow. The long run uses the profiles' own times."""
 
 from __future__ import annotations
 
@@ -19,16 +19,14 @@ from ..harness.nat import Internet
 HUBS = ["hub", "hub2", "hub3"]
 REMOTE = ["hub4", "a"]
 """The members that have the profile. The first can be dialed, and the second is behind NAT."""
-SHORT = {"short": (("--network", "wan", "--dead-after", "5s"), 3.0)}
-"""Options and outage. This outage leaves time for a busy machine to restore the network."""
-FULL = {"wan": (("--network", "wan"), 15.0), "metered": (("--network", "metered"), 120.0)}
+OUTAGES = [
+    # This outage leaves time for a busy machine to restore the network.
+    pytest.param(("--network", "wan", "--dead-after", "5s"), 3.0, id="short"),
+    pytest.param(("--network", "wan"), 15.0, id="wan", marks=pytest.mark.sampled(0)),
+    pytest.param(("--network", "metered"), 120.0, id="metered", marks=pytest.mark.sampled(0)),
+]
 APPLICATION = ("sh", "-c", 'echo $$ >>"$0"; exec sleep 900')
 """A command that appends its process id to the file that follows it."""
-
-
-def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    cases = FULL if metafunc.config.getoption("--full-outages") else SHORT
-    metafunc.parametrize(("options", "outage_s"), cases.values(), ids=list(cases))
 
 
 @contextmanager
@@ -52,6 +50,7 @@ def registered(net: Internet) -> list[str]:
 
 
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize(("options", "outage_s"), OUTAGES)
 def test_outage_is_a_death_only_after_the_profiles_time(
     net: Internet, options: tuple[str, ...], outage_s: float
 ) -> None:

@@ -394,6 +394,7 @@ def test_mutant_is_caught(mutant):
     mutant.assert_caught()
 
 
-def test_random_faults(tmp_path):
+@pytest.mark.seeds(40, sample=1)
+def test_random_faults(tmp_path, seed):
     """Under crashes and partitions, the newest value of each key has the promised copies, and the space returns."""
-    run_seed(0, tmp_path, faults=5)
+    run_seed(seed, tmp_path, faults=5)

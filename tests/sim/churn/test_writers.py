@@ -34,9 +34,10 @@ def compacted_cluster(writers: int, rows: int = 1, **config: int) -> tuple[Churn
     return cluster, a
 
 
-def test_tokens_stay_short_under_writer_churn() -> None:
-    """Session tokens stay short after 300 writers come and go: a small run of `python -m tests.sim.churn`."""
-    assert play(300) < SHORT_VECTOR_HEADS
+@pytest.mark.parametrize("writers", [300, pytest.param(5000, marks=pytest.mark.sampled(0))])
+def test_tokens_stay_short_under_writer_churn(writers: int) -> None:
+    """Session tokens stay short after many writers come and go, as in `python -m tests.sim.churn`."""
+    assert play(writers) < SHORT_VECTOR_HEADS
 
 
 def test_cluster_above_the_origin_limit_accepts_new_writers() -> None:

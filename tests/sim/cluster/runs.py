@@ -57,7 +57,8 @@ def run_seeds(seeds: Iterable[int]) -> RunSummary:
             try:
                 swarm.run()
             except Violation as violation:
-                summary.violations.append(str(violation))
+                replay = f"bin/test tests/sim/cluster/test_random_faults.py --seed {seed}"
+                summary.violations.append(f"{violation}\nreplay: {replay}")
             summary.stats += swarm.stats
     summary.cpu_s = time.process_time() - began_s
     return summary

@@ -118,8 +118,7 @@ class Swarm:
         try:
             self._simulate()
         except (Violation, AssertionError) as error:
-            replay = f"replay: bin/test tests/sim/cluster --swarm-seed {self.seed}"
-            raise Violation(f"{error}\n{replay}") from error
+            raise Violation(f"{error}\nin {type(self).__name__} with seed {self.seed}") from error
         return self._trace.hexdigest()
 
     def _simulate(self) -> None:

@@ -12,9 +12,6 @@ import pytest
 from .hosts import checkpoint_plan, wrong_clock_plan
 from .simulation import Swarm
 
-FAST_SEEDS = 3
-"""How many seeds the fast tier runs."""
-
 REGRESSIONS = (125, 405)
 """Seeds that found these bugs:
 
@@ -28,46 +25,27 @@ ROOT = Path(__file__).parents[3]
 PRINT_TRACE = "from tests.sim.cluster.simulation import Swarm; print(Swarm(7).run())"
 
 
-def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Parametrize the tests with the seeds that the command-line options select.
-
-    The regression seeds are added if the range starts at 0. The tests of a wrong clock and of vector checkpoints
-    get a quarter as many seeds.
-    """
-    option = metafunc.config.getoption
-    chosen_seed, first, count = option("--swarm-seed"), option("--swarm-first"), option("--swarm-seeds")
-    for fixture, regressions, share in (
-        ("swarm_seed", REGRESSIONS, 1),
-        ("wrong_clock_seed", (), 4),
-        ("folding_seed", (), 4),
-    ):
-        if fixture in metafunc.fixturenames:
-            seeds = {*range(first // share, (first + count) // share), *(() if first else regressions)}
-            params = [
-                pytest.param(it, marks=[pytest.mark.fast] * (it < FAST_SEEDS // share))
-                for it in sorted(seeds)
-            ]
-            metafunc.parametrize(fixture, params if chosen_seed is None else [chosen_seed])
-
-
-def test_invariants_hold_under_faults(swarm_seed: int) -> None:
+@pytest.mark.seeds(100, sample=5, fast=3, pinned=REGRESSIONS)
+def test_invariants_hold_under_faults(seed: int) -> None:
     """All invariants hold under crashes, partitions, link resets and full disks, and the replicas converge."""
-    swarm = Swarm(swarm_seed)
+    swarm = Swarm(seed)
     swarm.run()
     assert swarm.stats["acked"] > 0
 
 
-def test_cluster_converges_with_one_wrong_clock(wrong_clock_seed: int) -> None:
+@pytest.mark.seeds(25, sample=2)
+def test_cluster_converges_with_one_wrong_clock(seed: int) -> None:
     """With any one node's clock up to 15 minutes ahead or behind, all nodes converge and agree on the time."""
-    Swarm(wrong_clock_seed, wrong_clock_plan(wrong_clock_seed)).run()
+    Swarm(seed, wrong_clock_plan(seed)).run()
 
 
-def test_invariants_hold_with_vector_checkpoints(folding_seed: int) -> None:
+@pytest.mark.seeds(25, sample=2)
+def test_invariants_hold_with_vector_checkpoints(seed: int) -> None:
     """The invariants hold under random faults when version vectors are compacted as early as possible.
 
     An origin moves into a vector checkpoint as soon as its node is dead or writes under a new lineage.
     """
-    Swarm(folding_seed, checkpoint_plan(folding_seed)).run()
+    Swarm(seed, checkpoint_plan(seed)).run()
 
 
 def test_the_same_seed_gives_the_same_trace() -> None:

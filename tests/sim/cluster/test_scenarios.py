@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from .checks import Violation
 from .hosts import Plan
 from .scenarios.keyspaces import KEYSPACE_SCENARIOS
 from .scenarios.membership import MEMBERSHIP_SCENARIOS, Scenario
@@ -26,11 +25,7 @@ SCENARIOS_AND_SIZES = [
     SCENARIOS_AND_SIZES,
     ids=[f"{drill.__name__}-{nodes}" for drill, nodes in SCENARIOS_AND_SIZES],
 )
-def test_scenario(drill: Scenario, nodes: int, request: pytest.FixtureRequest) -> None:
-    """Each scenario has the outcome that its docstring describes, for every selected seed."""
-    chosen_seed = request.config.getoption("--swarm-seed")
-    for seed in range(request.config.getoption("--drill-seeds")) if chosen_seed is None else [chosen_seed]:
-        try:
-            drill(Swarm(seed, Plan(nodes=nodes, faults_s=0, tells_acks=seed % 2 == 0)))
-        except Violation as violation:
-            pytest.fail(f"{violation}\nreplay: bin/test '{request.node.nodeid}' --swarm-seed {seed}")
+@pytest.mark.seeds(3, sample=1)
+def test_scenario(drill: Scenario, nodes: int, seed: int) -> None:
+    """Each scenario has the outcome that its docstring describes."""
+    drill(Swarm(seed, Plan(nodes=nodes, faults_s=0, tells_acks=seed % 2 == 0)))

@@ -18,14 +18,13 @@ from .trace import TraceFilter
 ROOT = Path(__file__).parents[3]
 FULL_KEY = (1, b"k")
 OTHER_KEY = (1, b"l")
-RUNS_MIN = 50
+FIXED_RUNS = 60
+"""The seeds that are judged together. In fewer runs, some kinds of faults would not occur."""
 
 
 @pytest.fixture(scope="module")
-def totals(request: pytest.FixtureRequest) -> Totals:
-    """Run the seeds selected by `--commit-seed` or `--commit-seeds`, and return their totals."""
-    seed, count = request.config.getoption("--commit-seed"), request.config.getoption("--commit-seeds")
-    return play(range(count) if seed is None else [seed])
+def totals() -> Totals:
+    return play(range(FIXED_RUNS))
 
 
 def test_invariants_hold_under_faults(totals: Totals) -> None:
@@ -36,23 +35,19 @@ def test_invariants_hold_under_faults(totals: Totals) -> None:
     assert failures == [], "\n".join(failures)
 
 
-@pytest.mark.fast
-def test_two_seeds_pass() -> None:
-    """The fast tier's sample of runs violates no invariant."""
-    assert play(range(2)).violations == []
+@pytest.mark.seeds(400, sample=4, fast=2)
+def test_invariants_hold_in_further_runs(seed: int) -> None:
+    """No run beyond the fixed ones violates an invariant."""
+    test_invariants_hold_under_faults(play([FIXED_RUNS + seed]))
 
 
 def test_enough_requests_complete_under_faults(totals: Totals) -> None:
     """Over all runs, the required fraction of client requests completes (invariant C9)."""
-    if totals.runs < RUNS_MIN:
-        pytest.skip("a few runs tell nothing of it")
     assert totals.progress_violation is None, str(totals)
 
 
 def test_every_kind_of_fault_is_injected(totals: Totals) -> None:
     """Every crash point and every other kind of fault occurs in some run, so none is dead code."""
-    if totals.runs < RUNS_MIN:
-        pytest.skip("a few runs do not have them all")
     kinds = {kind.split(" where ")[0] for kind in totals.faults}
     points = {kind for kind in totals.faults if " where " in kind}
 

@@ -8,6 +8,15 @@ from ..mutation import mutants_of
 from . import mutants
 from .runs import SHORT_RUN, play
 
+WORKLOADS = ("", "appends", "led", "crowd", "witness", "witness led", "nat")
+
+
+@pytest.mark.seeds(20 * len(WORKLOADS), sample=1)
+def test_random_histories(seed: int) -> None:
+    """Under random faults, each workload has a history that its checker accepts."""
+    options = WORKLOADS[seed % len(WORKLOADS)].split()
+    assert play(seed, operations=SHORT_RUN, **dict.fromkeys(options, True)).violation == ""
+
 
 def test_registers_are_linearizable() -> None:
     """Quorum reads, writes, deletes and compare-and-set are linearizable under crashes, pauses and partitions."""

@@ -41,7 +41,7 @@ def test_scenario(scenario):
     scenario()
 
 
-@pytest.mark.parametrize("seed", range(len(LAYOUTS)))
+@pytest.mark.seeds(20 * len(LAYOUTS), sample=len(LAYOUTS))
 def test_random_faults(seed):
     """All invariants hold under long absences, restores, changes of voters, crashes and full disks."""
     FloorSwarm(seed).run()

@@ -18,6 +18,21 @@ def test_scenario_passes_above_the_mesh_limit(name: str) -> None:
     assert not outcome.violations, str(outcome)
 
 
+@pytest.mark.sampled(0)
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_scenario_passes_at_scale(name: str) -> None:
+    """Each scenario's guarantees hold with 100 members, which is above the real limit of a full mesh."""
+    outcome = SCENARIOS[name](1, 100)
+    assert not outcome.violations, str(outcome)
+
+
+@pytest.mark.sampled(0)
+def test_shards_move_at_scale() -> None:
+    """The replicas of shards follow joins and deaths among 100 members."""
+    outcome = sharding.moves(1, 100)
+    assert not outcome.violations, str(outcome)
+
+
 def test_cluster_switches_between_mesh_and_overlay() -> None:
     """A cluster switches from a full mesh to the partial overlay and back without declaring any node dead."""
     outcome = SCENARIOS["grow"](1, 14)
