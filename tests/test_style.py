@@ -465,12 +465,13 @@ def test_every_concept_has_its_command_and_file() -> None:
     assert_none(broken())
 
 
-def test_architecture_page_is_short_and_names_real_code() -> None:
+@pytest.mark.parametrize(("page", "places_min"), [("architecture.md", 21), ("transactions.md", 9)])
+def test_page_with_a_path_is_short_and_names_real_code(page: str, places_min: int) -> None:
     """The page has at most 2,000 words, and each function that it says is in a file is defined there."""
-    path = ROOT / "docs/internals/architecture.md"
+    path = ROOT / "docs/internals" / page
     places = re.findall(r"`([\w.]+)`\s+in\s+\[[^]]+\]\(([^)]+\.py)\)", text_of(path))
     assert len(text_of(path).split()) <= 2000
-    assert len(places) > 20
+    assert len(places) >= places_min
     for name, file in places:
         defined = {getattr(it, "name", None) for it in ast.walk(tree_of(path.parent / file))}
         assert defined.issuperset(name.split(".")), f"{name} is not in {file}"

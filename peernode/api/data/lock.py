@@ -129,7 +129,7 @@ def acquire(api: Api, params: LockAcquire, respond: Responder[LockResponse], sin
     it is renewed.
     """
     ttl_ms, respond = choose_ttl(api, params, respond)
-    acquire_with_token(api, params.name, ttl_ms, "", respond, sink.login)
+    Acquisition(api, params.name, ttl_ms, "", respond, sink.login).start()
 
 
 def choose_ttl(
@@ -144,53 +144,82 @@ def choose_ttl(
     )
 
 
-def acquire_with_token(
-    api: Api,
-    name: bytes,
-    ttl_ms: int,
-    token: str,
-    respond: Responder[LockResponse],
-    login: Login | None = None,
-) -> None:
-    """Acquire a lock like `acquire`, and store the client-chosen owner identifier `token` in it."""
+class Acquisition:
+    """One request to acquire a lock. Its methods are its steps, in order, and any step may respond with an error.
 
-    def acquire_if_free(current: VersionedValue, lease: LockValue, on_conflict: Callable[[], None]) -> None:
+    `token` is an owner identifier that a Redis client has chosen, and is stored in the lock.
+    """
+
+    def __init__(
+        self,
+        api: Api,
+        name: bytes,
+        ttl_ms: int,
+        token: str,
+        respond: Responder[LockResponse],
+        login: Login | None,
+    ) -> None:
+        self._api = api
+        self._name = name
+        self._ttl_ms = ttl_ms
+        self._token = token
+        self._respond = respond
+        self._login = login
+
+    def start(self) -> None:
+        """Wait until the keyspace `locks` exists and may grant locks."""
+        ensure_keyspace(self._api, self._read_locally, self._respond)
+
+    def _read_locally(self) -> None:
+        """Skip the quorum read if the local replica shows a free lock. If it was stale, read after the conflict."""
+        if local := local_lock(self._api, self._name, self._login):
+            current, lease = local
+            if not lease.holder:
+                self._write_if_free(current, lease, on_conflict=self._read_from_quorum)
+                return
+        self._read_from_quorum()
+
+    def _read_from_quorum(self) -> None:
+        """Read the lock's latest version. A conflict after this read means that another client has won."""
+        write_if_free = partial(self._write_if_free, on_conflict=self._refuse)
+        read_lock(self._api, self._name, write_if_free, self._respond, self._login)
+
+    def _write_if_free(
+        self, current: VersionedValue, lease: LockValue, on_conflict: Callable[[], None]
+    ) -> None:
+        """Replace the version that was read by a new lease with a higher fencing token, unless a lease is running."""
+        api = self._api
+        name = self._name
         claims = [LockClaim(CURRENT_KEYSPACE, current.timestamp, lease), *superseded_claims(api, name)]
         remaining_s, longest_lease = max(
-            ((time_left_s(api, name, it), it.lease) for it in claims), key=itemgetter(0)
+            ((time_left_s(api, name, claim), claim.lease) for claim in claims), key=itemgetter(0)
         )
         if remaining_s > 0:
-            respond(lock_held_error(name, longest_lease, remaining_s))
+            self._respond(lock_held_error(name, longest_lease, remaining_s))
             return
-        fence = next_fence(api.node.time_ms(api.now()), current.timestamp, (it.lease.fence for it in claims))
-        new_lease = LockValue(fence, api.node.config.name, node_text(api.node.node_id), ttl_ms, token=token)
+        node = api.node
+        fence = next_fence(
+            node.time_ms(api.now()), current.timestamp, (claim.lease.fence for claim in claims)
+        )
+        new_lease = LockValue(
+            fence, node.config.name, node_text(node.node_id), self._ttl_ms, token=self._token
+        )
+        grant = partial(self._grant, current, fence)
+        compare_and_swap(api, name, current, new_lease, grant, on_conflict, self._respond)
 
-        def on_committed(timestamp: int) -> None:
-            if current.value is None and not is_fence_fresh(
-                fence, timestamp, api.node.config.tombstone_age_s
-            ):
-                text = f"the request for the lock {quoted_name(name)} was delayed, and its fencing token is stale"
-                respond(RequestError("conflict", text, "try again", retryable=True))
-                return
-            LEASES.get(api).record_fence(name, login.user if login else "", fence)
-            respond({"fence": fence})
+    def _grant(self, replaced: VersionedValue, fence: int, timestamp: int) -> None:
+        """Respond with the fencing token, now that the new lease has been committed at `timestamp`."""
+        tombstone_age_s = self._api.node.config.tombstone_age_s
+        if replaced.value is None and not is_fence_fresh(fence, timestamp, tombstone_age_s):
+            text = f"the request for the lock {quoted_name(self._name)} was delayed, and its fencing token is stale"
+            self._respond(RequestError("conflict", text, "try again", retryable=True))
+            return
+        LEASES.get(self._api).record_fence(self._name, self._login.user if self._login else "", fence)
+        self._respond({"fence": fence})
 
-        compare_and_swap(api, name, current, new_lease, on_committed, on_conflict, respond)
-
-    def refuse() -> None:
-        text = f"another client has just acquired the lock {quoted_name(name)}"
-        respond(RequestError("conflict", text, "try again", retryable=True))
-
-    def read() -> None:
-        read_lock(api, name, partial(acquire_if_free, on_conflict=refuse), respond, login)
-
-    def begin() -> None:
-        if (local := local_lock(api, name, login)) and not local[1].holder:
-            acquire_if_free(*local, read)
-        else:
-            read()
-
-    ensure_keyspace(api, begin, respond)
+    def _refuse(self) -> None:
+        text = f"another client has just acquired the lock {quoted_name(self._name)}"
+        self._respond(RequestError("conflict", text, "try again", retryable=True))
 
 
 def renew(api: Api, params: LockRenew, respond: Responder[LockResponse], sink: NotificationSink) -> None:
@@ -200,12 +229,87 @@ def renew(api: Api, params: LockRenew, respond: Responder[LockResponse], sink: N
     def extended(lease: LockValue) -> LockValue:
         return msgspec.structs.replace(lease, ttl_ms=ttl_ms, renewed=lease.renewed + 1)
 
-    change_held_lock(api, params.name, params.fence, extended, respond, sink.login)
+    LeaseChange(api, params.name, params.fence, extended, respond, sink.login).start()
 
 
 def release(api: Api, params: LockRelease, respond: Responder[LockResponse], sink: NotificationSink) -> None:
     """Release a held lock."""
-    change_held_lock(api, params.name, params.fence, lambda it: LockValue(it.fence), respond, sink.login)
+    LeaseChange(
+        api, params.name, params.fence, lambda lease: LockValue(lease.fence), respond, sink.login
+    ).start()
+
+
+class LeaseChange:
+    """One request to renew or release a lock. Its methods are its steps, in order.
+
+    It applies `change` to the lease if the lock is still held with the fencing token `fence`, and otherwise responds
+    with a `conflict` error. If a concurrent renewal changes the lock first, it reads the lock again.
+    """
+
+    def __init__(
+        self,
+        api: Api,
+        name: bytes,
+        fence: int | None,
+        change: Callable[[LockValue], LockValue],
+        respond: Responder[LockResponse],
+        login: Login | None,
+    ) -> None:
+        self._api = api
+        self._name = name
+        self._fence = fence or LEASES.get(api).last_fence(name, login.user if login else "")
+        self._change = change
+        self._respond = respond
+        self._login = login
+
+    def start(self) -> None:
+        """Skip the quorum read if the local replica shows the lock as held with the expected token."""
+        if local := local_lock(self._api, self._name, self._login):
+            current, lease = local
+            if self._is_held(lease):
+                self._write_if_held(current, lease)
+                return
+        self._read_from_quorum()
+
+    def _read_from_quorum(self) -> None:
+        read_lock(self._api, self._name, self._write_if_held, self._respond, self._login)
+
+    def _write_if_held(self, current: VersionedValue, lease: LockValue) -> None:
+        """Replace the version that was read by the changed lease, unless the client has lost the lock."""
+        superseded_fences = [claim.lease.fence for claim in superseded_claims(self._api, self._name)]
+        if not self._is_held(lease) or lease.fence <= max(superseded_fences, default=0):
+            self._refuse(lease, superseded_fences)
+            return
+        compare_and_swap(
+            self._api,
+            self._name,
+            current,
+            self._change(lease),
+            on_committed=lambda _: self._respond({"fence": lease.fence}),
+            on_conflict=partial(retry, self._api, self._read_from_quorum),
+            respond=self._respond,
+        )
+
+    def _refuse(self, lease: LockValue, superseded_fences: list[int]) -> None:
+        name = quoted_name(self._name)
+        if self._is_held(lease) or self._fence in superseded_fences:
+            # The protected resource has seen, or will see, both holders.
+            text = (
+                f"the lock {name} was lost: both sides of a network partition granted locks; "
+                f"its highest fencing token is {max([lease.fence, *superseded_fences])}"
+            )
+        else:
+            status = (
+                f"{lease.holder} holds the lock with fencing token {lease.fence}"
+                if lease.holder
+                else "the lock is free"
+            )
+            text = f"the lock {name} is not held with fencing token {self._fence or '(none was given)'}: {status}"
+        hint = "stop the work that the lock protects, then acquire the lock again"
+        self._respond(RequestError("conflict", text, hint))
+
+    def _is_held(self, lease: LockValue) -> bool:
+        return bool(lease.holder) and lease.fence == self._fence
 
 
 def retry(api: Api, request: Callable[[], None]) -> None:
@@ -216,67 +320,6 @@ def retry(api: Api, request: Callable[[], None]) -> None:
             request()
 
     api.runtime.start_task(run)
-
-
-def change_held_lock(
-    api: Api,
-    name: bytes,
-    fence: int | None,
-    change: Callable[[LockValue], LockValue],
-    respond: Responder[LockResponse],
-    login: Login | None,
-) -> None:
-    """Apply `change` to a lock if it is still held with the fencing token `fence`.
-
-    Otherwise respond with a `conflict` error. If a concurrent renewal changes the lock first, try again.
-    """
-    expected_fence = fence or LEASES.get(api).last_fence(name, login.user if login else "")
-
-    def read() -> None:
-        read_lock(api, name, check, respond, login)
-
-    def check(current: VersionedValue, lease: LockValue) -> None:
-        is_held = bool(lease.holder) and lease.fence == expected_fence
-        superseded_fences = [it.lease.fence for it in superseded_claims(api, name)]
-        highest = max(superseded_fences, default=0)
-        if is_held and lease.fence > highest:
-            compare_and_swap(
-                api,
-                name,
-                current,
-                change(lease),
-                lambda _: respond({"fence": lease.fence}),
-                partial(retry, api, read),
-                respond,
-            )
-            return
-        if is_held or expected_fence in superseded_fences:
-            # The protected resource has seen, or will see, both holders.
-            last = max(highest, lease.fence)
-            text = (
-                f"the lock {quoted_name(name)} was lost: both sides of a network partition granted locks; "
-                f"its highest fencing token is {last}"
-            )
-        else:
-            lock_status = (
-                f"{lease.holder} holds the lock with fencing token {lease.fence}"
-                if lease.holder
-                else "the lock is free"
-            )
-            text = (
-                f"the lock {quoted_name(name)} is not held with fencing token "
-                f"{expected_fence or '(none was given)'}: {lock_status}"
-            )
-        respond(
-            RequestError(
-                "conflict", text, "stop the work that the lock protects, then acquire the lock again"
-            )
-        )
-
-    if (local := local_lock(api, name, login)) and local[1].holder and local[1].fence == expected_fence:
-        check(*local)
-    else:
-        read()
 
 
 def superseded_claims(api: Api, name: bytes) -> list[LockClaim]:
@@ -297,13 +340,12 @@ def time_left_s(api: Api, name: bytes, claim: LockClaim) -> float:
     keyspace, timestamp, lease = claim
     if not lease.holder:
         return 0.0
-    ttl_s, now = lease.ttl_ms / 1000, api.now()
-    if keyspace != CURRENT_KEYSPACE and timestamp_ms(
-        timestamp
-    ) + lease.ttl_ms + AHEAD_MAX_MS < api.node.time_ms(now):
+    now = api.now()
+    latest_end_ms = timestamp_ms(timestamp) + lease.ttl_ms + AHEAD_MAX_MS
+    if keyspace != CURRENT_KEYSPACE and latest_end_ms < api.node.time_ms(now):
         # The superseded entry is never removed, so do not wait out its lease again after each restart.
         return 0.0
-    return LEASES.get(api).remaining_s((keyspace, name), timestamp, ttl_s, now.mono_s)
+    return LEASES.get(api).remaining_s((keyspace, name), timestamp, lease.ttl_ms / 1000, now.mono_s)
 
 
 def ensure_keyspace(api: Api, callback: Callable[[], None], respond: Responder[T]) -> None:

@@ -144,9 +144,8 @@ class LockCommand:
             else:
                 self.fail(outcome)
 
-        lock.acquire_with_token(
-            self.api, self.name, ttl_ms, token.decode("latin-1"), on_outcome, self.session.login
-        )
+        owner = token.decode("latin-1")
+        lock.Acquisition(self.api, self.name, ttl_ms, owner, on_outcome, self.session.login).start()
 
     def _set_ttl(
         self,
