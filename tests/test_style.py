@@ -28,7 +28,12 @@ from .speed_assertions import speed_assertions
 ROOT = Path(__file__).parents[1]
 LINES_MAX = 500
 LENGTH_EXCEPTIONS = {
+    "peernode/bridges/files/merge.py": "`PathMerger` reconciles a path with its versions in the keyspace",
+    "peernode/bridges/files/mirror.py": "`DirectoryMirror` decides when each path is examined and merged",
+    "peernode/bridges/sql_keep/failover.py": "`SqliteFailover` switches a file between standby and writer",
     "protocol/antientropy/receiver.py": "`SyncReceiver` takes a sync session from its queue to its last chunk",
+    "protocol/membership/membership.py": "`Membership` applies every event that can change a member's state",
+    "protocol/replica/digests.py": "`StoreDigests` keeps the digests equal to the rows of the store",
     "protocol/replica/replica.py": "`Replica` stages every write and merge, and keeps their invariants",
 }
 """The files that may exceed `LINES_MAX`, each with the one job of its central class.

@@ -172,9 +172,11 @@ class Membership(Component):
         self, turn: Turn, link: LinkId, established: EstablishedLink, dialled: str | None
     ) -> bool:
         """Register a link after its handshake. Return False if it is closed as a duplicate."""
-        node, run = established.peer, established.run
+        node = established.peer
+        run = established.run
         is_kept = self.dialer.on_link_up(turn, link, established, dialled)
-        if is_kept and (active := self.dialer.active_link(node)) is not None:
+        active = self.dialer.active_link(node)
+        if is_kept and active is not None:
             self.heartbeats.on_link_up(node, active, established.version, turn.now.mono_s)
             self.table_sync.start(turn, link, node)
         else:  # the peer may have dialed because the old link is broken
@@ -203,9 +205,8 @@ class Membership(Component):
         was_direct = (
             link in self.dialer.by_link and self.dialer.direct_link(self.dialer.by_link[link]) is not None
         )
-        node = self.dialer.on_link_down(
-            link, turn.now.mono_s, self._config.yield_dial_s if duplicate else 0.0
-        )
+        redial_delay_s = self._config.yield_dial_s if duplicate else 0.0
+        node = self.dialer.on_link_down(link, turn.now.mono_s, redial_delay_s)
         self.routes.on_link_down(link, node)
         member = self.table.members.get(node) if node is not None else None
         if node is not None:
@@ -238,7 +239,8 @@ class Membership(Component):
 
     def on_dial_failed(self, turn: Turn, failed: DialFailed) -> None:
         """Pass a failed dial or probe to the failure detector, and schedule the next attempt."""
-        now_s, node = turn.now.mono_s, failed.node
+        now_s = turn.now.mono_s
+        node = failed.node
         is_rejected = failed.outcome in (DialOutcome.FAULT, DialOutcome.UNEXPECTED_PEER)
         if node is None:
             answered = self._keys.node_id if failed.outcome is DialOutcome.SELF else None
@@ -274,7 +276,9 @@ class Membership(Component):
 
     def voter_candidates(self) -> list[VoterCandidate]:
         """Return all members that have not left as voter candidates: this node first, then ordered by id."""
-        others = (it for _, it in sorted(self.table.members.items()) if it.state is not MemberState.LEFT)
+        others = (
+            member for _, member in sorted(self.table.members.items()) if member.state is not MemberState.LEFT
+        )
         return [
             voter_candidate(self._keys.node_id, self._record, MemberState.ALIVE),
             *(voter_candidate(member.node, member.record, member.state) for member in others),
@@ -282,9 +286,10 @@ class Membership(Component):
 
     def store_id_of(self, node: NodeId) -> bytes | None:
         """Return the store id from a node's member record, or None if the node is unknown."""
+        if node == self._keys.node_id:
+            return self._record.store_id
         member = self.table.members.get(node)
-        record = self._record if node == self._keys.node_id else member.record if member is not None else None
-        return record.store_id if record is not None else None
+        return member.record.store_id if member is not None else None
 
     def has_live_link(self, node: NodeId, now_s: float) -> bool:
         """Return whether a link to `node` has received data recently. A missing link is dialed on demand."""
@@ -293,7 +298,8 @@ class Membership(Component):
 
     def is_reachable(self, node: NodeId, now_s: float) -> bool:
         """Return whether a request would reach a member. A link that is opened on demand is not asked for."""
-        if (member := self.table.members.get(node)) is None or member.state in GONE_STATES:
+        member = self.table.members.get(node)
+        if member is None or member.state in GONE_STATES:
             return False
         if self._overlay.links_on_demand(node):
             return member.state is MemberState.ALIVE
@@ -362,7 +368,8 @@ class Membership(Component):
 
     def receive_heartbeat(self, turn: Turn, link: LinkId, node: NodeId, heartbeat: Heartbeat) -> float | None:
         """Process a peer's heartbeat. Return the round-trip time in ms, or None if it echoes none of ours."""
-        pace, now_s = self.heartbeats.links[link], turn.now.mono_s
+        pace = self.heartbeats.links[link]
+        now_s = turn.now.mono_s
         active = pace.active
         if active.timestamp_ms == 0:
             # Echo the peer's first heartbeat at once, so that it can measure our clock.
@@ -516,11 +523,13 @@ class Membership(Component):
         self._replace_record(turn, member, run, incarnation, record, frame)
         active = self.dialer.active_link(author)
         is_linked = active is not None and active.run == run
-        self._set_state(turn, member, *self._state_from_record(author, record, is_linked=is_linked))
+        state, reason = self._state_from_record(author, record, is_linked=is_linked)
+        self._set_state(turn, member, state, reason)
         self._dirty.add(author)
         self.table.note_change(author)
         if active is not None and is_linked and active.via is None:
-            member.had_contact, member.direct_run = True, run
+            member.had_contact = True
+            member.direct_run = run
             if is_new:
                 active.warmup_factor = 0.0  # probe at once: no other node could detect yet that it was killed
             self._observer.note_reached(member, run, active.address)
@@ -534,10 +543,15 @@ class Membership(Component):
         """Store a newer record in a member's row, and clear all suspicions and reports against the member."""
         restarted = run > member.run
         if restarted or record.address != member.record.address:
-            member.next_probe_s, member.probe_attempts, member.failed_probes = 0.0, 0, 0
+            member.next_probe_s = 0.0
+            member.probe_attempts = 0
+            member.failed_probes = 0
         if restarted:
             member.previous_run = member.run
-        member.run, member.incarnation, member.record, member.frame = run, incarnation, record, frame
+        member.run = run
+        member.incarnation = incarnation
+        member.record = record
+        member.frame = frame
         self._observer.on_record(member, turn.now.mono_s, restarted=restarted)
         self._detector.clear_reports(member.node)
         if restarted and member.state is MemberState.ALIVE:

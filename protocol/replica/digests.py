@@ -93,14 +93,20 @@ class DigestTotals(msgspec.Struct, frozen=True, gc=False):
     entries: int = 0
 
     def __add__(self, other: DigestTotals) -> DigestTotals:
-        digest, rows = self.content_digest + other.content_digest, self.row_digest + other.row_digest
-        keys, entries = self.keys + other.keys, self.entries + other.entries
-        return DigestTotals(digest % DIGEST_MODULUS, keys, rows % DIGEST_MODULUS, entries)
+        return DigestTotals(
+            (self.content_digest + other.content_digest) % DIGEST_MODULUS,
+            self.keys + other.keys,
+            (self.row_digest + other.row_digest) % DIGEST_MODULUS,
+            self.entries + other.entries,
+        )
 
     def __sub__(self, other: DigestTotals) -> DigestTotals:
-        digest, rows = self.content_digest - other.content_digest, self.row_digest - other.row_digest
-        keys, entries = self.keys - other.keys, self.entries - other.entries
-        return DigestTotals(digest % DIGEST_MODULUS, keys, rows % DIGEST_MODULUS, entries)
+        return DigestTotals(
+            (self.content_digest - other.content_digest) % DIGEST_MODULUS,
+            self.keys - other.keys,
+            (self.row_digest - other.row_digest) % DIGEST_MODULUS,
+            self.entries - other.entries,
+        )
 
 
 ZERO_TOTALS = DigestTotals()
@@ -152,10 +158,10 @@ class StoreDigests:
     ) -> None:
         self._progress = progress or ProgressReporter()
         row = msgspec.msgpack.decode(stored, type=StoredDigests) if stored else StoredDigests()
-        self.swept_ms, self.as_of_ms = row.swept_ms, row.as_of_ms
-        content_digest, row_digest = (
-            int.from_bytes(it, "big") for it in (row.content_digest, row.row_digest)
-        )
+        self.swept_ms = row.swept_ms
+        self.as_of_ms = row.as_of_ms
+        content_digest = int.from_bytes(row.content_digest, "big")
+        row_digest = int.from_bytes(row.row_digest, "big")
         self.durable = DigestTotals(content_digest, row.keys, row_digest, row.entries or 0)
         """The totals of the committed rows. See `is_counted` and `has_row_digest`."""
         self.is_counted = row.entries is not None
@@ -185,7 +191,8 @@ class StoreDigests:
         """Read the key counts, and decide which stored values apply. Call once `gc_keyspaces` is complete."""
         self._subtotals.load_key_counts(store.get_meta(KEY_COUNTS_META_KEY))
         if self._is_new and next(iter(store.entries_after(FIRST_FULL_KEY)), None) is None:
-            self.is_counted, self._gc_fingerprint = True, _fingerprint(())
+            self.is_counted = True
+            self._gc_fingerprint = _fingerprint(())
         self.is_counted &= self._subtotals.key_counts.total() == self.durable.keys
         if not self.is_counted or self._gc_fingerprint != _fingerprint(self._gc_keyspaces):
             self._gc_fingerprint = None
@@ -231,12 +238,14 @@ class StoreDigests:
 
         `entries` yields the same keys in key order. It is read only as far as a running scrub has scanned.
         """
-        scrub, total = self._scrub, sum(bucket_sums)
+        scrub = self._scrub
+        total = sum(bucket_sums)
         if scrub.is_complete:
             scrub.buckets = list(map(add, scrub.buckets, bucket_sums))
         else:
             self._add_to_scrub([*takewhile(scrub.has_scanned, entries)], ())
-        change, groups = DigestTotals(total, count, total, count), dict(enumerate(fold(bucket_sums)))
+        change = DigestTotals(total, count, total, count)
+        groups = dict(enumerate(fold(bucket_sums)))
         delta = DigestDelta(change, {(keyspace, False): count}, groups)
         self._stage(delta)
         self._in_flight[-1].append(delta)
@@ -258,10 +267,13 @@ class StoreDigests:
     def roll_back(self) -> None:
         """Discard all staged changes after a failed commit, and restart the scrub."""
         self._subtotals.roll_back(chain.from_iterable(self._in_flight))
-        self.added, self.removed, self._in_flight = [], [], deque([[]])
+        self.added = []
+        self.removed = []
+        self._in_flight = deque([[]])
         self._staged = self.durable
         if self._outdated_commits:
-            self._gc_fingerprint, self._outdated_commits = None, 0
+            self._gc_fingerprint = None
+            self._outdated_commits = 0
         self.restart_scrub()
 
     def expire(self, store: Store, time_ms: int) -> None:
@@ -271,7 +283,8 @@ class StoreDigests:
         """
         self.hash_pending()
         if time_ms >= self.next_expiry_ms:
-            keys, expiring = self.durable.keys, store.expiring(self.swept_ms, time_ms)
+            keys = self.durable.keys
+            expiring = store.expiring(self.swept_ms, time_ms)
             time_ms = self._reevaluate(expiring, SWEPT_MAX, time_ms, self.as_of_ms) or time_ms
             self.next_expiry_ms = store.next_expiry(time_ms) or NEVER_MS
             self.expired_count += keys - self.durable.keys
@@ -310,7 +323,8 @@ class StoreDigests:
 
     def differing_buckets(self, hashes: bytes) -> set[int]:
         """Return the buckets that may differ from those of a peer, given the peer's `repair_hashes`."""
-        ours, theirs = _split_hashes(self.repair_hashes()), _split_hashes(hashes)
+        ours = _split_hashes(self.repair_hashes())
+        theirs = _split_hashes(hashes)
         if len(ours) != len(theirs):
             ours, theirs = fold(ours), fold(theirs)
         return {it for it in range(ROW_BUCKETS) if ours[it % len(ours)] != theirs[it % len(ours)]}
@@ -331,7 +345,8 @@ class StoreDigests:
         self._staged += discrepancy
         self.durable += discrepancy
         self._subtotals.correct(scrub)
-        self.is_counted, self._gc_fingerprint = True, _fingerprint(self._gc_keyspaces)
+        self.is_counted = True
+        self._gc_fingerprint = _fingerprint(self._gc_keyspaces)
         return discrepancy
 
     def encode(self) -> bytes:
@@ -358,12 +373,14 @@ class StoreDigests:
 
     def hash_pending(self) -> None:
         """Hash the entries queued in `added` and `removed`, and update the staged totals."""
-        added, removed = self.added, self.removed
+        added = self.added
+        removed = self.removed
         if len(added) > 1 and removed and self.skips_replaced:
             added, removed = _net_changes(added, removed)
         if self.added or self.removed:
             self._in_flight[-1] += self._apply_changes(added, removed)
-            self.added, self.removed = [], []
+            self.added = []
+            self.removed = []
 
     def _reevaluate(self, expiring: Iterable[Entry], count_max: int, swept_ms: int, as_of_ms: int) -> int:
         """Recompute the share of stored entries in the digests for new values of the reference times.
@@ -380,16 +397,20 @@ class StoreDigests:
                 break
             if size >= SCRUB_BYTES_MAX:
                 self._reevaluate_batch(batch, swept_ms, as_of_ms)
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append(entry)
-            size, last_ms = size + row_bytes(entry), entry.expires_ms
+            size += row_bytes(entry)
+            last_ms = entry.expires_ms
         if batch:
             self._reevaluate_batch(batch, swept_ms, as_of_ms)
         return until_ms
 
     def _reevaluate_batch(self, entries: list[Entry], swept_ms: int, as_of_ms: int) -> None:
-        deltas, times = self._apply_changes((), entries), (self.swept_ms, self.as_of_ms)
-        self.swept_ms, self.as_of_ms = swept_ms, as_of_ms
+        deltas = self._apply_changes((), entries)
+        times = (self.swept_ms, self.as_of_ms)
+        self.swept_ms = swept_ms
+        self.as_of_ms = as_of_ms
         deltas += self._apply_changes(entries, ())
         self.swept_ms, self.as_of_ms = times
         for delta in deltas:
@@ -438,7 +459,9 @@ class StoreDigests:
         content_expiry_ms = row_expiry_ms = NEVER_MS
         for sign, batch in ((1, added), (-1, removed)):
             for entry in self._progress.track(batch, HASHES_PER_REPORT):
-                keyspace, expiry_ms, has_value = entry.keyspace, entry.expires_ms, entry.value is not None
+                keyspace = entry.keyspace
+                expiry_ms = entry.expires_ms
+                has_value = entry.value is not None
                 is_live = has_value and not (expiry_ms and expiry_ms <= self.swept_ms)
                 if keyspace in INTERNAL_KEYSPACES or not entry.key:
                     is_live = is_live and keyspace == MEMBERS_KEYSPACE
@@ -466,7 +489,8 @@ class StoreDigests:
                 groups[group] = groups.get(group, 0) + row_hash
                 if buckets is not None:
                     buckets[bucket] += row_hash
-        keys, row_digest = sum(key_counts.values()), sum(groups.values())
+        keys = sum(key_counts.values())
+        row_digest = sum(groups.values())
         change = DigestTotals(row_digest + content_offset, keys, row_digest, keys + dead_keys)
         return DigestDelta(change, key_counts, groups, content_expiry_ms, row_expiry_ms)
 
@@ -511,7 +535,8 @@ class Subtotals:
         return GROUP_HASHES.pack(*self._groups)
 
     def apply(self, delta: DigestDelta, sign: int = 1) -> None:
-        counts, groups = self.key_counts, self._groups
+        counts = self.key_counts
+        groups = self._groups
         for category, change in delta.key_counts.items():
             if change:
                 counts[category] = self.changed_key_counts[category] = counts[category] + sign * change
@@ -528,7 +553,8 @@ class Subtotals:
         """Adopt the values that a complete scrub has found."""
         self._groups = fold(scrub.buckets)
         for category in [*self.key_counts, *scrub.key_counts]:
-            if self.key_counts[category] != (count := scrub.key_counts[category]):
+            count = scrub.key_counts[category]
+            if self.key_counts[category] != count:
                 self.key_counts[category] = self.changed_key_counts[category] = count
 
 
@@ -574,7 +600,9 @@ class ScrubPass:
         """
         self.steps += 1
         entries: dict[FullKey, Entry] = {}
-        size, before, self._cursor = 0, self._cursor, LAST_FULL_KEY
+        size = 0
+        before = self._cursor
+        self._cursor = LAST_FULL_KEY
         for entry in store.entries_after(before):
             entries[entry.keyspace, entry.key] = entry
             size += row_bytes(entry)

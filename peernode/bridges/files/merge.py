@@ -91,14 +91,20 @@ class PathMerger:
         is_receive_only: bool = False,
         horizon_ms: Callable[[], int] = int,
     ) -> None:
-        self._large, self._keeper = large, VersionKeeper(archive, directory, large)
-        self._is_receive_only, self._horizon_ms = is_receive_only, horizon_ms
+        self._large = large
+        self._keeper = VersionKeeper(archive, directory, large)
+        self._is_receive_only = is_receive_only
+        self._horizon_ms = horizon_ms
         self._overrides: dict[bytes, bytes] = {}
         """For each path, the change with which this bridge has last superseded a version whose chunks were lost."""
         self.waiting: set[bytes] = set()
         self.outdated: set[bytes] = set()
-        self._directory, self._state_db, self._store, self._node = directory, state_db, store, node
-        self._keys_with_prefix, self._saved = keys_with_prefix, saved
+        self._directory = directory
+        self._state_db = state_db
+        self._store = store
+        self._node = node
+        self._keys_with_prefix = keys_with_prefix
+        self._saved = saved
         self.blocked: dict[bytes, str] = {}
         self._bridge_id = bridge_id
 
@@ -112,7 +118,8 @@ class PathMerger:
 
         A path is skipped if its stat signature no longer matches the one in `signatures`.
         """
-        plan, were_blocked = MergePlan(), signatures.keys() & self.blocked.keys()
+        plan = MergePlan()
+        were_blocked = signatures.keys() & self.blocked.keys()
         self.waiting.clear()
         self.outdated.clear()
         self._keeper.begin_batch()
@@ -229,9 +236,12 @@ class PathMerger:
             if on_disk.kind in (FILE, LINK) and self._save_before_delete(
                 path, on_disk, signature, body_of(winner)
             ):
-                on_disk, summary, signature = PathState(), PathState(), ()
+                on_disk = PathState()
+                summary = PathState()
+                signature = ()
             record = PathRecord(local=summary)
-        version, context = None, record.context
+        version = None
+        context = record.context
         if summary != record.local:
             if (
                 winner
@@ -241,9 +251,8 @@ class PathMerger:
                 # Two nodes made the same change.
                 record = PathRecord(summarized(winner._replace(body=on_disk)), "", summary)
             else:
-                version = self._new_version(
-                    record, on_disk, is_preexisting=record.version is None and winner is not None
-                )
+                is_preexisting = record.version is None and winner is not None
+                version = self._new_version(record, on_disk, is_preexisting=is_preexisting)
                 context = stored.context_after(record.version, context)
         elif record.version and stored.has_lost(record.version.change, record.version.past):
             version, context = stored.resend(record.version._replace(body=record.body_to_send(on_disk)))
@@ -280,7 +289,8 @@ class PathMerger:
             self._plan_resolution(plan, path, record, stored)
             return record
         winner = resolve_siblings(stored)[0]
-        body, signature = body_of(winner), record.signature or ()
+        body = body_of(winner)
+        signature = record.signature or ()
         if record.version and body.summary == body_of(record.version):
             record = record._replace(version=summarized(winner), context=stored.context)
             return self._plan_time(plan, path, record, on_disk, winner)
@@ -320,7 +330,8 @@ class PathMerger:
             available = stored._replace(versions=versions)
         winner, losers = resolve_siblings(available)
         puts = [*self._conflict_copies(path, losers, plan), VersionWrite(path, winner, stored.context)]
-        if contents := [content for it in puts if (content := body_of(it.version).large_content)]:
+        contents = [content for put in puts if (content := body_of(put.version).large_content)]
+        if contents:
             self._large.await_chunks(path, contents)
         plan.add_puts(path, puts)
         if available != stored:
@@ -330,7 +341,8 @@ class PathMerger:
         self, plan: MergePlan, path: bytes, record: PathRecord, on_disk: PathState, winner: ItemVersion
     ) -> PathRecord:
         """Plan to send or apply a new modification time of an unchanged file. Return the record to save first."""
-        before, body = self._state_db.get(path), body_of(winner)
+        before = self._state_db.get(path)
+        body = body_of(winner)
         if (
             on_disk.kind != FILE
             or not body.has_same_content(on_disk)
@@ -384,7 +396,10 @@ class PathMerger:
             and not on_disk.summary.has_same_content(record.local)
         ):
             return PathResolution.BACKDATED_EDIT  # a write through a memory mapping, or a corrupt disk
-        if not record.distrust or (summary := on_disk.summary) == record.local:
+        if not record.distrust:
+            return PathResolution.EDIT
+        summary = on_disk.summary
+        if summary == record.local:
             return PathResolution.EDIT
         modified_ns = times_of(signature)[0] if on_disk.kind == LINK and signature else on_disk.modified_ns
         return record.classify(summary, modified_ns, had_content=self._state_db.had_content(path, summary))
@@ -392,10 +407,10 @@ class PathMerger:
     def _save_replaced(self, path: bytes, body: PathState) -> None:
         if not body.large_content:
             self._saved.save_replaced(path, body)
-        elif not self._saved.has_replaced(path, body.content) and (
-            staged := self._large.copy_to_save(path, body.large_content, self._saved.open_directory)
-        ):
-            self._saved.save_replaced(path, body, staged)
+        elif not self._saved.has_replaced(path, body.content):
+            staged = self._large.copy_to_save(path, body.large_content, self._saved.open_directory)
+            if staged:
+                self._saved.save_replaced(path, body, staged)
 
     def _save_before_delete(
         self, path: bytes, on_disk: PathState, signature: StatSignature, delete: PathState
@@ -424,17 +439,16 @@ class PathMerger:
     def _new_version(
         self, record: PathRecord, on_disk: PathState, *, is_preexisting: bool = False
     ) -> ItemVersion:
-        at_ms = (
-            PREEXISTING_MS
-            if is_preexisting
-            else on_disk.modified_ns // 10**6
-            if on_disk.kind == FILE
-            else round(time.time() * 1000)
-        )
-        past, body = nearest_ancestors(record.seen_changes), record.body_to_send(on_disk)
-        return ItemVersion(os.urandom(ID_BYTES), past, at_ms, self._node, body).as_edit_of(
-            self._bridge_id, record.version
-        )
+        if is_preexisting:
+            at_ms = PREEXISTING_MS
+        elif on_disk.kind == FILE:
+            at_ms = on_disk.modified_ns // 10**6
+        else:
+            at_ms = round(time.time() * 1000)
+        past = nearest_ancestors(record.seen_changes)
+        body = record.body_to_send(on_disk)
+        version = ItemVersion(os.urandom(ID_BYTES), past, at_ms, self._node, body)
+        return version.as_edit_of(self._bridge_id, record.version)
 
     def _conflict_copies(self, path: bytes, losers: list[ItemVersion], plan: MergePlan) -> list[VersionWrite]:
         """Return the puts that store each losing version under the first free conflict-copy name.
@@ -467,12 +481,12 @@ class PathMerger:
             is_unsent = self._is_receive_only and not (record.version and body_of(record.version).kind)
             return is_ignored(path, is_directory) or record.is_leftover or is_unsent
 
-        for path in write_order(
-            {path: body_of(version).kind == ABSENT for path, (version, _) in plan.writes.items()}
-        ):
+        is_delete = {path: body_of(version).kind == ABSENT for path, (version, _) in plan.writes.items()}
+        for path in write_order(is_delete):
             version, context = plan.writes[path]
             try:
-                body, summary = body_of(version), self._state_db.get(path).local
+                body = body_of(version)
+                summary = self._state_db.get(path).local
                 if body.kind == ABSENT and path.endswith(b"/" + IGNORE_FILE):
                     self._check_hides_nothing(path, is_ignored)
                 if not (
@@ -512,10 +526,10 @@ class PathMerger:
 
         The files that it hides may contain secrets.
         """
-        root, directory = self._directory.root, ignore_file.removesuffix(IGNORE_FILE)
-        for path, signature in walk(
-            os.fsencode(root), IgnoreRules(root, without=ignore_file), {}, start=directory
-        ):
+        root = self._directory.root
+        directory = ignore_file.removesuffix(IGNORE_FILE)
+        other_rules = IgnoreRules(root, without=ignore_file)
+        for path, signature in walk(os.fsencode(root), other_rules, {}, start=directory):
             if signature and is_ignored(path, self._directory.is_directory(path)):
                 raise UnsupportedPath(
                     "this ignore file was deleted on another machine, "
@@ -526,16 +540,18 @@ class PathMerger:
     def _revive_parents(self, paths: Iterable[bytes]) -> None:
         """Republish parent directories of `paths` that the cluster has deleted but that still exist locally."""
         for parent in sorted({it for path in paths for it in parents_of(path)}):
-            if (
-                self._state_db.get(parent).is_leftover
-                and (on_disk := self._directory.read(parent)).kind == DIRECTORY
-            ):
-                self._resurrect_directory(parent, on_disk)
+            if self._state_db.get(parent).is_leftover:
+                on_disk = self._directory.read(parent)
+                if on_disk.kind == DIRECTORY:
+                    self._resurrect_directory(parent, on_disk)
 
     def _revert_parents(self, path: bytes) -> None:
         """Have the cluster's directories above `path` written again, after a user has removed them here."""
         for parent in parents_of(path):
-            if parent and (record := self._state_db.get(parent)).local.kind != DIRECTORY:
+            if not parent:
+                continue
+            record = self._state_db.get(parent)
+            if record.local.kind != DIRECTORY:
                 self._state_db.update([(parent, record._replace(version=None, context=""))])
                 self.outdated.add(parent)
 
@@ -557,13 +573,8 @@ class PathMerger:
         """Store a directory as a concurrent version of `path`, where it wins against a delete or a file."""
         stored = self._store.read([path])[path]
         if stored.versions and all(body_of(it).kind != DIRECTORY for it in stored.current):
-            self._store.write(
-                [
-                    VersionWrite(
-                        path, self._new_version(PathRecord(), directory, is_preexisting=is_preexisting), ""
-                    )
-                ]
-            )
+            version = self._new_version(PathRecord(), directory, is_preexisting=is_preexisting)
+            self._store.write([VersionWrite(path, version, "")])
 
 
 def kept_version(path: bytes, record: PathRecord, old: PathState, node: str, new: PathState) -> KeptVersion:

@@ -27,7 +27,7 @@ from ..replica_freshness import require_caught_up
 from .comparison.convergence_check import FilesStatusResponder, path_fields, skipped_problem
 from .comparison.database_report import DatabaseReport
 from .comparison.verify import FileScrubber
-from .disk.directory_io import SyncedDirectory
+from .disk.directory_io import SyncedDirectory, UnreadContent
 from .disk.watcher import FileWatcher
 from .history.archive import Archive
 from .ignore.rules import IGNORE_FILE, IgnoreRules, ignored_by_version_0_2
@@ -43,10 +43,11 @@ from .path_versions import (
     display_path,
     is_safe_path,
     is_within,
+    parents_of,
 )
 from .reload.command import Reloader
 from .report import RecentChanges, local_change_fields
-from .safeguards.missing_files import find_obstacle, is_ignore_file
+from .safeguards.missing_files import is_ignore_file
 from .safeguards.mount_monitor import RESUME_FILE, VolumeMonitor
 from .safeguards.old_deletes import DirectoryStore
 from .safeguards.restore_detection import QUIET_S, RestoreDetector
@@ -57,8 +58,10 @@ from .state_db import StateDb
 DEBOUNCE_S = 0.2
 OPEN_FILE_DEBOUNCE_S = 10.0
 """How long a file that is open for writing must remain unchanged before it is merged."""
-SCAN_INTERVAL_RANGE_S, FALLBACK_SCAN_INTERVAL_S = (10.0, 300.0), 2.0
-"""The minimum and maximum interval between full scans, and the fixed interval used without inotify."""
+SCAN_INTERVAL_RANGE_S = 10.0, 300.0
+"""The minimum and maximum interval between full scans."""
+FALLBACK_SCAN_INTERVAL_S = 2.0
+"""The fixed interval between full scans without inotify."""
 SCAN_TIME_SHARE = 1 / 500
 """The fraction of time that an idle bridge spends on full scans, subject to `SCAN_INTERVAL_RANGE_S`."""
 RETRY_DELAY_RANGE_S = 1.0, 30.0
@@ -82,15 +85,16 @@ class DirectoryMirror:
         saved: SavedFiles,
         archive: Archive,
     ) -> None:
-        self._bridge, self._directory, self._state_db, self._reloader = bridge, directory, state_db, reloader
-        self._store = store = DirectoryStore(
-            bridge.node, bridge.keyspace, state_db, is_read_only=bridge.is_read_only
-        )
+        self._bridge = bridge
+        self._directory = directory
+        self._state_db = state_db
+        self._reloader = reloader
+        self._store = DirectoryStore(bridge.node, bridge.keyspace, state_db, is_read_only=bridge.is_read_only)
         self._large = LargeFiles(bridge, directory, state_db)
         self._merger = PathMerger(
             directory,
             state_db,
-            store,
+            self._store,
             bridge.name,
             bridge.id,
             self._keys_with_prefix,
@@ -100,18 +104,19 @@ class DirectoryMirror:
             is_receive_only=bridge.is_read_only,
             horizon_ms=self._horizon_ms,
         )
-        self._volumes, self._saved, self._archive = volumes, saved, archive
+        self._volumes = volumes
+        self._saved = saved
+        self._archive = archive
         self._restores = RestoreDetector(directory, state_db, bridge.log, self._recheck, self._horizon_ms)
-        self._scrubber = FileScrubber(
-            directory, state_db, store, None if bridge.is_read_only else Blobs(bridge.node, bridge.keyspace)
-        )
+        blobs = None if bridge.is_read_only else Blobs(bridge.node, bridge.keyspace)
+        self._scrubber = FileScrubber(directory, state_db, self._store, blobs)
         self._ignore_rules = IgnoreRules(directory.root)
         self._watcher = FileWatcher(directory, bridge.wake)
         self._root = RootMonitor(
             bridge, directory, state_db, volumes, self._ignore_rules, self._distrust_root
         )
         self._recent = RecentChanges()
-        self._databases = DatabaseReport(self._ignore_rules, state_db, store, bridge.log)
+        self._databases = DatabaseReport(self._ignore_rules, state_db, self._store, bridge.log)
         if "has_git_rules" not in state_db.meta:
             self._distrust_ignored(ignored_by_version_0_2(directory.root), state_db.records)
             state_db.set_meta("has_git_rules", True)
@@ -129,9 +134,12 @@ class DirectoryMirror:
         self._missed_by_inotify: set[bytes] = set()
         """Changed paths that a periodic scan has found, and that inotify has not reported so far."""
         self._retries: dict[bytes, tuple[str, float]] = {}
+        """For each blocked path, the reason that was last logged, and the delay before its next retry."""
 
     def run(self, bar: ProgressBar) -> None:
-        bridge, changes, responder = self._bridge, None, None
+        bridge = self._bridge
+        changes = None
+        responder = None
         while not bridge.is_stopped:
             with bridge.tolerating(OSError, sqlite3.OperationalError):
                 changes = changes or self._start_watch()
@@ -143,10 +151,8 @@ class DirectoryMirror:
                     next_s = self._process_due()
                 self._archive.step()
                 bridge.warn("history", self._archive.problem)
-                next_s = min(
-                    next_s,
-                    self._reloader.step(is_idle=not self._remote_changes and next_s > time.monotonic()),
-                )
+                is_idle = not self._remote_changes and next_s > time.monotonic()
+                next_s = min(next_s, self._reloader.step(is_idle=is_idle))
                 bridge.report(self._report)  # this fails while the daemon is down
                 bridge.log_state(
                     self._root.pause_reason
@@ -156,9 +162,8 @@ class DirectoryMirror:
                     done, remaining = self._large.progress()
                     bar.update(done, done + remaining)
                 is_changing = bridge.is_report_deferred or self._large.is_busy
-                bridge.wait(
-                    min(next_s - time.monotonic(), REPORT_INTERVAL_S if is_changing else REPORT_REFRESH_S)
-                )
+                report_interval_s = REPORT_INTERVAL_S if is_changing else REPORT_REFRESH_S
+                bridge.wait(min(next_s - time.monotonic(), report_interval_s))
 
     def _start_watch(self) -> Changes:
         bridge = self._bridge
@@ -198,9 +203,10 @@ class DirectoryMirror:
         if change.type == "resync":
             self._remote_changes.update(dict.fromkeys(self._state_db.records.copy()))
         elif is_safe_path(change.key) or change.key == HORIZON_KEY:
-            self._remote_changes[change.key] = (
-                "" if change.type == "delete" else change.version if change.value else None
-            )
+            if change.type == "delete":
+                self._remote_changes[change.key] = ""
+            else:
+                self._remote_changes[change.key] = change.version if change.value else None
 
     def _process_due(self) -> float:
         """Examine and merge the paths that are due. Return the monotonic time at which more work is due."""
@@ -302,12 +308,14 @@ class DirectoryMirror:
             self._bridge.log(f"{os.fsdecode(path)} is skipped: {reason}")
         delay_s = min(max(2 * delay_s, RETRY_DELAY_RANGE_S[0]), RETRY_DELAY_RANGE_S[1])
         self._retries[path] = reason if delay_s > RETRY_DELAY_RANGE_S[0] else "", delay_s
-        self._merger.blocked[path], self._due[path] = reason, time.monotonic() + delay_s
+        self._merger.blocked[path] = reason
+        self._due[path] = time.monotonic() + delay_s
 
     def _collect_changes(self) -> None:
         self._has_remounted()
         self._watcher.collect()
-        changed_paths, now_s = self._watcher.changed_paths, time.monotonic()
+        changed_paths = self._watcher.changed_paths
+        now_s = time.monotonic()
         is_scan_due = now_s >= self._next_scan_s
         if HORIZON_KEY in self._remote_changes:
             self._store.forgotten.refresh()
@@ -315,13 +323,17 @@ class DirectoryMirror:
             path, version = self._remote_changes.popitem()
             if path == HORIZON_KEY:
                 continue
-            (self._stored_keys.discard if version == "" else self._stored_keys.add)(path)
+            if version == "":
+                self._stored_keys.discard(path)
+            else:
+                self._stored_keys.add(path)
             self._databases.invalidate(path)
             if not version or version != self._state_db.get(path).context:
                 self._due[path] = now_s
         self._recheck(self._large.take_done())
         while changed_paths:
-            self._due[path := changed_paths.pop()] = now_s
+            path = changed_paths.pop()
+            self._due[path] = now_s
             self._missed_by_inotify.discard(path)
         if self._watcher.needs_full_scan:
             self._missed_by_inotify.clear()
@@ -390,11 +402,8 @@ class DirectoryMirror:
     def _next_scan_s(self) -> float:
         if self._watcher.needs_full_scan:
             return self._earliest_scan_s
-        return max(
-            self._earliest_scan_s,
-            self._last_scan_s
-            + (FALLBACK_SCAN_INTERVAL_S if self._watcher.inotify_error else self._scan_interval_s),
-        )
+        interval_s = FALLBACK_SCAN_INTERVAL_S if self._watcher.inotify_error else self._scan_interval_s
+        return max(self._earliest_scan_s, self._last_scan_s + interval_s)
 
     def _scan(self, now_s: float) -> None:
         """Scan the whole directory tree, and schedule every path that differs from its record.
@@ -402,7 +411,8 @@ class DirectoryMirror:
         Scans are spaced to take at most a fifth of the time, however often directories change.
         """
         unseen = {path for path, record in self._state_db.records.items() if record.signature != ()}
-        is_periodic, differing = not (self._watcher.needs_full_scan or self._watcher.inotify_error), []
+        is_periodic = not (self._watcher.needs_full_scan or self._watcher.inotify_error)
+        differing = []
         for count, (path, signature) in enumerate(self._watcher.walk(self._ignore_rules)):
             if count >= DIRECTORY_PATHS_MAX:
                 text = (
@@ -428,11 +438,10 @@ class DirectoryMirror:
                 f"{self._watcher.inotify_error}; scanning the directory every {FALLBACK_SCAN_INTERVAL_S:g} s"
             )
         self._last_scan_s = time.monotonic()
-        self._earliest_scan_s = self._last_scan_s + 4 * (self._last_scan_s - now_s)
-        self._scan_interval_s = min(
-            max(SCAN_INTERVAL_RANGE_S[0], (self._last_scan_s - now_s) / SCAN_TIME_SHARE),
-            SCAN_INTERVAL_RANGE_S[1],
-        )
+        duration_s = self._last_scan_s - now_s
+        self._earliest_scan_s = self._last_scan_s + 4 * duration_s
+        shortest_s, longest_s = SCAN_INTERVAL_RANGE_S
+        self._scan_interval_s = min(max(shortest_s, duration_s / SCAN_TIME_SHARE), longest_s)
 
     def _examine(self, path: bytes, now_s: float) -> StatSignature | None:
         """Return a path's stat signature, and restart its debounce timer if the signature has changed.
@@ -451,15 +460,13 @@ class DirectoryMirror:
             return None
         is_directory = stat.S_ISDIR(signature[0]) if signature else record.local.kind == DIRECTORY
         is_known = signature or record.local.kind != ABSENT  # otherwise the merge goes by the cluster's kind
-        if all(
-            self._ignore_rules.is_ignored(path, it) for it in ([is_directory] if is_known else [False, True])
-        ):
+        possible_kinds = [is_directory] if is_known else [False, True]
+        if all(self._ignore_rules.is_ignored(path, as_directory) for as_directory in possible_kinds):
             self._distrust_ignored(self._ignore_rules.is_ignored, [path])
             self._unschedule(path)
             return None
-        if record.local.kind != ABSENT and (
-            reason := find_obstacle(self._directory, self._state_db, path, signature)
-        ):
+        reason = self._find_obstacle(path, signature) if record.local.kind != ABSENT else ""
+        if reason:
             self._state_db.update([(path, record._replace(distrust=record.distrust or Distrust.INTERRUPTED))])
             self._unschedule(path)
             self._block(path, reason)
@@ -472,6 +479,25 @@ class DirectoryMirror:
             self._large.release(path)
             self._restores.observe(path, signature, now_s)
         return signature
+
+    def _find_obstacle(self, path: bytes, signature: StatSignature) -> str:
+        """Return a message if the directory at or above `path` was replaced by something unsupported.
+
+        Returns "" otherwise.
+        """
+        for directory in parents_of(path) if not signature else [path]:
+            if directory and self._state_db.get(directory).local.kind == DIRECTORY:
+                try:
+                    if self._directory.read(directory).kind != ABSENT:
+                        break
+                except UnreadContent:
+                    break
+                except OSError as error:
+                    return (
+                        f"the directory {display_path(directory)} was replaced ({error.strerror or error}); "
+                        "put a directory or a bind mount in its place"
+                    )
+        return ""
 
     def _unschedule(self, path: bytes) -> None:
         del self._due[path]
@@ -502,7 +528,8 @@ class DirectoryMirror:
         return [path for path in self._stored_keys if path.startswith(prefix)]
 
     def _report(self) -> dict[str, Any]:
-        state_db, watcher = self._state_db, self._watcher
+        state_db = self._state_db
+        watcher = self._watcher
         failed = {path: it for path, it in self._merger.blocked.items() if not self._large.is_advancing(path)}
         blocked = failed | watcher.unreadable
         bytes_done, bytes_remaining = self._large.progress()

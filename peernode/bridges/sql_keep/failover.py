@@ -67,8 +67,9 @@ IN_TRANSFER = -1
 EXPIRED = "the writer's lease has expired, because the writer lock was not renewed in time"
 LEASE_LOSS_WINDOW_S = 600.0
 """A lease that expires twice within this time is probably too short."""
-REPLACEMENTS_MAX, REPLACEMENTS_WINDOW_S = 5, 60.0
-"""A writer whose file is replaced this often within this time gives up, as its own command is the likely cause."""
+REPLACEMENTS_WINDOW_S = 60.0
+REPLACEMENTS_MAX = 5
+"""A writer whose file is replaced this often within the window gives up, as its own command is the likely cause."""
 
 
 def keep(
@@ -110,11 +111,8 @@ def check_preconditions(path: Path, command: list[str]) -> None:
         )
     with suppress(OSError):  # /proc/mounts exists only on Linux
         mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text(errors="replace").splitlines()]
-        _, kind = max(
-            reversed([it for it in mounts if path.is_relative_to(it[0])]),
-            key=lambda it: len(it[0]),
-            default=("", ""),
-        )
+        enclosing = [(mount_point, kind) for mount_point, kind in mounts if path.is_relative_to(mount_point)]
+        _, kind = max(reversed(enclosing), key=lambda mount: len(mount[0]), default=("", ""))
         if kind in NETWORK_FILE_SYSTEMS:
             raise invalid_error(
                 f"{path} is on a network file system ({kind}), where SQLite's WAL does not work",
@@ -138,11 +136,18 @@ class SqliteFailover:
         stop_timeout_s: float,
         bar: ProgressBar,
     ) -> None:
-        self._bridge, self._node, self._page_store = bridge, bridge.node, page_store
-        self._local, self._file, self._command = local, local.file, command
-        self._ttl_s, self._has_default_ttl = ttl_s or KEEP_TTL_MS_DEFAULT / 1000, ttl_s is None
-        self._lock, self._name = f"sql/{bridge.keyspace}", local.file.path.name
-        self._began_s, self._lock_attempt_s = time.monotonic(), -math.inf
+        self._bridge = bridge
+        self._node = bridge.node
+        self._page_store = page_store
+        self._local = local
+        self._file = local.file
+        self._command = command
+        self._ttl_s = ttl_s or KEEP_TTL_MS_DEFAULT / 1000
+        self._has_default_ttl = ttl_s is None
+        self._lock = f"sql/{bridge.keyspace}"
+        self._name = local.file.path.name
+        self._began_s = time.monotonic()
+        self._lock_attempt_s = -math.inf
         self._stop_timeout_s = stop_timeout_s
         self._held: tuple[str | None, float] = None, -math.inf
         """The version of the lock at the last refusal, and the time until which its lease lasts at least."""
@@ -155,7 +160,8 @@ class SqliteFailover:
         self._responder: SqlStatusResponder | None = None
         self._losses_s: deque[float] = deque(maxlen=100)
         self._replacements_s: deque[float] = deque(maxlen=REPLACEMENTS_MAX)
-        self._bar, self._role = bar, "copy"
+        self._bar = bar
+        self._role = "copy"
         self._busy_since_s: float | None = None
         self._stored_progress: tuple[float, dict[str, Any]] = -math.inf, {}
         """The time and content of a transfer's stored report. It changes seldom, as each change is replicated."""
@@ -295,7 +301,8 @@ class SqliteFailover:
 
         Each attempt asks the voters, whereas this node's replica shows a change without any traffic.
         """
-        self._lock_attempt_s, version = time.monotonic(), None
+        self._lock_attempt_s = time.monotonic()
+        version = None
         with suppress(PeernodeError):  # the attempt reports the cause
             item = self._node.get(self._lock, keyspace=LOCKS_KEYSPACE)
             version = item.version if item else None
@@ -315,7 +322,8 @@ class SqliteFailover:
 
     def _take_over(self, lease: Lease) -> None:
         process_tree = ProcessTree()
-        self._shipper = self._new_file = None
+        self._shipper = None
+        self._new_file = None
         try:
             with (
                 watchdog_for(process_tree) as watchdog,
@@ -418,7 +426,8 @@ class SqliteFailover:
 
         With `may_maintain`, also maintain the base image, for as long as that function returns True.
         """
-        self._node.timeout_s, timeout_s = max(POLL_S, self._ttl_s), self._node.timeout_s
+        timeout_s = self._node.timeout_s
+        self._node.timeout_s = max(POLL_S, self._ttl_s)
         is_done = False
         try:
             with self._bridge.tolerating(*TRANSIENT_ERRORS):
@@ -518,7 +527,8 @@ class SqliteFailover:
 
     def _publish_status(self, role: str) -> None:
         """Publish the report of this bridge, and answer `sql status`."""
-        self._busy_since_s, self._stored_progress = None, (-math.inf, {})
+        self._busy_since_s = None
+        self._stored_progress = (-math.inf, {})
         self._bar.finish()
         self._respond(lambda: self._report(role), lambda: self._current_report(role))
 
@@ -551,14 +561,18 @@ class SqliteFailover:
             if self._file.first_page:
                 self._file.refresh()
             is_read = not self._file.is_replaced
-        return self._report(role) | {"place": self._bridge.location} | ({} if is_read else {"total": None})
+        report = self._report(role) | {"place": self._bridge.location}
+        if not is_read:
+            report["total"] = None
+        return report
 
     def _report(self, role: str) -> dict[str, Any]:
-        checksums, problems = self._file.checksums, [*self._local.problems.values(), *self._lease_problem()]
-        fields = {
+        return {
             "role": role,
             "pages": self._file.page_count,
-            "total": checksums.total,
+            "total": self._file.checksums.total,
             "at_ms": self._local.at_ms,
+            "answers": True,
+            "problems": [*self._local.problems.values(), *self._lease_problem()],
+            "transfer": None,
         }
-        return fields | {"answers": True, "problems": problems, "transfer": None}

@@ -36,7 +36,8 @@ from .foreign_keys import AS_REPLICA, PostgresCascades
 from .postgres_session import MissingPrivilege, PostgresSession
 from .row_versions import UNKNOWN_MS, Key, Row, Value, rows_agree
 
-INTEGER_TYPES, FLOAT_TYPES = ("int2", "int4", "int8", "bool"), ("float4", "float8")
+INTEGER_TYPES = ("int2", "int4", "int8", "bool")
+FLOAT_TYPES = ("float4", "float8")
 KEY_TYPES = ("int2", "int4", "int8", "text", "varchar", "uuid", "bytea", "date")
 """The types allowed in a primary key: those in which each value has exactly one representation."""
 NON_ROW_SQLSTATES = ("08", "25", "40", "53", "55P03", "57", "58")
@@ -149,9 +150,8 @@ class PostgresBackend(Backend):
         schema-qualified.
         """
         watched = self._triggered_tables()
-        oid = next((it for it in watched if watched[it] == name and not synced_names), None) or self._find(
-            name
-        )
+        logged_oids = (oid for oid, logged in watched.items() if logged == name and not synced_names)
+        oid = next(logged_oids, None) or self._find(name)
         if oid is None:
             raise no_table_error(name)
         sql = self._lock_if_readable(oid, name)
@@ -166,9 +166,9 @@ class PostgresBackend(Backend):
             " WHERE attrelid = ? AND attnum > 0 AND NOT attisdropped AND attgenerated = '' ORDER BY attnum",
             oid,
         )
-        key = self._key_of(
-            oid, name, {it[0]: it[1] for it in column_rows}, {it[1] for it in column_rows if it[3]}
-        )
+        names = {number: column for number, column, *_ in column_rows}
+        not_null = {column for _, column, _, is_not_null, *_ in column_rows if is_not_null}
+        key = self._key_of(oid, name, names, not_null)
         defaults: Row = {}
         for _, column, type_name, _, default, is_identity in column_rows:
             if is_identity or "nextval(" in (default or ""):
@@ -182,8 +182,8 @@ class PostgresBackend(Backend):
                 )
             if default and CONSTANT.fullmatch(default):
                 defaults[column.lower()] = self.run(f"SELECT {as_value(f'({default})', type_name)}")[0][0]
-        columns = {it[1].lower(): quoted(it[1]) for it in column_rows}
-        types = {it[1].lower(): it[2] for it in column_rows}
+        columns = {column.lower(): quoted(column) for column in names.values()}
+        types = {column.lower(): type_name for _, column, type_name, *_ in column_rows}
         self._table_oids[sql] = oid
         self._has_rules |= self.run("SELECT relhasrules FROM pg_class WHERE oid = ?", oid)[0][0]
         synced = [it for it in map(self._find, synced_names) if it] or [oid, *watched]
@@ -216,7 +216,8 @@ class PostgresBackend(Backend):
         rows = self.run(f"SELECT oid::regclass::text, {OBSTACLES} FROM pg_class WHERE oid = ?", oid)
         if not rows or rows[0][0].isdigit():  # an older snapshot shows a dropped table under its number
             raise psycopg.errors.SerializationFailure(f"{name} was dropped or rebuilt just now; try again")
-        ((sql, has_children, lacks_privileges, has_policies),), user = rows, self._session.user
+        sql, has_children, lacks_privileges, has_policies = rows[0]
+        user = self._session.user
         if has_children:
             text = (
                 f"{name}: it is a view, or has partitions or child tables; "
@@ -246,8 +247,10 @@ class PostgresBackend(Backend):
 
         The triggers follow the renamed table, but the application uses whichever table now has the old name.
         """
-        recorded, now = self.state().get(f"table/{name}"), self._qualified(sql)
-        if recorded != now if recorded else not now.replace('"', "").lower().endswith(f".{name}"):
+        recorded = self.state().get(f"table/{name}")
+        now = self._qualified(sql)
+        has_same_name = recorded == now if recorded else now.replace('"', "").lower().endswith(f".{name}")
+        if not has_same_name:
             text = (
                 f"{name}: the table has been renamed to {now}; "
                 "start `sql sync` to sync the table that now has its name"
@@ -474,7 +477,8 @@ class PostgresBackend(Backend):
                 try:
                     yield
                 except psycopg.errors.LockNotAvailable as error:
-                    if not (is_locked := bool(error.diag.context)):  # a wait for a table has no context
+                    is_locked = bool(error.diag.context)  # a wait for a table has no context
+                    if not is_locked:
                         raise
                     raise IncompatibleRow(
                         "an open transaction has locked this row; commit or roll back that transaction"
@@ -525,13 +529,11 @@ class PostgresBackend(Backend):
     def parse_key(self, table: SyncedTable, text: str) -> Key:
         def part(column: str, written: str) -> Value:
             type_name = table.types[column]
-            return (
-                int(written)
-                if type_name in INTEGER_TYPES
-                else bytes.fromhex(written[2:])
-                if type_name == "bytea"
-                else written
-            )
+            if type_name in INTEGER_TYPES:
+                return int(written)
+            if type_name == "bytea":
+                return bytes.fromhex(written[2:])
+            return written
 
         try:
             return tuple(part(*it) for it in zip(table.key, json.loads(text), strict=True))

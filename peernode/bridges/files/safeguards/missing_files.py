@@ -7,31 +7,11 @@ import stat
 from itertools import islice
 from pathlib import Path
 
-from ..disk.directory_io import SyncedDirectory, UnreadContent
+from ..disk.directory_io import SyncedDirectory
 from ..disk.watcher import walk
 from ..ignore.rules import IGNORE_FILE, IgnoreRules
-from ..path_versions import ABSENT, DIRECTORY, StatSignature, display_path, parents_of
+from ..path_versions import ABSENT, DIRECTORY
 from ..state_db import StateDb
-
-
-def find_obstacle(synced: SyncedDirectory, state_db: StateDb, path: bytes, signature: StatSignature) -> str:
-    """Return a message if the directory at or above `path` was replaced by something unsupported.
-
-    Returns "" otherwise.
-    """
-    for directory in parents_of(path) if not signature else [path]:
-        if directory and state_db.get(directory).local.kind == DIRECTORY:
-            try:
-                if synced.read(directory).kind != ABSENT:
-                    break
-            except UnreadContent:
-                break
-            except OSError as error:
-                return (
-                    f"the directory {display_path(directory)} was replaced ({error.strerror or error}); "
-                    "put a directory or a bind mount in its place"
-                )
-    return ""
 
 
 def has_lost_all_files(
