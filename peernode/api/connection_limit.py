@@ -12,7 +12,6 @@ Nothing is limited until a port is full, or clients reach the file descriptors t
 from __future__ import annotations
 
 import os
-import resource
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
@@ -31,6 +30,7 @@ from ..limits import (
     OWNER_RESERVED,
     RESERVED_FDS,
 )
+from ..system.resource_limits import files_max
 
 CLOSE_CONNECTIONS_HINT = "make that client use fewer connections, stop it, or take its access away"
 RAISE_FILE_LIMIT_HINT = "raise the daemon's limit of open files (LimitNOFILE=, ulimit -n)"
@@ -298,10 +298,6 @@ def user_client(name: str) -> str:
 
 def host_client(host: str) -> str:
     return f"the host {host}"
-
-
-def files_max() -> int:
-    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
 def files_for_clients() -> int:

@@ -60,7 +60,7 @@ class ResponseCache(Generic[A]):
         Cleared whenever the core has handled inputs, because any input may rename a node.
         """
         self._bytes = 0
-        api.runtime.on_durable.append(self._invalidate)
+        api.runtime.disk.on_durable.append(self._invalidate)
         api.runtime.on_effects.append(lambda _: self._node_names.clear())
 
     def get(self, keyspace: str, key: bytes) -> A | None:

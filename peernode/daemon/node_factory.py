@@ -77,7 +77,7 @@ class ReadOnlyRuntime(Runtime):
         if isinstance(input_, Leave):
             self.stopped.set()
         elif callable(answer := getattr(input_, "ref", None)):
-            answer(replace(storage_full(self.disk.commit_error), hint=READ_ONLY_HINT))
+            answer(replace(storage_full(self.disk.health.commit_error), hint=READ_ONLY_HINT))
 
 
 async def wait_for_disk_space(
@@ -94,14 +94,14 @@ async def wait_for_disk_space(
     read_only.components.disk.state = DiskState(recent_error=why)
     async with trio.open_nursery() as nursery:
         runtime = serve_reads(read_only, nursery)
-        runtime.disk.on_start_failed(why)
+        runtime.disk.health.on_start_failed(why)
         while not (stop.is_set() or runtime.stopped.is_set()):
             with trio.move_on_after(FREE_SPACE_POLL_S):
                 await stop.wait()
             try:
                 node = startup.create_node()
             except StorageFull as full:
-                runtime.disk.on_start_failed(str(full))
+                runtime.disk.health.on_start_failed(str(full))
             else:
                 nursery.cancel_scope.cancel()
                 return node

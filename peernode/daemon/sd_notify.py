@@ -53,5 +53,5 @@ async def keep_notified(runtime: Runtime) -> None:
 def status_of(runtime: Runtime) -> str:
     states = Counter(["alive", *(member.state.value for member in runtime.node.members.values())])
     members = ", ".join(f"{count} {state}" for state, count in sorted(states.items()))
-    full = "; its disk is full" if runtime.measure_disk().full_reason else ""
+    full = "; its disk is full" if runtime.disk.measure().full_reason else ""
     return f"{runtime.node.config.name} at {runtime.node.record.address}; members: {members}{full}"

@@ -26,7 +26,7 @@ from peernode.protocol.types import NodeId
 from peernode.protocol.versions import WITNESS_SINCE
 
 from ..api.api import Api, DaemonState
-from ..api.connection_limit import files_max, files_reserved
+from ..api.connection_limit import files_reserved
 from ..api.diagnostics.metrics import NodeMetrics
 from ..api.diagnostics.transfers import answer_surveys
 from ..frontends.dns.config import DnsConfig
@@ -45,6 +45,7 @@ from ..runtime.fault_injection import FaultInjector
 from ..runtime.inbound import InboundHandler
 from ..runtime.integrity_checks import IntegrityChecker
 from ..runtime.known_peers import persist_known_peers
+from ..runtime.node_disk import WriteAccess
 from ..runtime.runtime import Runtime
 from ..runtime.time_and_random import Environment
 from ..store.committer import CommitOutcome, Committer
@@ -62,7 +63,7 @@ from .sd_notify import keep_notified, notify
 from .secret_start import resolve_seeds
 from .services import READ_ONLY_SERVICES, SERVICES, Service
 from .store_repair import report_recovery
-from .store_thread import apply_journal, start_thread
+from .store_thread import start_thread
 
 KILL_IS_SAFE = "Ctrl-C takes effect after that, and kill -9 loses no acknowledged write"
 
@@ -184,15 +185,9 @@ async def serve(
                 environment=environment,
                 log=log,
                 nursery=nursery,
+                write_access=WriteAccess(partial(setup.new_committer or start_thread, writer), checks),
+                faults=setup.faults,
             )
-            runtime.faults, runtime.integrity_checker = setup.faults, checks
-            checks.watch_for_damage(node.on_damage)
-            nursery.start_soon(checks.run)
-            runtime.committer = (setup.new_committer or start_thread)(
-                writer, runtime.on_commit_outcome, nursery
-            )
-            reader.on_slow_scans = runtime.committer.hurry_journal
-            checks.apply_journal = partial(apply_journal, runtime.committer, reader)
             start_tasks(runtime, setup, nursery, stop, on_ready)
             await runtime.stopped.wait()
             nursery.cancel_scope.cancel()
@@ -210,7 +205,7 @@ async def serve(
             notice_if_slow(f"the disk has yet to store the last commits; {KILL_IS_SAFE}"),
         ):
             if runtime is not None:
-                runtime.close()
+                runtime.disk.close()
         if any(file.size for file in writer.journal_files):
             hint = "keep the journal files together with the database: the next start needs them"
             log.warning("store.journal_kept", hint=hint)
@@ -225,19 +220,18 @@ def start_tasks(
 ) -> None:
     runtime.log.event("daemon.started", version=VERSION, address=setup.address)
     inbound = InboundHandler(runtime, serve_remote_client)
-    runtime.relay.streams_max = min(runtime.relay.streams_max, files_max() // 8)
     listener = PeerListener(
         inbound.accept_peer,
         inbound.accept_joiner,
-        runtime.bulk.accept,
-        runtime.relay.accept,
+        runtime.links.bulk.accept,
+        runtime.links.relay.accept,
         inbound.on_refused,
         runtime.log,
         files_reserved(),
     )
     nursery.start_soon(listener.serve, setup.listener)
     nursery.start_soon(runtime.tick_forever)
-    nursery.start_soon(runtime.read_loop.serve)
+    nursery.start_soon(runtime.links.read_loop.serve)
     answer_surveys(runtime)
     if setup.local is not None:
         api = open_api(runtime, setup, SERVICES)
@@ -329,7 +323,7 @@ async def wait_until_formed(runtime: Runtime) -> None:
             await formed.wait()
         if (error := runtime.node.claims.first_sync_error) is not None:
             failures = (
-                f"seed {seed}: {why}" for seed, why in sorted(runtime.dialer.unreachable_seeds.items())
+                f"seed {seed}: {why}" for seed, why in sorted(runtime.links.dialer.unreachable_seeds.items())
             )
             why = "; ".join((error.message, *seed_refusals(runtime), *failures))
             runtime.log.warning("node.not_ready", why=why, hint=error.hint)
@@ -339,7 +333,9 @@ async def wait_until_formed(runtime: Runtime) -> None:
 
 
 def seed_refusals(runtime: Runtime) -> list[str]:
-    return [f"the seed node at {seed} refuses: {why}" for seed, why in runtime.dialer.refusing_seeds.items()]
+    return [
+        f"the seed node at {seed} refuses: {why}" for seed, why in runtime.links.dialer.refusing_seeds.items()
+    ]
 
 
 async def wait_for_first_sync(runtime: Runtime, seeds: tuple[str, ...]) -> None:
@@ -350,7 +346,7 @@ async def wait_for_first_sync(runtime: Runtime, seeds: tuple[str, ...]) -> None:
             await runtime.first_sync.wait()
             return
         refusing = "; ".join(seed_refusals(runtime))
-        if runtime.links:
+        if runtime.links.by_id:
             why = (
                 "connected to a member, but the first sync is not complete: "
                 "this node has not yet received all of the cluster's data"

@@ -10,13 +10,10 @@ from contextlib import suppress
 
 import trio
 
-from ..limits import DISK_STUCK_S
 from ..store.committer import CommitOutcome, Committer, ThreadCommitter
-from ..store.reader import StoreReader
 from ..store.writer import StoreWriter
 
 WAKES_READ = 4096
-APPLIED_POLL_S = 0.02
 
 
 class StoreThread(ThreadCommitter):
@@ -69,15 +66,6 @@ class StoreThread(ThreadCommitter):
         finally:
             self._ours.close()
             self._theirs.close()
-
-
-async def apply_journal(committer: Committer, reader: StoreReader) -> None:
-    """Have the commits so far applied to the database, and wait for that unless the disk is full or stuck."""
-    segments = reader.journaled_segments()
-    committer.hurry_journal()
-    with trio.move_on_after(DISK_STUCK_S):
-        while segments := segments & reader.journaled_segments():  # noqa: ASYNC110 - too rare for a notification
-            await trio.sleep(APPLIED_POLL_S)
 
 
 def start_thread(

@@ -106,7 +106,7 @@ def call(
 
     A `kv.put` may only be added to `puts`, which the caller must submit.
     """
-    method = (METHODS if api.runtime.faults is None else METHODS_WITH_FAULTS).get(name)
+    method = (METHODS if api.runtime.links.faults is None else METHODS_WITH_FAULTS).get(name)
     if method is None:
         respond(
             RequestError(
@@ -151,7 +151,7 @@ def call(
     if name not in DATA_METHODS and is_administrative(name, needs):
         respond = audited(api, name, checked, sink, respond, is_owner=is_owner)
     if api.node.disk.state.refuses_values:
-        api.runtime.report_disk()  # space may have been freed since the last periodic check
+        api.runtime.disk.report()  # space may have been freed since the last periodic check
     if type(checked) is KvPut and puts.add(checked, respond):
         return
     puts.submit()

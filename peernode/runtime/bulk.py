@@ -35,7 +35,7 @@ NOT_OPENED = "the bulk connection was not established in time"
 
 
 class BulkOwner(Protocol):
-    """What bulk connections need from the `Runtime`."""
+    """What bulk connections need from `PeerLinks`."""
 
     keys: Ed25519Keys
     contexts: TlsContexts

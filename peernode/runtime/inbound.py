@@ -38,7 +38,9 @@ class InboundHandler:
     def on_refused(self, violation: ProtocolViolation, address: str) -> None:
         if isinstance(violation, HandshakeAborted):
             self._runtime.log.debug("peer.gone", address=address)
-            self._runtime.foreign_dials.record(address.rpartition(":")[0], is_explicit=violation.is_explicit)
+            self._runtime.links.foreign_dials.record(
+                address.rpartition(":")[0], is_explicit=violation.is_explicit
+            )
             return
         if violation.reason is CloseReason.SELF:  # normal if the node is one of its own seeds
             self._runtime.log.debug("peer.gone", address=address)
@@ -51,7 +53,7 @@ class InboundHandler:
     async def accept_peer(self, sock: trio.socket.SocketType) -> ServeConnection:
         """Authenticate a member or remote client, and return a function that serves its connection."""
         runtime, keys = self._runtime, self._runtime.keys
-        stream = TlsStream(sock, runtime.contexts.accept, server_side=True)
+        stream = TlsStream(sock, runtime.links.contexts.accept, server_side=True)
         try:
             await stream.do_handshake()
         except trio.BrokenResourceError as error:
@@ -65,7 +67,7 @@ class InboundHandler:
         peer = peer_of(stream, keys.cluster_id)
         if peer == keys.node_id:
             raise ProtocolViolation(CloseReason.SELF, "the peer has this node's id")
-        runtime.inject_faults(sock, peer, None)
+        runtime.links.inject_faults(sock, peer, None)
         # Check the version now: a peer backs off after a failed handshake, but redials at once after a closed link.
         check_format = runtime.node.root_store.collections.version_rejection_reason
         check_purges = partial(runtime.node.outdated_reason, peer, runtime.environment.now())
@@ -73,12 +75,12 @@ class InboundHandler:
             stream,
             keys,
             runtime.node.registry,
-            runtime.hello(),
+            runtime.links.hello(),
             peer,
             dialled=False,
             check_version=lambda version: check_format(version) or check_purges(version),
         )
-        return partial(runtime.run_link, stream, handshake, None, seed=False)
+        return partial(runtime.links.run_link, stream, handshake, None, seed=False)
 
     async def accept_joiner(self, sock: trio.socket.SocketType) -> None:
         """Let a joiner redeem its ticket. If this node has no valid ticket, reject it before the TLS handshake."""
@@ -86,7 +88,7 @@ class InboundHandler:
         if not runtime.node.may_have_live_ticket(runtime.environment.now()):
             await reject_plain_connection(sock, NO_TICKET_ALERT)
             raise ProtocolViolation(CloseReason.REFUSED_TICKET, "this member has no active ticket")
-        stream = TlsStream(sock, runtime.contexts.join, server_side=True)
+        stream = TlsStream(sock, runtime.links.contexts.join, server_side=True)
         await stream.do_handshake()
         config = runtime.node.config
         challenge = JoinChallenge(

@@ -4,18 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from peernode.protocol.inputs import (
-    ExpireCollection,
-    Increment,
-    SetExpiry,
-    WaitUntilDurable,
-    WriteKeys,
-    WriteMembers,
-)
 from peernode.protocol.types import Instant
-
-PLAIN_WRITES = frozenset((WriteKeys, WriteMembers, Increment, SetExpiry, ExpireCollection, WaitUntilDurable))
-"""The inputs that set no timer which matters before their commit has ended."""
 
 
 class InputBatch:

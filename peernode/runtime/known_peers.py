@@ -25,7 +25,7 @@ async def persist_known_peers(runtime: Runtime, data_dir: DataDir) -> None:
     saved = data_dir.known_peers()
     may_have_changed, current = trio.Event(), saved
     runtime.subscribe(MemberChanged, lambda _: may_have_changed.set())
-    runtime.on_durable.append(lambda _: may_have_changed.set() if current is None else None)
+    runtime.disk.on_durable.append(lambda _: may_have_changed.set() if current is None else None)
     while True:
         may_have_changed = trio.Event()
         current = runtime.node.known_peers

@@ -43,7 +43,7 @@ class HandshakeTimeout(DialError):
 
 
 class LinkOwner(Protocol):
-    """Prepares new connections, and receives the results of dials. Implemented by `Runtime`."""
+    """Prepares new connections, and receives the results of dials. Implemented by `PeerLinks`."""
 
     def inject_faults(
         self, sock: trio.socket.SocketType, peer: NodeId | None, dialled: str | None

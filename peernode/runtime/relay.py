@@ -30,18 +30,19 @@ from ..net.link import Link
 from ..net.listener import RELAY_PREFIX, ServeConnection
 from ..net.tls import TlsContexts, peer_of
 from ..net.tls_stream import TlsStream, limit_send_delay
+from ..system.resource_limits import files_max
 from .bulk import BulkTransport
 from .outbound import DIAL_ERRORS, LinkOwner
 
 
 class RelayOwner(LinkOwner, Protocol):
-    """What both roles in a relayed connection need from the `Runtime`."""
+    """What both roles in a relayed connection need from `PeerLinks`."""
 
     node: NodeQueries
     keys: Ed25519Keys
     contexts: TlsContexts
     log: Log
-    links: dict[LinkId, Link]
+    by_id: dict[LinkId, Link]
     bulk: BulkTransport
 
     @property
@@ -61,22 +62,22 @@ class RelayedStream:
 class Relay:
     """Copies bytes between members that cannot dial each other. `bytes_copied` counts both directions."""
 
-    def __init__(self, runtime: RelayOwner) -> None:
-        self._runtime = runtime
+    def __init__(self, owner: RelayOwner) -> None:
+        self._owner = owner
         self.streams: dict[tuple[tuple[LinkId, LinkId], bool], RelayedStream] = {}
         self._tokens: dict[bytes, RelayedStream] = {}
         self.bytes_copied = 0
-        self.streams_max = RELAYED_STREAMS_MAX
+        self._streams_max = min(RELAYED_STREAMS_MAX, files_max() // 8)
 
     def open(self, effect: OpenRelay) -> None:
         if (earlier := self.streams.pop((effect.links, effect.is_bulk), None)) is not None:
             earlier.scope.cancel()
-        if len(self.streams) >= self.streams_max:
-            self._runtime.log.repeated("relay.full", streams=str(len(self.streams)))
+        if len(self.streams) >= self._streams_max:
+            self._owner.log.repeated("relay.full", streams=str(len(self.streams)))
             return
         stream = self.streams[effect.links, effect.is_bulk] = RelayedStream(effect)
         self._tokens |= dict.fromkeys(effect.tokens, stream)
-        self._runtime.nursery.start_soon(self._run, stream)
+        self._owner.nursery.start_soon(self._run, stream)
 
     def on_link_down(self, link: LinkId) -> None:
         for stream in self.streams.values():
@@ -93,8 +94,8 @@ class Relay:
             return None
         limit_send_delay(sock)
         end = stream.effect.tokens.index(token)
-        if (link := self._runtime.links.get(stream.effect.links[end])) is not None:
-            self._runtime.inject_faults(sock, link.peer, None)
+        if (link := self._owner.by_id.get(stream.effect.links[end])) is not None:
+            self._owner.inject_faults(sock, link.peer, None)
         stream.sockets[end] = sock
         if all(stream.sockets):
             stream.is_complete.set()
@@ -134,39 +135,39 @@ class Relay:
             scope.cancel()
 
 
-async def join_relay(runtime: RelayOwner, effect: JoinRelay) -> None:
+async def join_relay(owner: RelayOwner, effect: JoinRelay) -> None:
     """Connect to a relay, authenticate the member at the other end, and serve the connection until it closes."""
     offer, sock, serve = effect.offer, None, None
     try:
         with trio.move_on_after(3 * HANDSHAKE_S):
-            on_socket = partial(runtime.inject_faults, peer=effect.relay, dialled=effect.address)
+            on_socket = partial(owner.inject_faults, peer=effect.relay, dialled=effect.address)
             sock = await connect(effect.address, HANDSHAKE_S, on_socket)
             await sock.send(RELAY_PREFIX + offer.token)
-            context = runtime.contexts.dial if offer.has_asked else runtime.contexts.accept
+            context = owner.contexts.dial if offer.has_asked else owner.contexts.accept
             stream = TlsStream(sock, context, server_side=not offer.has_asked)
             await stream.do_handshake()
-            if (peer := peer_of(stream, runtime.keys.cluster_id)) != offer.peer:
+            if (peer := peer_of(stream, owner.keys.cluster_id)) != offer.peer:
                 raise ProtocolViolation(CloseReason.WRONG_PEER, "another member answers through the relay")
             if offer.is_bulk:
-                serve = runtime.bulk.adopt(peer, stream)
+                serve = owner.bulk.adopt(peer, stream)
             else:
                 handshake = await perform_handshake(
                     stream,
-                    runtime.keys,
-                    runtime.node.registry,
-                    runtime.hello(),
+                    owner.keys,
+                    owner.node.registry,
+                    owner.hello(),
                     peer,
                     dialled=offer.has_asked,
                 )
                 handshake.established = replace(handshake.established, via=effect.relay)
                 dialled = effect.address if offer.has_asked else None
-                serve = partial(runtime.run_link, stream, handshake, dialled, seed=False)
+                serve = partial(owner.run_link, stream, handshake, dialled, seed=False)
     except (OSError, *DIAL_ERRORS) as error:
-        runtime.log.debug("dial.failed", address=effect.address, outcome="relayed", detail=str(error))
+        owner.log.debug("dial.failed", address=effect.address, outcome="relayed", detail=str(error))
     finally:
         if serve is None and sock is not None:
             sock.close()
     if serve is not None:
         await serve()
     elif not offer.is_bulk:
-        runtime.dispatch(RelayJoinFailed(NodeId(offer.peer)))
+        owner.dispatch(RelayJoinFailed(NodeId(offer.peer)))

@@ -9,6 +9,11 @@ import sys
 M_ARENA_MAX = -8
 
 
+def files_max() -> int:
+    """Return the number of files that this process may have open."""
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
 def raise_file_limit(count: int) -> None:
     """Raise the limit of open files to `count`, or as far as the system allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)

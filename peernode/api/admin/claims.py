@@ -88,7 +88,7 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
         if ahead:
             names = short_list(sorted(api.node.label_of(it) for it in ahead))
             cause = (
-                f", because {problem}" if (problem := api.runtime.measure_disk().unwritable_reason) else ""
+                f", because {problem}" if (problem := api.runtime.disk.measure().unwritable_reason) else ""
             )
             missing.append(
                 {"state": "behind", "reason": f"this node has not received all writes of {names}{cause}"}

@@ -15,7 +15,7 @@ from ..rpc_types import NoParams, Responder
 
 
 def reload(api: Api, _: NoParams, respond: Responder[dict[str, object]]) -> None:
-    faults = api.runtime.faults
+    faults = api.runtime.links.faults
     assert faults is not None
     try:
         faults.reload()

@@ -175,7 +175,7 @@ async def is_other_cluster(api: Api, address: str) -> bool:
     with trio.move_on_after(SEED_PROBE_S):
         try:
             with await connect(address) as sock:
-                await TlsStream(sock, api.runtime.contexts.dial).do_handshake()
+                await TlsStream(sock, api.runtime.links.contexts.dial).do_handshake()
         except (DialError, *STREAM_ERRORS) as error:
             return identify_foreign_listener(error.__cause__ or error) == OTHER_CLUSTER
     return False

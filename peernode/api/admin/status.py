@@ -24,7 +24,7 @@ from .key_counts import user_key_count
 
 def info(api: Api, _: NoParams, respond: Responder[Info]) -> None:
     protocol = [api.node.config.protocol_min, api.node.config.protocol_max]
-    methods = METHOD_TABLE.keys() - (TEST_ONLY_METHODS if api.runtime.faults is None else ())
+    methods = METHOD_TABLE.keys() - (TEST_ONLY_METHODS if api.runtime.links.faults is None else ())
     respond(
         {
             "version": VERSION,
@@ -37,7 +37,7 @@ def info(api: Api, _: NoParams, respond: Responder[Info]) -> None:
 
 def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
     node = api.node
-    disk_bytes, used_bytes = api.runtime.store_bytes()
+    disk_bytes, used_bytes = api.runtime.disk.store_bytes()
     replicas = complete_replicas(api)
     states = Counter(member.state.value for member in node.members.values())
     states[MemberState.ALIVE.value] += 1
@@ -74,18 +74,18 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
             "uptime_ms": api.uptime_ms,
             "socket": api.shared.socket,
             "data_dir": api.shared.data_dir,
-            "links": len(api.runtime.links),
-            "received_bytes": api.runtime.traffic.received,
-            "sent_bytes": api.runtime.traffic.sent,
+            "links": len(api.runtime.links.by_id),
+            "received_bytes": api.runtime.links.traffic.received,
+            "sent_bytes": api.runtime.links.traffic.sent,
             "clock": clock_view(api),
-            "store": "full" if api.runtime.measure_disk().full_reason else "ok",
-            "sync_ms": round(api.runtime.disk.sync_s * 1000, 3),
+            "store": "full" if api.runtime.disk.measure().full_reason else "ok",
+            "sync_ms": round(api.runtime.disk.health.sync_s * 1000, 3),
             "disk_bytes": disk_bytes,
             "used_bytes": used_bytes,
             "memory_bytes": resident_bytes(),
             "memory_target_bytes": api.runtime.memory.target_bytes,
             "refused": {fault.value: count for fault, count in node.close_counts.items()},
-            "refusing_seeds": api.runtime.dialer.refusing_seeds,
+            "refusing_seeds": api.runtime.links.dialer.refusing_seeds,
             "completeness": api.store.queries.completeness.name.lower(),
             "first_sync": waiting.message if (waiting := api.node.claims.first_sync_error) else "",
         }
@@ -99,7 +99,7 @@ def store_info(api: Api, _: NoParams, respond: Responder[StoreInfo]) -> None:
             "name": api.node.config.name,
             "cluster_id": api.runtime.keys.cluster_id.hex(),
             "keys": api.store.queries.content.keys,
-            "disk_bytes": api.runtime.store_bytes()[0],
+            "disk_bytes": api.runtime.disk.store_bytes()[0],
             "collection_rows": api.store.queries.collections.has_rows,
             "has_blobs": api.runtime.blobs.progress().blobs > 0,
             "has_users": bool(api.node.users.users(limit=1)),

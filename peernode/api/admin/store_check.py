@@ -78,10 +78,10 @@ def check_replica(api: Api, params: StoreCheck, respond: Responder[EmptyResponse
 
 
 def check_database(api: Api, params: StoreCheck, on_finding: Callable[[IntegrityResult], None]) -> None:
-    if api.runtime.integrity_checker is None:
+    if api.runtime.disk.integrity_checker is None:
         on_finding(0)  # checks do not run on a full disk, and must not block a backup then
     else:
-        api.runtime.integrity_checker.request(on_finding, force=params.fresh)
+        api.runtime.disk.integrity_checker.request(on_finding, force=params.fresh)
 
 
 def listing_error(api: Api, finding: IntegrityResult, listing: str) -> RequestError | None:
@@ -100,7 +100,7 @@ def listing_error(api: Api, finding: IntegrityResult, listing: str) -> RequestEr
     if any(keyspace in (SYSTEM_KEYSPACE, MEMBERS_KEYSPACE) for keyspace, _ in api.store.queries.lost_keys):
         reason = "rows are damaged on the member that the node copied"
         return incomplete_listing_error(listing, reason, "`peernode health` shows details")
-    if divergent and api.runtime.integrity_checker is not None:  # a full disk prevents the repair
+    if divergent and api.runtime.disk.integrity_checker is not None:  # a full disk prevents the repair
         reason = f"the node's entries differ from those of {divergent[0]}"
         return incomplete_listing_error(listing, reason, "the two nodes are repairing the difference")
     return None
@@ -117,7 +117,7 @@ def seen(api: Api, _: NoParams, respond: Responder[StoreSeenResponse]) -> None:
     """Acknowledge the current reports of lost or corrupt data, which removes them from `node.health`."""
     problems = store_problems(api)
     api.runtime.losses.acknowledge()
-    api.runtime.report_disk()
+    api.runtime.disk.report()
     api.dispatch(AcknowledgeDamage(lambda _: respond({"seen": problems})))
 
 

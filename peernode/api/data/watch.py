@@ -220,7 +220,7 @@ def watch(api: Api, params: KvWatch, respond: Responder[WatchResponse], sink: No
         return
     corrupt_keys = [
         key
-        for keyspace_id, key in api.runtime.corrupt_keys | api.store.queries.lost_keys
+        for keyspace_id, key in api.runtime.disk.corrupt_keys | api.store.queries.lost_keys
         if keyspace_id == resolved.id and key.startswith(params.prefix)
     ]
     if corrupt_keys and cursor is None and not params.changes_only:

@@ -50,11 +50,11 @@ def advisory_findings(api: Api) -> Iterator[NodeFinding]:
     yield from check_ignored_profile(api)
     yield from check_memory(api)
     # Only a warning: unauthenticated connections must not be able to make a working cluster unhealthy.
-    dials = api.runtime.foreign_dials
+    dials = api.runtime.links.foreign_dials
     if not dials.is_alone() and (text := dials.describe()):
         yield warning("members", f"{api.node.config.name} second cluster", text, dials.remedy)
     # Only a warning: a witness may deliberately be on a slow link.
-    for node, reason in api.runtime.degraded_paths().items():
+    for node, reason in api.runtime.links.degraded_paths().items():
         name, member = api.node.label_of(node), api.node.members.get(node)
         if not (api.node.record.network or (member and member.record.network)):  # a profile expects that
             text = f"the network connection to {name} is poor: {reason}"

@@ -98,7 +98,7 @@ class ProbeRunner:
         return report
 
     async def _probe_dial(self, member: Member, report: ProbeReport) -> None:
-        reason = await self._api.runtime.dialer.unreachable_reason(
+        reason = await self._api.runtime.links.dialer.unreachable_reason(
             member.record.address, member.node, DOCTOR_PROBE_S / 2
         )
         report["dials"][node_text(member.node)] = reason
@@ -252,6 +252,6 @@ def check_replication(api: Api) -> Iterator[NodeFinding]:
     for name in sorted({api.node.label_of(node) for node in api.store.queries.deferred_authors}):
         text = f"writes from {name} are deferred because their timestamps are in the future"
         yield problem("clock", f"{name} ahead", text, f"check the clock of {name} with `date`")
-    for address, reason in api.runtime.dialer.refusing_seeds.items():
+    for address, reason in api.runtime.links.dialer.refusing_seeds.items():
         text = f"the seed {address} refuses this node: {reason}"
         yield warning("ports", f"{own_name} {address}", text, "remove this address from --seed")

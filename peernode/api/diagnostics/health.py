@@ -136,12 +136,12 @@ def check_client_memory(api: Api) -> Iterator[NodeFinding]:
 
 def check_completeness(api: Api) -> Iterator[NodeFinding]:
     """Report the stores of this node, and the root stores of other members, that are not current."""
-    api.runtime.report_disk()  # space may have been freed a moment ago
+    api.runtime.disk.report()  # space may have been freed a moment ago
     claims, own_name = api.node.claims, api.node.config.name
     for text in claims.unready_reasons():
         yield problem("sync", own_name, text)
     # `check_disk` reports these with their remedies.
-    if not (store_problems(api) or api.runtime.measure_disk().full_reason):
+    if not (store_problems(api) or api.runtime.disk.measure().full_reason):
         for text in claims.own_problems():
             yield problem("sync", f"{own_name} {text}", text, "wait, and see: peernode sync status")
     for node, text in claims.member_problems().items():
@@ -151,7 +151,7 @@ def check_completeness(api: Api) -> Iterator[NodeFinding]:
 
 def check_second_cluster(api: Api) -> Iterator[NodeFinding]:
     """Report that another cluster dials a node without peers. For other nodes this is only an advisory."""
-    dials = api.runtime.foreign_dials
+    dials = api.runtime.links.foreign_dials
     if dials.is_alone() and (text := dials.describe()):
         yield problem("members", f"{api.node.config.name} second cluster", f"{text}; {dials.remedy}")
 
@@ -160,7 +160,7 @@ def check_foreign_seeds(api: Api) -> Iterator[NodeFinding]:
     """Report the seeds of a forming node that belong to another cluster, which usually means another secret."""
     if not api.node.record.forming:
         return
-    refusals = api.runtime.dialer.refusing_seeds
+    refusals = api.runtime.links.dialer.refusing_seeds
     if seeds := ", ".join(sorted(it for it, why in refusals.items() if why.startswith(OTHER_CLUSTER))):
         yield problem("members", seeds, f"another cluster is listening at {seeds}; {SAME_SECRET_REMEDY}")
 
@@ -194,7 +194,7 @@ def check_members(api: Api) -> Iterator[NodeFinding]:
         yield problem("members", f"{name} version", OUTDATED.format(name=name))
     members = api.node.members.values()
     unavailable = [it for it in members if it.state in REMEDY_BY_STATE and it.node not in outdated]
-    poor_links = api.runtime.degraded_paths() if unavailable else {}
+    poor_links = api.runtime.links.degraded_paths() if unavailable else {}
     names = live_names(api)
     for member in unavailable:
         name, link_problem = member.record.name, poor_links.get(member.node)
@@ -237,7 +237,7 @@ def check_voters(api: Api) -> Iterator[NodeFinding]:
     """
     nodes = {voter.node for keyspace in api.node.keyspaces() for voter in api.node.voters(keyspace.id)}
     nodes.update(member.node for member in api.node.members.values() if member.record.witness)
-    for node in sorted(nodes - {api.node.node_id} if api.runtime.measure_disk().full_reason else nodes):
+    for node in sorted(nodes - {api.node.node_id} if api.runtime.disk.measure().full_reason else nodes):
         if reason := cannot_vote_reason(api, node):
             name = api.node.label_of(node)
             yield problem(
@@ -247,12 +247,12 @@ def check_voters(api: Api) -> Iterator[NodeFinding]:
 
 def check_disk(api: Api) -> Iterator[NodeFinding]:
     own_name = api.node.config.name
-    if reason := api.runtime.measure_disk().full_reason:
+    if reason := api.runtime.disk.measure().full_reason:
         yield full_disk_finding(
             api, f"the database cannot accept writes, or accepts only small ones: {reason}"
         )
-    if api.runtime.disk.is_slow:
-        yield slow_disk_finding(api, api.runtime.disk.sync_s)
+    if api.runtime.disk.health.is_slow:
+        yield slow_disk_finding(api, api.runtime.disk.health.sync_s)
     size, readers = pinning_readers(api.runtime.data_dir.database)
     if readers:
         text = (
@@ -278,7 +278,7 @@ def full_disk_finding(api: Api, text: str) -> NodeFinding:
         total, _, free = shutil.disk_usage(api.runtime.data_dir.path)
         usage = (
             f" ({free >> 20} of {total >> 20} MiB are free, "
-            f"the database uses {api.runtime.store_bytes()[0] >> 20} MiB)"
+            f"the database uses {api.runtime.disk.store_bytes()[0] >> 20} MiB)"
         )
     remedy = (
         f"free space on the disk of {api.shared.data_dir}{usage} or raise its quota; "

@@ -58,8 +58,8 @@ class NodeMetrics:
         self.durations: defaultdict[str, DurationHistogram] = defaultdict(DurationHistogram)
         self.commits = DurationHistogram()
         self.member_changes: Counter[str] = Counter()
-        self._disk = runtime.disk
-        runtime.on_durable.append(self._on_durable)
+        self._disk = runtime.disk.health
+        runtime.disk.on_durable.append(self._on_durable)
         runtime.subscribe(MemberChanged, lambda change: self.member_changes.update([change.state]))
 
     def timed(self, method: str, respond: Responder[Any]) -> Responder[Any]:

@@ -76,7 +76,7 @@ def survey_peers(
 
     async def ask(node: NodeId) -> None:
         with suppress(BulkError, *DECODE_ERRORS):  # the missing report is shown as such
-            response = await api.runtime.bulk.request(node, REQUEST_KIND, body)
+            response = await api.runtime.links.bulk.request(node, REQUEST_KIND, body)
             reports[node] = msgspec.msgpack.decode(response, type=TransferReport)
 
     async def ask_all() -> None:
@@ -95,7 +95,7 @@ def survey_peers(
 
 
 def answer_surveys(runtime: Runtime) -> None:
-    runtime.bulk.serve(REQUEST_KIND, partial(_answer, runtime))
+    runtime.links.bulk.serve(REQUEST_KIND, partial(_answer, runtime))
 
 
 async def _answer(runtime: Runtime, _: NodeId, body: bytes) -> bytes:

@@ -42,7 +42,7 @@ def count_available_voters(api: Api, keyspace: int) -> int:
 def cannot_vote_reason(api: Api, node: NodeId) -> str:
     """Return a live node's self-reported reason for being unable to vote, or an empty string if none."""
     if node == api.node.node_id:
-        return api.runtime.measure_disk().unwritable_reason or (
+        return api.runtime.disk.measure().unwritable_reason or (
             UNREADY if api.node.record.cannot_vote == UNREADY else ""
         )
     member = api.node.members.get(node)
@@ -57,11 +57,11 @@ async def publish_status(api: Api) -> None:
     """Keep the condition of the disk and the ability to vote up to date in the member record, until cancelled."""
     ready_s = trio.current_time()
     while True:
-        api.runtime.report_disk()
+        api.runtime.disk.report()
         await sleep_aligned(VOTING_CHECK_S)
         if not api.node.is_unready_voter:
             ready_s = trio.current_time()
         is_unready = trio.current_time() > ready_s + VOTER_UNREADY_S
-        reason = api.runtime.measure_disk().unwritable_reason or (UNREADY if is_unready else "")
+        reason = api.runtime.disk.measure().unwritable_reason or (UNREADY if is_unready else "")
         if reason != api.node.record.cannot_vote:
             api.dispatch(SetVotingStatus(reason))

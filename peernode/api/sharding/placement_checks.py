@@ -136,7 +136,7 @@ def check_shadowed_keys(api: Api, definition: KeyspaceDefinition) -> Iterator[No
 
 def check_disk_size(api: Api) -> Iterator[NodeFinding]:
     """Report if the replicas that this node has yet to receive will probably not fit on its disk."""
-    total_bytes, used_bytes = api.runtime.store_bytes()
+    total_bytes, used_bytes = api.runtime.disk.store_bytes()
     needed = round(used_bytes * expected_growth(api)) - (total_bytes - used_bytes)
     with suppress(OSError):  # the key file check reports a missing data directory
         if needed > (free := shutil.disk_usage(api.runtime.data_dir.path).free):

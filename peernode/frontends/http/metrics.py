@@ -101,7 +101,7 @@ def node_metrics(api: Api, status: Status, *, is_healthy: bool) -> Iterator[Metr
     )
     yield counter("received_bytes", "Bytes received from other nodes.", status["received_bytes"])
     yield counter("sent_bytes", "Bytes sent to other nodes.", status["sent_bytes"])
-    relay = api.runtime.relay
+    relay = api.runtime.links.relay
     yield gauge(
         "relay_streams", "Connections that this node relays between other members.", len(relay.streams)
     )

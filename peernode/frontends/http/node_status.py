@@ -41,8 +41,8 @@ async def readyz(api: Api, request: HttpRequest) -> HttpResponse:
     errors += filter(None, [api.store.queries.new_origin_error])
     reasons = [f"{error.message}; {error.hint}" for error in errors] + api.node.claims.unready_reasons()
     if "reads" in request.query:
-        reasons += node.claims.unreadable_reasons(has_started=api.runtime.committer is not None)
-    elif full_reason := api.runtime.measure_disk().full_reason:
+        reasons += node.claims.unreadable_reasons(has_started=api.runtime.disk.committer is not None)
+    elif full_reason := api.runtime.disk.measure().full_reason:
         reasons.append(f"the database cannot accept writes, or accepts only small ones: {full_reason}")
     reasons += ["this node is leaving the cluster"] if node.is_leaving else []
     return not_ready(reasons) if reasons else LIVE

@@ -230,7 +230,7 @@ class RedisConnection:
         """Return whether an incremental command must wait for its writes. A small disk takes only small commits."""
         runtime = self._context.api.runtime
         return self._context.needs_commit and (
-            runtime.staged_bytes > INCREMENTAL_STAGED_BYTES_MAX or runtime.measure_disk().needs_reserve
+            runtime.staged_bytes > INCREMENTAL_STAGED_BYTES_MAX or runtime.disk.measure().needs_reserve
         )
 
     def _schedule_next_slice(self) -> None:

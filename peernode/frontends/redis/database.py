@@ -436,7 +436,7 @@ class RedisDatabase:
         context, keyspace = self.context, self.id
         if (error := self.queries.filling_error) is not None:
             raise to_command_error(error)
-        if context.api.runtime.store_bytes()[1] > EXACT_COUNT_BYTES_MAX:
+        if context.api.runtime.disk.store_bytes()[1] > EXACT_COUNT_BYTES_MAX:
             context.needs_commit |= self.queries.has_staged
             return self.queries.size_of(keyspace)
         staged = [entry.key for entry in self.queries.staged_in(keyspace)]

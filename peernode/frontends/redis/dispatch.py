@@ -195,7 +195,7 @@ class CommandDispatcher:
         session = self._session
         if not command.writes or any(word in command.name for word in REMOVAL_WORDS):
             return False
-        session.context.api.runtime.report_disk()
+        session.context.api.runtime.disk.report()
         return self._disk.state.refuses_values and not (
             session.locks and session.locks.has_lock(arguments[1:2])
         )

@@ -39,7 +39,6 @@ class BlobOwner(Protocol):
 
     node: NodeQueries
     keys: Ed25519Keys
-    bulk: BulkTransport
     data_dir: DataDir
     environment: Environment
     log: Log
@@ -53,7 +52,8 @@ class BlobOwner(Protocol):
 class BlobContext:
     """Gives each part of the blob service access to the shared state and to other members."""
 
-    def __init__(self, owner: BlobOwner) -> None:
+    def __init__(self, owner: BlobOwner, bulk: BulkTransport) -> None:
+        self._bulk = bulk
         self.owner, self.rules, self.catalog = owner, owner.node.blobs, owner.node.blobs.catalog
         self.disk = ChunkDisk(ChunkFiles(owner.data_dir.path), owner.environment, owner.log)
         self.holds = ChunkHolds(self.disk.files.root)
@@ -81,9 +81,7 @@ class BlobContext:
     def sources(self) -> list[NodeId]:
         """Return the linked members that may have chunks."""
         return [
-            node
-            for node in self.owner.bulk.peers()
-            if not (self.rules.is_witness(node) or self._is_silent(node))
+            node for node in self._bulk.peers() if not (self.rules.is_witness(node) or self._is_silent(node))
         ]
 
     def serve(
@@ -99,7 +97,7 @@ class BlobContext:
             except BlobError as error:
                 raise BulkError(str(error)) from error
 
-        self.owner.bulk.serve(request_type.kind, handle, is_large=is_large)
+        self._bulk.serve(request_type.kind, handle, is_large=is_large)
 
     async def ask(self, peer: NodeId, request: BlobRequest) -> bytes:
         """Send a request to a linked member, and return the response. Raises `BulkError`.
@@ -109,7 +107,7 @@ class BlobContext:
         with trio.CancelScope() as scope:
             self._requests[scope] = peer
             try:
-                return await self.owner.bulk.request(peer, request.kind, msgspec.msgpack.encode(request))
+                return await self._bulk.request(peer, request.kind, msgspec.msgpack.encode(request))
             finally:
                 del self._requests[scope]
         raise BulkError("the member does not respond")

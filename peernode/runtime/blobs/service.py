@@ -21,6 +21,7 @@ from ...limits import BLOB_WAITS_MAX
 from ...store.blob_references import read_referrer, read_referrers
 from ...store.chunk_holds import HOLD_ALL
 from ...store.reader import StoreReader
+from ..bulk import BulkTransport
 from .auditor import Auditor
 from .collector import Collector
 from .context import BlobContext, BlobOwner
@@ -37,8 +38,8 @@ FOREIGN_CHUNK = RequestError("invalid", "the blob has no chunk with this hash", 
 class BlobService:
     """Keeps the catalog in step with the database, and serves reads. Methods raise `BlobError`."""
 
-    def __init__(self, owner: BlobOwner, reader: StoreReader) -> None:
-        self._context = context = BlobContext(owner)
+    def __init__(self, owner: BlobOwner, bulk: BulkTransport, reader: StoreReader) -> None:
+        self._context = context = BlobContext(owner, bulk)
         self._reader, self._catalog, self._disk = reader, context.catalog, context.disk
         self._is_witness = owner.node.config.is_witness
         self._fetcher = Fetcher(context)

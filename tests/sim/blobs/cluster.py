@@ -48,7 +48,7 @@ def ref_of(pieces: Sequence[bytes]) -> BlobRef:
 @contextmanager
 def stalled_disk(host: Host) -> Iterator[None]:
     """Delay a host's database commits until the block ends."""
-    committer, stages = host.runtime.committer, list[Stage]()
+    committer, stages = host.runtime.disk.committer, list[Stage]()
     assert committer is not None
     with patch.object(committer, "submit", stages.append):
         yield

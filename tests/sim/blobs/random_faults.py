@@ -78,7 +78,7 @@ class Run:
                 self._cluster.network.heal()
 
     def _attach(self, host: Host, nursery: trio.Nursery) -> None:
-        host.runtime.on_durable.append(self._on_durable)
+        host.runtime.disk.on_durable.append(self._on_durable)
         self._clients[host] = trio.CancelScope()
         nursery.start_soon(self._write, host, self._clients[host])
 

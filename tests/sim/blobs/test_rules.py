@@ -46,7 +46,7 @@ async def relay(cluster):
     a, b, c = await cluster.start("abc")
     assert not a.runtime.blobs.is_in_use
     cluster.network.cut(a.ip, c.ip)
-    await cluster.until(lambda: len(c.runtime.bulk.peers()) == 1, "the link to close")
+    await cluster.until(lambda: len(c.runtime.links.bulk.peers()) == 1, "the link to close")
     await cluster.write(a)
     assert await cluster.until_held(b, c) < 2
     before = c.runtime.blobs.counters.bytes_received

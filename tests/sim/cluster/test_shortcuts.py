@@ -14,7 +14,7 @@ from peernode.protocol.inputs import Increment, Input, SetExpiry, Tick, WriteKey
 from peernode.protocol.keyspaces.definitions import DEFAULT_ID, MEMBERS_KEYSPACE
 from peernode.protocol.kv.counters import sums
 from peernode.protocol.outcomes import CountResult
-from peernode.runtime.input_batch import PLAIN_WRITES
+from peernode.runtime.runtime import PLAIN_WRITES
 
 from ...unit.collections.rig import FULL_KEY, Site, add, expire, overwrite, remove
 from ...unit.fixtures.node import effects_of

@@ -125,7 +125,7 @@ class Deployment:
 
     async def wait_for_one_cluster(self) -> float:
         def is_linked(host):
-            return host.is_ready and len(host.runtime.links) == len(self.hosts) - 1
+            return host.is_ready and len(host.runtime.links.by_id) == len(self.hosts) - 1
 
         return await self.simulation.until(lambda: all(map(is_linked, self.hosts)), "one cluster")
 

@@ -9,7 +9,7 @@ from peernode.protocol.commit import coordinator
 from peernode.protocol.inputs import Durable
 from peernode.protocol.keyspaces.index import Keyspaces
 from peernode.protocol.replica.messages import as_heads
-from peernode.runtime.runtime import Runtime
+from peernode.runtime.node_disk import NodeDisk
 from peernode.store.committer import StoreFailed
 
 from ..commit import mutants as commit_mutants
@@ -52,11 +52,11 @@ def ignores_failed_sync(patch):
 
     def on_commit_outcome(original, self, outcome):
         if isinstance(outcome, StoreFailed):
-            self.dispatch(Durable(self.core._after_commit.staged))
+            self._owner.dispatch(Durable(self._owner.core._after_commit.staged))
         else:
             original(self, outcome)
 
-    wrap(patch, Runtime, "on_commit_outcome", on_commit_outcome)
+    wrap(patch, NodeDisk, "on_commit_outcome", on_commit_outcome)
 
 
 @caught_by(history(1), r"\w+: \d+ operations can be put in an order")

@@ -292,7 +292,7 @@ class Host:
         committer = InlineCommitter(writer, deliver, self, self.environment.random())
         nursery.start_soon(committer.run)
         if self.secret is not None:
-            self._runtime, self._has_runtime = deliver.__self__, True
+            self._runtime, self._has_runtime = deliver.__self__._owner, True
         return committer
 
     def _on_ready(self, runtime: Runtime, _: NodeId | None) -> None:

@@ -20,7 +20,7 @@ async def reverse(_, body):
 
 async def request(sender, receiver, kind, body=b""):
     HOST.set(sender.ip)
-    return await sender.runtime.bulk.request(receiver.runtime.keys.node_id, kind, body)
+    return await sender.runtime.links.bulk.request(receiver.runtime.keys.node_id, kind, body)
 
 
 async def large_bodies(simulation, a, b):
@@ -51,7 +51,7 @@ async def many_cancelled_requests(_, a, b):
         running.remove(body)
         return body
 
-    b.runtime.bulk.serve("read", read_slowly, is_large=True)
+    b.runtime.links.bulk.serve("read", read_slowly, is_large=True)
     with trio.move_on_after(1):
         async with trio.open_nursery() as nursery:
             for _ in range(3 * BULK_REQUESTS_MAX):
@@ -61,7 +61,7 @@ async def many_cancelled_requests(_, a, b):
 
 
 async def no_response(_, a, b):
-    b.runtime.bulk.serve("wait", lambda *_: trio.Event().wait())
+    b.runtime.links.bulk.serve("wait", lambda *_: trio.Event().wait())
     with trio.fail_after(BULK_IDLE_S + 1), pytest.raises(BulkError):
         await request(a, b, "wait")
 
@@ -85,7 +85,7 @@ def test_requests_work_during_and_after(scenario, requester, tmp_path):
         await a.start()
         await b.start(await a.ticket(uses=1))
         for host in (a, b):
-            host.runtime.bulk.serve("reverse", reverse)
+            host.runtime.links.bulk.serve("reverse", reverse)
         hosts = (a, b) if requester == "founder" else (b, a)
         await scenario(simulation, *hosts)
         assert await request(*hosts, "reverse", b"xy") == b"yx"

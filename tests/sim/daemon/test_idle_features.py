@@ -217,7 +217,7 @@ def test_lock_renewal_takes_two_syncs(tmp_path: Path) -> None:
         fence = (await call(hosts[0], lock.acquire, lock.LockAcquire(b"job"), client))["fence"]
         await trio.sleep(1)
         for host in hosts:
-            host.runtime.on_durable.append(lambda *_, name=host.name: syncs.update([name]))
+            host.runtime.disk.on_durable.append(lambda *_, name=host.name: syncs.update([name]))
         for _ in range(renewals):
             await call(hosts[0], lock.renew, lock.LockRenew(b"job", fence=fence), client)
             await trio.sleep(1)

@@ -80,7 +80,7 @@ def test_cluster_with_a_full_disk_becomes_quiet(
         assert hosts[-1].digest != hosts[1].digest
         assert await megabytes_a_day(traffic, metered, 120) <= 5
         full.clear()
-        hosts[-1].runtime.report_disk()  # the periodic check is a part of the client API
+        hosts[-1].runtime.disk.report()  # the periodic check is a part of the client API
         assert await simulation.until(lambda: hosts[-1].digest == hosts[1].digest, "the catch-up") <= 3
 
     simulate(1, tmp_path, scenario)
@@ -119,7 +119,7 @@ def test_idle_shard_catches_up_with_space(tmp_path: Path, monkeypatch: pytest.Mo
         digests = replica_of(hosts[2]).components.replica.digests
         assert not digests.durable.keys
         full.clear()
-        hosts[2].runtime.report_disk()
+        hosts[2].runtime.disk.report()
         assert await simulation.until(lambda: digests.durable.keys == 1, "the catch-up") <= 3
 
     simulate(1, tmp_path, scenario)
@@ -137,9 +137,9 @@ def test_restarted_node_connects_over_a_slow_link(tmp_path, monkeypatch, profile
         site.launch()
         await hub.put(b"key", b"1")
         await simulation.until(lambda: site.is_ready and site.digest == hub.digest, "the write")
-        links = set(site.runtime.links)
+        links = set(site.runtime.links.by_id)
         await trio.sleep(60)
-        assert site.runtime.links.keys() == links
+        assert site.runtime.links.by_id.keys() == links
         assert hub.state_of(site) == site.state_of(hub) == "alive"
 
     simulate(1, tmp_path, scenario)

@@ -31,7 +31,7 @@ def test_series_of_writes_takes_one_sync_each(tmp_path: Path, monkeypatch: pytes
         await form_cluster(simulation, hosts, "coordinated")
         await simulation.until(lambda: all(map(is_ready_to_vote, hosts)), "the voters")
         for host in hosts:
-            host.runtime.on_durable.append(lambda *_, name=host.name: syncs.update([name]))
+            host.runtime.disk.on_durable.append(lambda *_, name=host.name: syncs.update([name]))
         for number in range(WRITES):
             outcome = await hosts[0].ask(lambda ref, key=b"%d" % number: Put(ref, KEYSPACE, key, b"v"))
             assert not isinstance(outcome, RequestError), outcome

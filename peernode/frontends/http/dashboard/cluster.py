@@ -45,7 +45,7 @@ async def overview(api: Api, request: HttpRequest) -> HttpResponse:
     names of the `keyspaces`, the `placements` of the sharded ones, and `counts` (counters for computing rates)."""
     document = {name: await call_for(api, request, method, {}) for name, method in OVERVIEW_METHODS.items()}
     document["sync"] = await call_for(api, request, "sync.status", {"passive": True})
-    traffic = api.runtime.traffic
+    traffic = api.runtime.links.traffic
     counts = {
         "entries": api.runtime.write_trace.stored_count,
         "events": api.node.event_counts[0],

@@ -102,7 +102,7 @@ def clients(session: RedisSession) -> dict[str, object]:
 
 def memory(session: RedisSession) -> dict[str, object]:
     runtime = session.context.api.runtime
-    used_bytes = runtime.store_bytes()[1]
+    used_bytes = runtime.disk.store_bytes()[1]
     return {
         "used_memory": used_bytes,
         "used_memory_dataset": used_bytes,
@@ -121,8 +121,8 @@ def persistence(session: RedisSession) -> dict[str, object]:
         "rdb_bgsave_in_progress": 0,
         "rdb_last_bgsave_status": "ok",
         "aof_enabled": 1,
-        "aof_last_write_status": "err" if session.context.api.runtime.measure_disk().full_reason else "ok",
-        "aof_last_fsync_usec": round(session.context.api.runtime.disk.last_sync_s * 1e6),
+        "aof_last_write_status": "err" if session.context.api.runtime.disk.measure().full_reason else "ok",
+        "aof_last_fsync_usec": round(session.context.api.runtime.disk.health.last_sync_s * 1e6),
     }
 
 
