@@ -157,10 +157,11 @@ def reports_agree(group: list[Report]) -> bool:
 def confirm_directories(group: list[Report], replies: list[Report]) -> tuple[list[Report], list[str]]:
     """Update the `files` reports of one keyspace from the replies. Return them, and a doubt for each unlisted bridge.
 
-    Bridges of version 0.2 do not respond, so their reports are left unchanged.
+    The report of a bridge that did not reply gets `no_response`. Bridges of version 0.2 never reply, so their reports
+    are left unchanged.
     """
     current = [
-        refreshed("files", it, replies) or it | {"problems": [NO_RESPONSE_MESSAGE]}
+        refreshed("files", it, replies) or it | {"problems": [NO_RESPONSE_MESSAGE], "no_response": True}
         if it.get("responds")
         else it
         for it in group

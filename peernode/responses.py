@@ -548,17 +548,27 @@ class KeyTrace(TypedDict):
     held_back: list[str]
 
 
-class NodeFinding(TypedDict):
-    """A problem or warning found by a health check. `mend` is the suggested remedy.
-
-    Nodes that report the same problem use the same `check` and `about`.
-    """
+class FindingKind(TypedDict):
+    """What a finding is about. Nodes that report the same problem use the same `check` and `about`."""
 
     check: str
     about: str
+    summary: NotRequired[str | None]
+    """What a user who may not read all keys sees instead, or None if the finding is public. Since 0.5."""
+    bridge: NotRequired[str]
+    """The command of the bridge that has the problem, such as `files /etc/nginx`. Since 0.5."""
+
+
+class NodeFinding(FindingKind):
+    """A problem or warning found by a health check. `mend` is the suggested remedy."""
+
     text: str
     mend: str
     level: Literal["problem", "warning"]
+
+
+DialFailureKind = Literal["handshake_timeout", "handshake_failed", "other"]
+"""Why a probe failed. The first two mean that the connection was accepted, and the handshake did not end."""
 
 
 class ProbeReport(TypedDict):
@@ -577,6 +587,8 @@ class ProbeReport(TypedDict):
     """For the id of each member that the node reaches through a relay, the ids of all possible relays. Since 0.4."""
     no_relay: NotRequired[bool]
     """Whether the node was started with `--no-relay`."""
+    dial_failures: NotRequired[dict[str, DialFailureKind]]
+    """The kind of each error in `dials`. Since 0.5."""
 
 
 class StoreInfo(TypedDict):

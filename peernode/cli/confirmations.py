@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from ..client import Client, PeernodeError
+from ..text import legacy
 from .global_options import Context
 
 WAIT_SHARE = 0.8
@@ -20,7 +21,7 @@ def call_confirmed(context: Context, node: Client, method: str, **params: object
     try:
         return dict(node.call(method, **params, wait_ms=confirmation_wait_ms(context)))
     except PeernodeError as error:
-        if error.code != "invalid" or "wait_ms" not in error.message:
+        if not legacy.rejects_parameter(error.code, error.message, "wait_ms"):
             raise
     response = dict(node.call(method, **params))
     context.note(

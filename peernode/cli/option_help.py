@@ -45,11 +45,10 @@ def variable_of(option: click.Option) -> str | None:
 
 def description(option: click.Option) -> str:
     """Return the option's help text, followed by the facts in its declaration."""
-    text = option.help or ""
-    sentences = [text]
+    sentences = [option.help or ""]
     if option.required:
         sentences.append("Required.")
-    if option.multiple and "repeat" not in text.lower():
+    if option.multiple:
         sentences.append("Can be repeated.")
     if default := default_of(option):
         sentences.append(f"Default: {default}.")

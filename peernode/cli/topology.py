@@ -10,7 +10,8 @@ from peernode.protocol.claims.wording import short_list
 
 from ..client.answers import Member
 from ..net.address import is_own_machine
-from ..responses import NodeFinding, ProbeReport
+from ..responses import DialFailureKind, NodeFinding, ProbeReport
+from ..text import legacy
 
 MemberReports = list[tuple[Member, ProbeReport | None]]
 
@@ -55,8 +56,7 @@ class Topology:
             and any(
                 (self._is_old(node) or self._is_old(peer))
                 and own["dials"].get(peer) == ""
-                and (error := report["dials"].get(node, ""))
-                and not error.startswith("connected")
+                and dial_failure_kind(report, node) == "other"
                 for peer, report in self._reports.items()
             )
         )
@@ -121,6 +121,13 @@ class Topology:
 
     def _listed(self, nodes: Iterable[str]) -> str:
         return short_list(self._names(nodes))
+
+
+def dial_failure_kind(report: ProbeReport, node: str) -> DialFailureKind | None:
+    """Return why the probe of the member with the id `node` failed, or None if it succeeded or was not made."""
+    if "dial_failures" in report:
+        return report["dial_failures"].get(node)
+    return legacy.dial_failure_kind(reason) if (reason := report["dials"].get(node)) else None
 
 
 def describe(view: TopologyView) -> str:

@@ -46,14 +46,14 @@ AWAITED = {
 NOTHING_CONTINUES = "nothing continues in the background"
 MAY_CONTINUE = "the daemon may still carry out the request"
 AFTER_INTERRUPT = {
-    "auth": NOTHING_CONTINUES,
+    "auth": "",
     "blob": "the transfer is abandoned",
     "cluster.leave": "the node continues to leave; to stop its handoff, run: peernode leave --cancel",
     "event.request": "responders may still act on the request",
-    "event.subscribe": NOTHING_CONTINUES,
+    "event.subscribe": "",
     "lock.acquire": "if the lock is still granted, it is free again after its --ttl",
 }
-"""What becomes of an interrupted request, if that does not follow from whether its method is read-only."""
+"""What continues of an interrupted request, if that does not follow from whether its method is read-only."""
 
 
 class WaitReporter(WaitObserver):
@@ -79,12 +79,12 @@ class WaitReporter(WaitObserver):
             OBSERVER.reset(token)
 
     @contextmanager
-    def waiting(self, outcome: str = NOTHING_CONTINUES) -> Iterator[None]:
-        """Mark a block that waits by polling. `outcome` says what becomes of the operation after Ctrl-C."""
+    def waiting(self, outcome: str = "") -> Iterator[None]:
+        """Mark a block that waits by polling. `outcome` says what continues after Ctrl-C, if anything does."""
         try:
             yield
         except KeyboardInterrupt:
-            self._outcome = self._outcome if outcome == NOTHING_CONTINUES and self._outcome else outcome
+            self._outcome = outcome or self._outcome or NOTHING_CONTINUES
             raise
 
     def say(self, text: str) -> None:
@@ -101,9 +101,8 @@ class WaitReporter(WaitObserver):
 
     def on_interrupted(self, method: str) -> None:
         is_read_only = method in METHOD_TABLE and METHOD_TABLE[method].is_read_only
-        usual = NOTHING_CONTINUES if is_read_only else MAY_CONTINUE
-        outcome = look_up(AFTER_INTERRUPT, method) or usual
-        self._outcome = outcome if self._shown or outcome != NOTHING_CONTINUES else ""  # as when `top` ends
+        outcome = look_up(AFTER_INTERRUPT, method, "" if is_read_only else MAY_CONTINUE)
+        self._outcome = outcome or (NOTHING_CONTINUES if self._shown else "")  # silent as when `top` ends
 
     def _print(self, text: str) -> None:
         if not (self.output.is_json or self.output.quiet):
@@ -123,10 +122,10 @@ def describe_wait(path: Path, method: str) -> str:
         return f"the daemon at {path} does not respond; it may be paused, overloaded or blocked by its disk"
     except PeernodeError:  # for example, this user may not see the node's status
         reasons = []
-    text = f"the request needs {look_up(AWAITED, method) or 'its disk or other members'}"
+    text = f"the request needs {look_up(AWAITED, method, 'its disk or other members')}"
     more = ["see: peernode health"] if len(reasons) > REASONS_SHOWN_MAX else []
     return f"{text}; the node reports: {'; '.join(reasons[:REASONS_SHOWN_MAX] + more)}" if reasons else text
 
 
-def look_up(table: dict[str, str], method: str) -> str | None:
-    return table.get(method) or table.get(method.partition(".")[0])
+def look_up(table: dict[str, str], method: str, default: str) -> str:
+    return table.get(method, table.get(method.partition(".")[0], default))

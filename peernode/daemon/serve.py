@@ -334,7 +334,8 @@ async def wait_until_formed(runtime: Runtime) -> None:
 
 def seed_refusals(runtime: Runtime) -> list[str]:
     return [
-        f"the seed node at {seed} refuses: {why}" for seed, why in runtime.links.dialer.refusing_seeds.items()
+        f"the seed node at {seed} refuses: {why.detail}"
+        for seed, why in runtime.links.dialer.refusing_seeds.items()
     ]
 
 

@@ -9,7 +9,7 @@ from peernode.protocol.replica.store import CorruptRow
 from ..log import Log
 from ..memory_budget import budget_for
 from ..runtime.data_dir import DataDir
-from ..runtime.data_loss_log import ROLLED_BACK, DataLossLog
+from ..runtime.data_loss_log import DataLossLog
 from ..runtime.integrity_checks import CheckFailed
 from ..store.check import check
 from ..store.rebuild import rebuild
@@ -19,7 +19,7 @@ from ..store.writer import StoreWriter
 from .fatal_errors import StartError
 
 COUNTER_LOST = (
-    f"acknowledged writes may be {ROLLED_BACK}: the file commits.N is missing, "
+    "acknowledged writes may be gone from the store: the file commits.N is missing, "
     "as it can be in a copy that was made while the node was running"
 )
 RECORDS_LOST = (
@@ -36,10 +36,10 @@ def report_recovery(writer: StoreWriter, data_dir: DataDir, log: Log, wall_ms: i
         log.event("store.replayed", commits=str(recovery.replayed_count), journal=end)
     if writer.commits_lost:
         cause = "the database or its journal was damaged, deleted, or replaced by an older copy"
-        loss = f"the last {writer.commits_lost} commits are {ROLLED_BACK}, with their writes: {cause}"
-        DataLossLog(data_dir, log).record(loss, wall_ms)
+        loss = f"the last {writer.commits_lost} commits are gone from the store, with their writes: {cause}"
+        DataLossLog(data_dir, log).record(loss, wall_ms, is_rollback=True)
     elif writer.lacks_counter:
-        DataLossLog(data_dir, log).record(COUNTER_LOST, wall_ms)
+        DataLossLog(data_dir, log).record(COUNTER_LOST, wall_ms, is_rollback=True)
 
 
 def repair_store(

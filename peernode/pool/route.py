@@ -24,6 +24,7 @@ from ..method_table import METHOD_TABLE, MethodSpec
 from ..resilience.balance import Balancer, LeastInFlight, NoNode, RoundRobin, Weighted
 from ..resilience.circuit import CircuitBreaker
 from ..resilience.health_probes import Health
+from ..text import legacy
 
 T = TypeVar("T")
 Balance = Literal["round_robin", "weighted", "least_in_flight"]
@@ -201,10 +202,8 @@ class RoutedCall(Generic[T]):
 
 def is_token_unsupported(response: object) -> bool:
     """Return whether `response` is an older daemon's rejection of the session token parameter."""
-    return (
-        isinstance(response, PeernodeError)
-        and response.code == "invalid"
-        and "field `after" in response.message
+    return isinstance(response, PeernodeError) and legacy.rejects_parameter(
+        response.code, response.message, "after"
     )
 
 

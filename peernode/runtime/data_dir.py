@@ -210,11 +210,17 @@ class DataDir:
         except FileNotFoundError:
             return ()
 
-    def save_losses(self, incidents: tuple[str, ...]) -> None:
+    def loss_kinds(self) -> bytes:
+        """Return the `kinds` that were saved with the losses. Raises `OSError` if there are none."""
+        return (self.path / "losses.json").read_bytes()
+
+    def save_losses(self, incidents: tuple[str, ...], kinds: bytes) -> None:
         if incidents:
             self._write("losses", encode_lines(incidents))
+            self._write("losses.json", kinds)
         else:
             (self.path / "losses").unlink(missing_ok=True)
+            (self.path / "losses.json").unlink(missing_ok=True)
 
     def location_id(self) -> bytes:
         """Return an identifier that distinguishes this data directory from any copy of it.

@@ -2,6 +2,9 @@
 
 An incident is reported, even across restarts, until an operator acknowledges it. If the node had peers, the next
 completed sync also clears it, because there is no way to know whether the peers lacked any of the lost data.
+
+The file `losses` has one line for each incident, as every release expects. The file `losses.json` has the incidents
+with their kinds. A line that it lacks was written by version 0.4 or earlier.
 """
 
 from __future__ import annotations
@@ -10,36 +13,53 @@ from collections.abc import Callable
 from contextlib import suppress
 from datetime import UTC, datetime
 
+import msgspec
+
 from peernode.protocol.core.effects import StoreAltered
+from peernode.protocol.errors import DECODE_ERRORS
 from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE
 from peernode.protocol.types import FullKey
 
 from ..limits import LOSSES_MAX
 from ..log import Log
+from ..text import legacy
 from .data_dir import DataDir
 from .integrity_checks import IntegrityResult, is_corruption
 
 PEER_RECOVERY_SUFFIX = "; this node can recover only the data that other members hold"
-ROLLED_BACK = "gone from the store"
-"""Part of each incident in which the store has returned to an earlier state, as an incomplete copy has."""
+
+
+class Incident(msgspec.Struct, frozen=True):
+    """One loss of data. `line` is the time and the `description`, as `health` shows them."""
+
+    line: str
+    description: str
+    is_rollback: bool
+    """Whether the store has returned to an earlier state, as an incomplete copy has."""
+    is_recoverable: bool
+    """Whether peers may hold the data, so that the next completed sync clears the incident."""
 
 
 class DataLossLog:
-    """The unacknowledged incidents of data loss, one line each, mirrored in the data directory."""
+    """The unacknowledged incidents of data loss, mirrored in the data directory."""
 
     def __init__(self, data_dir: DataDir, log: Log | None = None) -> None:
         self._data_dir, self._log = data_dir, log
-        self.incidents = data_dir.losses()
+        self.incidents = _load(data_dir)
 
-    def record(self, description: str, wall_ms: int, *, is_only_copy: bool = False) -> None:
+    def record(
+        self, description: str, wall_ms: int, *, is_only_copy: bool = False, is_rollback: bool = False
+    ) -> None:
         """Record an incident. `is_only_copy` means that no peer stores the data, so a sync does not clear it."""
-        description += PEER_RECOVERY_SUFFIX if self._data_dir.known_peers() != () and not is_only_copy else ""
+        is_recoverable = self._data_dir.known_peers() != () and not is_only_copy
+        description += PEER_RECOVERY_SUFFIX if is_recoverable else ""
         if self._log is not None:
             self._log.warning("store.loss", what=description)
-        if not any(line.endswith(description) for line in self.incidents):
+        if all(it.description != description for it in self.incidents):
             # A failed start may have recorded it already.
             timestamp = datetime.fromtimestamp(wall_ms / 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-            self._save((*self.incidents, f"{timestamp}: {description}")[-LOSSES_MAX:])
+            incident = Incident(f"{timestamp}: {description}", description, is_rollback, is_recoverable)
+            self._save((*self.incidents, incident)[-LOSSES_MAX:])
 
     def on_altered(
         self, altered: StoreAltered, corrupt_keys: set[FullKey], wall_ms: int, *, has_members: bool
@@ -66,18 +86,25 @@ class DataLossLog:
         return on_checked
 
     def retract(self, description: str) -> None:
-        self._save(tuple(line for line in self.incidents if not line.endswith(f": {description}")))
+        self._save(tuple(it for it in self.incidents if it.description != description))
 
     def acknowledge(self) -> None:
         self._save(())
 
     def on_synced(self) -> None:
         """Clear the incidents whose data can be recovered from peers, now that a sync has completed."""
-        self._save(tuple(line for line in self.incidents if not line.endswith(PEER_RECOVERY_SUFFIX)))
+        self._save(tuple(it for it in self.incidents if not it.is_recoverable))
 
-    def _save(self, incidents: tuple[str, ...]) -> None:
+    def _save(self, incidents: tuple[Incident, ...]) -> None:
         if incidents == self.incidents:
             return
         self.incidents = incidents
         with suppress(OSError):  # on a full disk, the change lasts only until the daemon exits
-            self._data_dir.save_losses(incidents)
+            self._data_dir.save_losses(tuple(it.line for it in incidents), msgspec.json.encode(incidents))
+
+
+def _load(data_dir: DataDir) -> tuple[Incident, ...]:
+    known: dict[str, Incident] = {}
+    with suppress(OSError, *DECODE_ERRORS):  # the lines are the evidence, and are reported in any case
+        known = {it.line: it for it in msgspec.json.decode(data_dir.loss_kinds(), type=list[Incident])}
+    return tuple(known.get(line) or Incident(line, *legacy.parse_loss(line)) for line in data_dir.losses())

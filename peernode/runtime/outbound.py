@@ -6,8 +6,9 @@ Nothing is reported if the peer has established a link to this node in the meant
 from __future__ import annotations
 
 import ssl
+from enum import StrEnum
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -28,6 +29,7 @@ from ..net.lingering_close import lingering_close
 from ..net.parked_connections import StalledDials
 from ..net.tls import TlsContexts, peer_of
 from ..net.tls_stream import TlsStream
+from ..responses import DialFailureKind
 from .foreign_cluster import SAME_SECRET_REMEDY
 from .time_and_random import Environment
 
@@ -40,6 +42,28 @@ class HandshakeTimeout(DialError):
     def __init__(self, sock: trio.socket.SocketType, detail: str) -> None:
         super().__init__(DialOutcome.STALLED, detail)
         self.sock = sock
+
+
+class ForeignListener(StrEnum):
+    """What listens at an address instead of a member of this cluster."""
+
+    CLUSTER = "another cluster"
+    PROGRAM = "another program"
+
+
+class DialFailure(NamedTuple):
+    """Why a dial failed. `detail` is for people, and the other fields are for decisions."""
+
+    outcome: DialOutcome
+    detail: str
+    is_timeout: bool = False
+    is_other_cluster: bool = False
+
+    @property
+    def kind(self) -> DialFailureKind:
+        if self.outcome is not DialOutcome.STALLED:
+            return "other"
+        return "handshake_timeout" if self.is_timeout else "handshake_failed"
 
 
 class LinkOwner(Protocol):
@@ -73,7 +97,7 @@ class OutboundConnector:
         self._contexts = contexts
         self._environment = environment
         self._log = log
-        self.refusing_seeds: dict[str, str] = {}
+        self.refusing_seeds: dict[str, DialFailure] = {}
         """The reason for each seed address that responds but will never accept a link, such as another cluster."""
         self.unreachable_seeds: dict[str, str] = {}
         """The reason for each of the seed addresses whose dials have failed most recently."""
@@ -84,7 +108,7 @@ class OutboundConnector:
         try:
             connection = await self._connect_and_handshake(effect)
         except HandshakeTimeout as error:
-            self._report_failure(effect, error.outcome, error.detail)
+            self._report_failure(effect, _classify_error(error, effect))
             keepalive_s = int(
                 ping_interval_s(self._dead_after_s(effect.node))
             )  # no more often than a link's pings
@@ -93,7 +117,7 @@ class OutboundConnector:
             if isinstance(error, ProtocolViolation):
                 self._node.close_counts[error.reason] += 1
             refusal = await self._refusal(effect, error)
-            self._report_failure(effect, *_classify_error(refusal or error, effect))
+            self._report_failure(effect, _classify_error(refusal or error, effect))
         else:
             if connection is None:
                 return
@@ -108,8 +132,8 @@ class OutboundConnector:
             else:
                 await self._owner.run_link(stream, handshake, effect.address, seed=effect.node is None)
 
-    async def unreachable_reason(self, address: str, node: NodeId, timeout_s: float) -> str:
-        """Probe a member without notifying the core. Return why the probe failed, or "" if it succeeded."""
+    async def probe(self, address: str, node: NodeId, timeout_s: float) -> DialFailure | None:
+        """Probe a member without notifying the core. Return why the probe failed, or None if it succeeded."""
         effect = Dial(address, node, timeout_s, probe=True)
         try:
             if (connection := await self._connect_and_handshake(effect)) is not None:
@@ -118,8 +142,8 @@ class OutboundConnector:
         except DIAL_ERRORS as error:
             if isinstance(error, HandshakeTimeout):
                 error.sock.close()
-            return _classify_error(error, effect)[1]
-        return ""
+            return _classify_error(error, effect)
+        return None
 
     async def _refusal(self, effect: Dial, error: Exception) -> DialError | None:
         """If the peer has cut a dial short, connect once more, and return the error if the port is closed now.
@@ -183,19 +207,20 @@ class OutboundConnector:
             sock, f"connected, but no HELLO within {handshake_s:.1f} s: the peer did not answer the handshake"
         )
 
-    def _report_failure(self, effect: Dial, outcome: DialOutcome, detail: str) -> None:
+    def _report_failure(self, effect: Dial, failure: DialFailure) -> None:
+        outcome, detail = failure.outcome, failure.detail
         self._log.debug("dial.failed", address=effect.address, outcome=outcome.value, detail=detail)
         self.unreachable_seeds.pop(effect.address, None)
         if effect.node is None and outcome not in (DialOutcome.SELF, DialOutcome.FAULT):
             failures = [*self.unreachable_seeds.items(), (effect.address, detail)]
             self.unreachable_seeds = dict(failures[-SEED_FAILURES_SHOWN_MAX:])
-        previous_detail = self.refusing_seeds.get(effect.address)
-        if detail != previous_detail:  # a seed's address may also be dialed as that of a member
+        is_new = failure != self.refusing_seeds.get(effect.address)
+        if is_new:  # a seed's address may also be dialed as that of a member
             self.refusing_seeds.pop(effect.address, None)
         if outcome is DialOutcome.FAULT:
             if effect.node is None:
-                self.refusing_seeds[effect.address] = detail
-            if detail != previous_detail and detail.startswith(OTHER_CLUSTER):
+                self.refusing_seeds[effect.address] = failure
+            if is_new and failure.is_other_cluster:
                 hint = (
                     SAME_SECRET_REMEDY
                     if self._node.config.secret_id
@@ -203,41 +228,36 @@ class OutboundConnector:
                     "and start this node with the --ticket that it prints"
                 )
                 self._log.warning("dial.refused", address=effect.address, detail=detail, hint=hint)
-            elif detail != previous_detail:
+            elif is_new:
                 self._log.event("dial.refused", address=effect.address, detail=detail)
         self._owner.dispatch(DialFailed(effect.address, effect.node, outcome, detail, effect.probe))
 
 
-def _classify_error(error: Exception, effect: Dial) -> tuple[DialOutcome, str]:
-    """Translate one of `DIAL_ERRORS` into a dial outcome and a description."""
+def _classify_error(error: Exception, effect: Dial) -> DialFailure:
+    """Translate one of `DIAL_ERRORS`."""
     if isinstance(error, DialError):
-        return error.outcome, error.detail
+        return DialFailure(error.outcome, error.detail, is_timeout=isinstance(error, HandshakeTimeout))
     if isinstance(error, ProtocolViolation):
-        return outcome_of(error), str(error)
+        return DialFailure(outcome_of(error), str(error))
     cause = error.__cause__ or error
     if listener := identify_foreign_listener(cause):
-        return (
+        return DialFailure(
             DialOutcome.FAULT if effect.node is None else DialOutcome.UNEXPECTED_PEER,
             f"{listener} is listening at this address",
+            is_other_cluster=listener is ForeignListener.CLUSTER,
         )
-    return DialOutcome.STALLED, f"connected, but the handshake failed: {cause}"
+    return DialFailure(DialOutcome.STALLED, f"connected, but the handshake failed: {cause}")
 
 
-def identify_foreign_listener(error: BaseException) -> str | None:
-    """Return "another cluster" or "another program" if a TLS error proves that the listener is one.
-
-    Return None if the listener may be a member of this cluster.
-    """
+def identify_foreign_listener(error: BaseException) -> ForeignListener | None:
+    """Return what a TLS error proves the listener to be, or None if it may be a member of this cluster."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return None if error.verify_code in CERT_VALIDITY_ERRORS else OTHER_CLUSTER
-    return (
-        "another program"
-        if isinstance(error, ssl.SSLError) and error.reason in FOREIGN_PROTOCOL_ERRORS
-        else None
-    )
+        return None if error.verify_code in CERT_VALIDITY_ERRORS else ForeignListener.CLUSTER
+    if isinstance(error, ssl.SSLError) and error.reason in FOREIGN_PROTOCOL_ERRORS:
+        return ForeignListener.PROGRAM
+    return None
 
 
-OTHER_CLUSTER = "another cluster"
 CERT_VALIDITY_ERRORS = (9, 10)
 """X509_V_ERR_CERT_NOT_YET_VALID and _HAS_EXPIRED. The peer may still be a member, if a clock is wrong."""
 

@@ -17,6 +17,7 @@ from random import SystemRandom
 
 from ..client import Client, PeernodeError
 from ..system import daemon_registry
+from ..text import legacy
 from .errors import ClusterError
 from .network_faults import write_faults
 from .node import SandboxNode
@@ -91,7 +92,9 @@ def has_just_started(client: Client) -> bool:
     That includes a node that was ready while it was alone. Every version then refuses to show an unused keyspace.
     """
     (response,) = client.call_many([("keyspace.show", {"name": "startup-probe"})])
-    return isinstance(response, PeernodeError) and "has just started" in response.message
+    return isinstance(response, PeernodeError) and (
+        "just_started" in response.details or legacy.has_just_started(response.message)
+    )
 
 
 def _has_path(

@@ -24,7 +24,7 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
             "connect a member that holds the row, which repairs it automatically; "
             "if there is none, restore a backup into a new cluster and add the users again"
         )
-        yield problem("clients", f"{node.config.name} users", DAMAGED_USERS.message, remedy)
+        yield problem("clients", f"{node.config.name} users", DAMAGED_USERS.message, remedy, is_public=True)
     # A dead member may return, unless it has been replaced.
     others = (
         it
@@ -38,7 +38,7 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
         name = record.name
         text = f"{name} lacks --require-user, which other members have: it serves clients that do not log in"
         remedy = f"{'restart' if record.knows_users else 'upgrade and restart'} {name} with --require-user"
-        yield problem("clients", f"{name} anonymous", text, remedy)
+        yield problem("clients", f"{name} anonymous", text, remedy, is_public=True)
 
 
 def check_secrets(api: Api) -> Iterator[NodeFinding]:
@@ -46,7 +46,7 @@ def check_secrets(api: Api) -> Iterator[NodeFinding]:
         short_id, names = node_text(secret)[:ID_CHARS_MIN], short_list(sorted({it.name for it in bans}))
         text = f"the secret {short_id} is older than the revocation of {names}, whose machine can join again with it"
         remedy = f"run `peernode secret retire {short_id} --key FILE`, and then create a new secret"
-        yield problem("members", f"secret {short_id}", text, remedy)
+        yield problem("members", f"secret {short_id}", text, remedy, is_public=True)
 
 
 def check_merged_users(api: Api) -> Iterator[NodeFinding]:
@@ -61,4 +61,4 @@ def check_merged_users(api: Api) -> Iterator[NodeFinding]:
             remedy = (
                 f"see `peernode user log {user.name}`; if you meant two users, remove it and add them again"
             )
-            yield warning("clients", f"user {user.name}", text, remedy)
+            yield warning("clients", f"user {user.name}", text, remedy, is_public=True)

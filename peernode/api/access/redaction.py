@@ -1,12 +1,13 @@
 """Removes from a user's responses what the needs of the method do not cover: key names and member tags.
 
-Diagnostics mention keys in passing, but a grant of `--status` does not include any. Reports may come from members of
-older releases, so they are redacted on the node that serves the user.
+Diagnostics mention keys in passing, but a grant of `--status` does not include any. A finding is therefore replaced
+by its summary unless it is declared public (see diagnostics/findings.py). Reports may come from members of older
+releases, so they are redacted on the node that serves the user.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
@@ -14,9 +15,9 @@ import msgspec
 from peernode.protocol.access.rights import Level, Permission, Scope
 from peernode.protocol.errors import DECODE_ERRORS
 
-from ...responses import Health, LogPage, Member, NodeFinding, TransactionStatus
-from ..admin.store_check import CORRUPT_ENTRIES
+from ...responses import LogPage, Member, NodeFinding, TransactionStatus
 from ..data.event import EventRequestResponse, ReplyView
+from ..diagnostics.reported_findings import reported_findings, with_kind
 from .control import Login
 from .needs import READ_ALL_KEYS, READ_STATUS
 
@@ -26,15 +27,12 @@ KEY_LOG_FIELDS = ("key", "needs", "grant", "prefix")
 """The fields of log lines that can contain a key or its beginning."""
 
 
-def visible_reasons(login: Login | None, reasons: Iterable[str]) -> list[str]:
-    """Return health problems as `login` may see them."""
-    return list(reasons if _may_see_keys(login) else map(_without_keys, reasons))
-
-
 def visible_finding(login: Login | None, finding: NodeFinding) -> NodeFinding:
     """Return a finding of `health` or `doctor` as `login` may see it."""
-    (text,) = visible_reasons(login, [finding["text"]])
-    return finding if text == finding["text"] else {**finding, "text": text, "about": text}
+    if _may_see_keys(login) or (summary := finding["summary"]) is None:
+        return finding
+    text = f"{summary}; {DETAILS_HINT}"
+    return {**finding, "text": text, "about": text, "mend": ""}
 
 
 def visible_reports(login: Login, response: EventRequestResponse) -> EventRequestResponse:
@@ -48,30 +46,23 @@ def _may_see_keys(login: Login | None) -> bool:
     return login is None or login.rights.allows(READ_ALL_KEYS)
 
 
-def _without_keys(reason: str) -> str:
-    if reason.startswith("`"):  # see `bridge_problems`; a bridge's keys are the names of its files and rows
-        return f"{reason.partition('`: ')[0]}`: the command has a problem; {DETAILS_HINT}"
-    return f"{CORRUPT_ENTRIES}; {DETAILS_HINT}" if reason.startswith(CORRUPT_ENTRIES) else reason
-
-
 def _report(login: Login, reply: ReplyView) -> ReplyView:
     if "data" not in reply:
         return reply
     try:
         report = msgspec.json.decode(reply["data"], type=dict[str, Any])
-        if report.get("figures"):
-            report["figures"] = _health(login, report["figures"])
+        if figures := report.get("figures"):
+            findings = reported_findings(figures["reasons"], report.get("reason_kinds"))
+            figures["reasons"] = [visible_finding(login, it)["text"] for it in findings]
         if report.get("log"):
             report["log"] = _log(login, report["log"])
         if examination := report.get("examination"):
-            examination["concerns"] = [visible_finding(login, it) for it in examination["concerns"]]
+            examination["concerns"] = [
+                visible_finding(login, with_kind(it)) for it in examination["concerns"]
+            ]
     except (*DECODE_ERRORS, KeyError, TypeError, AttributeError):  # any client without a login may reply
         return {"origin": reply["origin"], "error": "the report is malformed"}
     return {**reply, "data": msgspec.json.encode(report)}
-
-
-def _health(login: Login, health: Health) -> Health:
-    return {**health, "reasons": visible_reasons(login, health["reasons"])}
 
 
 def _log(login: Login, page: LogPage) -> LogPage:
@@ -99,9 +90,8 @@ Redaction = Callable[[Login, Any], object]
 
 REDACTIONS: dict[str, Redaction] = {
     "members.list": _members,
-    "node.health": _health,
     "node.log": _log,
     "txn.status": _transaction,
     "txn.list": lambda login, statuses: [_transaction(login, it) for it in statuses],
 }
-"""The function that is applied to a successful response, by method."""
+"""The function that is applied to a successful response, by method. `node.health` redacts its own."""

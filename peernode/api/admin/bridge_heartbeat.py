@@ -13,7 +13,9 @@ from typing import Annotated
 import msgspec
 
 from ...limits import BRIDGE_PROBLEM_CHARS_MAX, BRIDGE_PROBLEMS_MAX, BRIDGE_SILENT_S
+from ...responses import NodeFinding
 from ..api import Api, FeatureState
+from ..diagnostics.findings import bridge_problem
 from ..rpc_types import EmptyResponse, Params, Responder
 from ..subscriptions import NotificationSink
 
@@ -54,17 +56,15 @@ def heartbeat(
     respond({})
 
 
-def bridge_problems(api: Api) -> Iterator[str]:
-    """Yield one sentence for each problem of the bridges that are connected to this node.
-
-    Each begins with the command in backquotes, by which access/redaction.py recognizes it.
-    """
+def bridge_problems(api: Api) -> Iterator[NodeFinding]:
+    """Yield a finding for each problem of the bridges that are connected to this node."""
     for bridge in BRIDGES.get(api).values():
         last, silent_s = bridge.heartbeat, api.now().mono_s - bridge.active_s
         if silent_s > BRIDGE_SILENT_S:
-            yield (
-                f"`{last.name}`: the command has made no progress for {silent_s:.0f} s; "
+            yield bridge_problem(
+                last.name,
+                f"the command has made no progress for {silent_s:.0f} s; "
                 f"check whether process {last.pid} is "
-                "stopped, or waits for a disk or a database lock, and restart it if it does not recover"
+                "stopped, or waits for a disk or a database lock, and restart it if it does not recover",
             )
-        yield from (f"`{last.name}`: {problem}" for problem in last.problems)
+        yield from (bridge_problem(last.name, problem) for problem in last.problems)

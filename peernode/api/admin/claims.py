@@ -19,7 +19,6 @@ from peernode.protocol.membership.table import MemberState
 
 from ...limits import CLAIM_POLL_S, STOP_CHECK_S, SYNC_WAIT_MS_MAX
 from ...responses import CaughtUp, MissingData, OkToStop
-from ...runtime.data_loss_log import ROLLED_BACK
 from ..api import Api
 from ..callbacks import result_of
 from ..rpc_types import NoParams, Params, Responder
@@ -82,7 +81,7 @@ def wait(api: Api, params: SyncWait, respond: Responder[CaughtUp]) -> None:
         while (ahead := api.node.claims.members_ahead(survey)) and trio.current_time() < deadline_s:  # noqa: ASYNC110
             await trio.sleep(CLAIM_POLL_S)
         missing: list[MissingData] = [
-            {"state": "rolled_back" if ROLLED_BACK in it else "lost", "reason": it}
+            {"state": "rolled_back" if it.is_rollback else "lost", "reason": it.line}
             for it in api.runtime.losses.incidents
         ]
         if ahead:

@@ -6,6 +6,7 @@ from shlex import quote
 from typing import Annotated, TypedDict
 
 import msgspec
+from msgspec.structs import replace
 
 from peernode.protocol.clock import timestamp_ms
 from peernode.protocol.commit.coordinator import VOTERS_LOST_HINT
@@ -34,6 +35,7 @@ from peernode.protocol.limits import SHARD_REPLICAS_MAX, SHARDS_MAX, VOTERS_MAX
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.outcomes import Done, KeyspaceCreated, KeyspaceDropped, KeyspaceKept, VotersChanged
 from peernode.protocol.primary.component import no_primary_policy_error
+from peernode.protocol.recovery.first_sync import JUST_STARTED
 from peernode.protocol.sharding.placement.tag_rules import parse_rules
 from peernode.protocol.types import node_text
 
@@ -191,6 +193,8 @@ def list_all(api: Api, _: KeyspaceList, respond: Responder[list[Keyspace]]) -> N
 def show(api: Api, params: KeyspaceShow, respond: Responder[Keyspace]) -> None:
     """Describe the keyspace that a name resolves to, even if it was never created explicitly."""
     resolved = api.node.find_keyspace(params.name)
+    if resolved == JUST_STARTED:  # `cluster up` waits for this to end, but not for a first sync
+        resolved = replace(JUST_STARTED, details=(*JUST_STARTED.details, ("just_started", True)))
     if not isinstance(resolved, KeyspaceDefinition):
         respond(resolved)
         return

@@ -35,7 +35,7 @@ from ...limits import CLOSE_WAIT_S, LEAVE_DRAIN_S, SEED_PROBE_S, USER_CHANGE_WAI
 from ...net.address import STREAM_ERRORS, DialError, connect, join_address, split_address
 from ...net.tls_stream import TlsStream
 from ...runtime.data_dir import DataDirError, read_key
-from ...runtime.outbound import OTHER_CLUSTER, identify_foreign_listener
+from ...runtime.outbound import ForeignListener, identify_foreign_listener
 from ..access.replication import confirm_revocations
 from ..access.user import WaitMs
 from ..api import Api
@@ -177,7 +177,7 @@ async def is_other_cluster(api: Api, address: str) -> bool:
             with await connect(address) as sock:
                 await TlsStream(sock, api.runtime.links.contexts.dial).do_handshake()
         except (DialError, *STREAM_ERRORS) as error:
-            return identify_foreign_listener(error.__cause__ or error) == OTHER_CLUSTER
+            return identify_foreign_listener(error.__cause__ or error) is ForeignListener.CLUSTER
     return False
 
 

@@ -12,13 +12,15 @@ from ...responses import Clock, Health, Info, Status, StoreInfo
 from ...system import python_build
 from ...system.memory import resident_bytes
 from ...version import VERSION
+from ..access.redaction import visible_finding
 from ..api import Api
 from ..data.lock_defaults import tolerated_outage_ms
-from ..diagnostics.health import unhealthy_reasons
+from ..diagnostics.health import health_findings
 from ..diagnostics.witness_fault_tolerance import describe_fault_tolerance
 from ..display_names import name_of
 from ..rpc_types import NoParams, Responder
 from ..sharding.local_shards import complete_replicas, key_count
+from ..subscriptions import NotificationSink
 from .key_counts import user_key_count
 
 
@@ -85,7 +87,9 @@ def status(api: Api, _: NoParams, respond: Responder[Status]) -> None:
             "memory_bytes": resident_bytes(),
             "memory_target_bytes": api.runtime.memory.target_bytes,
             "refused": {fault.value: count for fault, count in node.close_counts.items()},
-            "refusing_seeds": api.runtime.links.dialer.refusing_seeds,
+            "refusing_seeds": {
+                seed: it.detail for seed, it in api.runtime.links.dialer.refusing_seeds.items()
+            },
             "completeness": api.store.queries.completeness.name.lower(),
             "first_sync": waiting.message if (waiting := api.node.claims.first_sync_error) else "",
         }
@@ -121,8 +125,8 @@ def clock_view(api: Api) -> Clock:
     }
 
 
-def health(api: Api, _: NoParams, respond: Responder[Health]) -> None:
-    reasons = unhealthy_reasons(api)
+def health(api: Api, _: NoParams, respond: Responder[Health], sink: NotificationSink) -> None:
+    reasons = [visible_finding(sink.login, it)["text"] for it in health_findings(api)]
     response: Health = {"healthy": not reasons, "reasons": reasons}
     respond(
         {**response, "may_fail": fault_tolerance}

@@ -7,7 +7,7 @@ corrupt data.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TypedDict
+from typing import NamedTuple, TypedDict
 
 from peernode.protocol.claims.overrides import AcknowledgeDamage
 from peernode.protocol.errors import RequestError
@@ -15,10 +15,9 @@ from peernode.protocol.keyspaces.definitions import MEMBERS_KEYSPACE, SYSTEM_KEY
 
 from ...runtime.integrity_checks import IntegrityResult
 from ..api import Api
+from ..diagnostics.findings import CORRUPT_ENTRIES
 from ..rpc_types import EmptyResponse, NoParams, Params, Responder
 from ..sharding.store_check import check_shards
-
-CORRUPT_ENTRIES = "entries are corrupt on disk"
 
 
 class StoreCheck(Params, frozen=True, omit_defaults=True):  # an older replica rejects unknown parameters
@@ -115,34 +114,45 @@ def incomplete_listing_error(listing: str, reason: str, next_step: str) -> Reque
 
 def seen(api: Api, _: NoParams, respond: Responder[StoreSeenResponse]) -> None:
     """Acknowledge the current reports of lost or corrupt data, which removes them from `node.health`."""
-    problems = store_problems(api)
+    problems = [it.text for it in store_problems(api)]
     api.runtime.losses.acknowledge()
     api.runtime.disk.report()
     api.dispatch(AcknowledgeDamage(lambda _: respond({"seen": problems})))
 
 
-def store_problems(api: Api) -> list[str]:
-    """Return user-facing messages about lost or corrupt data that the operator has not acknowledged."""
-    problems = list(api.runtime.losses.incidents)
+class StoreProblem(NamedTuple):
+    """A message about lost or corrupt data. `is_public` promises that it contains no key."""
+
+    text: str
+    is_public: bool = False
+
+
+def store_problems(api: Api) -> list[StoreProblem]:
+    """Return the reports of lost or corrupt data that the operator has not acknowledged."""
+    problems = [StoreProblem(it.line, is_public=True) for it in api.runtime.losses.incidents]
     if error := api.node.root_store.vanished_rows_error:
-        problems.append(f"{error.message}; they are restored once it has compared with an up-to-date member")
+        text = f"{error.message}; they are restored once it has compared with an up-to-date member"
+        problems.append(StoreProblem(text, is_public=True))
     stores = [api.node.root_store, *map(api.node.store_of, api.node.shards.replicas.values())]
     unacknowledged = {key for store in stores for key in store.damaged_keys - store.lost_keys}
     if lost := {key for store in stores for key in store.lost_keys}:
         key = min(lost)[1].decode(errors="backslashreplace")
-        problems.append(
+        text = (
             f"{CORRUPT_ENTRIES} at the member that this node copied, such as {key!r}; "
             "an entry arrives from another member that has it, or when you write its key again"
         )
+        problems.append(StoreProblem(text))
     if any(keyspace == MEMBERS_KEYSPACE for keyspace, _ in unacknowledged):
-        problems.append(
+        text = (
             "members of hashes, sets or sorted sets are corrupt on disk; `peernode backup` lists their keys. "
             "They are repaired from another node that has them, or when you replace or delete those keys"
         )
+        problems.append(StoreProblem(text, is_public=True))
     if corrupt := {full_key for full_key in unacknowledged if full_key[0] != MEMBERS_KEYSPACE}:
         key = min(corrupt)[1].decode(errors="backslashreplace")
-        problems.append(
+        text = (
             f"{CORRUPT_ENTRIES}, such as {key!r}; "
             "an entry is repaired from another member that has it, or when you write its key again"
         )
+        problems.append(StoreProblem(text))
     return problems

@@ -23,8 +23,12 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
     lacking = f"{size_text(progress.bytes_remaining)} of blobs (the content of large files and databases)"
     if progress.error:
         text = f"this node cannot fetch {lacking}: {escape_non_utf8(progress.error)}"
-        yield problem("sync", about, text, BLOBS_REMEDY)
+        yield problem("sync", about, text, BLOBS_REMEDY, is_public=True)
     else:
         yield warning(
-            "sync", about, f"this node is still fetching {lacking}", "wait, and see: peernode sync status"
+            "sync",
+            about,
+            f"this node is still fetching {lacking}",
+            "wait, and see: peernode sync status",
+            is_public=True,
         )

@@ -52,13 +52,13 @@ def advisory_findings(api: Api) -> Iterator[NodeFinding]:
     # Only a warning: unauthenticated connections must not be able to make a working cluster unhealthy.
     dials = api.runtime.links.foreign_dials
     if not dials.is_alone() and (text := dials.describe()):
-        yield warning("members", f"{api.node.config.name} second cluster", text, dials.remedy)
+        yield warning("members", f"{api.node.config.name} second cluster", text, dials.remedy, is_public=True)
     # Only a warning: a witness may deliberately be on a slow link.
     for node, reason in api.runtime.links.degraded_paths().items():
         name, member = api.node.label_of(node), api.node.members.get(node)
         if not (api.node.record.network or (member and member.record.network)):  # a profile expects that
             text = f"the network connection to {name} is poor: {reason}"
-            yield warning("network", name, text, network_remedy(name))
+            yield warning("network", name, text, network_remedy(name), is_public=True)
     limit, capacity = api.shared.connection_limit, min(CLIENTS_MAX, files_for_clients())
     total = sum(not slot.is_idle for group in limit.all.known.groups.values() for slot in group)
     if limit.recent_shortage is None and total > capacity * CLIENTS_WARNING_FRACTION:
@@ -66,7 +66,13 @@ def advisory_findings(api: Api) -> Iterator[NodeFinding]:
             f"{total} clients are connected, which is close to the limit (fewer than {capacity} can connect)"
         )
         more = f"; if that many are needed, {RAISE_FILE_LIMIT_HINT}" if capacity < CLIENTS_MAX else ""
-        yield warning("clients", api.node.config.name, text, f"check why {limit.all.busiest_client()}{more}")
+        yield warning(
+            "clients",
+            api.node.config.name,
+            text,
+            f"check why {limit.all.busiest_client()}{more}",
+            is_public=True,
+        )
 
 
 def check_memory(api: Api) -> Iterator[NodeFinding]:
@@ -78,7 +84,7 @@ def check_memory(api: Api) -> Iterator[NodeFinding]:
             "the target does not limit the TTL cache, the indexes of large collections or what clients hold: "
             "use less of those, or allow more with `peernode run --memory SIZE`"
         )
-        yield warning("memory", api.node.config.name, text, remedy)
+        yield warning("memory", api.node.config.name, text, remedy, is_public=True)
 
 
 def check_ignored_profile(api: Api) -> Iterator[NodeFinding]:
@@ -94,7 +100,7 @@ def check_ignored_profile(api: Api) -> Iterator[NodeFinding]:
             f"members older than 0.4 ignore the network profile of {name}: they can declare it dead after "
             "an outage of seconds, and exchange four heartbeats a second with it"
         )
-        yield warning("network", f"{name} profile", text, f"upgrade {names}")
+        yield warning("network", f"{name} profile", text, f"upgrade {names}", is_public=True)
 
 
 def check_restarts(api: Api) -> Iterator[NodeFinding]:
@@ -117,4 +123,4 @@ def check_restarts(api: Api) -> Iterator[NodeFinding]:
                 f"check the log of {name} to see why it exits; "
                 "a `daemon.stopping` event means that it received a signal"
             )
-            yield warning("members", f"{name} restarts", text, remedy)
+            yield warning("members", f"{name} restarts", text, remedy, is_public=True)

@@ -73,7 +73,13 @@ class ProbeRunner:
 
     async def _run_probes(self) -> ProbeReport:
         api = self._api
-        report: ProbeReport = {"concerns": [], "dials": {}, "is_here": False, "hosts": external_hosts()}
+        report: ProbeReport = {
+            "concerns": [],
+            "dials": {},
+            "dial_failures": {},
+            "is_here": False,
+            "hosts": external_hosts(),
+        }
         peers = [it for it in api.node.members.values() if it.state is not MemberState.LEFT]
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._probe_data_dir, report)
@@ -98,10 +104,12 @@ class ProbeRunner:
         return report
 
     async def _probe_dial(self, member: Member, report: ProbeReport) -> None:
-        reason = await self._api.runtime.links.dialer.unreachable_reason(
+        failure = await self._api.runtime.links.dialer.probe(
             member.record.address, member.node, DOCTOR_PROBE_S / 2
         )
-        report["dials"][node_text(member.node)] = reason
+        report["dials"][node_text(member.node)] = failure.detail if failure else ""
+        if failure:
+            report["dial_failures"][node_text(member.node)] = failure.kind
 
     async def _probe_own_address(self, report: ProbeReport) -> None:
         with trio.move_on_after(DOCTOR_PROBE_S):
@@ -129,7 +137,9 @@ class ProbeRunner:
                     "reads may return stale data"
                 )
                 remedy = "fix the node's disk, clock or network connections; it then catches up automatically"
-                report["concerns"].append(problem("sync", f"{api.node.config.name} behind", text, remedy))
+                report["concerns"].append(
+                    problem("sync", f"{api.node.config.name} behind", text, remedy, is_public=True)
+                )
 
     async def _probe_data_dir(self, report: ProbeReport) -> None:
         """Check the data directory in a thread, since a disk can hang. Report a timeout as a slow disk."""
@@ -162,12 +172,12 @@ def check_data_dir(api: Api) -> Iterator[NodeFinding]:
     try:
         directory.check(api.node.node_id)
     except (DataDirError, OSError) as error:
-        yield problem("key files", own_name, f"this node would fail to restart: {error}")
+        yield problem("key files", own_name, f"this node would fail to restart: {error}", is_public=True)
     if api.node.members and not is_own_machine(api.shared.listen[0]) and directory.cluster_key_file.exists():
         path = f"{api.shared.data_dir}/cluster.key"
         text = f"{path} is the root private key of the cluster, and the daemon does not need it"
         remedy = "move the file to a safe place off this machine: you need it only to revoke a member"
-        yield warning("key files", f"{own_name} cluster.key", text, remedy)
+        yield warning("key files", f"{own_name} cluster.key", text, remedy, is_public=True)
     with suppress(OSError):  # write failures are reported by the store or by the check above
         if (sync_s := measure_fsync_s(directory.path)) > DISK_SLOW_S:
             yield slow_disk_finding(api, sync_s)
@@ -214,7 +224,7 @@ def check_quorums(api: Api) -> Iterator[NodeFinding]:
         set_voters_command = f"peernode keyspace voters {name} A,B,C"
         if voters and available < needed:
             text = f"the keyspace {name} cannot accept writes: only {available} of its {len(voters)} voters can vote"
-            yield problem("keyspaces", name, text, restore_remedy)
+            yield problem("keyspaces", name, text, restore_remedy, is_public=True)
         elif len(voters) == 1 and members > 1:
             text = (
                 f"the keyspace {name} has only one voter: "
@@ -225,13 +235,13 @@ def check_quorums(api: Api) -> Iterator[NodeFinding]:
                 if members > 2
                 else f"add a third machine or a witness, then run: {set_voters_command}"
             )
-            yield warning("keyspaces", name, text, remedy)
+            yield warning("keyspaces", name, text, remedy, is_public=True)
         elif available == needed and len(voters) > 1:
             text = (
                 f"the keyspace {name} will stop accepting writes if one more voter fails: "
                 f"{available} of {len(voters)} can vote"
             )
-            yield warning("keyspaces", name, text, restore_remedy)
+            yield warning("keyspaces", name, text, restore_remedy, is_public=True)
     ages_ms = [node.time_ms(api.now()) - timestamp_ms(timestamp) for timestamp in node.timestamps_in_doubt()]
     if stuck := [age_ms for age_ms in ages_ms if age_ms > IN_DOUBT_LONG_MS]:
         text = (
@@ -243,7 +253,7 @@ def check_quorums(api: Api) -> Iterator[NodeFinding]:
             "to see them, run: "
             "peernode txn list"
         )
-        yield problem("transactions", "", text, remedy)
+        yield problem("transactions", "", text, remedy, is_public=True)
 
 
 def check_replication(api: Api) -> Iterator[NodeFinding]:
@@ -251,7 +261,11 @@ def check_replication(api: Api) -> Iterator[NodeFinding]:
     own_name = api.node.config.name
     for name in sorted({api.node.label_of(node) for node in api.store.queries.deferred_authors}):
         text = f"writes from {name} are deferred because their timestamps are in the future"
-        yield problem("clock", f"{name} ahead", text, f"check the clock of {name} with `date`")
-    for address, reason in api.runtime.links.dialer.refusing_seeds.items():
-        text = f"the seed {address} refuses this node: {reason}"
-        yield warning("ports", f"{own_name} {address}", text, "remove this address from --seed")
+        yield problem(
+            "clock", f"{name} ahead", text, f"check the clock of {name} with `date`", is_public=True
+        )
+    for address, failure in api.runtime.links.dialer.refusing_seeds.items():
+        text = f"the seed {address} refuses this node: {failure.detail}"
+        yield warning(
+            "ports", f"{own_name} {address}", text, "remove this address from --seed", is_public=True
+        )

@@ -18,7 +18,6 @@ from peernode.protocol.types import node_text
 from ...limits import BRIDGE_PROBLEMS_SHOWN_MAX, BROKEN_LINK_REPORTED_S, CLIENT_MEMORY_BYTES_MAX
 from ...responses import NodeFinding
 from ...runtime.foreign_cluster import SAME_SECRET_REMEDY
-from ...runtime.outbound import OTHER_CLUSTER
 from ...store.wal import pinning_readers
 from ..access import health as access
 from ..admin.bridge_heartbeat import bridge_problems
@@ -28,7 +27,7 @@ from ..api import Api, escape_non_utf8
 from ..blobs import health as blobs
 from ..sharding import health as sharding
 from ..sharding.local_shards import divergent_peers
-from .findings import problem
+from .findings import CORRUPT_ENTRIES, problem
 from .lost_voters import find_voter_losses
 from .voter_availability import cannot_vote_reason
 
@@ -77,10 +76,6 @@ SLOW_DISK_REMEDY = (
 )
 
 
-def unhealthy_reasons(api: Api) -> list[str]:
-    return [finding["text"] for finding in health_findings(api)]
-
-
 def health_findings(api: Api) -> Iterator[NodeFinding]:
     """Yield a finding for each known problem of this node or its cluster.
 
@@ -93,37 +88,37 @@ def health_findings(api: Api) -> Iterator[NodeFinding]:
 
 def check_isolation(api: Api) -> Iterator[NodeFinding]:
     if api.node.is_isolated:
-        yield problem("members", f"{api.node.config.name} alone", ISOLATED)
+        yield problem("members", f"{api.node.config.name} alone", ISOLATED, is_public=True)
 
 
 def check_clock(api: Api) -> Iterator[NodeFinding]:
     if (skew := api.node.skew).is_suspect:
-        yield problem("clock", api.node.config.name, skew_text(api, skew), CLOCK_REMEDY)
+        yield problem("clock", api.node.config.name, skew_text(api, skew), CLOCK_REMEDY, is_public=True)
 
 
 def check_new_origins(api: Api) -> Iterator[NodeFinding]:
     if error := api.store.queries.new_origin_error:
-        yield problem("sync", api.node.config.name, f"{error.message}; {error.hint}")
+        yield problem("sync", api.node.config.name, f"{error.message}; {error.hint}", is_public=True)
 
 
 def check_keyspaces(api: Api) -> Iterator[NodeFinding]:
     for error in api.node.keyspace_errors():
-        yield problem("keyspaces", error.message, f"{error.message}; {error.hint}")
+        yield problem("keyspaces", error.message, f"{error.message}; {error.hint}", is_public=True)
     for lost in find_voter_losses(api):
-        yield problem("keyspaces", lost.keyspace, f"{lost.message}; {lost.hint}")
+        yield problem("keyspaces", lost.keyspace, f"{lost.message}; {lost.hint}", is_public=True)
 
 
 def check_divergence(api: Api) -> Iterator[NodeFinding]:
     for node, is_repaired in divergent_peers(api).items():
         name = api.node.label_of(node)
         text = (REPAIRED if is_repaired else DIVERGED).format(name=name)
-        yield problem("sync", " and ".join(sorted((api.node.config.name, name))), text)
+        yield problem("sync", " and ".join(sorted((api.node.config.name, name))), text, is_public=True)
 
 
 def check_connection_limit(api: Api) -> Iterator[NodeFinding]:
     if (shortage := api.shared.connection_limit.recent_shortage) is not None:
         text = f"client connections are being rejected or closed: {shortage.message}"
-        yield problem("clients", api.node.config.name, text, shortage.hint)
+        yield problem("clients", api.node.config.name, text, shortage.hint, is_public=True)
 
 
 def check_client_memory(api: Api) -> Iterator[NodeFinding]:
@@ -131,7 +126,7 @@ def check_client_memory(api: Api) -> Iterator[NodeFinding]:
         limit = f"{CLIENT_MEMORY_BYTES_MAX >> 20} MiB"
         text = f"clients held more than {limit}, so {client}, which held most, has lost connections"
         remedy = "make that client read its responses, and close what it no longer needs"
-        yield problem("clients", f"{api.node.config.name} memory", text, remedy)
+        yield problem("clients", f"{api.node.config.name} memory", text, remedy, is_public=True)
 
 
 def check_completeness(api: Api) -> Iterator[NodeFinding]:
@@ -139,21 +134,25 @@ def check_completeness(api: Api) -> Iterator[NodeFinding]:
     api.runtime.disk.report()  # space may have been freed a moment ago
     claims, own_name = api.node.claims, api.node.config.name
     for text in claims.unready_reasons():
-        yield problem("sync", own_name, text)
+        yield problem("sync", own_name, text, is_public=True)
     # `check_disk` reports these with their remedies.
     if not (store_problems(api) or api.runtime.disk.measure().full_reason):
         for text in claims.own_problems():
-            yield problem("sync", f"{own_name} {text}", text, "wait, and see: peernode sync status")
+            yield problem(
+                "sync", f"{own_name} {text}", text, "wait, and see: peernode sync status", is_public=True
+            )
     for node, text in claims.member_problems().items():
         name = api.node.label_of(node)
-        yield problem("sync", f"{name} incomplete", text, f"on {name}: peernode health")
+        yield problem("sync", f"{name} incomplete", text, f"on {name}: peernode health", is_public=True)
 
 
 def check_second_cluster(api: Api) -> Iterator[NodeFinding]:
     """Report that another cluster dials a node without peers. For other nodes this is only an advisory."""
     dials = api.runtime.links.foreign_dials
     if dials.is_alone() and (text := dials.describe()):
-        yield problem("members", f"{api.node.config.name} second cluster", f"{text}; {dials.remedy}")
+        yield problem(
+            "members", f"{api.node.config.name} second cluster", f"{text}; {dials.remedy}", is_public=True
+        )
 
 
 def check_foreign_seeds(api: Api) -> Iterator[NodeFinding]:
@@ -161,8 +160,10 @@ def check_foreign_seeds(api: Api) -> Iterator[NodeFinding]:
     if not api.node.record.forming:
         return
     refusals = api.runtime.links.dialer.refusing_seeds
-    if seeds := ", ".join(sorted(it for it, why in refusals.items() if why.startswith(OTHER_CLUSTER))):
-        yield problem("members", seeds, f"another cluster is listening at {seeds}; {SAME_SECRET_REMEDY}")
+    if seeds := ", ".join(sorted(it for it, why in refusals.items() if why.is_other_cluster)):
+        yield problem(
+            "members", seeds, f"another cluster is listening at {seeds}; {SAME_SECRET_REMEDY}", is_public=True
+        )
 
 
 def check_certificate(api: Api) -> Iterator[NodeFinding]:
@@ -170,18 +171,20 @@ def check_certificate(api: Api) -> Iterator[NodeFinding]:
     if api.shared.certificate is not None:
         for description, remedy in api.shared.certificate.problems():
             text = escape_non_utf8(description)
-            yield problem("clients", f"{api.node.config.name} {text}", text, escape_non_utf8(remedy))
+            yield problem(
+                "clients", f"{api.node.config.name} {text}", text, escape_non_utf8(remedy), is_public=True
+            )
 
 
 def check_bridges(api: Api) -> Iterator[NodeFinding]:
-    texts = list(bridge_problems(api))
-    if (more := len(texts) - BRIDGE_PROBLEMS_SHOWN_MAX) > 0:
-        texts[-more:] = [
+    findings = list(bridge_problems(api))
+    yield from findings[:BRIDGE_PROBLEMS_SHOWN_MAX]
+    if (more := len(findings) - BRIDGE_PROBLEMS_SHOWN_MAX) > 0:
+        text = (
             f"the file and SQL sync bridges have {more} more problems: "
             "see `peernode files status` and `peernode sql status`"
-        ]
-    for text in texts:
-        yield problem("bridges", text, text)
+        )
+        yield problem("bridges", text, text, is_public=True)
 
 
 def network_remedy(name: str) -> str:
@@ -191,7 +194,7 @@ def network_remedy(name: str) -> str:
 def check_members(api: Api) -> Iterator[NodeFinding]:
     outdated = {member.node: member.record.name for member in api.node.outdated_members}
     for name in outdated.values():
-        yield problem("members", f"{name} version", OUTDATED.format(name=name))
+        yield problem("members", f"{name} version", OUTDATED.format(name=name), is_public=True)
     members = api.node.members.values()
     unavailable = [it for it in members if it.state in REMEDY_BY_STATE and it.node not in outdated]
     poor_links = api.runtime.links.degraded_paths() if unavailable else {}
@@ -200,7 +203,9 @@ def check_members(api: Api) -> Iterator[NodeFinding]:
         name, link_problem = member.record.name, poor_links.get(member.node)
         if member.state is MemberState.DEAD and api.node.is_replaced(member.node):
             short_id = node_text(member.node)[:ID_CHARS_MIN]
-            yield problem("members", f"{name} {short_id}", REPLACED.format(name=name, id=short_id))
+            yield problem(
+                "members", f"{name} {short_id}", REPLACED.format(name=name, id=short_id), is_public=True
+            )
             continue
         is_unobserved = member.state is MemberState.SUSPECT and member.direct_run != member.run
         needs_relay = is_unobserved and api.node.record.is_behind_nat and member.record.is_behind_nat
@@ -211,9 +216,11 @@ def check_members(api: Api) -> Iterator[NodeFinding]:
         )
         if member.state is MemberState.SUSPECT and (outage_s := member.record.dead_after_s):
             remedy = f"its network profile allows an outage of {outage_s:g} s; if this one lasts, {remedy}"
-        yield problem("members", name, f"{name} is {member.state}: {member.reason}", remedy)
+        yield problem("members", name, f"{name} is {member.state}: {member.reason}", remedy, is_public=True)
     for name in sorted(name for name, count in names.items() if count > 1):
-        yield problem("members", f"{name} twice", f"several members are named {name}: {RENAME_REMEDY}")
+        yield problem(
+            "members", f"{name} twice", f"several members are named {name}: {RENAME_REMEDY}", is_public=True
+        )
 
 
 def check_broken_links(api: Api) -> Iterator[NodeFinding]:
@@ -227,7 +234,7 @@ def check_broken_links(api: Api) -> Iterator[NodeFinding]:
                 f"the direct link between {pair} has broken: {api.node.label_of(relay)} relays between them"
             )
             remedy = f"{network_remedy(name)}; if one of them has moved, this report ends within an hour"
-            yield problem("network", pair, text, remedy)
+            yield problem("network", pair, text, remedy, is_public=True)
 
 
 def check_voters(api: Api) -> Iterator[NodeFinding]:
@@ -241,7 +248,11 @@ def check_voters(api: Api) -> Iterator[NodeFinding]:
         if reason := cannot_vote_reason(api, node):
             name = api.node.label_of(node)
             yield problem(
-                "keyspaces", f"{name} vote", f"{name} cannot vote: {reason}", f"on {name}: peernode doctor"
+                "keyspaces",
+                f"{name} vote",
+                f"{name} cannot vote: {reason}",
+                f"on {name}: peernode doctor",
+                is_public=True,
             )
 
 
@@ -263,12 +274,14 @@ def check_disk(api: Api) -> Iterator[NodeFinding]:
             f"stop process {', '.join(map(str, readers))}, which prevents checkpoints; "
             "if it needs the data, export a copy with: peernode backup"
         )
-        yield problem("disk", f"{own_name} pinned", text, remedy)
-    for description in store_problems(api):
+        yield problem("disk", f"{own_name} pinned", text, remedy, is_public=True)
+    for description, is_public in store_problems(api):
         yield problem(
             "disk",
             f"{own_name} {description}",
             f"{description}; to acknowledge this report, run: peernode health --seen",
+            is_public=is_public,
+            summary=CORRUPT_ENTRIES,
         )
 
 
@@ -284,12 +297,12 @@ def full_disk_finding(api: Api, text: str) -> NodeFinding:
         f"free space on the disk of {api.shared.data_dir}{usage} or raise its quota; "
         "the node recovers without a restart"
     )
-    return problem("disk", f"{api.node.config.name} full", text, remedy)
+    return problem("disk", f"{api.node.config.name} full", text, remedy, is_public=True)
 
 
 def slow_disk_finding(api: Api, sync_s: float) -> NodeFinding:
     text = f"the disk is slow: each write waits {sync_s:.1f} s for fsync in {api.shared.data_dir}"
-    return problem("disk", f"{api.node.config.name} slow", text, SLOW_DISK_REMEDY)
+    return problem("disk", f"{api.node.config.name} slow", text, SLOW_DISK_REMEDY, is_public=True)
 
 
 def skew_text(api: Api, skew: ClockSkew) -> str:

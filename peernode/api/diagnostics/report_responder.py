@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -20,7 +20,7 @@ from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.types import node_text
 
 from ...method_table import REPORT_TOPIC
-from ...responses import MetricsReport
+from ...responses import MetricsReport, NodeFinding
 from ...version import VERSION
 from ..admin.key_counts import shard_counts, user_key_count
 from ..admin.log import LineCount, read_log_page
@@ -28,7 +28,8 @@ from ..api import Api
 from ..data import event
 from ..subscriptions import NotificationSink
 from .doctor_checks import ProbeRunner
-from .health import unhealthy_reasons
+from .health import health_findings
+from .reported_findings import kind_of
 from .trace import trace_key
 
 
@@ -50,13 +51,24 @@ class ReportRequest(msgspec.Struct, frozen=True):
     with_shard_counts: bool = False
 
 
+class ReportSender(Protocol):
+    """Replies to a request with `report`. `fields` are placed beside the report."""
+
+    def __call__(self, report: object, **fields: object) -> None: ...
+
+
 def start(api: Api) -> None:
     """Subscribe to the report topic and start replying to requests for this node's diagnostics."""
     probe_runner = ProbeRunner(api)
     api.runtime.nursery.start_soon(probe_runner.run)
     own_id = node_text(api.node.node_id)
-    reports: dict[str, Callable[[ReportRequest, Callable[[object], None]], None]] = {
-        "figures": lambda _, send_report: send_report(metrics_report(api)),
+
+    def send_figures(_: ReportRequest, send_report: ReportSender) -> None:
+        findings = list(health_findings(api))
+        send_report(metrics_report(api, findings), reason_kinds=[kind_of(it) for it in findings])
+
+    reports: dict[str, Callable[[ReportRequest, ReportSender], None]] = {
+        "figures": send_figures,
         "log": lambda request, send_report: send_report(
             read_log_page(api, request.after.get(own_id), request.last)
         ),
@@ -68,8 +80,8 @@ def start(api: Api) -> None:
         if method == "event":
             request = decode_request(params["data"])
 
-            def send_report(report: object) -> None:
-                document = {"id": own_id, request.about: report}
+            def send_report(report: object, **fields: object) -> None:
+                document = {"id": own_id, request.about: report, **fields}
                 if request.with_links:
                     document["links"] = [
                         node_text(it)
@@ -98,7 +110,7 @@ def decode_request(data: bytes) -> ReportRequest:
         return ReportRequest("nothing")
 
 
-def metrics_report(api: Api) -> MetricsReport:
+def metrics_report(api: Api, findings: list[NodeFinding]) -> MetricsReport:
     node, runtime = api.node, api.runtime
     return {
         "version": VERSION,
@@ -108,7 +120,7 @@ def metrics_report(api: Api) -> MetricsReport:
         "digest": f"{api.store.queries.content.content_digest:032x}",
         "disk_bytes": runtime.disk.store_bytes()[0],
         "behind": max((api.store.queries.lag(member).behind for member in node.members), default=0),
-        "reasons": unhealthy_reasons(api),
+        "reasons": [it["text"] for it in findings],
         "written": api.store.queries.own_head,
         "stored": runtime.write_trace.stored_count,
         "requests": api.shared.requests + api.shared.redis.calls.total(),

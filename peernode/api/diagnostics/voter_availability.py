@@ -7,6 +7,8 @@ vote while they are alive.
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import trio
 
 from peernode.protocol.keyspaces.voter_identity import VoterId
@@ -16,11 +18,21 @@ from peernode.protocol.types import NodeId
 
 from ...limits import VOTER_UNREADY_S, VOTING_CHECK_S
 from ...runtime.time_and_random import sleep_aligned
-from ..api import Api
+from ..api import Api, FeatureState
 
 UNREADY = (
     "the voter has not yet confirmed that its database is intact, or has not caught up with the other voters"
 )
+
+
+@dataclass
+class PublishedStatus:
+    """Whether this node's member record gives `UNREADY` as the reason why it cannot vote."""
+
+    is_unready: bool = False
+
+
+PUBLISHED: FeatureState[PublishedStatus] = FeatureState(lambda _: PublishedStatus())
 
 
 def can_vote(api: Api, voter: VoterId) -> bool:
@@ -43,7 +55,7 @@ def cannot_vote_reason(api: Api, node: NodeId) -> str:
     """Return a live node's self-reported reason for being unable to vote, or an empty string if none."""
     if node == api.node.node_id:
         return api.runtime.disk.measure().unwritable_reason or (
-            UNREADY if api.node.record.cannot_vote == UNREADY else ""
+            UNREADY if PUBLISHED.get(api).is_unready else ""
         )
     member = api.node.members.get(node)
     return member.record.cannot_vote if member is not None and member.state is MemberState.ALIVE else ""
@@ -62,6 +74,8 @@ async def publish_status(api: Api) -> None:
         if not api.node.is_unready_voter:
             ready_s = trio.current_time()
         is_unready = trio.current_time() > ready_s + VOTER_UNREADY_S
-        reason = api.runtime.disk.measure().unwritable_reason or (UNREADY if is_unready else "")
+        disk_problem = api.runtime.disk.measure().unwritable_reason
+        PUBLISHED.get(api).is_unready = is_unready and not disk_problem
+        reason = disk_problem or (UNREADY if is_unready else "")
         if reason != api.node.record.cannot_vote:
             api.dispatch(SetVotingStatus(reason))

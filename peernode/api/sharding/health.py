@@ -25,7 +25,7 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
     Also report the members that Redis Cluster clients cannot tell apart.
     """
     for address, text in shared_addresses(api.node.shards.map).items():
-        yield problem("clients", address, f"{text}; {SHARED_ADDRESS_REMEDY}")
+        yield problem("clients", address, f"{text}; {SHARED_ADDRESS_REMEDY}", is_public=True)
     for definition in api.node.shards.definitions.values():
         yield from check_room(api, definition)
         if all(location.state in ("ok", "moving") for location in api.node.claims.locations(definition.id)):
@@ -43,7 +43,11 @@ def check_health(api: Api) -> Iterator[NodeFinding]:
         else:
             remedy += "to replace a lost member at once, run: peernode forget NAME"
         yield problem(
-            "keyspaces", definition.name, f"the keyspace {definition.name} is {state_text(placement)}", remedy
+            "keyspaces",
+            definition.name,
+            f"the keyspace {definition.name} is {state_text(placement)}",
+            remedy,
+            is_public=True,
         )
 
 
@@ -57,5 +61,9 @@ def check_room(api: Api, definition: KeyspaceDefinition) -> Iterator[NodeFinding
         name = name_of(api, node)
         text = f"{name} has no room on its disk for {shards_text(indexes)} of the keyspace {definition.name}"
         yield problem(
-            "disk", f"{definition.name} {name} room", text, f"free space on {name}, or add a member"
+            "disk",
+            f"{definition.name} {name} room",
+            text,
+            f"free space on {name}, or add a member",
+            is_public=True,
         )

@@ -59,7 +59,7 @@ def check_moves(api: Api, definition: KeyspaceDefinition) -> Iterator[NodeFindin
                 f"check the disks, clocks and connections of these members, and run: "
                 f"peernode keyspace show {quote(definition.name)} --shards"
             )
-            yield problem("keyspaces", f"{definition.name} {own_name} {action}", text, remedy)
+            yield problem("keyspaces", f"{definition.name} {own_name} {action}", text, remedy, is_public=True)
 
 
 def check_zones(
@@ -80,7 +80,7 @@ def check_zones(
             f"provide eligible members in {placement_of(definition).replicas} zones; "
             "the replicas then move automatically"
         )
-        yield warning("keyspaces", f"{definition.name} zones", text, remedy)
+        yield warning("keyspaces", f"{definition.name} zones", text, remedy, is_public=True)
 
 
 def check_zone_tags(definition: KeyspaceDefinition, members: list[PlacementMember]) -> Iterator[NodeFinding]:
@@ -93,7 +93,7 @@ def check_zone_tags(definition: KeyspaceDefinition, members: list[PlacementMembe
             "they get replicas only if the other members have too few zones, and may then share a zone with them"
         )
         remedy = "on each of these members, run: peernode tags set zone=ZONE"
-        yield warning("keyspaces", f"{definition.name} zone tags", text, remedy)
+        yield warning("keyspaces", f"{definition.name} zone tags", text, remedy, is_public=True)
 
 
 def check_members(definition: KeyspaceDefinition, members: list[PlacementMember]) -> Iterator[NodeFinding]:
@@ -107,7 +107,7 @@ def check_members(definition: KeyspaceDefinition, members: list[PlacementMember]
             f"make sure that enough eligible members ({placement.replicas}) are running; "
             "they then take the replicas over"
         )
-        yield warning("keyspaces", f"{name} eligible", text, remedy)
+        yield warning("keyspaces", f"{name} eligible", text, remedy, is_public=True)
     # A single shard is the normal form of a keyspace that is only restricted to certain members.
     if 1 < placement.shards < (eligible := sum(member["eligible"] for member in members)):
         text = (
@@ -115,7 +115,7 @@ def check_members(definition: KeyspaceDefinition, members: list[PlacementMember]
             "so its load is uneven"
         )
         remedy = "create a keyspace with more shards, and copy the keys with `kv export` and `kv import`"
-        yield warning("keyspaces", f"{name} few shards", text, remedy)
+        yield warning("keyspaces", f"{name} few shards", text, remedy, is_public=True)
 
 
 def check_shadowed_keys(api: Api, definition: KeyspaceDefinition) -> Iterator[NodeFinding]:
@@ -131,7 +131,7 @@ def check_shadowed_keys(api: Api, definition: KeyspaceDefinition) -> Iterator[No
             "to erase them, stop the clients, drop the keyspace, create it unsharded, delete its keys, "
             "drop it, and create it with the original options"
         )
-        yield problem("keyspaces", f"{definition.name} shadowed", text, remedy)
+        yield problem("keyspaces", f"{definition.name} shadowed", text, remedy, is_public=True)
 
 
 def check_disk_size(api: Api) -> Iterator[NodeFinding]:
@@ -145,7 +145,7 @@ def check_disk_size(api: Api) -> Iterator[NodeFinding]:
                 f"and {free >> 20} MiB are free"
             )
             remedy = "enlarge the disk, add members, or give this member a lower `weight` tag"
-            yield problem("disk", f"{api.node.config.name} shards", text, remedy)
+            yield problem("disk", f"{api.node.config.name} shards", text, remedy, is_public=True)
 
 
 def expected_growth(api: Api) -> float:

@@ -120,6 +120,10 @@ def check_preconditions(path: Path, command: list[str]) -> None:
             )
 
 
+class LeaseExpired(Conflict):
+    """The writer may no longer write, because it did not renew the writer lock in time."""
+
+
 class SqliteFailover:
     """Switches one SQLite file between standby and writer, and runs `command` while it is the writer.
 
@@ -344,7 +348,7 @@ class SqliteFailover:
                 self._step(lease, is_last=True)
         except Conflict as conflict:
             self._bridge.log_state(f"this node is no longer the writer: {conflict.message}")
-            if conflict.message == EXPIRED or lease.left_s <= 0:
+            if isinstance(conflict, LeaseExpired) or lease.left_s <= 0:
                 self._count_loss()
         except FileTampered:
             self._replacements_s.append(time.monotonic())
@@ -418,7 +422,7 @@ class SqliteFailover:
 
     def _check_may_write(self, lease: Lease, watchdog: CommandWatchdog) -> None:
         if lease.left_s <= 0 or watchdog.has_fired:
-            raise Conflict(EXPIRED)
+            raise LeaseExpired(EXPIRED)
         self._file.check()
 
     def _publish(self, lease: Lease, may_maintain: Callable[[], bool] | None = None) -> bool:
@@ -535,7 +539,7 @@ class SqliteFailover:
     def _report_progress(self, transfer: Transfer) -> None:
         """Show and report the progress of a long operation, without reading the file that it is using."""
         if self._writer_lease is not None and self._writer_lease.left_s <= 0:
-            raise Conflict(EXPIRED)
+            raise LeaseExpired(EXPIRED)
         show_progress(self._bar, self._name, transfer)
         self._busy_since_s = self._busy_since_s or time.monotonic()
         if time.monotonic() > self._busy_since_s + TRANSFER_REPORTED_AFTER_S:

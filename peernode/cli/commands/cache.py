@@ -83,7 +83,7 @@ def delete(context: Context, keys: tuple[str, ...]) -> int:
     "patterns",
     multiple=True,
     metavar="GLOB",
-    help="Invalidate all keys that match GLOB. Can be repeated.",
+    help="Invalidate all keys that match GLOB.",
 )
 @click.option("--local", is_flag=True, help="Invalidate on this node only.")
 def invalidate(context: Context, keys: tuple[str, ...], patterns: tuple[str, ...], local: bool) -> None:

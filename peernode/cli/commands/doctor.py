@@ -16,7 +16,7 @@ from ...client.errors import PeernodeError
 from ...responses import NodeFinding, ProbeReport
 from ..global_options import Context, client_command
 from ..output import one_line
-from ..topology import MemberReports, Topology, TopologyView, describe, make_finding
+from ..topology import MemberReports, Topology, TopologyView, describe, dial_failure_kind, make_finding
 
 CHECKS = {
     "members": "all members are alive",
@@ -177,6 +177,11 @@ def port_findings(reports: MemberReports, sites: set[str]) -> Iterator[NodeFindi
         ):
             continue
         reason = f"{next(iter(failed.values()))} (tried by {', '.join(failed)})"
+        kinds = {
+            dial_failure_kind(report, member["id"])
+            for it, report in reports
+            if report and it["name"] in failed
+        } - {None}
         port = address.rpartition(":")[2]
         relayed = {
             it["name"] for it, report in reports if report and member["id"] in report.get("relays", ())
@@ -198,9 +203,9 @@ def port_findings(reports: MemberReports, sites: set[str]) -> Iterator[NodeFindi
             )
         elif member["id"] in sites or failed.keys() <= relayed:
             continue
-        elif all(it.startswith("connected") for it in failed.values()):
+        elif kinds <= {"handshake_timeout", "handshake_failed"}:
             is_working = own_report is not None and member["state"] == "alive"
-            has_timed_out = all("no HELLO within" in it for it in failed.values())
+            has_timed_out = kinds == {"handshake_timeout"}
             yield handshake_finding(member, reason, may_be_busy=is_working and has_timed_out)
         else:
             advice = (

@@ -261,8 +261,8 @@ def status_notes(directory: dict[str, Any]) -> list[str]:
             else []
         ),
         *([f"{node}: {directory['paused']}"] if directory["paused"] else []),
-        *([f"{node}: {NO_RESPONSE_MESSAGE}"] if NO_RESPONSE_MESSAGE in directory["problems"] else []),
-        *([NO_MAJORITY_MESSAGE] if NO_MAJORITY_MESSAGE in directory["problems"] else []),
+        *([f"{node}: {NO_RESPONSE_MESSAGE}"] if directory.get("no_response") else []),
+        *([NO_MAJORITY_MESSAGE] if directory.get("no_majority") else []),
         *(f"conflict in {directory['keyspace']}: {path}" for path in directory["conflicts"]),
         *(f"skipped on {node}: {it['path']}: {it['why']}" for it in directory["left_out"]),
         *([f"skipped on {node}: {more} more paths"] if more else []),

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 
 import click
 
-from ...bridge_reports import NO_RESPONSE_MESSAGE, Report
+from ...bridge_reports import Report
 from ...bridges.files.comparison.convergence_check import current_reports
 from ...bridges.files.disk.directory_io import SyncedDirectory
 from ...bridges.files.history.archive import Archive, ArchivedVersion, archive_path, read_archive
@@ -272,7 +272,7 @@ def refill(
             for name, it in reports_for(node, root).items():
                 if it["paused"]:
                     paused[name] = it["paused"]
-                elif NO_RESPONSE_MESSAGE not in it.get("problems", ()):  # or the report may predate the pause
+                elif not it.get("no_response"):  # or the report may predate the pause
                     paused.pop(name, None)
     return emptied, {name: why for name, why in paused.items() if not (dry_run and name in emptied)}
 

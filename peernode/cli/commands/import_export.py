@@ -72,7 +72,7 @@ STRICT = click.option("--strict", is_flag=True, help="Exit with code 1 if anythi
     "globs",
     multiple=True,
     metavar="GLOB",
-    help="Skip files and directories whose name matches GLOB. Can be repeated.",
+    help="Skip files and directories whose name matches GLOB.",
 )
 @click.option(
     "--acks",

@@ -55,7 +55,7 @@ def keyspace() -> None:
     "--on",
     multiple=True,
     metavar="TAG=VALUE",
-    help="Store the keys only on members with this tag. Repeat it to require several tags; "
+    help="Store the keys only on members with this tag. All given tags must match; "
     "zone=a,b accepts either value.",
 )
 def create(

@@ -239,7 +239,7 @@ def read_key_file(file: Path) -> bytes:
     "tags",
     multiple=True,
     metavar="K[=V]",
-    help="List only members with this tag. Can be repeated; all tags must match.",
+    help="List only members with this tag. All given tags must match.",
 )
 def members(context: Context, state: str | None, tags: tuple[str, ...]) -> None:
     """List all known members, starting with this node.

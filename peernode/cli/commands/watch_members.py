@@ -22,7 +22,7 @@ FIELDS = ("name", "id", "address", "state", "why")
     "states",
     multiple=True,
     type=click.Choice(STATES),
-    help="Report only changes to this state. Can be repeated.",
+    help="Report only changes to this state.",
 )
 @click.argument("command", nargs=-1, metavar="[-- CMD...]")
 def watch(context: Context, states: tuple[str, ...], command: tuple[str, ...]) -> None:

@@ -34,7 +34,6 @@ from ...client.bulk import limit_error
 from ...responses import StoreInfo
 from ..output import to_safe_json
 from .jsonl import (
-    EXPIRED,
     LINE_BYTES_MAX,
     SHARDED,
     ParsedLine,
@@ -257,7 +256,7 @@ def rejection_reason(record: ParsedLine) -> str:
             else "invalid keyspace definition: check its name, policy and voters"
         )
     if record.item is None:
-        return "" if record.reason == EXPIRED else record.reason
+        return "" if record.is_expired else record.reason
     error = limit_error(as_new_item(record.item))
     return "" if error is None else error.message
 

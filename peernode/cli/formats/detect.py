@@ -21,7 +21,6 @@ from .directory import Skipped, read_directory, walk_paths
 from .dotenv import read_env
 from .json_documents import JQ_CONVERSIONS, detect_kind, extract_items
 from .jsonl import (
-    EXPIRED,
     ITEM_FIELDS,
     METADATA_FIELDS,
     FileItem,
@@ -220,7 +219,7 @@ def from_lines(
             definitions += [line] * is_definition(line.metadata)
             continue
         location = line_location(name, line.number)
-        content = line.item or Skipped(location, line.reason, is_failure=line.reason != EXPIRED)
+        content = line.item or Skipped(location, line.reason, is_failure=not line.is_expired)
         yield ImportRecord(location, line.size, content, line.keyspace)
 
 

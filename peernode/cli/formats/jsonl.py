@@ -137,7 +137,8 @@ class ParsedLine(NamedTuple):
     """One line of a JSON Lines file: its number, its size, and its item or the `reason` why it has none.
 
     `metadata` holds the fields of a backup's header, trailer or keyspace definition. `is_continuation` is true if
-    another line counts for its key, as with a later part of a collection, a chunk or a sibling.
+    another line counts for its key, as with a later part of a collection, a chunk or a sibling. `is_expired` is
+    true if the line is valid, and has no item because its key has expired.
     """
 
     number: int
@@ -147,6 +148,7 @@ class ParsedLine(NamedTuple):
     keyspace: str | None = None
     metadata: dict[str, Any] | None = None
     is_continuation: bool = False
+    is_expired: bool = False
 
 
 def wall_ms() -> float:
@@ -213,7 +215,13 @@ def parse_line(number: int, text: bytes, time_ms: Callable[[], float]) -> Parsed
         reason = "" if item else EXPIRED
         is_continuation = fields.get("part", 1) > 1 or "chunk_b64" in fields or fields.get("sibling", False)
         return ParsedLine(
-            number, len(text), item, reason, fields.get("keyspace"), is_continuation=is_continuation
+            number,
+            len(text),
+            item,
+            reason,
+            fields.get("keyspace"),
+            is_continuation=is_continuation,
+            is_expired=not item,
         )
     except json.JSONDecodeError as error:
         return ParsedLine(number, len(text), None, f"invalid JSON: {error.msg} at character {error.pos + 1}")

@@ -36,8 +36,16 @@ HTTP_WORDS = (b"post", b"host:")
 
 NO_AUTH = "NOAUTH Authentication required."
 
-REMOVAL_WORDS = ("del", "unlink", "rem", "pop", "flush", "expire", "getex")
-"""A writing command whose name has one of these words may only remove data, and so is tried on a full disk."""
+REMOVING_COMMANDS = frozenset(
+    (
+        *("del", "unlink", "getdel", "flushdb", "flushall"),
+        *("expire", "expireat", "pexpire", "pexpireat", "getex"),
+        *("hdel", "hexpire", "hexpireat", "hpexpire", "hpexpireat"),
+        *("spop", "srem", "zmpop", "zpopmax", "zpopmin"),
+        *("zrem", "zremrangebylex", "zremrangebyrank", "zremrangebyscore"),
+    )
+)
+"""The writing commands that may only remove data, and so are tried on a full disk."""
 
 
 class DatabaseRouter(Protocol):
@@ -193,7 +201,7 @@ class CommandDispatcher:
     def _lacks_space(self, command: Command, arguments: list[bytes]) -> bool:
         """Return whether a command would add data to a disk that is still full. A lock is stored by its voters."""
         session = self._session
-        if not command.writes or any(word in command.name for word in REMOVAL_WORDS):
+        if not command.writes or command.name in REMOVING_COMMANDS:
             return False
         session.context.api.runtime.disk.report()
         return self._disk.state.refuses_values and not (

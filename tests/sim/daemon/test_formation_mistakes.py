@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from peernode.api.api import DaemonState
-from peernode.api.diagnostics.health import check_members, unhealthy_reasons
+from peernode.api.diagnostics.health import check_members, health_findings
 from peernode.daemon.fatal_errors import StartError
 from peernode.daemon.secret_start import enroll
 from peernode.protocol.errors import RequestError
@@ -30,7 +30,7 @@ def api_of(host):
 
 
 def health(host):
-    return "\n".join(unhealthy_reasons(api_of(host)))
+    return "\n".join(it["text"] for it in health_findings(api_of(host)))
 
 
 async def launch(*hosts):

@@ -53,6 +53,7 @@ def directory_statuses(node: Client, keyspace: str | None) -> list[Report]:
         for report in group:
             if not has_majority:
                 report["problems"] = [*report.get("problems", ()), NO_MAJORITY_MESSAGE]
+                report["no_majority"] = True
             fields = {name: value for name, value in report.items() if name not in INTERNAL_FIELDS}
             fields |= {name: fields.get(name, 0) for name in PROGRESS_FIELDS}
             directories.append(

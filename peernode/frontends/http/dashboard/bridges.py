@@ -12,7 +12,6 @@ from ....api.api import Api
 from ....bridge_reports import (
     COMMANDS,
     NO_MAJORITY_MESSAGE,
-    NO_RESPONSE_MESSAGE,
     Report,
     confirm_directories,
     decode_replies,
@@ -82,7 +81,7 @@ async def _compare(api: Api, request: HttpRequest, group: list[Report], doubts: 
         else:
             decoded = decode_replies("files", ((it["origin"], it.get("data")) for it in replies))
             current, doubts = confirm_directories(group, decoded)
-    is_known = not doubts and not any(NO_RESPONSE_MESSAGE in it.get("problems", ()) for it in current)
+    is_known = not doubts and not any(it.get("no_response") for it in current)
     verdict = {"equal": reports_agree(current) if is_known else None, "doubts": doubts}
     for report, update in zip(group, current, strict=True):
         report.update(update | verdict | {"command": "files"})

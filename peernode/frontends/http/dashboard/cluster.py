@@ -8,13 +8,16 @@ import msgspec
 
 from peernode.protocol.errors import DECODE_ERRORS
 
-from ....api.access.redaction import visible_finding, visible_reasons
+from ....api.access.redaction import visible_finding
 from ....api.admin.key_counts import ShardCounts
 from ....api.api import Api
 from ....api.diagnostics.advisories import advisory_findings
+from ....api.diagnostics.findings import bridge_prefix
 from ....api.diagnostics.health import health_findings
+from ....api.diagnostics.reported_findings import kind_of, legacy_kind, reported_findings
 from ....api.sharding.placement_view import placement_view
 from ....method_table import REPORT_TOPIC
+from ....responses import FindingKind, NodeFinding
 from ....text.placement import state_text
 from ..api_adapter import call_for
 from ..messages import HttpRequest, HttpResponse, encode_json
@@ -32,12 +35,16 @@ class ReportedHealth(msgspec.Struct, frozen=True):
 
 
 class MemberReport(msgspec.Struct, frozen=True):
-    """A member's reply on the report topic. It has `links` since version 0.3, and `shard_counts` since 0.4."""
+    """A member's reply on the report topic.
+
+    It has `links` since version 0.3, `shard_counts` since 0.4, and `reason_kinds` since 0.5.
+    """
 
     id: str
     figures: ReportedHealth
     links: list[str] | None = None
     shard_counts: ShardCounts = {}
+    reason_kinds: list[FindingKind] | None = None
 
 
 async def overview(api: Api, request: HttpRequest) -> HttpResponse:
@@ -56,10 +63,8 @@ async def overview(api: Api, request: HttpRequest) -> HttpResponse:
         for it in api.node.keyspaces()
         if may_read(request.login, it.name) and (placement := placement_view(api, it))
     ]
-    document["troubles"] = [
-        ". To fix this, ".join(filter(None, (visible_finding(request.login, it)["text"], it["mend"])))
-        for it in (*health_findings(api), *advisory_findings(api))
-    ]
+    findings = [visible_finding(request.login, it) for it in (*health_findings(api), *advisory_findings(api))]
+    document["troubles"] = [". To fix this, ".join(filter(None, (it["text"], it["mend"]))) for it in findings]
     return HttpResponse(
         encode_json(document | {"keyspaces": keyspace_names(api, request.login), "counts": counts})
     )
@@ -70,27 +75,38 @@ async def others(api: Api, request: HttpRequest) -> HttpResponse:
     `links` and `problems` of each member that responded, and `key_counts` the size of each keyspace."""
     data = '{"about": "figures", "with_links": true, "with_shard_counts": true}'
     params = {"topic": REPORT_TOPIC, "data": data, "timeout_ms": PEER_REPORT_TIMEOUT_MS}
-    by_subject: dict[str, str] = {}
-    reports, shard_counts = [], {}
+    seen: set[object] = set()
+    for finding in health_findings(api):
+        text = visible_finding(request.login, finding)["text"]
+        seen |= {subject_of(kind_of(finding)), subject_of(legacy_kind(text)), text}
+    troubles, reports, shard_counts = [], [], {}
     for reply in (await call_for(api, request, "event.request", params))["replies"]:
         with suppress(*DECODE_ERRORS, KeyError):  # on older nodes, any client can reply on this topic
             report = msgspec.json.decode(reply["data"], type=MemberReport)
             reasons, name = report.figures.reasons, reply["origin"]
-            reports.append({"id": report.id, "name": name, "links": report.links, "problems": reasons})
+            findings = reported_findings(reasons, report.reason_kinds)
+            row = {"id": report.id, "name": name, "links": report.links, "problems": reasons}
+            reports.append(row | bridge_fields(findings))
             shard_counts[report.id] = report.shard_counts
-            for reason in reasons:
-                by_subject.setdefault(subject_of(reason), f"On {name}: {reason}")
-    for reason in visible_reasons(request.login, (it["text"] for it in health_findings(api))):
-        by_subject.pop(subject_of(reason), None)
+            for finding in findings:
+                if seen.isdisjoint(marks := (subject_of(finding), finding["text"])):
+                    troubles.append(f"On {name}: {finding['text']}")
+                    seen.update(marks)
     counts = key_counts(api, request.login, shard_counts)
-    return HttpResponse(
-        encode_json({"troubles": [*by_subject.values()], "reports": reports, "key_counts": counts})
-    )
+    return HttpResponse(encode_json({"troubles": troubles, "reports": reports, "key_counts": counts}))
 
 
-def subject_of(reason: str) -> str:
-    """Return a problem's text up to the first colon, such as `b is dead`, for deduplication.
+def subject_of(kind: FindingKind) -> tuple[str, str]:
+    """Return what is equal in the findings of all members that report the same problem."""
+    return kind["check"], kind["about"]
 
-    The rest is evidence, which differs between the members that report the problem.
-    """
-    return reason.partition(": ")[0]
+
+def bridge_fields(findings: list[NodeFinding]) -> dict[str, object]:
+    """Return a member's problems of bridges, and whether `check_bridges` has omitted some."""
+    about_bridges = [it for it in findings if it["check"] == "bridges"]
+    problems = [
+        {"bridge": it["bridge"], "text": it["text"].removeprefix(bridge_prefix(it["bridge"]))}
+        for it in about_bridges
+        if "bridge" in it
+    ]
+    return {"bridge_problems": problems, "omits_bridge_problems": len(problems) < len(about_bridges)}

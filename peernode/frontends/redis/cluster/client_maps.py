@@ -23,7 +23,7 @@ from peernode.protocol.keyspaces.placement import ShardId
 from peernode.protocol.types import NodeId
 
 from ....api.api import Api, FeatureState
-from ....api.sharding.services import UNKNOWN_CALL
+from ....text import legacy
 from ..commands.pubsub import encode_counts
 from ..resp.encoder import CommandError
 from ..session import RedisSession
@@ -138,7 +138,7 @@ class ClientMap:
         params = dict.fromkeys(masters.values(), client_id(self._session))
         results = await self._client.forwarder.call_each("redis.client", params, ClientReport)
         for result in results.values():
-            if isinstance(result, RequestError) and result.message != UNKNOWN_CALL.message:
+            if isinstance(result, RequestError) and not legacy.is_unknown_service(result.message):
                 raise CommandError(routing_error(result))
         return {node: it for node, shard in masters.items() if isinstance(it := results[shard], ClientReport)}
 

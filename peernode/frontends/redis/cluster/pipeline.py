@@ -13,6 +13,7 @@ from peernode.protocol.sharding.replicas.supervisor import placement_of
 from ....limits import REDIS_RUN_COMMANDS_MAX
 from ..access.needs import is_allowed
 from ..interfaces import PipelinedConnection
+from ..lua.script_cache import SHA_COMMANDS
 from ..resp.encoder import CommandError, array, number
 from ..resp.parser import try_parse_int
 from ..session import Command
@@ -135,7 +136,9 @@ class CommandRun:
         if command.name not in SCRIPT_COMMANDS:
             return arguments
         scripts = self._session.frontend.scripts
-        script = (scripts.find if "sha" in command.name else scripts.load)(self._session.user, arguments[1])
+        script = (scripts.find if command.name in SHA_COMMANDS else scripts.load)(
+            self._session.user, arguments[1]
+        )
         if script is None:
             raise CommandError("NOSCRIPT No matching script. Please use EVAL.")
         return [command.name.replace("sha", "").encode(), script.text, *arguments[2:]]

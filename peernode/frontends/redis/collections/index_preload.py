@@ -17,6 +17,7 @@ from peernode.protocol.limits import COLLECTION_CACHE_BYTES_MAX
 
 from ..commands.scripts import evaluate
 from ..commands.table import COMMANDS
+from ..lua.script_cache import SHA_COMMANDS
 from ..resp.encoder import CommandError
 from ..session import Command, RedisSession
 from .collection import ROWS_PER_SLICE
@@ -72,7 +73,11 @@ def indexed_keys(session: RedisSession, command: Command, arguments: list[bytes]
     if command.name == "exec":
         return [key for queued in session.queue or () for key in indexed_keys(session, *queued)]
     if command.run is evaluate:
-        script = session.frontend.scripts.find(session.user, arguments[1]) if "sha" in command.name else None
+        script = (
+            session.frontend.scripts.find(session.user, arguments[1])
+            if command.name in SHA_COMMANDS
+            else None
+        )
         if not mentions_indexed_command(script.text if script else arguments[1]):
             return []
     return command.keys_in(arguments)[command.indexed]

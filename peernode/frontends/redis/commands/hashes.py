@@ -6,7 +6,7 @@ from peernode.protocol.collections.layout import CollectionKind
 
 from ..collections.collection import CollectionView, add_members
 from ..collections.listing import bulk_array, iter_with_budget, member_pairs, random_names, scan_members
-from ..resp.encoder import NOT_FLOAT, OK, ONE, SYNTAX_ERROR, ZERO, CommandError, array, bulk, number
+from ..resp.encoder import OK, ONE, SYNTAX_ERROR, ZERO, CommandError, array, bulk, number
 from ..resp.numbers import INT64_MAX, INT64_MIN, add_floats, parse_int, parse_long_double
 from ..resp.parser import try_parse_int
 from ..session import ALL_KEYS, Command, RedisSession
@@ -97,12 +97,7 @@ def hincrbyfloat(session: RedisSession, arguments: list[bytes]) -> bytes:
         raise CommandError("ERR value is NaN or Infinity")
     fields = hash_at(session, key)
     field = fields.member(name)
-    try:
-        total = add_floats(field.value if field else b"0", increment)
-    except CommandError as failure:
-        raise CommandError(
-            "ERR hash value is not a float" if str(failure) == NOT_FLOAT else str(failure)
-        ) from None
+    total = add_floats(field.value if field else b"0", increment, "ERR hash value is not a float")
     fields.write({name: total}, field.expires_ms if field else 0)
     return bulk(total)
 

@@ -14,6 +14,8 @@ from .process import LuaRunner, check_lua_installed
 LOADED_BYTES_MAX = 16 << 20
 LOADED_OVERHEAD_BYTES = 200
 FLAGS = (b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys")
+SHA_COMMANDS = ("evalsha", "evalsha_ro")
+"""The commands that name a loaded script by its digest."""
 TOKEN = re.compile(rb"\w+|[^\w\s]")
 COMMENT = re.compile(rb"--[^\n]*")
 

@@ -38,18 +38,19 @@ def parse_int32(text: bytes) -> int:
     return value
 
 
-def add_floats(value: bytes, increment: bytes) -> bytes:
+def add_floats(value: bytes, increment: bytes, value_error: str = NOT_FLOAT) -> bytes:
     """Add two decimal strings with `long double` precision, and return the sum as a decimal string.
 
-    Raises `CommandError` if an operand is malformed or the sum is not finite.
+    Raises `CommandError` if an operand is malformed or the sum is not finite. `value_error` is its message for
+    a malformed `value`.
     """
-    numbers = [parse_long_double(value), parse_long_double(increment)]
+    numbers = [parse_long_double(value, value_error), parse_long_double(increment)]
     if None in numbers or abs(total := sum(filter(None, numbers), Fraction())) >= LONG_DOUBLE_OVERFLOW:
         raise CommandError("ERR increment would produce NaN or Infinity")
     return format_decimal(round_to_long_double(total))
 
 
-def parse_long_double(text: bytes) -> Fraction | None:
+def parse_long_double(text: bytes, error: str = NOT_FLOAT) -> Fraction | None:
     """Parse a number and round it to `long double` precision. Return None for infinity.
 
     Raises `CommandError` if the number is malformed or out of range.
@@ -57,10 +58,10 @@ def parse_long_double(text: bytes) -> Fraction | None:
     if INFINITE.fullmatch(text):
         return None
     if len(text) >= FLOAT_CHARS_MAX or not FLOAT.fullmatch(text):
-        raise CommandError(NOT_FLOAT)
+        raise CommandError(error)
     exact = Fraction(Decimal(text.decode()))  # unlike int, Decimal converts any number of digits
     if abs(exact) >= LONG_DOUBLE_OVERFLOW:
-        raise CommandError(NOT_FLOAT)
+        raise CommandError(error)
     return round_to_long_double(exact)
 
 

@@ -42,11 +42,11 @@ function serviceRow(service) {
 // A bridge that hangs cannot update its stored report. Only its node's health report shows that it is running.
 function bridgeRow(bridge, reports) {
   const { command, place, node, keyspace, role, files, tables, pending, paused, problems, equal, doubts = [] } = bridge;
-  const report = reports.find((it) => it.name === node), subject = `\`${command} ${place}\`: `;
-  const reported = report?.problems.filter((it) => it.startsWith(subject)).map((it) => it.slice(subject.length)) ?? [];
+  const report = reports.find((it) => it.name === node);
+  const reported = report?.bridge_problems.filter((it) => it.bridge === `${command} ${place}`).map((it) => it.text) ?? [];
   const all = [...new Set([...problems, ...reported])];
-  // A version that reports no links does not monitor bridges either. `check_bridges` cuts a long list of problems short.
-  const isMonitored = report?.links && !report.problems.some((it) => /bridges have \d+ more problems/.test(it));
+  // A version that reports no links does not monitor bridges either.
+  const isMonitored = report?.links && !report.omits_bridge_problems;
   const [, state, color] = [
     [paused?.length, "paused", "suspect"],
     [all.length, "needs attention", "dead"],
