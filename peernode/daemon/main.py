@@ -18,6 +18,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
+from typing import NoReturn
 
 import trio
 
@@ -30,8 +31,7 @@ from peernode.protocol.types import NodeId, node_text
 from ..limits import UNAUTHENTICATED_MAX
 from ..log import Log
 from ..memory_budget import budget_for
-from ..net.address import DEFAULT_PORT, join_address, resolve_address, scoped_host, split_address
-from ..net.listener import open_listener
+from ..net.address import join_address, scoped_host
 from ..net.local_addresses import WILDCARD_HOSTS, reaches_listener
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir, DataDirError, members_in
@@ -42,7 +42,7 @@ from ..system import daemon_registry
 from ..system.resource_limits import raise_file_limit, share_arena_if_limited
 from ..system.socket_group import group_id, shared_path
 from ..text.file_names import path_variable
-from .advertise import LOOPBACK, own_host
+from .advertise import own_host
 from .bootstrap import JoinRefused, change_cluster, create_cluster, join_cluster, read_ticket, ticket_for
 from .client_ports import check_no_shared_passwords, load_tls, open_dns, open_http, open_redis, reopened_http
 from .console import notice_if_slow, print_line, print_notice
@@ -50,15 +50,15 @@ from .existing_cluster_hint import confirm_second_cluster, suggest_existing_node
 from .fatal_errors import StartError, caused_by_option, describe_fatal_error, is_corruption
 from .http_frontend import answering_probes
 from .local_socket import open_socket_or_spare, remove_socket, restore_socket
+from .peer_port import advertised_address, listen, normalize_address
 from .sd_notify import notify, notify_pause
 from .secret_start import enroll, load_secret
 from .serve import DaemonSetup, serve
 from .store_repair import repair_store
 from .witness_checks import is_witness
 
-DEFAULT_PORTS = range(DEFAULT_PORT, DEFAULT_PORT + 100)
 FILES_WANTED = 4096
-
+"""The limit of open files to ask for, besides unauthenticated connections. Links, clients and the store need many."""
 
 ERROR_CODES = {2: "invalid", 7: "not_allowed"}
 """The error code that `--json` prints for an exit code."""
@@ -82,7 +82,7 @@ def run_daemon(options: RunOptions) -> int:
         options = with_name(options)
         if trio.run(run, options, RealEnvironment(), clock=MachineClock()):
             notify_pause("starting again")
-            os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+            restart_process()
     except BaseException as raised:
         error = first_exception(raised)
         if isinstance(error, KeyboardInterrupt):
@@ -97,10 +97,11 @@ def run_daemon(options: RunOptions) -> int:
                 ):
                     done = repair_store(data_dir, error, time.time_ns() // 1_000_000, options.memory_bytes)
             except StartError as failed:
-                error, done = failed, None
+                error = failed
+                done = None
             if done is not None:
                 print_notice(done)
-                os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
+                restart_process()
         if (description := describe_fatal_error(error, partial(data_dir_path, options))) is None:
             raise
         code, message, hint = description
@@ -115,6 +116,11 @@ def run_daemon(options: RunOptions) -> int:
             print_notice(f"error: {message}", f"hint: {hint}" if hint else "")
         return code
     return 0
+
+
+def restart_process() -> NoReturn:
+    """Replace this process with a new daemon that has the same command line."""
+    os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])
 
 
 def init_data_dir(options: RunOptions) -> Path:
@@ -139,7 +145,8 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         if why := check_tags(options.tags):
             raise StartError(why, code=2)
     check_no_shared_passwords(options)
-    group, secret = shared_group(options), load_secret(options)
+    group = shared_group(options)
+    secret = load_secret(options)
     raise_file_limit(FILES_WANTED + UNAUTHENTICATED_MAX)
     log = Log(options.log_level, lambda: environment.now().wall_ms)
     certificate = load_tls(options, log, environment)
@@ -182,8 +189,19 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         keys = Ed25519Keys(data_dir.node_key(b""), data_dir.grant())
         default = daemon_registry.socket_path(path) if group is None else shared_path(options.cluster, name)
         local_path = (options.socket or default).absolute()
-        redis, dns = open_redis(options), open_dns(options)
+        redis = open_redis(options)
+        dns = open_dns(options)
         local = open_socket_or_spare(local_path, group)
+        registration = daemon_registry.Registration(
+            pid=os.getpid(),
+            started=daemon_registry.process_started(os.getpid()) or "unknown",
+            name=name,
+            cluster=options.cluster,
+            cluster_id=keys.cluster_id.hex(),
+            socket=str(local_path),
+            address=address,
+            data_dir=str(path),
+        )
         setup = DaemonSetup(
             data_dir=data_dir,
             keys=keys,
@@ -201,28 +219,20 @@ async def run(options: RunOptions, environment: Environment) -> bool:
             network=Network(options.network),
             dead_after_s=(options.dead_after_ms or 0) / 1000,
             memory=budget_for(options.memory_bytes),
-        )
-        setup.socket_group, setup.redis, setup.http, setup.dns = group, redis, http, dns
-        setup.tags, setup.votes, setup.faults = tags, options.votes, faults
-        setup.has_lost_store, setup.is_witness, setup.relays = (
-            has_lost_store,
-            only_votes,
-            not options.no_relay,
-        )
-        registration = daemon_registry.Registration(
-            pid=os.getpid(),
-            started=daemon_registry.process_started(os.getpid()) or "unknown",
-            name=name,
-            cluster=options.cluster,
-            cluster_id=keys.cluster_id.hex(),
-            socket=str(local_path),
-            address=address,
-            data_dir=str(path),
+            has_lost_store=has_lost_store,
+            tags=tags,
+            votes=options.votes,
+            relays=not options.no_relay,
+            is_witness=only_votes,
+            faults=faults,
+            socket_group=group,
+            redis=redis,
+            http=http,
+            dns=dns,
+            restore=partial(restore_runtime_files, registration, group),
+            on_moved=partial(register_moved, registration) if follows else None,
         )
         register(registration)
-        setup.restore = partial(restore_runtime_files, registration, group)
-        if follows:
-            setup.on_moved = partial(register_moved, registration)
         try:
             return await serve_until_signal(setup, environment, log, is_new, options.is_json)
         finally:
@@ -231,6 +241,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
 
 
 def register(registration: daemon_registry.Registration) -> None:
+    """Make the daemon discoverable by clients on this machine, or tell the operator why it is not."""
     try:
         daemon_registry.register(registration)
     except OSError as error:
@@ -259,6 +270,7 @@ def restore_runtime_files(
 
 
 def register_moved(registration: daemon_registry.Registration, address: str) -> None:
+    """Update the registration after the address of this machine has changed."""
     with suppress(OSError):  # a failure only makes the hints of other local daemons stale
         daemon_registry.register(replace(registration, address=address))
 
@@ -266,6 +278,7 @@ def register_moved(registration: daemon_registry.Registration, address: str) -> 
 async def serve_until_signal(
     setup: DaemonSetup, environment: Environment, log: Log, is_new: bool, is_json: bool
 ) -> bool:
+    """Run the daemon until a signal or a leave stops it. Return whether the process must restart immediately."""
     stop = trio.Event()
 
     def on_ready(runtime: Runtime, through: NodeId | None) -> None:
@@ -301,6 +314,7 @@ async def freeze_startup_objects() -> None:
 
 
 def ready_line(ready: dict[str, object]) -> str:
+    """Return the text form of the line that announces that the node is ready."""
     how = f"through {ready['through']}" if ready["through"] else "new" if ready["new"] else "alone"
     peers = f"{ready['name']} {ready['id']} peers {ready['address']}"
     return f"ready {peers} socket {ready['socket']} cluster {ready['cluster_id']} ({how})"
@@ -379,56 +393,6 @@ def print_cluster_key_notice(data_dir: DataDir) -> None:
     )
 
 
-async def listen(options: RunOptions, data_dir: DataDir) -> trio.socket.SocketType:
-    """Open the peer port: the requested one, else the last one used, else the first free one from the default up."""
-    last = data_dir.last_port()
-    every = "::" if socket.has_dualstack_ipv6() else "0.0.0.0"
-    if options.listen is not None:
-        host, port = split_checked(options.listen.replace("*:", ":"), host_if_none=every)
-        tries = [last, 0] if port == 0 and last is not None else [port]
-    else:
-        host = every
-        # A seed on this machine may start later than this node, and must find its port free. With a secret,
-        # this node is usually one of its own seeds.
-        seeds = (
-            [address for seed in options.seeds for address in await resolve_address(seed)]
-            if last is None and options.secret_file is None
-            else []
-        )
-        free = [
-            port
-            for port in DEFAULT_PORTS
-            if not any(reaches_listener(seed, join_address(host, port)) for seed in seeds)
-        ]
-        tries = free if last is None else [last, *free]
-    error: OSError | None = None
-    for port in tries:
-        try:
-            return await open_listener(host, port)
-        except OSError as failed:
-            error = failed
-    assert error is not None
-    where = options.listen or f"any port from {tries[0]} to {tries[-1]}"
-    raise StartError(
-        f"cannot listen on {where}: {error.strerror}", "specify an address of this machine: --listen H:P"
-    )
-
-
-@caused_by_option("advertise")
-def advertised_address(options: RunOptions, port: int) -> str | None:
-    """Return the validated address of `--advertise`, or None if that option was not given."""
-    if options.advertise is None:
-        return None
-    endpoint = split_checked(options.advertise, port, own_host(()))
-    if endpoint[0] in WILDCARD_HOSTS or endpoint[1] == 0:
-        raise StartError(
-            f"cannot advertise {options.advertise}: other nodes cannot connect to that address",
-            "specify an address of this machine that other nodes can reach",
-            code=2,
-        )
-    return join_address(*endpoint)
-
-
 @caused_by_option("socket_group")
 def shared_group(options: RunOptions) -> int | None:
     """Return the id of the Unix group that may use the local socket, or None without `--socket-group`."""
@@ -478,6 +442,7 @@ def open_data_dir(path: Path) -> DataDir:
 
 @caused_by_option("cluster")
 def data_dir_path(options: RunOptions) -> Path:
+    """Return the directory of `--data-dir`, or else the default one for the cluster and the name of the node."""
     if options.data_dir is not None:
         return options.data_dir.absolute()
     try:
@@ -520,19 +485,6 @@ def node_name(options: RunOptions) -> str:
         return daemon_registry.check_name(name)
     except ValueError as error:
         raise StartError(str(error), code=2) from None
-
-
-def split_checked(
-    address: str, port_if_none: int = DEFAULT_PORT, host_if_none: str = LOOPBACK
-) -> tuple[str, int]:
-    try:
-        return split_address(address, port_if_none, host_if_none)
-    except ValueError as error:
-        raise StartError(str(error), code=2) from None
-
-
-def normalize_address(address: str) -> str:
-    return join_address(*split_checked(address))
 
 
 def first_exception(error: BaseException) -> BaseException:
