@@ -83,7 +83,8 @@ class SharedReadState:
         self.missing_max = memory.missing_keys
         self.shards: dict[int, TableReader] = {}
         self.overlays: dict[int, Overlay] = {}
-        self.on_corruption, self.on_slow_scans = on_corruption, on_slow_scans
+        self.on_corruption = on_corruption
+        self.on_slow_scans = on_slow_scans
         self.progress = ProgressReporter()
 
     def _journaled_keys(self, tables: Tables) -> Iterator[bytes]:
@@ -98,15 +99,20 @@ class TableReader:
     """
 
     def __init__(self, shared: SharedReadState, replica: int) -> None:
-        self._shared, self._replica = shared, replica
-        self._connection, self._cache, self._missing = shared.connection, shared.cache, shared.missing
+        self._shared = shared
+        self._replica = replica
+        self._connection = shared.connection
+        self._cache = shared.cache
+        self._missing = shared.missing
         self._tables = tables_of(replica)
         self._scope = scope_of(replica)
         self._offset = replica << KEYSPACE_BITS
+        """Added to the id of a keyspace, this gives its namespace in the caches that all stores share."""
         self._filter = shared.filters[self._tables]
         self.overlay = shared.overlays[replica] = Overlay(shared.on_slow_scans, shared.progress)
         self._by_full_key = self._query(ENTRY_COLUMNS, "keyspace = ? AND key = ?")
         self._origins: dict[int, Origin] = {}
+        """The origin for each of the ids by which rows refer to them. `_ids` is the inverse."""
         self._ids: dict[Origin, int] = {}
         self.corrupt_keys: set[FullKey] = set()
         """The keys of this store whose rows were found to be corrupt and have not been overwritten since."""
@@ -140,7 +146,8 @@ class TableReader:
         return entry
 
     def get_many(self, keyspace: int, keys: Sequence[bytes]) -> list[Entry | None]:
-        entries = self._cache.get_many(namespace := keyspace + self._offset, keys)
+        namespace = keyspace + self._offset
+        entries = self._cache.get_many(namespace, keys)
         if all(entries):
             return entries
         wanted = self._filter.may_hold([key for key, it in zip(keys, entries, strict=True) if it is None])
@@ -160,6 +167,7 @@ class TableReader:
         return [*map(found.get, keys, entries)]
 
     def _record_missing(self, namespace: int, key: bytes) -> None:
+        """Remember that a key has no row, so that the next read of it needs no query."""
         if len(self._missing) == self._shared.missing_max:
             self._missing.clear()
         self._missing.add((namespace, key))
@@ -412,6 +420,7 @@ class TableReader:
         return self.overlay.select(BY_DOT, None, low, high, descending=descending)
 
     def _merged_seqs(self, origin: Origin, after_seq: int, *, descending: bool = False) -> Iterator[int]:
+        """Yield an origin's sequence numbers above `after_seq` in order, from the database and the journal."""
         where = f"origin = ? AND seq > ? AND typeof(seq) = 'integer' ORDER BY seq {'DESC' * descending}"
         rows = self._execute(self._query("keyspace, key, seq", where), (self._origin_id(origin), after_seq))
         stored = (seq for keyspace, key, seq in rows if not self.overlay.skips(keyspace, key))
@@ -422,6 +431,7 @@ class TableReader:
     def _by_expiry(
         self, after_ms: int, until_ms: int, condition: str, is_wanted: Callable[[Entry], bool]
     ) -> Iterator[Entry]:
+        """Yield the entries that expire in a period. `condition` selects in SQL what `is_wanted` does in Python."""
         where = f"expires > ? AND expires <= ? AND expires > 0 AND {condition} ORDER BY expires"
         journaled = filter(is_wanted, self.overlay.select(BY_EXPIRY, None, (after_ms + 1,), (until_ms + 1,)))
         return self._merge(self._rows(where, (after_ms, until_ms)), journaled, BY_EXPIRY.position, corrupt=[])
@@ -461,7 +471,8 @@ class TableReader:
 
         With `samples_deleted`, a few of the journaled tombstones that replace such rows are yielded too.
         """
-        overlay, skipped = self.overlay, 0
+        overlay = self.overlay
+        skipped = 0
         merged = interleave(
             rows, lambda it: position(_unverified(it)), journaled, position, descending=descending
         )
@@ -473,7 +484,8 @@ class TableReader:
                     overlay.record_skip()
                     if samples_deleted and (entry := newer[row[1]]) and not PRESENT.includes(entry):
                         skipped += 1
-                        yield from () if skipped % SCAN_EXPIRED_SAMPLE else (entry,)
+                        if skipped % SCAN_EXPIRED_SAMPLE == 0:
+                            yield entry
                 else:
                     try:
                         yield self._entry(row)
@@ -485,6 +497,7 @@ class TableReader:
             rows.close()
 
     def _entry(self, row: Columns) -> Entry:
+        """Return the entry of a database row. Raises `CorruptRow` if the row fails its checksum."""
         keyspace, key, origin_id, seq, hlc, expires_ms, checksum, value, renews, source = row
         if origin_id not in self._origins:
             self._load_origins()
@@ -497,6 +510,7 @@ class TableReader:
         return Entry(keyspace, key, hlc, node, lineage, seq, value, expires_ms, renews, source)
 
     def _record_corruption(self, full_key: FullKey) -> None:
+        """Remember a corrupt key and report it, unless it is known or `CORRUPT_KEYS_MAX` keys are."""
         stores = [self] if self._replica == ROOT else self._shared.shards.values()
         if (
             full_key not in self.corrupt_keys
@@ -530,7 +544,8 @@ def _lowest(*numbers: object) -> int | None:
 
 def _key_range(prefix: bytes, after: bytes | None) -> tuple[str, tuple[bytes, ...]]:
     """Return the SQL condition and the half-open bounds for the keys that start with `prefix` and follow `after`."""
-    low, end = prefix if after is None else max(prefix, after + b"\0"), _prefix_end(prefix)
+    low = prefix if after is None else max(prefix, after + b"\0")
+    end = _prefix_end(prefix)
     condition = "keyspace = ? AND key >= ?"
     return (condition, (low,)) if end is None else (f"{condition} AND key < ?", (low, end))
 
