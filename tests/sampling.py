@@ -34,13 +34,13 @@ def pytest_addoption(parser):
 
 
 def pytest_generate_tests(metafunc):
-    if (marker := metafunc.definition.get_closest_marker("seeds")) is None:
+    if (seeds := metafunc.definition.get_closest_marker("seeds")) is None:
         return
     seed, count = metafunc.config.getoption("--seed"), metafunc.config.getoption("--seeds")
     if seed is not None:
         metafunc.parametrize("seed", [seed])
     else:
-        metafunc.parametrize("seed", range(count) if count else seed_cases(*marker.args, **marker.kwargs))
+        metafunc.parametrize("seed", range(count) if count else seed_cases(*seeds.args, **seeds.kwargs))
 
 
 def seed_cases(count, *, sample, fast=0, pinned=()):

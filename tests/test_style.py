@@ -301,7 +301,7 @@ def test_an_assertion_of_speed_is_found(code: str, is_rejected: bool) -> None:
     assert any(speed_assertions(ast.parse(code))) == is_rejected
 
 
-LIMITS = (ROOT / "protocol" / "limits.py", ROOT / "peernode" / "limits.py")
+LIMITS = [path for path in python_files("protocol", "peernode") if path.name == "limits.py"]
 
 
 def limit_definitions() -> Iterator[tuple[Path, ast.Assign, str, ast.stmt | None]]:
@@ -314,7 +314,7 @@ def limit_definitions() -> Iterator[tuple[Path, ast.Assign, str, ast.stmt | None
 
 
 def test_every_limit_has_a_docstring() -> None:
-    """Every constant in the two limits.py files has a docstring."""
+    """Every constant in a limits.py file has a docstring."""
 
     def has_reason(below: ast.stmt | None) -> bool:
         return (
@@ -331,7 +331,7 @@ def test_every_limit_has_a_docstring() -> None:
 
 
 def test_every_limit_is_used() -> None:
-    """Every constant in the two limits.py files is used elsewhere in the source."""
+    """Every constant in a limits.py file is used elsewhere in the source."""
     code = "\n".join(text_of(path) for path in python_files("protocol", "peernode") if path not in LIMITS)
     words = set(re.findall(r"\w+", code))
     assert_none(

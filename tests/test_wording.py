@@ -60,7 +60,7 @@ EXCEPTIONS = {
     ("release/differences.py", "cannot say goodbye"): "the output of an earlier release",
     ("release/differences.py", "decide anew"): "the output of an earlier release",
     ("workloads/counters.py", "tallies {swarm.seed}"): "a random seed, on which pinned runs depend",
-    ("tests/tiers.py", "get_closest_marker"): "pytest's API",
+    ("tests/*.py", "get_closest_marker"): "pytest's API",
 }
 """Maps a path pattern and the text that those files may contain to the reason."""
 

@@ -1,8 +1,11 @@
 """The limits of the daemon that clients check before they send a request."""
 
 KEY_BYTES_MAX = 1024
+"""The size of a key."""
 VALUE_BYTES_MAX = 256 * 1024
+"""The size of a value. Larger data is stored as a blob."""
 TTL_MS_MAX = 100 * 365 * 24 * 3600 * 1000
+"""The longest time to live, a hundred years."""
 REQUEST_BYTES_MAX = 1 << 20
 """The daemon's request size limit.
 
