@@ -23,7 +23,7 @@ LOSSES = {
                 for it in ("acquire", "lock")
             ),
         ),
-        "the default lease is still 10 s, unless a member has a network profile, which no release has",
+        "the default lease is still 10 s, unless a member has a network profile, which was new in 0.4",
     ),
 }
 """Accepted incompatibilities and their reasons. A key is a line from `compatibility.py`, without "(since COMMIT)"."""

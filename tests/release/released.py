@@ -11,6 +11,13 @@ from pathlib import Path
 import pytest
 
 from ..e2e.harness.old_releases import NoHistory, extract_commit, skip
+from . import COMMITS, NEWEST
+
+
+def sampled_releases(older: int) -> list[object]:
+    """Return a test parameter for each release. The newest always runs, and a sample has `older` others."""
+    marks = [pytest.mark.slow, pytest.mark.sampled(older)]
+    return [pytest.param(commit, marks=[] if commit == NEWEST else marks) for commit in COMMITS]
 
 
 def released_code(commit: str, directories: pytest.TempPathFactory) -> str:

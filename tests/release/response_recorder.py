@@ -19,7 +19,7 @@ from ..waiting import wait_until
 DYNAMIC_MAPS = ("faults", "fields", "members", "offsets_ms", "refused", "refusing_seeds", "tags")
 """Fields that hold maps whose keys are data, such as node names, instead of fixed field names."""
 
-MAYBE_NULL = ("last_sync_ms", "markers", "percent", "rtt_ms")
+MAYBE_NULL = ("last_sync_ms", "markers", "percent", "rtt_ms", "user_keys")
 """Numeric fields that are null until a first measurement exists."""
 
 MAYBE_NULL_STRINGS = ("cause",)

@@ -14,6 +14,7 @@ from ..waiting import wait_until
 from .response_recorder import ResponseRecorder
 from .responses_0_2 import SINCE_0_2
 from .responses_0_3 import SINCE_0_3
+from .responses_0_4 import SINCE_0_4
 
 
 def record_responses(home: Path) -> dict[str, Any]:
@@ -31,6 +32,7 @@ def record_responses(home: Path) -> dict[str, Any]:
                 faults,
                 *SINCE_0_2,
                 *SINCE_0_3,
+                *SINCE_0_4,
                 members,
             ):
                 exercise(recorder)

@@ -93,8 +93,12 @@ def files(recorder: ResponseRecorder) -> None:
     directory.mkdir()
     (directory / "a.conf").write_text("a")
     (directory / "outside").symlink_to("../outside")  # reported as left out
+
+    def is_reported() -> bool:  # the link becomes a problem only at its second failure
+        return any(it["left_out"] and it["problems"] and it["recent"] for it in recorder.peek("files status"))
+
     with recorder.background("files keep", str(directory), "--node", "n1"):
-        wait_until(lambda: any(it["left_out"] for it in recorder.peek("files status")), TIMEOUT_S, "a report")
+        wait_until(is_reported, TIMEOUT_S, "a report")
         recorder.run("files status")
 
 

@@ -72,7 +72,11 @@ class Machine:
 
 @pytest.fixture
 def machines(daemons, tmp_path_factory):
-    code = released_code(SCHEMA_5, tmp_path_factory)
+    yield from released_machines(daemons, released_code(SCHEMA_5, tmp_path_factory))
+
+
+def released_machines(daemons, code: str):
+    """Yield two machines that run `code`, for a fixture, and then stop their bridges."""
     with released(code):
         both = [Machine(daemon, code) for daemon in daemons.start("ab")]
     yield both

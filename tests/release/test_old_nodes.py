@@ -17,13 +17,13 @@ from ..e2e.harness.clusters import value
 from ..e2e.harness.daemons import Daemon, Daemons
 from ..e2e.harness.patched_daemon import patched
 from ..waiting import DEADLINE_S, wait_until
-from . import COMMITS, NEWEST, SCHEMA_3, SCHEMA_4, SCHEMA_5, VERSIONS
-from .released import released, released_code
+from . import SCHEMA_3, SCHEMA_4, SCHEMA_5, VERSIONS
+from .released import released, released_code, sampled_releases
 
 HOUR_MS = 3_600_000
 
 
-@pytest.fixture(params=COMMITS)
+@pytest.fixture(params=sampled_releases(older=1))
 def commit(request: pytest.FixtureRequest) -> str:
     return request.param
 
@@ -46,9 +46,6 @@ def keyspace_ids(node: Client) -> dict[str, str]:
 # Data directories
 
 
-@pytest.mark.parametrize(
-    "commit", [*(pytest.param(it, marks=pytest.mark.slow) for it in COMMITS[:-1]), NEWEST]
-)
 def test_released_data_dir_is_opened_without_loss(daemons: Daemons, then: str) -> None:
     """An upgrade keeps values, versions, deletes, TTLs, keyspaces, fencing tokens, request ids and tickets."""
     a = daemons("a")
@@ -340,7 +337,6 @@ def restart(node: Daemon, others: tuple[Daemon, Daemon]) -> None:
     wait_until(lambda: all(reaches_all(each) for each in (node, *others)))
 
 
-@pytest.mark.parametrize("commit", [it for it in COMMITS if VERSIONS[it] != VERSION])
 @pytest.mark.slow
 def test_members_shows_versions_in_a_mixed_cluster(daemons: Daemons, commit: str, then: str) -> None:
     """`members` shows a VERSION column only while versions differ.

@@ -1,4 +1,4 @@
-"""The current code opens the shards, users, blobs and journal of version 0.3, and shares them with its nodes."""
+"""The current code opens the shards, users, blobs and journal of 0.3 and 0.4, and shares them with nodes of 0.3."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from ..e2e.harness.daemons import Daemon, Daemons
 from ..e2e.harness.journal import KEEPS_JOURNAL, journal_bytes
 from ..e2e.harness.patched_daemon import patched
 from ..waiting import wait_until
-from . import SCHEMA_6
+from . import SCHEMA_6, SCHEMA_7
 from .released import released, released_code
 from .test_old_nodes import scan_all
 
@@ -28,8 +28,9 @@ KEYS = [b"key/%d" % number for number in range(40)]
 """Enough keys for every shard to have some."""
 
 
+@pytest.mark.parametrize("commit", [SCHEMA_6, SCHEMA_7])
 def test_killed_data_dir_is_opened_without_loss(
-    daemons: Daemons, tmp_path_factory: pytest.TempPathFactory
+    daemons: Daemons, commit: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     """Sharded keys, collections, users and blobs survive an upgrade, both in the database and in the journal."""
     a, passwords, blobs = daemons("a"), {}, {}
@@ -44,7 +45,7 @@ def test_killed_data_dir_is_opened_without_loss(
         members = node.call("kv.members", key="hash")["members"]
         return [scan_all(node), scan_all(node, "big"), members, node.call("user.list"), node.call("user.log")]
 
-    with released(released_code(SCHEMA_6, tmp_path_factory)):
+    with released(released_code(commit, tmp_path_factory)):
         with a.start().connect() as node:
             node.create_keyspace("big", shards=SHARDS, replicas=1)
             await_placement(node)

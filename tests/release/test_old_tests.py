@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from ..e2e.harness.old_releases import ROOT, NoHistory, extract_commit, skip
-from . import BEFORE_0_3, COMMITS, NEWEST, SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6
+from . import BEFORE_0_3, SCHEMA_3, SCHEMA_4, SCHEMA_5, SCHEMA_6, SCHEMA_7
 from .differences import TESTS, WORDING
+from .released import sampled_releases
 
 pytestmark = pytest.mark.slow
 
@@ -24,12 +25,15 @@ OLD_COMMAND_TESTS = ("tests/e2e/test_cli.py", "tests/e2e/test_cli_endings.py", "
 PYTEST_ARGUMENTS = {
     **dict.fromkeys((SCHEMA_3, SCHEMA_4), (OLD_README_TESTS, *OLD_COMMAND_TESTS)),
     SCHEMA_5: (f"{OLD_README_TESTS}::test_quick_start",),  # its other tests quote messages that were reworded
-    SCHEMA_6: (
-        "--fresh-interpreters",  # the released fork server imports private modules of the current code
-        "tests/e2e/docs/test_readme.py",
-        "tests/e2e/cli/test_conventions.py",
-        "tests/e2e/cli/test_interruption.py",
-        "tests/e2e/cli/test_keys.py",
+    **dict.fromkeys(
+        (SCHEMA_6, SCHEMA_7),
+        (
+            "--fresh-interpreters",  # the released fork server imports private modules of the current code
+            "tests/e2e/docs/test_readme.py",
+            "tests/e2e/cli/test_conventions.py",
+            "tests/e2e/cli/test_interruption.py",
+            "tests/e2e/cli/test_keys.py",
+        ),
     ),
 }
 """The tests that are replayed for each release. Tests that patch the daemon cannot be, as they use private names."""
@@ -38,12 +42,7 @@ DEADLINE_S = 60.0
 """Guards against a hang. It replaces the 15 s of the released tests, which the demo can exceed on a busy machine."""
 
 
-def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    commits = [pytest.param(it, marks=[pytest.mark.sampled(0)] * (it != NEWEST)) for it in COMMITS]
-    metafunc.parametrize("released", commits, indirect=True, scope="module")
-
-
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="module", params=sampled_releases(older=0))
 def released(tmp_path_factory: pytest.TempPathFactory, request: pytest.FixtureRequest) -> Path:
     """Return a checkout of a released commit, named after it, that uses the current `bin` and `.venv`."""
     directory = tmp_path_factory.mktemp(request.param, numbered=False)
