@@ -18,11 +18,7 @@ EXCEPTIONS = {
     ("peernode/frontends/redis/lua/worker.py", "not enough memory"): "Lua has no error codes",
     ("peernode/cli/commands/demo.py", "hello from a"): "this is a stored value, not a message",
     ("peernode/cli/formats/detect.py", "BACKUP_NOTE"): "this only keeps a note from being added twice",
-    ("protocol/identity/tickets.py", "self.message"): "a released `JoinDenied` has only a code and a text",
     ("peernode/bridges/sql_sync/syncer.py", "RECREATED"): "this is a stored state, which is never shown",
-    ("peernode/bridges/sql_sync/drift_repair.py", "REVERTED"): (
-        "the user's database stores only the text of a held row, in a format that releases share"
-    ),
 }
 """The reason for each permitted match, by file and a part of the expression."""
 

@@ -24,6 +24,7 @@ from peernode.protocol.errors import CloseReason, ProtocolViolation, RequestErro
 from peernode.protocol.identity.certificates import public_key_of
 from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.identity.tickets import (
+    TICKET_UNKNOWN,
     ClientJoinRequest,
     JoinChallenge,
     JoinDenied,
@@ -47,6 +48,7 @@ from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind, frame
 
 from ..limits import JOIN_ATTEMPT_S
+from ..text import legacy
 from .address import STREAM_ERRORS, DialError, connect
 from .lingering_close import lingering_close
 from .tls import joiner_context
@@ -149,7 +151,7 @@ async def _request_grant(
             raise IssuerNotReady(response.message)
         if is_issuer and response.code == "not_allowed":
             raise RefusedByIssuer(response.message)
-        raise (RefusedByHolder if response.is_final else TicketRefused)(response.message)
+        raise (RefusedByHolder if has_judged_ticket(response) else TicketRefused)(response.message)
     proof = grant_proof(grant_key_of(ticket.secret), request, challenge.nonce, leaf)
     if not (is_issuer or as_client or hmac.compare_digest(proof, response.proof or b"")):
         raise ProtocolViolation(
@@ -160,6 +162,12 @@ async def _request_grant(
     else:
         grant = accept_grant(ticket, key.node_id, response)
     return JoinResult(grant, tuple(response.addresses))
+
+
+def has_judged_ticket(denial: JoinDenied) -> bool:
+    """Return whether a refusal holds for all members, because this one knows the ticket."""
+    lacks_ticket = legacy.lacks_ticket(denial.message) if denial.lacks_ticket is None else denial.lacks_ticket
+    return denial.code == "not_allowed" and not lacks_ticket
 
 
 RedeemHandler = Callable[[JoinRequest, bytes], Awaitable[JoinGranted | RequestError]]
@@ -176,9 +184,8 @@ async def serve_joiner(stream: TlsStream, challenge: JoinChallenge, redeem: Rede
     request = decode_request(await messages.receive())
     response = await redeem(request, challenge.nonce)
     if isinstance(response, RequestError):
-        await lingering_close(
-            stream, frame(FrameKind.JOIN, encode(JoinDenied(response.code, response.message)))
-        )
+        denial = JoinDenied(response.code, response.message, lacks_ticket=response is TICKET_UNKNOWN)
+        await lingering_close(stream, frame(FrameKind.JOIN, encode(denial)))
         raise ProtocolViolation(CloseReason.REFUSED_TICKET, response.message)
     await lingering_close(stream, frame(FrameKind.JOIN, encode(response)))
     return NodeId(request.node_id)

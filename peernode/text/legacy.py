@@ -70,3 +70,15 @@ def is_unknown_service(message: str) -> bool:
 def has_just_started(message: str) -> bool:
     """Return whether an error says that the node has not synced since its start."""
     return "has just started" in message
+
+
+def lacks_ticket(message: str) -> bool:
+    """Return whether a refusal to join says that the member does not know the ticket."""
+    return "no such ticket" in message and not message.endswith("it was revoked or has expired")
+
+
+def hold_kind(reason: str) -> str:
+    """Return the kind of a sentence that `sql sync` has stored with a held row, or any other reason unchanged."""
+    if reason.startswith("it has returned to an earlier content without a trigger"):
+        return "reverted"
+    return "vanished" if reason.startswith("it disappeared without a DELETE that a trigger saw") else reason

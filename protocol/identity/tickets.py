@@ -55,6 +55,12 @@ GRANT_KEY_DOMAIN = b"peernode/ticket-grant/v1\0"
 CLIENT_TICKET_ERROR = "this ticket is for a remote client; to create one for a node: peernode invite"
 NODE_TICKET_ERROR = "this ticket is for a node; to create one for a remote client: peernode invite --client"
 NO_SUCH_TICKET = "no such ticket"
+"""A joiner of version 0.4 or earlier looks for these words in a refusal."""
+TICKET_UNKNOWN = RequestError(
+    "not_allowed",
+    f"{NO_SUCH_TICKET} on this member: it was revoked, or has not reached this member",
+    "on any member: peernode invite",
+)
 TICKET_ENDED = RequestError(
     "not_allowed",
     f"{NO_SUCH_TICKET} on this member: it was revoked or has expired",
@@ -140,12 +146,8 @@ class JoinDenied(msgspec.Struct, frozen=True, array_like=True, tag="refused"):
 
     code: Text
     message: Text
-
-    @property
-    def is_final(self) -> bool:
-        """Whether the member has judged the ticket. One that merely lacks it cannot speak for the others."""
-        lacks_ticket = NO_SUCH_TICKET in self.message and self.message != TICKET_ENDED.message
-        return self.code == "not_allowed" and not lacks_ticket
+    lacks_ticket: bool | None = None
+    """Whether the member does not know the ticket, and so cannot speak for the others. Older members omit it."""
 
 
 class TicketRow(msgspec.Struct, frozen=True, array_like=True):
@@ -203,10 +205,10 @@ _ticket_decoder = msgspec.msgpack.Decoder(Ticket)
 
 
 def encode(message: object) -> bytes:
-    """Encode a join message. The trailing fields that version 6 added are omitted if they are not set."""
-    if isinstance(message, JoinRequest | JoinGranted):
+    """Encode a join message. The trailing fields that later versions added are omitted if they are not set."""
+    if isinstance(message, JoinRequest | JoinGranted | JoinDenied):
         message = fields = list(msgspec.to_builtins(message, builtin_types=(bytes,)))
-        while fields[-1] in (None, 0):
+        while fields[-1] in (None, 0) and fields[-1] is not False:
             fields.pop()
     return msgspec.msgpack.encode(message)
 
@@ -369,9 +371,7 @@ def check_join_request(
     """Validate a join request. Return the ticket's row with this use counted, or the rejection error."""
     transcript = _transcript(nonce, request.nonce, own_leaf, request.node_id)
     if not _proves_secret(row, request, transcript) or row is None:
-        return _not_allowed(
-            f"{NO_SUCH_TICKET} on this member: it was revoked, or has not reached this member"
-        )
+        return TICKET_UNKNOWN
     signed = SIGNATURE_DOMAIN + transcript + request.proof
     if not is_strong(request.node_id) or not verify(request.node_id, request.signature, signed):
         return _not_allowed("the joining node's key is weak or its signature is invalid")

@@ -11,6 +11,7 @@ from ..e2e.access.users import add_user, settled_login_outcome
 from ..e2e.harness.ordering import await_first_syncs
 from ..e2e.http.http_client import HttpClient
 from ..waiting import wait_until
+from . import SCHEMA_7
 from .released import released, released_code
 
 pytestmark = pytest.mark.slow
@@ -18,7 +19,7 @@ pytestmark = pytest.mark.slow
 
 def test_findings_cross_versions_without_keys(daemons, tmp_path_factory):
     """No key reaches a restricted user through either version, and the dashboard attributes both bridges."""
-    with released(released_code("ab6a6e67", tmp_path_factory)):
+    with released(released_code(SCHEMA_7, tmp_path_factory)):
         old = daemons("old").start()
     web = HttpClient(daemons("new")).start("--seed", old.address)
     await_first_syncs(old, web.daemon)

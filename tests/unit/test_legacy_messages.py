@@ -4,8 +4,11 @@ import msgspec
 import pytest
 
 from peernode.api.diagnostics.reported_findings import reported_findings
+from peernode.bridges.sql_sync.hold_reasons import is_repairable
 from peernode.cli.topology import dial_failure_kind
 from peernode.frontends.http.dashboard.cluster import bridge_fields, subject_of
+from peernode.net.join import has_judged_ticket
+from peernode.protocol.identity.tickets import JoinDenied
 from peernode.text import legacy
 
 
@@ -69,3 +72,25 @@ def test_errors_of_old_nodes_are_recognized():
     started = "this node has just started, and has not yet received the keyspaces and writes that it missed"
     assert [legacy.is_unknown_service(it) for it in (unknown, started)] == [True, False]
     assert [legacy.has_just_started(it) for it in (unknown, started)] == [False, True]
+
+
+@pytest.mark.parametrize(
+    ("message", "lacks_ticket", "is_judged"),
+    [
+        ("no such ticket on this member: it was revoked, or has not reached this member", None, False),
+        ("no such ticket on this member: it was revoked or has expired", None, True),
+        ("the ticket is used up", None, True),
+        ("any other words", True, False),
+        ("no such ticket", False, True),
+    ],
+)
+def test_a_refusal_to_join_is_read_by_its_field_if_it_has_one(message, lacks_ticket, is_judged):
+    """Only the refusal of a released member, which lacks the field, is judged by its words."""
+    assert has_judged_ticket(JoinDenied("not_allowed", message, lacks_ticket)) == is_judged
+
+
+def test_a_row_that_a_release_has_held_can_be_repaired():
+    """Releases store a sentence where today's `sql sync` stores a kind."""
+    assert is_repairable("it disappeared without a DELETE that a trigger saw, possibly by accident: ...")
+    assert is_repairable("it has returned to an earlier content without a trigger, as in a restore: ...")
+    assert not is_repairable("the row's key has a NULL")

@@ -13,13 +13,9 @@ from contextlib import AbstractContextManager
 from ...limits import BRIDGE_BATCH_KEYS_MAX, UNLOGGED_DELETES_MAX
 from .backend import Backend, SyncedTable
 from .comparison import LOCAL_KINDS, DifferenceKind, RowDifference, TableComparison
-from .merge import REVERTED, RowMerger
+from .hold_reasons import VANISHED, explain, is_repairable
+from .merge import RowMerger
 from .row_versions import RowRecord
-
-VANISHED = (
-    "it disappeared without a DELETE that a trigger saw, possibly by accident: `peernode sql verify --repair` "
-    "brings it back, and a DELETE after that removes it everywhere"
-)
 
 
 class DriftRepair:
@@ -69,9 +65,7 @@ class DriftRepair:
         is_suspect, unlogged = False, 0
         for batch in comparison.batches():
             new = [it for it in batch if it.kind in LOCAL_KINDS and not it.is_logged and not it.held_reason]
-            suspects = [
-                it for it in batch if it.kind in LOCAL_KINDS and it.held_reason in (REVERTED, VANISHED)
-            ]
+            suspects = [it for it in batch if it.kind in LOCAL_KINDS and is_repairable(it.held_reason or "")]
             changed = [it for it in new if it.kind is not DifferenceKind.MISSING]
             missing += [it for it in new if it.kind is DifferenceKind.MISSING]
             reverted = self._reverted(table, changed)
@@ -110,7 +104,7 @@ class DriftRepair:
         """Drain `missing` without replicating deletes: hold the rows back, or with `repairs` restore them."""
         if missing and not repairs:
             self._log_message(
-                f"{table.name}: holding {len(missing)} missing row(s). {name_of(missing[0])}: {VANISHED}"
+                f"{table.name}: holding {len(missing)} missing row(s). {name_of(missing[0])}: {explain(VANISHED)}"
             )
         for rows in drain_batches(missing):
             if repairs:

@@ -18,6 +18,7 @@ from ..version_store import VersionStore, VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from . import primary_key_changes
 from .backend import Backend, IncompatibleRow, PendingRow, SyncedTable, reason_of
+from .hold_reasons import REVERTED
 from .old_deletes import MAYBE_DELETED, OldRowDeletes
 from .row_versions import (
     UNKNOWN_MS,
@@ -37,10 +38,6 @@ from .row_versions import (
 )
 
 T = TypeVar("T")
-REVERTED = (
-    "it has returned to an earlier content without a trigger, as in a restore: `peernode sql verify --repair` "
-    "takes the cluster's row, and an UPDATE of this row sends it"
-)
 KEY_MISMATCH = (
     "the row comes from a table whose key has other columns, or another order: give the table the same primary key "
     "in every database, and use a new --keyspace"

@@ -16,6 +16,7 @@ from ..main_loop import invalid_error
 from ..version_store import VersionStore, VersionWrite
 from ..versions import ID_BYTES, ItemVersion, nearest_ancestors
 from .backend import Backend
+from .hold_reasons import explain
 from .row_versions import (
     UNKNOWN_MS,
     RowBody,
@@ -106,7 +107,7 @@ def problems(backend: Backend, location: str, paused: list[str], held: int) -> l
         row = store_key.decode(errors="replace")
         messages.insert(
             0,
-            f"{held} row(s) are held back from synchronization, such as {row}: {reason}; "
+            f"{held} row(s) are held back from synchronization, such as {row}: {explain(reason)}; "
             f"`peernode sql status {location}` lists them",
         )
     return messages
@@ -124,7 +125,7 @@ def statuses(backend: Backend, *, with_synced: bool) -> Iterator[dict[str, Any]]
     names = table_names(backend.state())
     unsynced = {store_key: ("conflict", "") for (store_key,) in backend.run("SELECT key FROM _pn_conflicts")}
     unsynced |= {
-        store_key: ("held", reason)
+        store_key: ("held", explain(reason))
         for store_key, reason in backend.run("SELECT key, held FROM _pn_rows WHERE held IS NOT NULL")
     }
     for name in names:

@@ -20,6 +20,7 @@ from ..version_store import VersionStore
 from .backend import Backend, SyncedTable
 from .comparison import LOCAL_KINDS, DifferenceKind, RowDifference, TableComparison
 from .drift_repair import DriftRepair
+from .hold_reasons import explain
 from .merge import RowMerger
 from .old_deletes import OldRowDeletes
 from .operator_commands import URL, location_of, row_fields, statuses, table_names
@@ -208,7 +209,7 @@ def finding_of(row: RowDifference) -> SyncFinding:
             DifferenceKind.LOST: "pending",
             DifferenceKind.UNRESOLVED: "conflict",
         }[row.kind]
-    return {**row_fields(row.store_key), "status": label, "why": row.held_reason or row.kind.value}
+    return {**row_fields(row.store_key), "status": label, "why": explain(row.held_reason or row.kind.value)}
 
 
 def general_finding(label: str, reason: str) -> SyncFinding:

@@ -203,3 +203,10 @@ def test_random_bytes_are_not_a_join_message(noise: bytes, decode: Callable[[byt
     with pytest.raises(ProtocolViolation) as refused:
         decode(noise)
     assert refused.value.reason == CloseReason.MALFORMED
+
+
+@pytest.mark.parametrize("lacks_ticket", [None, False, True])
+def test_a_refusal_keeps_its_kind(lacks_ticket):
+    """False differs from an omitted field, which only a released member sends."""
+    denial = JoinDenied("not_allowed", "text", lacks_ticket)
+    assert decode_response(encode(denial)) == denial
