@@ -38,7 +38,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
     parser.addoption("--scrub-writes", type=int, default=4000, help="number of writes in the scrub test")
     parser.addoption("--write-golden", action="store_true", help="write golden files that are missing")
-    parser.addoption("--fresh-interpreters", action="store_true", help="start no daemon from a fork server")
+    parser.addoption("--fresh-interpreters", action="store_true", help="start no process from a fork server")
 
 
 def pytest_collection_finish() -> None:
@@ -49,7 +49,7 @@ def pytest_collection_finish() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
-    """Let a test and its fixtures start daemons from fork servers."""
+    """Let a test and its fixtures start daemons and commands from fork servers."""
     is_fresh = item.config.getoption("--fresh-interpreters") or "fresh_interpreter" in item.keywords
     if is_fresh or item.path.parent.name == "bench" or IS_MEASURING_COVERAGE:
         return (yield)

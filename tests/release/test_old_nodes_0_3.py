@@ -118,7 +118,7 @@ def test_released_seed_keeps_serving_while_a_new_node_fills(
     """A node that has been alone refuses unknown keyspaces from its first link until that peer answers its pull."""
     with released(released_code(SCHEMA_6, tmp_path_factory)):
         old = daemons("old").start()
-    daemons("new").spawn("--seed", old.address, prefix=patched(NEVER_FILLS))
+    daemons("new").launch("--seed", old.address, prefix=patched(NEVER_FILLS))
     with old.connect() as node:
         wait_until(lambda: node.status()["links"] == 1, what="the link")
         old.await_serving()
@@ -132,7 +132,7 @@ def test_a_joiner_can_be_ready_before_its_seed_serves(
     """`Daemon.start` and `cluster up` therefore wait for the seed too, with a probe that has to detect this."""
     with released(released_code(SCHEMA_6, tmp_path_factory)) if is_released else nullcontext():
         seed = daemons("seed").start(prefix=patched(NEVER_FILLS))
-    (joiner := daemons("joiner")).spawn("--seed", seed.address)
+    (joiner := daemons("joiner")).launch("--seed", seed.address)
     wait_until(lambda: "(through seed)" in joiner.out.read_text(), what="the joiner to be ready")
     with seed.connect() as node:
         assert has_just_started(node)

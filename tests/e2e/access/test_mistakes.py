@@ -225,7 +225,7 @@ def test_daemon_prints_no_secret_in_place_of_its_path(daemons, tmp_path, option)
     install(tmp_path)
     (config := tmp_path / "run.toml").write_text(f"{option} = 'hunter2'\n{SECRET_OPTIONS[option]}")
     daemon = daemons("a")
-    daemon.spawn("--config", str(config), "--http", "127.0.0.1:0")
+    daemon.launch("--config", str(config), "--http", "127.0.0.1:0")
     assert daemon.wait() == 2
     log = daemon.log.read_text()
     assert "No such file" in log and f"{tmp_path}/..." in log and "hunter2" not in log

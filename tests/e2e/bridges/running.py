@@ -19,6 +19,7 @@ from random import Random
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.clusters import Cluster
 from ..harness.daemons import IS_MEASURING_COVERAGE
+from ..harness.forking import PEERNODE
 
 NODES = ("n1", "n2", "n3")
 ROOT = Path(__file__).parents[3]
@@ -43,11 +44,12 @@ class BridgeProcess:
         self.start()
 
     def start(self) -> None:
-        program = ["tests.e2e.bridges.mutants", ",".join(self.changes)] if self.changes else ["peernode"]
+        mutant = ["-m", "tests.e2e.bridges.mutants", ",".join(self.changes)]
+        program = [sys.executable, *mutant] if self.changes else PEERNODE
         with self.log.open("a") as log:
             self._log_offset = log.tell()
             self.process = subprocess.Popen(
-                [*self._prefix, sys.executable, "-m", *program, "--node", self.node, *self.words],
+                [*self._prefix, *program, "--node", self.node, *self.words],
                 stdout=log,
                 stderr=log,
                 cwd=ROOT,
@@ -101,7 +103,7 @@ class Bridges:
         return self.all[-1]
 
     def command(self, *words: object, node: str = "n1") -> subprocess.CompletedProcess[str]:
-        line = [sys.executable, "-m", "peernode", "--node", node, *map(str, words)]
+        line = [*PEERNODE, "--node", node, *map(str, words)]
         return subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
 
     @contextmanager

@@ -58,7 +58,7 @@ class Node:
     def spawn(self) -> None:
         ports = ("--http", f"127.0.0.1:{self.http_port}", "--redis", f"127.0.0.1:{self.redis_port}")
         own = ("--tag", f"zone={self.zone}", "--advertise", self.address)
-        self.daemon.spawn(*ports, *own, *self.options, listen=self.listen, prefix=self.prefix)
+        self.daemon.launch(*ports, *own, *self.options, listen=self.listen, prefix=self.prefix)
 
     def is_ready(self) -> bool:
         """Return whether `/readyz` succeeds."""

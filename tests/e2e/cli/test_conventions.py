@@ -310,6 +310,7 @@ def test_get_and_set_import_only_what_they_use(cli: Shell, arguments: tuple[str,
     }
 
 
+@pytest.mark.fresh_interpreter
 def test_a_command_does_not_collect_its_imports(cli: Shell) -> None:
     """The garbage collector is on while a command runs, but never traverses the objects that imports created."""
     report = "gc.callbacks.append(lambda *_: print('young', len(gc.get_objects(0)), file=sys.stderr))"

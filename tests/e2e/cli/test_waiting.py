@@ -85,7 +85,7 @@ def test_a_paused_member(daemons: Daemons) -> None:
         ticket = node.call("ticket.create")["ticket"]
     b.process.send_signal(signal.SIGSTOP)
     c = daemons("c")
-    c.spawn("--ticket", ticket, "--seed", b.address)
+    c.launch("--ticket", ticket, "--seed", b.address)
     with started(daemons, "set k v --acks 1", "request topic") as (write, request):
         write.await_notice("the members that must confirm", "b is ")
         request.await_notice("replies from the members", "b is ")

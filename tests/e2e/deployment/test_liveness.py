@@ -64,7 +64,7 @@ def test_probes_answer_in_each_step_of_a_start_and_a_stop(daemons: Daemons) -> N
     web = HttpClient(daemons("a")).start(prefix=patched(KEEPS_JOURNAL))
     web.ask("PUT", "/v1/kv/k", b"v")
     web.daemon.kill()
-    web.daemon.spawn(*web.options, prefix=patched(holding(*START_AND_STOP) + NEXT_SCHEMA))
+    web.daemon.launch(*web.options, prefix=patched(holding(*START_AND_STOP) + NEXT_SCHEMA))
     for step, word in START_AND_STOP.items():
         if word == "closing":
             web.daemon.await_ready()
@@ -83,7 +83,7 @@ def test_probes_answer_during_a_rebuild(daemons: Daemons, patch: str) -> None:
     assert web.daemon.terminate() == 0
     with closing(sqlite3.connect(web.daemon.directory / "store.sqlite")) as database, database:
         database.execute("UPDATE mark SET checksum = checksum + 1 WHERE name = 'software'")
-    web.daemon.spawn(*web.options, prefix=patched(patch + holding("store_repair.rebuild")))
+    web.daemon.launch(*web.options, prefix=patched(patch + holding("store_repair.rebuild")))
 
     live, ready = probe_during(web, "store_repair.rebuild")
 

@@ -59,7 +59,7 @@ def test_filling_node_fails(daemons):
         for file in b.daemon.directory.glob("store.sqlite*"):
             file.unlink()
         with paused(a.daemon.pid):
-            b.daemon.spawn(*b.options[:2])
+            b.daemon.launch(*b.options[:2])
             wait_until(lambda: b.daemon.log.read_text().count("daemon.started") == 2)
             assert {b.records(it) for it in ("web.service", "no.service", "a.node", "no.node")} == {
                 "SERVFAIL"
@@ -74,7 +74,7 @@ def test_start_on_a_full_disk(daemons):
             daemon.terminate()
             (daemon.directory / "reserve").unlink(missing_ok=True)
             fill_up(daemon.directory / "ballast")
-            daemon.spawn(*a.options)
+            daemon.launch(*a.options)
             wait_until(lambda: "store.full" in daemon.log.read_text())
             assert a.records("web.service") == "SERVFAIL"
 
@@ -179,7 +179,7 @@ def test_dns_code_is_loaded_only_when_enabled(daemons):
 )
 def test_invalid_options(daemons, options, says):
     """The daemon exits with 2 and names the mistake."""
-    (daemon := daemons("a")).spawn(*options)
+    (daemon := daemons("a")).launch(*options)
 
     assert daemon.wait() == 2 and says in daemon.log.read_text()
 
@@ -189,7 +189,7 @@ def test_port_in_use(daemons, kind):
     """If the TCP or the UDP port is taken, the error has the cause and the remedy."""
     with socket.socket(type=kind) as occupant:
         occupant.bind(("127.0.0.1", port := free_port()))
-        (daemon := daemons("a")).spawn("--dns", f"127.0.0.1:{port}")
+        (daemon := daemons("a")).launch("--dns", f"127.0.0.1:{port}")
         assert daemon.wait() == 1
 
     log = daemon.log.read_text()

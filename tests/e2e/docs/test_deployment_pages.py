@@ -66,14 +66,14 @@ def test_secret(machine: Machine, daemons: Daemons) -> None:
             "3",
         )
         for name in "bc":
-            daemons(name).spawn(*options)
+            daemons(name).launch(*options)
         machine.start(
             secret.take("peernode run", {"nodes.internal": seed}), says="ready ", PEERNODE_LISTEN=seed
         )
         machine.run(secret.take("cp "))
         machine.run(secret.take("peernode secret create next.secret"))
         machine.run_until(secret.take("peernode secret retire"))
-    (late := daemons("d")).spawn(*options)
+    (late := daemons("d")).launch(*options)
     assert late.wait() == 7
 
 

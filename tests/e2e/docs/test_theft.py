@@ -84,7 +84,7 @@ def test_procedure_locks_the_thief_out(daemons: Daemons, tmp_path: Path) -> None
         assert settled_login_outcome(n2, own_password) == "shop"
         n3.kill()
         shutil.rmtree(n3.directory)
-        n3.spawn(*secret, "--seed", n2.address)
+        n3.launch(*secret, "--seed", n2.address)
         assert n3.wait() == 7
         daemons("n4").start("--secret-file", str(shell.directory / "next.secret"), "--seed", n1.address)
         wait_until(lambda: n1.state_of("n4") == "alive" and owner.health()["healthy"])

@@ -16,7 +16,6 @@ from peernode.client import Client, PeernodeError
 from peernode.sandbox.launch import has_just_started
 
 from ...waiting import DEADLINE_S, wait_until
-from .forking import FORK_SERVERS
 
 IS_MEASURING_COVERAGE = any(name.startswith("COVERAGE_PROCESS_") for name in os.environ)
 """Whether coverage is measured. Daemons then get SIGTERM instead of SIGKILL, so they can write their data."""
@@ -54,32 +53,20 @@ class Daemon:
         self.ready = ""
 
     def launch(self, *options: str, listen: str | None = "127.0.0.1:0", prefix: tuple[str, ...] = ()) -> None:
-        """Start the daemon in a fresh interpreter, without waiting until it is ready."""
-        self._launch(options, listen, prefix, may_fork=False)
-
-    def spawn(self, *options: str, listen: str | None = "127.0.0.1:0", prefix: tuple[str, ...] = ()) -> None:
-        """Start the daemon, from a fork server if possible, without waiting until it is ready."""
-        self._launch(options, listen, prefix, may_fork=True)
-
-    def _launch(
-        self, options: tuple[str, ...], listen: str | None, prefix: tuple[str, ...], *, may_fork: bool
-    ) -> None:
+        """Start the daemon without waiting until it is ready."""
         command = [*prefix, sys.executable, "-P", "-m", "peernode", "run", "--name", self.name]
         command += ["--cluster", self.cluster, *options, *(["--listen", listen] if listen else [])]
         with self.log.open("a") as log, self.out.open("w") as out:
             env = environment(self.home)
             if self.faults.exists():
                 env["PEERNODE_FAULTS"] = str(self.faults)
-            if may_fork and FORK_SERVERS.can_fork(command, env):
-                self.process = FORK_SERVERS.fork(command, env, out, log)
-            else:
-                self.process = subprocess.Popen(command, stdout=out, stderr=log, env=env)
+            self.process = subprocess.Popen(command, stdout=out, stderr=log, env=env)
 
     def start(
         self, *options: str, listen: str | None = "127.0.0.1:0", prefix: tuple[str, ...] = ()
     ) -> Daemon:
-        """Start the daemon, from a fork server if possible, and wait until it is ready."""
-        self.spawn(*options, listen=listen, prefix=prefix)
+        """Start the daemon and wait until it is ready."""
+        self.launch(*options, listen=listen, prefix=prefix)
         return self.await_ready()
 
     def await_ready(self) -> Daemon:

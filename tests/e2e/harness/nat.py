@@ -87,7 +87,7 @@ class Internet:
     def respawn(self, name: str) -> None:
         """Start a stopped daemon again, as before."""
         options, prefix = self._commands[name]
-        self[name].spawn(*options, listen=None, prefix=prefix)
+        self[name].launch(*options, listen=None, prefix=prefix)
 
     def start(self, *names: str) -> Internet:
         """Start daemons without further options, and wait for the whole cluster."""

@@ -142,7 +142,7 @@ def test_dial_that_a_crash_resets_counts_as_refused(daemons: Daemons) -> None:
     os.kill(b.pid, signal.SIGSTOP)
     a.kill()
     patient = patched("from peernode.runtime import outbound\noutbound.HANDSHAKE_S = 600.0")
-    a.spawn("--log-level", "debug", prefix=patient)
+    a.launch("--log-level", "debug", prefix=patient)
     wait_until(lambda: subprocess.check_output(["ss", "-Htn", "state", "established", "dst", address]))
     b.kill()
     outcomes = wait_until(lambda: re.findall(r"dial\.failed .* outcome=(\w+)", a.log.read_text()))

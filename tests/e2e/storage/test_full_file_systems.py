@@ -88,7 +88,7 @@ def test_start(daemons: Daemons, ballast: Ballast) -> None:
 
 
 def start_on_full_disk(daemon: Daemon, *options: str, listen: str = "127.0.0.1:0") -> None:
-    daemon.spawn(*options, listen=listen)
+    daemon.launch(*options, listen=listen)
 
     def has_started() -> bool:
         assert daemon.process.poll() is None, daemon.log.read_text()
