@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from .e2e.harness.clusters import Cluster
 from .e2e.harness.daemons import IS_MEASURING_COVERAGE, Daemons, daemons_in
 from .e2e.harness.forking import FORK_SERVERS
 
@@ -72,3 +73,14 @@ def daemons(tmp_path: Path) -> Iterator[Daemons]:
     """Yield a factory for real daemons that use a temporary peernode home directory."""
     with daemons_in(tmp_path) as made:
         yield made
+
+
+@pytest.fixture
+def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
+    """Yield a local cluster, not yet started, that uses a temporary peernode home directory."""
+    monkeypatch.setenv("PEERNODE_HOME", str(tmp_path))
+    made = Cluster()
+    try:
+        yield made
+    finally:
+        made.end()

@@ -26,6 +26,7 @@ TESTED = (
     "tests/e2e/cli/test_keys.py",
     "tests/e2e/client/test_python_clients.py",
     "tests/integration/cli/test_environment.py",
+    "tests/integration/cli/test_keys.py",
     "tests/integration/cli/test_options.py",
     "tests/integration/store/test_bloom_filter.py",
     "tests/integration/store/test_member_rows.py",

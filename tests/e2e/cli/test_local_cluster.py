@@ -26,10 +26,7 @@ from peernode.system import daemon_registry
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.daemons import Daemons, daemons_in, environment
 
-pytestmark = [
-    pytest.mark.fresh_interpreter,
-    pytest.mark.skipif(sys.platform != "linux", reason="reads /proc, and cuts with socket filters"),
-]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="reads /proc, and cuts with socket filters")
 
 
 ESTABLISHED, SYN_SENT = "01", "02"
@@ -49,14 +46,18 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCl
 
 
 def processes_of(home: Path) -> list[int]:
-    """Return the ids of all processes whose PEERNODE_HOME is `home`."""
+    """Return the ids of all processes whose PEERNODE_HOME is `home`, or that log to a file below it.
+
+    /proc shows a forked daemon with the environment of its fork server.
+    """
     found = []
     for directory in Path("/proc").glob("[0-9]*"):
         try:
             variables = (directory / "environ").read_bytes().split(b"\0")
+            log = (directory / "fd" / "2").resolve()
         except OSError:
             continue  # another user's process, or it has exited
-        if f"PEERNODE_HOME={home}".encode() in variables:
+        if f"PEERNODE_HOME={home}".encode() in variables or log.is_relative_to(home):
             found.append(int(directory.name))
     return found
 
@@ -369,6 +370,7 @@ def test_failed_up_stops_only_the_nodes_it_started(cluster: LocalCluster, tmp_pa
     )
 
 
+@pytest.mark.fresh_interpreter
 def test_an_interrupted_up_leaves_nothing(cluster: LocalCluster, tmp_path: Path) -> None:
     """SIGTERM during `up` stops the daemons started so far and exits with 130."""
     starting = [sys.executable, "-P", "-m", "peernode", "cluster", "up", "-n", "3"]
@@ -396,6 +398,7 @@ def test_reused_pid_is_never_signalled(cluster: LocalCluster, tmp_path: Path) ->
         unrelated.kill()
 
 
+@pytest.mark.fresh_interpreter
 def test_daemons_do_not_inherit_file_descriptors(cluster: LocalCluster) -> None:
     """Daemons do not inherit the locks or pipes of the script that ran `up`."""
     reading, writing = os.pipe()

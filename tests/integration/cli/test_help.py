@@ -8,7 +8,7 @@ import click
 import pytest
 
 from peernode.cli.option_help import default_of, description, variable_of
-from peernode.cli.root import run
+from peernode.cli.root import MODULES, run
 
 from .test_options import ALL
 
@@ -51,3 +51,13 @@ def test_command_summaries_are_not_truncated() -> None:
     """A group wraps a long summary instead of ending it with an ellipsis."""
     for context in ALL:
         assert "...\n" not in context.get_help().partition("\nCommands:")[2], context.command_path
+
+
+@pytest.mark.parametrize("command", sorted(MODULES))
+def test_every_command_has_help(command: str, capsys: pytest.CaptureFixture[str]) -> None:
+    """`COMMAND --help` exits with 0, prints nothing on stderr, and needs no daemon."""
+    code = run([command, "--help"])
+
+    shown = capsys.readouterr()
+    assert (code, shown.err) == (0, "")
+    assert shown.out.startswith(f"Usage: peernode {command} ")

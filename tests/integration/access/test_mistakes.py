@@ -15,13 +15,15 @@ from peernode.client import NotAllowed, PeernodeError
 from peernode.frontends.redis.resp.encoder import OK
 from tests.integration.net.certificates import SERVER, install
 
+from ...e2e.access.test_redis import codes
+from ...e2e.access.users import add_user
+from ...e2e.harness.daemons import daemons_in
+from ...e2e.http.http_client import HttpClient
+from ...e2e.redis.resp import RespClient
+from ...e2e.redis.servers import free_port
 from ...waiting import DEADLINE_S
-from ..harness.daemons import daemons_in
-from ..http.http_client import HttpClient
-from ..redis.resp import RespClient
-from ..redis.servers import free_port
-from .test_redis import codes
-from .users import add_user
+
+pytestmark = pytest.mark.slow
 
 NUMBERS = count()
 PEM = SERVER.key_pem.decode()

@@ -10,10 +10,12 @@ import pytest
 import peernode
 from peernode.client import PeernodeError
 
+from ...e2e.access.users import add_user
+from ...e2e.harness.daemons import daemons_in
+from ...e2e.redis.servers import free_port
 from ...waiting import DEADLINE_S
-from ..harness.daemons import daemons_in
-from ..redis.servers import free_port
-from .users import add_user
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

@@ -15,10 +15,12 @@ from peernode.client import Client
 from peernode.client.blob_format import chunk_of, reference_of
 from peernode.client.errors import Conflict, NotAllowed, PeernodeError
 from peernode.method_table import METHOD_TABLE, REPORT_TOPIC, TEST_ONLY_METHODS
-from tests.e2e.access.recording import RECORDING, recorded
 from tests.e2e.access.users import add_user
 from tests.e2e.harness.daemons import Daemon, daemons_in
+from tests.integration.access.recording import RECORDING, recorded
 from tests.waiting import DEADLINE_S, wait_until
+
+pytestmark = pytest.mark.slow
 
 EVERY_GRANT = ("admin --all-keyspaces", "admin --status", "write --topics ''", "write --cache ''")
 FREE_METHODS = {

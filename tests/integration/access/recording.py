@@ -35,13 +35,13 @@ from peernode.runtime.runtime import Runtime
 from tests.e2e.harness.daemons import Daemon
 from tests.e2e.harness.patched_daemon import patched
 
-from ..sharding.deadlines import LONG_DEADLINES
+from ...e2e.sharding.deadlines import LONG_DEADLINES
 
 RECORDING = patched(f"""
 {LONG_DEADLINES}
 import sys
 sys.path.append({str(Path(__file__).parents[3])!r})
-from tests.e2e.access.recording import install
+from tests.integration.access.recording import install
 install()
 """)
 READ, WRITE, ADMIN = Level

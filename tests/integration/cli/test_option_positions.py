@@ -6,14 +6,17 @@ from collections.abc import Iterator
 
 import pytest
 
-from ..harness.shell import CommandResult, Shell, shell_in
+from ...e2e.harness.shell import CommandResult, Shell
+from .in_process import in_process_shell
+
+pytestmark = pytest.mark.slow
 
 WRITE = b'{"writes": [{"keyspace": "bank", "key": "gold", "value": "1"}]}'
 
 
 @pytest.fixture(scope="module")
 def cli(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Shell]:
-    with shell_in(tmp_path_factory.mktemp("home")) as shell:
+    with in_process_shell(tmp_path_factory.mktemp("home")) as shell:
         yield shell
 
 

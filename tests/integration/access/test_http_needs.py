@@ -9,12 +9,14 @@ import pytest
 
 from peernode.frontends.http.routes import ROUTES, HttpRoute
 
-from ..harness.daemons import Daemons, daemons_in
-from ..harness.patched_daemon import patched
-from ..http.http_client import HttpClient
-from ..http.route_examples import BANK, DRAFTS, prepare_example
+from ...e2e.access.users import add_user
+from ...e2e.harness.daemons import Daemons, daemons_in
+from ...e2e.harness.patched_daemon import patched
+from ...e2e.http.http_client import HttpClient
+from ...e2e.http.route_examples import BANK, DRAFTS, prepare_example
 from .recording import RECORDING, recorded
-from .users import add_user
+
+pytestmark = pytest.mark.slow
 
 PREFIX_GRANTS = (
     "write --keyspace default --prefix app/",

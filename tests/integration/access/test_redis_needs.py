@@ -13,13 +13,15 @@ from peernode.frontends.redis.commands.table import COMMANDS
 from peernode.frontends.redis.resp.encoder import OK
 from peernode.frontends.redis.session import Command
 
-from ..harness.daemons import Daemons, daemons_in
-from ..harness.patched_daemon import patched
-from ..redis.cluster.members import Member, create
-from ..redis.resp import RespClient
-from ..redis.servers import free_port
+from ...e2e.access.users import add_user
+from ...e2e.harness.daemons import Daemons, daemons_in
+from ...e2e.harness.patched_daemon import patched
+from ...e2e.redis.cluster.members import Member, create
+from ...e2e.redis.resp import RespClient
+from ...e2e.redis.servers import free_port
 from .recording import RECORDING, recorded
-from .users import add_user
+
+pytestmark = pytest.mark.slow
 
 ALL_GRANTS = ("admin --all-keyspaces", "write --topics ''", "admin --status", "write --scripts")
 KEYS = {name: f"{{tag}}{name}" for name in "ABCN"}

@@ -16,10 +16,8 @@ from peernode.cli.output import FORMATS
 from peernode.cli.root import run
 from peernode.runtime.fault_injection import can_drop_packets
 
-from ..harness.clusters import Cluster
+from ...e2e.harness.clusters import Cluster
 from .command_cases import CASES, PRINT_ON_FAILURE, STREAMS, Placeholders
-
-pytestmark = pytest.mark.fast
 
 PAGE = (Path(__file__).parents[3] / "docs/reference/rpc.md").read_text()
 EXITS = {code: int(number) for code, number in re.findall(r"^\| `(\w+)` \| (\d) \|", PAGE, re.MULTILINE)}

@@ -10,9 +10,11 @@ import pytest
 
 from peernode.cli.root import run
 
+from ...e2e.access.users import add_user, login_outcome
+from ...e2e.harness.daemons import daemons_in
 from ...waiting import DEADLINE_S, wait_until
-from ..harness.daemons import daemons_in
-from .users import add_user, login_outcome
+
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module")

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from peernode.client import Client, PeernodeError
 
+from ...e2e.harness.clusters import Cluster, states
 from ...waiting import DEADLINE_S, wait_until
-from ..harness.clusters import Cluster, states
 
 NODES = 6
 LEAVING = ("n3", "n4", "n5", "n6")

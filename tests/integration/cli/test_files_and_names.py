@@ -10,7 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from ..harness.daemons import Daemons, daemons_in, environment
+from ...e2e.harness.daemons import Daemons, daemons_in, environment
+from .in_process import run_command
+
+pytestmark = pytest.mark.slow
 
 DECOMPOSED, COMPOSED = "cafe\u0301", "caf\u00e9"
 
@@ -24,7 +27,7 @@ def home(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemons]:
 
 
 def output_of(daemons: Daemons, *arguments: str, code: int = 0) -> str:
-    result = daemons.command(*arguments)
+    result = run_command(daemons, *arguments)
     assert result.returncode == code, result.stderr
     return result.stdout + result.stderr
 

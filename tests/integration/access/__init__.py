@@ -1,0 +1,1 @@
+"""Tables of requests, grants and mistakes, sent from the test's process to a daemon that each module shares."""
