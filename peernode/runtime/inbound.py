@@ -89,21 +89,24 @@ class InboundHandler:
             await reject_plain_connection(sock, NO_TICKET_ALERT)
             raise ProtocolViolation(CloseReason.REFUSED_TICKET, "this member has no active ticket")
         stream = TlsStream(sock, runtime.links.contexts.join, server_side=True)
+        presented = keys.credential  # a renewal may replace it while the joiner is served
         await stream.do_handshake()
         config = runtime.node.config
         challenge = JoinChallenge(
-            config.protocol_min, config.protocol_max, keys.credential, runtime.environment.entropy(16)
+            config.protocol_min, config.protocol_max, presented, runtime.environment.entropy(16)
         )
-        joiner = await serve_joiner(stream, challenge, self._redeem)
+        joiner = await serve_joiner(stream, challenge, partial(self._redeem, presented[0]))
         runtime.log.event("joiner.granted", id=node_text(joiner))
 
-    async def _redeem(self, request: JoinRequest, nonce: bytes) -> JoinGranted | RequestError:
+    async def _redeem(
+        self, own_leaf: bytes, request: JoinRequest, nonce: bytes
+    ) -> JoinGranted | RequestError:
         deadline_s = trio.current_time() + JOIN_CATCH_UP_S
 
         async def decide(*, is_recheck: bool) -> JoinGranted | RequestError:
             # Each new link starts a short sync, which should not send the joiner to another member.
             while True:
-                outcome = await self._ask_core(request, nonce, is_recheck=is_recheck)
+                outcome = await self._ask_core(request, nonce, own_leaf, is_recheck=is_recheck)
                 if outcome is not NOT_READY or trio.current_time() >= deadline_s:
                     return outcome
                 await trio.sleep(CATCH_UP_POLL_S)
@@ -112,7 +115,7 @@ class InboundHandler:
         return outcome if isinstance(outcome, RequestError) else await decide(is_recheck=True)
 
     async def _ask_core(
-        self, request: JoinRequest, nonce: bytes, *, is_recheck: bool
+        self, request: JoinRequest, nonce: bytes, own_leaf: bytes, *, is_recheck: bool
     ) -> JoinGranted | RequestError:
         outcomes: list[TicketRedeemed | RequestError] = []
         done = trio.Event()
@@ -121,7 +124,7 @@ class InboundHandler:
             outcomes.append(outcome)
             done.set()
 
-        self._runtime.dispatch(RedeemTicket(respond, request, nonce, is_recheck))
+        self._runtime.dispatch(RedeemTicket(respond, request, nonce, own_leaf, is_recheck))
         await done.wait()
         (outcome,) = outcomes
         return outcome.granted if isinstance(outcome, TicketRedeemed) else outcome

@@ -303,7 +303,7 @@ INPUTS: dict[type[Input], st.SearchStrategy[Input]] = {
         lambda signed: Revoke(None, signed.statement, signed.signature)
     ),
     RedeemTicket: st.builds(
-        RedeemTicket, ref, st.builds(JoinRequest, ticket_id, b32s, nonce, b32s, b64s), nonce
+        RedeemTicket, ref, st.builds(JoinRequest, ticket_id, b32s, nonce, b32s, b64s), nonce, b32s
     ),
 }
 INPUTS_WITH_OWN_RULES: set[type[Input]] = {LinkUp, Durable, PersistFailed}

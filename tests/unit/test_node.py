@@ -27,7 +27,7 @@ from peernode.protocol.replica.messages import Batch
 from peernode.protocol.wire.hello import Confirm
 
 from ..sim.cluster.fakes import Authority
-from .fixtures.messages import ALICE, ALICE_GRANT, CLUSTER_KEY, key
+from .fixtures.messages import ALICE, ALICE_GRANT, BOB, CLUSTER_KEY, key
 from .fixtures.node import Peer, Rig, effects_of, heartbeat, outcomes, payloads
 
 B, C = Peer("b"), Peer("c")
@@ -208,7 +208,7 @@ def redeem(rig: Rig, joiner: int = 5) -> RedeemTicket:
     rig.keys.credential = ALICE.credential
     challenge = JoinChallenge(1, 1, ALICE_GRANT.chain, bytes(16))
     request = answer_challenge(ticket, key(joiner), challenge, ALICE.credential[0], bytes(16))
-    return RedeemTicket("used", request, bytes(16))
+    return RedeemTicket("used", request, bytes(16), ALICE.credential[0])
 
 
 def test_ticket_is_returned_once_durable() -> None:
@@ -220,6 +220,17 @@ def test_ticket_is_returned_once_durable() -> None:
     (created,) = outcomes(rig.commit())
     assert isinstance(created, TicketCreated)
     assert (created.ticket.secret, created.ticket.addresses) == (SECRET, ("me:1",))
+
+
+def test_ticket_is_redeemed_across_a_certificate_renewal() -> None:
+    """A joiner's proof covers the certificate that it saw, even if this node has replaced that since."""
+    rig = linked()
+    rig.handle(CREATE_TICKET)
+    rig.commit()
+    request = redeem(rig)
+    rig.keys.credential = BOB.credential
+    rig.handle(request)
+    assert [type(it) for it in outcomes(rig.commit())] == [TicketRedeemed]
 
 
 def test_a_repeated_request_waits_like_the_first() -> None:
