@@ -5,7 +5,7 @@ record. Code compares those numbers only with the constants of this module. A fe
 version 1. The section "Versions" of README.md has the same list, and explains how to extend it.
 """
 
-PROTOCOL_MAX = 7
+PROTOCOL_MAX = 8
 """The highest version that this code supports."""
 
 EVENTS_SINCE = 2
@@ -82,3 +82,6 @@ PROFILES_SINCE = 7
 """Members honor each other's network profiles."""
 CONFIRMS_REVOCATIONS_SINCE = 7
 """A member can tell that it holds a revocation."""
+
+STAND_IN_TOKENS_SINCE = 8
+"""A node that has reached a head of an origin has also reached that head of each of its stand-in origins."""

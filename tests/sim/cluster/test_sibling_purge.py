@@ -12,7 +12,7 @@ from peernode.protocol.kv.conflicts.row_names import RowNames, origin_tag
 from peernode.protocol.kv.conflicts.row_repair import SiblingRepair
 from peernode.protocol.kv.conflicts.siblings import KeyVersions, decode
 from peernode.protocol.kv.watcher import Watcher
-from peernode.protocol.versions import PURGE_SINCE
+from peernode.protocol.versions import PROTOCOL_MAX, PURGE_SINCE
 
 from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
 from .checks import require
@@ -28,7 +28,7 @@ class Script(ScriptedCluster):
     """Three nodes with a keyspace, on which `clients` write only when they are told to."""
 
     def __init__(self, policy: str = MANUAL) -> None:
-        super().__init__(3, protocol=7)
+        super().__init__(3, protocol=PROTOCOL_MAX)
         self.clients = self.watchers = PurgeClients(self, policy)
         self.clients.step = noop
         self.checks = PurgeChecker(self, self.clients)
