@@ -386,6 +386,8 @@ class Keyspace(TypedDict):
     """If `conflict` is set, the number of this keyspace's keys on this node, capped at 1000."""
     placement: KeyspacePlacement | None
     """Where the shards are, or None if the keyspace is not sharded."""
+    half_synced: NotRequired[bool]
+    """Whether an unfinished sync has changed the keyspace on this node. Only in results of `keyspace`."""
     deletes_kept: NotRequired[DeletesKept]
     """Only in results of `keyspace`, for the policies "fww" and "manual", if all members can purge their deletes."""
     unconfirmed: NotRequired[list[str]]

@@ -387,6 +387,10 @@ SYNC_SCANNED_MAX = 20_000
 """Rows that may be read and skipped for one chunk. This takes about 50 ms."""
 SYNC_TIMEOUT_FACTOR_MAX = 16
 """The factor by which the timeout for a chunk can grow on a slow link. It allows for a full chunk at 30 kbit/s."""
+HALF_SYNCS_MAX = 64
+"""Peers whose unfinished sync sessions a store records separately, in one row. Further ones share a record."""
+WITHHELD_VERSIONS_MAX = 10_000
+"""Versions that a half synced store hides from clients. They are listed in one row, and checked after each commit."""
 SYNC_STAGED_MAX = 2
 """Chunks that may wait for the disk before a node stops requesting more. Client writes queue behind them."""
 FIRST_SYNC_STAGED_MAX = 32

@@ -292,6 +292,11 @@ class NodeQueries:
         """Return the name of the keyspace that a request for `text`, a name or an id, would access."""
         return self._components.keyspaces.canonical_name(text)
 
+    def is_half_synced(self, keyspace: int) -> bool:
+        """Return whether an unfinished sync has changed a keyspace, in the root store or in a local shard replica."""
+        shards = (it.components for it in self._components.sharding.replicas.replicas.values())
+        return any(it.sync_receiver.half_syncs.includes(keyspace) for it in (self._components, *shards))
+
     def is_keyspace_used(self, name: str) -> bool:
         """Return whether a keyspace was created or written to, as far as this node knows."""
         return self._components.keyspaces.is_used(name)

@@ -49,6 +49,7 @@ from .kv.conflicts.lww_log import ConflictLog
 from .kv.conflicts.purge import DeadKeyPurger, PlaceholderScan
 from .kv.conflicts.resolution import SiblingWrites, make_writer_id
 from .kv.conflicts.row_repair import SiblingRepair
+from .kv.conflicts.withheld import WithheldVersions
 from .kv.counters.increment import Counters
 from .kv.counters.reset import CounterReset
 from .kv.ephemeral import EphemeralKeys
@@ -173,6 +174,8 @@ class StoreComponents(ABC):
         )
         self.readiness = Readiness(config, self._me, cluster, self.write_gate, self.first_sync, sync)
         self.peer_watermarks = PeerWatermarks(config, replica, store, self.clock, sync, cluster)
+        sync.half_syncs.may_be_supplied = self.readiness.may_be_supplied
+        sync.half_syncs.is_away = self.readiness.is_away
         sync.snapshots.scrub_step = self.scrubber.scrub_step
         sync.pre_horizon.watermark_of = self.peer_watermarks.synced_until
         self.sync_sender = SyncSender(
@@ -250,6 +253,8 @@ class StoreComponents(ABC):
             replica, keyspaces, store, self._writer_id, cluster, self.conflict_log, self.time
         )
         self.sibling_repair = SiblingRepair(replica, store, self.readiness)
+        self.withheld_versions = WithheldVersions(replica, store, self.sync_receiver.half_syncs)
+        self.sync_receiver.half_syncs.withhold = self.withheld_versions.withhold
         self.ephemeral_keys = EphemeralKeys(replica, cluster)
         self.key_writer = KeyWriter(
             replica=replica,
@@ -303,6 +308,8 @@ class StoreComponents(ABC):
             self.collection_cache,
             self.renderer,
             self.scrubber,
+            self.sync_receiver.half_syncs,
+            self.withheld_versions,
             self.change_feed,
             self.peer_watermarks,
             self.conflict_log,

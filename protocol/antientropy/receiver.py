@@ -42,6 +42,7 @@ from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
 from ..versions import COMPLETENESS_SINCE, PREFETCH_SINCE, SNAPSHOTS_SINCE
 from ..wire.fields import Head
 from .chunk_timeouts import ChunkTimeouts
+from .half_syncs import HalfSyncs
 from .missing_heads import MissingHeads
 from .peer_vectors import PeerVectors
 from .pre_horizon import PreHorizonEntries
@@ -91,6 +92,7 @@ class SyncReceiver(Component):
         self.pre_horizon = PreHorizonEntries(replica, write_gate)
         self.reconciler = Reconciler(replica, store, self.pre_horizon, write_gate)
         self.snapshots = SnapshotReceiver(config, replica, store, first_sync, self._merge_entries)
+        self.half_syncs = HalfSyncs(config, replica, store)
         self.received_from_stale: dict[LinkId, dict[Origin, int]] = {}
         """For each link to a peer behind our GC horizon, the version vector of all entries that the last session
         brought from it, whether or not this node covers them.
@@ -123,6 +125,8 @@ class SyncReceiver(Component):
         self.last_sync_ms: dict[NodeId, int] = {}
         self.compared: dict[NodeId, int] = {}
         """For each peer, the id of the latest finished session, unless a commit has failed since."""
+        self._compared_links: set[LinkId] = set()
+        """The links on which a session from a complete store has finished."""
         self._synced_runs: dict[NodeId, int] = {}
         """For each peer, its run id at the time when this node last fetched all its entries."""
 
@@ -176,6 +180,7 @@ class SyncReceiver(Component):
         self._links.pop(link.id, None)
         self._established.pop(link.id, None)
         self.received_from_stale.pop(link.id, None)
+        self._compared_links.discard(link.id)
         self._queue.suspended.discard(link.id)
         self._cancel_pulls(turn, link)
 
@@ -313,6 +318,22 @@ class SyncReceiver(Component):
             return False
         return session.next_index > 0 and self._counts_as_full_sync(session)
 
+    def is_linked(self, node: NodeId) -> bool:
+        return node in self._links.values()
+
+    def have_peers_nothing_of(self, heads: Mapping[Origin, int]) -> bool:
+        """Return whether the linked peers, one of them complete, are known to have no more of these origins."""
+        checkpoints, session = self._versions.checkpoints, self._session
+        for link, node in self._links.items():
+            cut = session.cut if session is not None and session.link == link else {}
+            if not (cut or link in self._compared_links or self._is_witness(link)):
+                return False
+            for origin in heads:
+                head = max(checkpoints.head_in(cut, origin), self.peer_heads.head(node, origin))
+                if head > checkpoints.head_of(origin):
+                    return False
+        return bool(self._compared_links)
+
     def has_fetched_run(self, node: NodeId, run: int) -> bool:
         """Return whether the peer has restarted since `run`, and was fully synced from afterwards.
 
@@ -393,11 +414,13 @@ class SyncReceiver(Component):
         session.has_skipped |= bool(chunk.skipped)
         # Adopting a cut that covers the skipped rows would keep an intact replica from supplying them.
         session.has_deferred |= chunk.skipped is SkippedRows.UNTRACEABLE and self._first_sync.is_new_replica
+        staged = len(turn.rows)
         with self._store.snapshot():  # without a snapshot, each key lookup locks and unlocks the file
             for origin, entries in chunk.entries():
                 self._merge_entries(turn, session, origin, session.storable(self._replica, entries))
         session.has_omitted |= chunk.has_omitted
         session.has_deferred |= session.has_omitted
+        self.half_syncs.on_chunk(session, chunk, [row for row in turn.rows[staged:] if type(row) is Entry])
         session.lost_keys = chunk.lost_keys or session.lost_keys
         if session.manifest is not None:
             session.manifest.add_parts(chunk.manifest_parts)
@@ -533,6 +556,8 @@ class SyncReceiver(Component):
             turn.stage(MetaRow(RESUME_META_KEY, b""))
         self.last_sync_ms[session.node] = turn.now.wall_ms
         self.compared[session.node] = session.id
+        if not (self._is_witness(session.link) or session.source.awaits_first_sync):
+            self._compared_links.add(session.link)
         if self._counts_as_full_sync(session):
             self._first_sync.complete(turn, has_deferred=session.has_deferred or session.has_skipped)
 

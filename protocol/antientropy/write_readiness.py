@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
+
 from ..config import Config
 from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
+from ..replica.store import Origin
 from ..types import NodeId
 from ..versions import MANIFESTS_SINCE
 from .receiver import SyncReceiver
@@ -50,6 +53,19 @@ class Readiness:
     def may_collect(self, turn: Turn) -> bool:
         """Return whether tombstones may be purged: this node has caught up, and all members accept manifests."""
         return not self._cluster.replicas_below(MANIFESTS_SINCE) and self.is_caught_up(turn)
+
+    def may_be_supplied(self, sender: NodeId, heads: Mapping[Origin, int]) -> bool:
+        """Return whether a member may yet supply the `heads` that an unfinished session from `sender` has promised.
+
+        A node without links cannot tell, because it may be the one that is cut off.
+        """
+        if self.is_away(sender) and not self._cluster.is_gone(sender):
+            return True
+        return bool(self._cluster.data_peers()) and not self._sync.have_peers_nothing_of(heads)
+
+    def is_away(self, node: NodeId) -> bool:
+        """Return whether a node is a member with a copy of this store, in any state, but is not linked."""
+        return node in self._cluster.data_peers() and not self._sync.is_linked(node)
 
     def has_all_of_run(self, node: NodeId, run: int) -> bool:
         """Return whether a run (one start) of a node has ended, and this node holds all its surviving writes."""

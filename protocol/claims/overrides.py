@@ -29,8 +29,14 @@ class Overrides(Component):
         return {SkipFirstSync: self._skip_first_sync, AcknowledgeDamage: self._acknowledge_damage}
 
     def _skip_first_sync(self, turn: Turn, request: SkipFirstSync) -> None:
-        """Declare the root store and the copied replicas complete. A filling replica needs a forced rebalance."""
+        """End all half syncs, and declare the root store and the copied replicas complete.
+
+        A filling replica needs a forced rebalance.
+        """
+        self._root.sync_receiver.half_syncs.skip(turn)
         for replica in self._local.replicas.values():
+            if (half_syncs := replica.components.sync_receiver.half_syncs).marks:
+                half_syncs.skip(self._local.turn_of(turn, replica))
             if replica.completeness is Completeness.COPIED:
                 replica.components.first_sync.skip(self._local.turn_of(turn, replica))
         turn.reply_after_commit(request.ref, self._root.first_sync.skip(turn) or Done())

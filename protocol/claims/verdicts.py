@@ -91,7 +91,19 @@ class Claims:
             problems.append(f"this node {STATE_TEXTS[root.state]}")
         for state in (Completeness.BEHIND, Completeness.DAMAGED, Completeness.COPIED):
             problems += self._replica_problems(state) if state is not root.state else []
+        if senders := self._broken_sync_senders():
+            problems.append(
+                f"this node has received only part of a sync from {short_list(senders)}; "
+                "if no member will supply the rest, run: peernode sync skip"
+            )
         return problems
+
+    def _broken_sync_senders(self) -> list[str]:
+        """Return the peers that have left a store half synced, and are not linked. A linked one makes it behind."""
+        stores = (self._root, *(it.components for it in self._local.replicas.values()))
+        receivers = (it.sync_receiver for it in stores)
+        senders = {node for it in receivers for node in it.half_syncs.marks if not it.is_linked(node)}
+        return sorted(map(self._label_of, senders))
 
     def _replica_problems(self, state: Completeness) -> list[str]:
         shards = [

@@ -47,7 +47,7 @@ from ..replica.replica import Replica
 from ..replica.store import CorruptRow, Origin, Store, corrupt_row_error, first_present
 from ..types import CommitNumber, NodeId
 from ..wire.fields import COUNTER_MAX, Head
-from .conflicts.siblings import MergedEntry, read_merged
+from .conflicts.siblings import NONE_WITHHELD, MergedEntry, Withheld, read_merged
 from .counters.layout import with_stored_sum
 
 KEYS_COUNTED_MAX = 1000
@@ -256,7 +256,9 @@ class KeyReader(Component):
                 return self._replica.completeness.filling_error
             if self._may_be_staged(entry):
                 self.mark_staged_exposed()  # a commit can be readable on disk before it is reported as durable
-            visible = visible_entry(entry, self._store, time_ms, self._replica.is_owner_gone)
+            visible = visible_entry(
+                entry, self._store, time_ms, self._replica.is_owner_gone, self._replica.withheld
+            )
             return self._renderer.render(visible, time_ms) if render and visible is not None else visible
         except CorruptRow:
             return corrupt_row_error(key)
@@ -320,6 +322,7 @@ class KeyReader(Component):
             scanned_max=scanned_max,
             renderer=renderer,
             bytes_max=bytes_max,
+            withheld=self._replica.withheld,
         )
         if lost := self._replica.lost_keys.between(resolved.id, prefix, after, page.next):
             return ScanPage(page.items, page.next, sorted({*page.corrupt, *lost}))
@@ -331,7 +334,16 @@ class KeyReader(Component):
         """Return one page of the keys that have several concurrent values in an unresolved conflict."""
         self.mark_staged_exposed()
         predicate = lambda entry: isinstance(entry, MergedEntry) and len(entry.siblings) > 1  # noqa: E731
-        return read_page(self._store, keyspace.id, prefix, after, limit, time_ms, predicate=predicate)
+        return read_page(
+            self._store,
+            keyspace.id,
+            prefix,
+            after,
+            limit,
+            time_ms,
+            predicate=predicate,
+            withheld=self._replica.withheld,
+        )
 
     def ephemeral_entries(self) -> Iterator[tuple[str | None, Entry]]:
         """Yield each stored ephemeral entry after the name of its keyspace, without reading any other entry.
@@ -372,6 +384,7 @@ def read_page(
     scanned_max: int = SCAN_ROWS_MAX,
     renderer: PackedRenderer | None = None,
     bytes_max: int = SCAN_BYTES_MAX,
+    withheld: Withheld = NONE_WITHHELD,
 ) -> ScanPage:
     """Return one page of committed, unexpired entries in key order, as clients see them.
 
@@ -387,7 +400,7 @@ def read_page(
             return ScanPage(items, last, corrupt[:corrupt_count])
         scanned += 1 if entry.is_live_at(time_ms) and not entry.is_versioned else SLOW_ENTRY_SCAN_COST
         try:
-            visible = visible_entry(entry, store, time_ms, is_hidden)
+            visible = visible_entry(entry, store, time_ms, is_hidden, withheld)
             if renderer is not None and visible is not None and is_header(visible):
                 before, visible = renderer.rows_read, renderer.render(visible, time_ms)
                 scanned += renderer.rows_read - before
@@ -404,7 +417,7 @@ def read_page(
 
 
 def visible_entry(
-    entry: Entry, store: Store, time_ms: int, is_hidden: Callable[[Entry], bool]
+    entry: Entry, store: Store, time_ms: int, is_hidden: Callable[[Entry], bool], withheld: Withheld
 ) -> Entry | None:
     """Return a stored entry as clients see it, with siblings merged and counters summed.
 
@@ -413,7 +426,7 @@ def visible_entry(
     if not entry.expires_ms:
         return entry if entry.value is not None and entry.key else None
     if entry.is_versioned:
-        return read_merged(entry, store)
+        return read_merged(entry, store, withheld)
     is_visible = entry.is_live_at(time_ms) and not entry.is_lease and not is_hidden(entry)
     return with_stored_sum(entry, store) if is_visible else None
 

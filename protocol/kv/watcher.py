@@ -345,6 +345,7 @@ class Watcher:
             self.items_max,
             swept_ms,
             self._replica.is_owner_gone,
+            withheld=self._replica.withheld,
         )
         if page.corrupt:
             return None
@@ -489,7 +490,7 @@ class Watcher:
                 entry, expires_ms=policy_tag
             )  # a write may have survived the delete
         if entry.is_versioned:
-            current = read_for_watcher(entry, self._store)
+            current = read_for_watcher(entry, self._store, self._replica.withheld)
             return "put" if isinstance(current, MergedEntry) else "delete", current
         if entry.is_counter and entry.value is None:
             with suppress(CorruptRow):

@@ -199,6 +199,7 @@ def show(api: Api, params: KeyspaceShow, respond: Responder[Keyspace]) -> None:
         respond(resolved)
         return
     view, config = keyspace_view(api, resolved), api.node.config
+    view["half_synced"] = api.node.is_half_synced(resolved.id)
     if resolved.rules.sibling_tag is not None and api.node.purges_siblings:
         view["deletes_kept"] = {
             "count": deleted_keys_kept(config),

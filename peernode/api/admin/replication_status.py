@@ -206,7 +206,7 @@ def key_sync_view(
 
 
 def skip(api: Api, _: NoParams, respond: Responder[EmptyResponse]) -> None:
-    """Stop waiting for the initial sync, and proceed with the keyspaces that this node already knows.
+    """Stop waiting for the initial sync and for the rest of broken ones, and proceed with what this node has.
 
     This has no effect if the node is not waiting.
     """

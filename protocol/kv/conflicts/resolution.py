@@ -243,7 +243,9 @@ class SiblingWrites(Component):
 
     def _read_versions(self, full_key: FullKey) -> KeyVersions:
         """Return all versions of a key, including staged ones, which clients may already have seen."""
-        return KeyVersions(newest_rows(self._replica, self._store, version_prefix(full_key)))
+        return KeyVersions(
+            newest_rows(self._replica, self._store, version_prefix(full_key)), self._replica.withheld
+        )
 
     def _write_all(
         self,

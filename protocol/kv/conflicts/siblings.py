@@ -21,8 +21,9 @@ from __future__ import annotations
 
 import re
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from hashlib import blake2b
+from types import MappingProxyType
 from typing import Annotated
 
 import msgspec
@@ -33,7 +34,7 @@ from ...expiry_encoding import is_versioned_expiry
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE
 from ...keyspaces.policies import POLICIES
 from ...limits import CONTEXT_DELETED_ROWS_MAX, CONTEXT_ROWS_MAX
-from ...replica.entry import version_text
+from ...replica.entry import WithheldVersion, version_text
 from ...replica.store import CorruptRow, Origin, Store
 from ...types import FullKey
 from ...wire.fields import Counter, Timestamp
@@ -49,6 +50,9 @@ RowName = Annotated[bytes, msgspec.Meta(max_length=ROW_NAME_BYTES)]
 ContextPairs = Annotated[list[tuple[RowName, Counter]], msgspec.Meta(max_length=CONTEXT_ROWS_MAX)]
 CausalContext = dict[bytes, int]
 """The versions of a key that a reader or writer has seen: the highest counter value for each row name."""
+
+Withheld = Mapping[bytes, WithheldVersion]
+NONE_WITHHELD: Withheld = MappingProxyType({})
 
 
 class KeyVersion(msgspec.Struct, frozen=True):
@@ -93,10 +97,12 @@ class MergedEntry(Entry, frozen=True):
 class KeyVersions:
     """All versions of one key, decoded from its version rows.
 
-    `deleted` maps the name of each deleted row to the timestamp of its tombstone.
+    `deleted` maps the name of each deleted row to the timestamp of its tombstone. The versions that are `withheld`
+    from clients are left out (see withheld.py).
     """
 
-    def __init__(self, rows: Iterable[Entry]) -> None:
+    def __init__(self, rows: Iterable[Entry], withheld: Withheld = NONE_WITHHELD) -> None:
+        doubtful: list[tuple[KeyVersion, WithheldVersion]] = []
         self.all: list[KeyVersion] = []
         self.deleted: dict[bytes, int] = {}
         for row in rows:
@@ -104,6 +110,8 @@ class KeyVersions:
                 self.deleted[row.key[ROW_PREFIX_BYTES:]] = row.hlc
             elif (version := decode(row)) is not None:
                 self.all.append(version)
+                if row.key in withheld:
+                    doubtful.append((version, withheld[row.key]))
         self.superseded: CausalContext = {}
         for version in self.all:
             merge_context(self.superseded, version.seen)
@@ -112,6 +120,11 @@ class KeyVersions:
         """The versions that no other version supersedes, including deletes, oldest first."""
         self.live = [it for it in self.siblings if it.entry.value is not None]
         """The siblings that have a value, that is, are not deletes."""
+        for version, doubt in doubtful:
+            has_rival = any(doubt.rivals.get(it.name) == it.counter for it in self.live)
+            if has_rival and version.counter >= doubt.counter and version in self.live:
+                for versions in (self.all, self.siblings, self.live):
+                    versions.remove(version)
 
     @property
     def distinct(self) -> list[KeyVersion]:
@@ -174,18 +187,18 @@ class KeyVersions:
         )
 
 
-def read_merged(entry: Entry, store: Store) -> MergedEntry | None:
+def read_merged(entry: Entry, store: Store, withheld: Withheld) -> MergedEntry | None:
     """Read the stored versions of `entry`'s key, and return the merged entry that clients see.
 
     Return None if the key has no value. Raise `CorruptRow` if a row is corrupt.
     """
-    return _read_versions(entry, store).merged(entry.expires_ms)
+    return _read_versions(entry, store, withheld).merged(entry.expires_ms)
 
 
-def read_for_watcher(entry: Entry, store: Store) -> Entry:
+def read_for_watcher(entry: Entry, store: Store, withheld: Withheld) -> Entry:
     """Return the state of `entry`'s key to report to watchers: its merged entry, or its last delete."""
     try:
-        versions = _read_versions(entry, store)
+        versions = _read_versions(entry, store, withheld)
     except CorruptRow:
         # Report the key without a value. A client that then reads it gets the corruption error.
         return MergedEntry(entry.keyspace, entry.key, entry.hlc, entry.node, entry.lineage, entry.seq, None)
@@ -194,8 +207,10 @@ def read_for_watcher(entry: Entry, store: Store) -> Entry:
     return versions.merged(entry.expires_ms) or tombstone
 
 
-def _read_versions(entry: Entry, store: Store) -> KeyVersions:
-    return KeyVersions(store.scan(SIBLINGS_KEYSPACE, version_prefix((entry.keyspace, entry.key)), None))
+def _read_versions(entry: Entry, store: Store, withheld: Withheld) -> KeyVersions:
+    return KeyVersions(
+        store.scan(SIBLINGS_KEYSPACE, version_prefix((entry.keyspace, entry.key)), None), withheld
+    )
 
 
 def merge_context(seen: CausalContext, other: CausalContext) -> None:

@@ -1,0 +1,1 @@
+"""Catch-ups that are slow, broken or never finished, on real daemons."""
