@@ -387,7 +387,7 @@ class Keyspace(TypedDict):
     placement: KeyspacePlacement | None
     """Where the shards are, or None if the keyspace is not sharded."""
     half_synced: NotRequired[bool]
-    """Whether an unfinished sync has changed the keyspace on this node. Only in results of `keyspace`."""
+    """Whether an unfinished sync has changed the keyspace on this node. Nodes older than 0.5 omit it."""
     deletes_kept: NotRequired[DeletesKept]
     """Only in results of `keyspace`, for the policies "fww" and "manual", if all members can purge their deletes."""
     unconfirmed: NotRequired[list[str]]

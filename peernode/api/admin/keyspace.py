@@ -199,7 +199,6 @@ def show(api: Api, params: KeyspaceShow, respond: Responder[Keyspace]) -> None:
         respond(resolved)
         return
     view, config = keyspace_view(api, resolved), api.node.config
-    view["half_synced"] = api.node.is_half_synced(resolved.id)
     if resolved.rules.sibling_tag is not None and api.node.purges_siblings:
         view["deletes_kept"] = {
             "count": deleted_keys_kept(config),
@@ -405,6 +404,7 @@ def keyspace_view(api: Api, definition: KeyspaceDefinition) -> Keyspace:
         if is_in_conflict and not definition.placement
         else None,
         "placement": placement_view(api, definition),
+        "half_synced": node.is_half_synced(definition.id),
     }
 
 
