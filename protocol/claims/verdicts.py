@@ -107,7 +107,9 @@ class Claims:
 
     def _replica_problems(self, state: Completeness) -> list[str]:
         shards = [
-            it for it in self._local.replicas if (own := self._local.ready(it)) and own.completeness is state
+            shard
+            for shard, own in self._local.replicas.items()
+            if (own.is_withheld or self._local.ready(shard)) and own.completeness is state
         ]
         return [
             f"this node {STATE_TEXTS[state]} in {shards_text(name, indexes)}"

@@ -33,6 +33,8 @@ if TYPE_CHECKING:
 FIRST_SYNC_META_KEY = "first_sync"
 COMPARED_META_KEY = "compared"
 """Holds the `RunIdentity.copy_id` under which a store last became complete."""
+ROLLED_BACK_ROW = MetaRow(COMPARED_META_KEY, b"rolled back")
+"""Makes a store count as a copy until it next becomes complete, because the value is no `copy_id`."""
 
 
 class FirstSyncCause(Enum):
@@ -88,9 +90,7 @@ WITNESS_CANNOT_FORM = RequestError(
 def cause_rows(cause: FirstSyncCause, copy_id: bytes) -> tuple[MetaRow, ...]:
     """Return the rows that record a cause. A store that becomes complete no longer counts as a copy."""
     row = MetaRow(FIRST_SYNC_META_KEY, cause.value)
-    return (
-        (row, MetaRow(COMPARED_META_KEY, copy_id)) if copy_id and cause is FirstSyncCause.COMPLETE else (row,)
-    )
+    return (row, MetaRow(COMPARED_META_KEY, copy_id)) if cause is FirstSyncCause.COMPLETE else (row,)
 
 
 class FirstSync(Component):
@@ -98,7 +98,7 @@ class FirstSync(Component):
 
     def __init__(self, config: Config, replica: Replica, store: Store, copy_id: bytes = b"") -> None:
         self._copy_id = copy_id
-        self.is_from_copy = bool(copy_id) and copy_id != store.get_meta(COMPARED_META_KEY)
+        self.is_from_copy = copy_id != (store.get_meta(COMPARED_META_KEY) or b"")
         """Whether the store, as it was opened, came from a copy of a data directory and had not compared since."""
         self._config = config
         self._replica = replica

@@ -72,9 +72,9 @@ class LocalReplicas(Component):
     def ready(self, shard: ShardId) -> ShardReplica | None:
         """Return this node's replica of a shard if it may serve clients."""
         replica = self.replicas.get(shard)
-        return (
-            replica if replica and replica.state is ReplicaState.READY and not replica.is_retained else None
-        )
+        if replica is None or replica.is_retained or replica.is_withheld:
+            return None
+        return replica if replica.state is ReplicaState.READY else None
 
     def is_idle(self, replica: ShardReplica) -> bool:
         """Return whether all rows of a replica are durable, and no client waits for it."""

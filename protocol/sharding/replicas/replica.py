@@ -134,12 +134,14 @@ class ShardReplica:
         )
         self.state = ReplicaState.FILLING if components.first_sync.is_pending else ReplicaState.READY
         self.state_since_s = now.mono_s
-        if components.replica.completeness.best_state is Completeness.COPIED:
+        if self.is_copy:
             components.first_sync.assume(FirstSyncCause.SALVAGED)
         elif components.first_sync.is_from_copy and self.state is ReplicaState.READY:
             components.first_sync.assume(FirstSyncCause.COPIED)
         self.is_retained = definition.id not in root.keyspaces.sharded
         """Whether the keyspace is dropped, so that the replica is synced and handed off but serves no client."""
+        self.is_withheld = False
+        """Whether this is a copy that serves no client, because it may have been given away (see old_copies.py)."""
         self.freeze_s = config.shard_handoff_s
         """How long the current or next handoff attempt may take."""
         self.initial_room_bytes = host.room.room_bytes
@@ -169,6 +171,11 @@ class ShardReplica:
         """The state of the replica's store. A frozen replica is behind, because it takes no new writes."""
         state = self.components.completeness.state
         return max(state, Completeness.BEHIND) if self.state is ReplicaState.DRAINING else state
+
+    @property
+    def is_copy(self) -> bool:
+        """Whether the replica came from a copy of a data directory, and has not compared with the others since."""
+        return self.components.replica.completeness.best_state is Completeness.COPIED
 
     @property
     def is_stuck(self) -> bool:

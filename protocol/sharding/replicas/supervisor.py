@@ -30,6 +30,7 @@ from ...recovery.first_sync import FirstSyncCause, cause_rows
 from ...types import CommitNumber, NodeId
 from .local_replicas import LocalReplicas
 from .messages import ReplicaState
+from .old_copies import OldCopies
 from .replica import ShardHost, ShardReplica
 
 LAST_REPLICA_META_KEY = "last_replica"
@@ -51,6 +52,7 @@ class ShardSupervisor(Component):
         self.is_leaving = False
         """Whether this node asks for all its replicas to be moved to other members."""
         self.handoff_count = 0
+        self._old_copies = OldCopies(host, local)
         self._table_commit = AwaitedCommit()
         self._last_lineages: dict[ShardId, int] = {}
         self._scrub_queue: deque[ShardId] = deque()
@@ -94,6 +96,11 @@ class ShardSupervisor(Component):
         if turn.now.mono_s >= self._retry_at_s + self._config.shard_check_s or was_pending:
             self._retry_at_s = self._publish_at_s = turn.now.mono_s + self._config.redial_max_s
 
+    def end_turn(self, turn: Turn) -> None:
+        if self._old_copies.note_rollback(turn, self._rows):
+            self._old_copies.update()
+            self._check_at_s = 0.0
+
     def on_damage(self) -> None:
         """Scrub all replicas again, beginning with those that are known to have corrupt rows."""
         replicas = self._local.replicas
@@ -135,6 +142,7 @@ class ShardSupervisor(Component):
             root.keyspaces.version,
             self.is_leaving,
             root.first_sync.is_pending,
+            self._old_copies.awaits_directory(),
             (disk.unwritable_reason, disk.refuses_values, disk.has_lost_commits),
         )
         before, self._inputs = self._inputs, inputs
@@ -162,6 +170,7 @@ class ShardSupervisor(Component):
             self._open_stored(turn)
             if now_s >= self._retry_at_s:
                 self._change_table(turn)
+        self._old_copies.update()
         for replica in self._local.replicas.values():
             if is_map_new or self._has_new_link:
                 replica.greet(self._local.turn_of(turn, replica))
@@ -235,7 +244,7 @@ class ShardSupervisor(Component):
         for index in range(placement_of(definition).shards):
             if self._map.me in founders.assignment.members_of(index):
                 replica = self._local.replicas.get((definition.id, index))
-                if replica is not None and replica.state is ReplicaState.FILLING:
+                if replica is not None and (replica.state is ReplicaState.FILLING or replica.is_withheld):
                     self._close(turn, replica)  # it is opened again as a ready one
                 self._register(turn, (definition.id, index), FirstSyncCause.COMPLETE)
 
@@ -350,9 +359,7 @@ class ShardSupervisor(Component):
 
     def _steer_role(self, turn: Turn, replica: ShardReplica) -> None:
         servers = self._map.servers(replica.shard)
-        is_preferred = (
-            replica.state is ReplicaState.READY and not replica.is_retained and servers[:1] == [self._map.me]
-        )
+        is_preferred = self._local.ready(replica.shard) is not None and servers[:1] == [self._map.me]
         if is_preferred != replica.role.is_preferred:
             own = self._local.turn_of(turn, replica)
             if is_preferred:
@@ -394,7 +401,7 @@ class ShardSupervisor(Component):
     def _holding(self, shard: ShardId) -> Holding:
         if (replica := self._local.replicas.get(shard)) is None:
             return Holding.NONE
-        if replica.state is ReplicaState.FILLING:
+        if replica.state is ReplicaState.FILLING or shard in self._old_copies.given_away:
             return Holding.FILLING
         return Holding.CURRENT if replica.completeness is Completeness.CURRENT else Holding.READY
 

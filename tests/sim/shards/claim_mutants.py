@@ -15,6 +15,7 @@ from peernode.protocol.replica.lost_keys import LostKeys
 from peernode.protocol.sharding.forwarding.write_positions import WritePositions
 from peernode.protocol.sharding.placement.assignments import Assignments
 from peernode.protocol.sharding.placement.initial_replicas import InitialReplicas
+from peernode.protocol.sharding.replicas.old_copies import OldCopies
 from peernode.protocol.sharding.replicas.shard_map import ShardMap
 
 from ..mutation import caught_by, wrap
@@ -56,6 +57,18 @@ def copy_asks_one_member(patch):
 def copies_wait_forever(patch):
     """Only a complete store completes a copy."""
     patch.setattr(CompletenessTracker, "_complete_copy", lambda self, turn: None)
+
+
+@caught_by(scenarios.old_copy_of_moved_shard, "absence")
+def given_away_copy_serves(patch):
+    """A copy serves its keys even if other members have taken its place."""
+    patch.setattr(OldCopies, "_has_moved_on", lambda self, replica: False)
+
+
+@caught_by(scenarios.rollback_of_moved_shard, "absence")
+def rollback_spares_replicas(patch):
+    """The proof of a rollback concerns only the root store."""
+    patch.setattr(OldCopies, "note_rollback", lambda self, turn, rows: False)
 
 
 @caught_by(scenarios.damaged_source, "absence")

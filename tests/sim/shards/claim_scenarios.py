@@ -9,9 +9,9 @@ from peernode.protocol.types import FullKey
 from ..cluster.checks import require
 from .claim_cluster import ClaimCluster
 from .claims import NEWS_S
-from .network import Machine
+from .network import STEP_S, Machine
 from .questions import WaitingClient
-from .simulation import ignore
+from .simulation import NAME, ignore
 from .truth import ROOT
 
 
@@ -183,6 +183,56 @@ def restored_cluster() -> None:
     cluster.boot(b)
     cluster.advance(6)
     cluster.settle_claims()
+
+
+def given_away(names: str, replicas: int, *, is_recognizable: bool) -> tuple[ClaimCluster, list[FullKey]]:
+    """Move a shard, write to it, stop its new holders, and start its first holders from copies made before."""
+    cluster, *machines = started(names, replicas)
+    old, new = machines[:replicas], machines[replicas:-1]
+    backups = {it: it.disk.copy() for it in old}
+    cluster.assign(old[0], [new])
+    cluster.until(lambda: not any(map(cluster.replica, old)))
+    keys = write(cluster, new[0], 0)
+    for machine in new:
+        cluster.crash(machine)
+    for machine, backup in backups.items():
+        cluster.restore(machine, backup, is_recognizable=is_recognizable)
+    for machine in old:
+        cluster.boot(machine)
+    return cluster, keys
+
+
+def require_unavailable(cluster: ClaimCluster, keys: list[FullKey]) -> None:
+    """Check for a while that the last machine neither denies the keys of shard 0 nor makes a claim without them."""
+    asker = cluster.machines[-1]
+    for _ in range(round(NEWS_S / STEP_S)):
+        cluster.advance()
+        if (primary := cluster.primary(asker)) and (store := cluster.serving(primary, 0)):
+            time_ms = cluster.instant(primary).wall_ms
+            denied = [it for it in keys if store.key_reader.get(NAME, it[1], time_ms) is None]
+            require(not denied, f"absence: through {asker}, {primary} does not find {denied}")
+    question = cluster.ask(asker)
+    cluster.advance(4)
+    require("backup" in question.refusals, f"backup: {asker} saves the shard without {keys}")
+    require("shard 0 is unavailable" in cluster.claims.health_problems(asker), f"healthy: says {asker}")
+
+
+def old_copy_of_moved_shard(names: str = "abx", replicas: int = 1, *, is_recognizable: bool = True) -> None:
+    """Only old copies of a shard run. They restart, and are assigned the shard again, before its holders return."""
+    cluster, keys = given_away(names, replicas, is_recognizable=is_recognizable)
+    require_unavailable(cluster, keys)
+    cluster.assign(cluster.machines[-1], [old := cluster.machines[:replicas]])
+    cluster.advance(1)
+    cluster.crash(old[0])
+    cluster.boot(old[0])
+    require_unavailable(cluster, keys)
+    cluster.settle_claims()
+    assert all({*keys} <= it.entries.keys() for it in cluster.truth.copies(0).values())
+
+
+def rollback_of_moved_shard() -> None:
+    """The same after a rollback of the whole machine, which only a peer can prove."""
+    old_copy_of_moved_shard(is_recognizable=False)
 
 
 def damaged_source() -> None:

@@ -6,9 +6,10 @@ from peernode.protocol.core.rows import MetaRow
 from peernode.protocol.inputs import Put
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.replica.replica import HLC_META_KEY
+from peernode.protocol.sharding.placement.planner import Rebalance
 
 from .claim_runs import ClaimRun
-from .claim_scenarios import started, write
+from .claim_scenarios import given_away, old_copy_of_moved_shard, require_unavailable, started, write
 from .claims import NEWS_S
 from .simulation import ignore
 from .truth import ROOT
@@ -81,6 +82,37 @@ def test_an_old_replica_is_not_current_because_its_old_directory_names_no_other(
     cluster.restore(a, backup, is_recognizable=False)
     cluster.boot(a)
     cluster.settle_claims()
+
+
+def test_old_copies_of_all_replicas_do_not_vouch_for_each_other():
+    """Both replicas of a shard have moved, and both of its first holders start from copies."""
+    old_copy_of_moved_shard("abcdx", 2)
+
+
+def test_a_forced_rebalance_releases_an_old_copy():
+    """The copy serves its keys from then on, and the later ones arrive if their holder returns after all."""
+    cluster, keys = given_away("abx", 1, is_recognizable=True)
+    a, _, x = cluster.machines
+    require_unavailable(cluster, keys)
+    cluster.truth.settled[0] -= {*keys}  # the operator declares them lost
+    cluster.handle(x, Rebalance(ignore, cluster.definition, force=True))
+    cluster.until(lambda: cluster.primary(x) is a and cluster.ready(a))
+    cluster.settle_claims()
+    assert all({*keys} <= it.entries.keys() for it in cluster.truth.copies(0).values())
+
+
+def test_an_old_copy_serves_no_peer_before_it_has_the_shard_directory():
+    """It has started alone, and its first sync is slow."""
+    cluster, keys = given_away("abx", 1, is_recognizable=True)
+    a, _, x = cluster.machines
+    cluster.cut(a, x)
+    cluster.advance(3)
+    cluster.slow_down(a, x)
+    cluster.cuts.clear()
+    cluster.until(lambda: cluster.primary(x) is a)
+    assert not cluster.ready(a)
+    cluster.slow_links.clear()
+    require_unavailable(cluster, keys)
 
 
 def test_a_first_sync_is_still_awaited_after_its_record_could_not_be_stored():
