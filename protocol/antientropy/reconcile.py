@@ -39,7 +39,7 @@ from ..recovery.write_gate import WriteGate
 from ..replica.entry import is_zero_based_counter, outranks
 from ..replica.gc_horizon import is_before_horizon
 from ..replica.manifest import ORIGIN_COST_SEQS, Manifest
-from ..replica.messages import Horizon, ManifestTrailer, as_vector
+from ..replica.messages import Floor, Horizon, ManifestTrailer, as_vector
 from ..replica.observers import MergeObserver
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
@@ -63,8 +63,8 @@ class Reconciliation(msgspec.Struct):
     manifest: Manifest
     cut: Vector
     """The version vector of all entries that the manifest's sender covered or had received from this node."""
-    floors: Mapping[int, int]
-    """The sender's floor in each keyspace with voters. It cannot have purged the delete of a later entry."""
+    floors: Mapping[int, Floor]
+    """The sender's floor in each keyspace with voters."""
     on_done: Callable[[Turn, int], None]
     origins: list[Origin]
     """The origins that remain to be scanned. The last one has been scanned up to `after_seq`."""
@@ -163,14 +163,20 @@ class Reconciler(Component, MergeObserver):
         if self._holds_unseen(manifest, cut, horizons, floors):
             return False
         for floor in session.floors:
-            self._replica.floors.raise_to(turn, floor.keyspace, floor.epoch, floor.timestamp)
+            self._replica.floors.raise_to(
+                turn, floor.keyspace, floor.epoch, floor.timestamp, is_reached=False
+            )
         self._replica.reject_batches_within(cut)
         purged_seqs = {
             origin: seq for origin, seq in expand(as_vector(end.purged_seqs)).items() if origin in cut
         }
         self._replica.advance_gc_horizon(turn, purged_seqs, end.horizons)
         self._active = Reconciliation(
-            manifest, cut, floors, on_done, [origin for origin in manifest.origins if origin in cut]
+            manifest,
+            cut,
+            {it.keyspace: it for it in session.floors},
+            on_done,
+            [origin for origin in manifest.origins if origin in cut],
         )
         self._schedule_step(turn)
         return True
@@ -231,9 +237,7 @@ class Reconciler(Component, MergeObserver):
                 # Without GC a delete would have arrived as a tombstone, so the sender's disk must have lost the
                 # entry.
                 continue
-            if replica.keyspaces.has_voters(entry.keyspace) and entry.hlc > state.floors.get(
-                entry.keyspace, 0
-            ):
+            if replica.keyspaces.has_voters(entry.keyspace) and not self._floor_explains(state, entry):
                 continue
             if state.postponed is not None and replica.horizons.hides_rows(entry):
                 state.postponed.append((origin, seq))
@@ -245,6 +249,14 @@ class Reconciler(Component, MergeObserver):
             else:
                 replica.record_purged(turn, entry)
 
+    def _floor_explains(self, state: Reconciliation, entry: Entry) -> bool:
+        """Return whether the sender can have purged `entry`, or a delete of it that this node has missed."""
+        if (floor := state.floors.get(entry.keyspace)) is None:
+            return False
+        timestamp = self._replica.floors.capped(floor)
+        has_all_deletes = self._replica.floors.reached(entry.keyspace) >= timestamp
+        return entry.hlc <= timestamp and (entry.value is None or not has_all_deletes)
+
     def _finish(self, turn: Turn, state: Reconciliation) -> None:
         stale_refreshes = list(self._refreshes_of_deleted(state))
         if stale_refreshes and not self._write_gate.try_open(turn):
@@ -254,6 +266,8 @@ class Reconciler(Component, MergeObserver):
         self._replica.reject_batches_within({})
         self._replica.observers.discard(self)
         self._refresh_dots, self._refresh_count = {}, 0
+        for floor in state.floors.values():
+            self._replica.floors.raise_to(turn, floor.keyspace, floor.epoch, floor.timestamp)
         for entry in stale_refreshes:
             self._pre_horizon.delete_refreshed(turn, entry)
         state.on_done(turn, state.removed + len(stale_refreshes))

@@ -4,6 +4,8 @@ Any node that has old tombstones asks the voters to close the timestamp of the n
 vote for nothing at or before it, and responds once none of its earlier YES votes is in doubt. Each commit up to
 that timestamp had YES votes from a majority, so a node that has the data of a majority has all of them, and there
 will be no more. The promise passes to later voters in the state transfer.
+
+A voter that is asked raises its own floor too, so that it can refute a voter that has lost a row.
 """
 
 from __future__ import annotations
@@ -75,6 +77,8 @@ class Closing:
             values = [(entry.key, entry.hlc, entry.value) for entry in uncovered]
             response = CloseResponse(step.voter_group, step.timestamp, self._store.heads(), values)
             self._outbox.send_when_durable(sender, response)
+        if not self._config.is_witness and self._store.floors.reached(keyspace) < step.timestamp:
+            self.begin(turn, keyspace, step.timestamp)
 
     def on_response(self, turn: Turn, sender: NodeId, step: CloseResponse) -> None:
         current = self._rounds.get(step.voter_group[0])

@@ -172,14 +172,16 @@ class ReadResponse(Payload, frozen=True, tag=14):
     A value of None means that the key is absent. Its timestamp is then that of its delete, the voter's floor, or 0.
     `has_duplicate` is set if a transaction with the reader's request id is in doubt on the voter or has committed.
     If it has committed, the voter sends its `TxnOutcome` before this response. A witness sets `lacks_deletes` if it
-    may have purged the tombstone of one of the keys.
+    may have purged the tombstone of one of the keys. `reached_floor` is the floor that the voter has reached
+    (replica/floors.py).
     """
 
-    later_fields = 1
+    later_fields = 2
     read_id: Counter
     values: Annotated[list[tuple[Timestamp, ValueBytes | None]], msgspec.Meta(max_length=READ_KEYS_MAX)]
     has_duplicate: bool = False
     lacks_deletes: bool = False
+    reached_floor: Timestamp = 0
 
 
 class StatusRequest(Payload, frozen=True, tag=15):
@@ -317,7 +319,7 @@ ROUTES = (MessageRoute(50, Steps, MessageStream.LINK),)
 NoVoteReason = Literal["conflict", "stale", "locked", "repeated", "ballot", "epoch", "late", "clock"]
 """The reason for a NO vote.
 
-- conflict: a key has a newer version than the transaction read
+- conflict: a key has a newer version than the transaction read, or a value that the read has missed
 - stale: the transaction's timestamp is not above that of a key it writes, or is closed
 - locked: another transaction holds a conflicting lock
 - repeated: another transaction has the same request id

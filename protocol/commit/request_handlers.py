@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from ..clock import HybridClock, timestamp_ms
+from ..clock import HybridClock
 from ..config import Config
 from ..core.component import Component, InputHandler, MessageHandler, by_peer
 from ..core.turn import Turn
@@ -40,7 +40,7 @@ from ..membership.membership import Membership
 from ..membership.table import MemberState
 from ..outcomes import Done
 from ..recovery.write_gate import RunIdentity, WriteGate
-from ..replica.floors import floor_at
+from ..replica.floors import is_floor
 from ..replica.messages import Batch
 from ..replica.replica import Replica
 from ..replica.store import Store
@@ -241,7 +241,7 @@ class Transactions(Component):
         newest = self._replica.newest(full_key)
         if (
             value is None
-            and timestamp == floor_at(timestamp_ms(timestamp))
+            and is_floor(timestamp)
             and (newest is None or newest.value is None or newest.hlc <= self._replica.floors.of(full_key[0]))
         ):
             return  # a voter's floor need only replace a value for which the local floor cannot vouch

@@ -33,6 +33,7 @@ from ..limits import (
     READ_TURN_BYTES_MAX,
     TXN_RECORDS_MAX,
 )
+from ..replica.floors import is_floor
 from ..types import FullKey, NodeId
 from .interfaces import CommittedStore, StorageCheck, Timers, UnreadableEntry, VoterConfig
 from .locks import LockTable
@@ -230,10 +231,19 @@ class LocalVoter:
         if header.timestamp <= (closed := self._committed_store.floors.closed(*header.voter_groups[index])):
             return NoVote("stale", ((len(full_keys), closed),))
         for full_key, op in zip(full_keys, step.ops[index], strict=True):
+            if op.base and self._refutes_absence(full_key, op.base):
+                return NoVote("conflict", key_timestamps)
             holder = self.locks.conflicting_holder(full_key, writes=op.writes)
             if holder is not None and holder != header.txid:
                 return NoVote("locked", key_timestamps, self.records[holder].header)
         return None
+
+    def _refutes_absence(self, full_key: FullKey, base: int) -> bool:
+        """Return whether `base` is a floor that this voter has reached, and yet it holds an earlier value."""
+        if not is_floor(base) or base > self._committed_store.floors.reached(full_key[0]):
+            return False
+        entry = self._committed_store.newest(full_key)
+        return entry is not None and entry.value is not None and entry.hlc < base
 
     def _check_header(self, turn: Turn, step: Prepare, index: int) -> NoVote | None:
         header = step.header
@@ -454,7 +464,10 @@ class LocalVoter:
         if duplicate is not None:
             self._send_outcome_if_known(queued.sender, duplicate)
         is_purging = self._config.is_witness and self._committed_store.purges_tombstones(step.voter_group[0])
-        response = ReadResponse(step.read_id, values, duplicate is not None, is_purging and absent in values)
+        reached = absent[0] and self._committed_store.floors.reached(step.voter_group[0])
+        response = ReadResponse(
+            step.read_id, values, duplicate is not None, is_purging and absent in values, reached
+        )
         self._outbox.send_when_durable(queued.sender, response)
 
     def _writer_of(self, full_keys: list[FullKey]) -> TxnId | None:

@@ -4,15 +4,20 @@ On a node whose floor is F, a key without an entry counts as deleted at F. That 
 value that was committed up to F and not deleted since, and because the voters have *closed* F: they commit nothing
 more at or before it. A node gets a floor from the voters (commit/closing.py), or with a peer's manifest.
 
+A node has *reached* a floor once it also holds no value that was deleted up to it. The floor of a manifest is adopted
+before the removals, and reached after them. If such a node holds a value that another node with that floor lacks, no
+purged delete explains the difference: the other node's disk has lost the row.
+
 Voters that were replaced by force may go on closing timestamps that their successors use. A floor therefore names
 its epoch, and does not reach beyond the time at which that epoch was ended by force.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 
 import msgspec
+from msgspec.structs import replace
 
 from ..clock import COUNTER_BITS
 from ..core.component import Component
@@ -33,11 +38,17 @@ def floor_at(time_ms: int) -> int:
     return time_ms << COUNTER_BITS | LAST_TICK
 
 
+def is_floor(timestamp: int) -> bool:
+    """Return whether a timestamp has the form of a floor."""
+    return timestamp & LAST_TICK == LAST_TICK
+
+
 class StoredFloors(msgspec.Struct, frozen=True, array_like=True):
-    """By keyspace: the floor from each epoch, and the timestamp that this node has closed as a voter."""
+    """By keyspace: the floor from each epoch, the timestamp closed as a voter, and the floor that is reached."""
 
     floors: dict[int, dict[int, int]] = {}
     closed: dict[int, int] = {}
+    reached: dict[int, int] = {}
 
 
 class Floors(Component):
@@ -57,6 +68,11 @@ class Floors(Component):
         """Return the floor of a keyspace, or 0 if it has none."""
         by_epoch = (self._durable if is_durable else self._staged).floors.get(keyspace)
         return max(self.capped(Floor(keyspace, *it)) for it in by_epoch.items()) if by_epoch else 0
+
+    def reached(self, keyspace: int) -> int:
+        """Return the timestamp up to which this node has applied every delete in a keyspace."""
+        floor = self.of(keyspace)
+        return min(floor, self._staged.reached.get(keyspace, floor))
 
     def capped(self, floor: Floor) -> int:
         """Return the timestamp up to which a floor is valid, given the changes of voters that this node knows."""
@@ -89,17 +105,23 @@ class Floors(Component):
         """Return whether a peer knows later voters, which may have been forced, of a keyspace with a floor."""
         return any(it.epoch > self._epochs.current(it.keyspace) and self.of(it.keyspace) for it in described)
 
-    def raise_to(self, turn: Turn, keyspace: int, epoch: int, timestamp: int) -> None:
+    def raise_to(
+        self, turn: Turn, keyspace: int, epoch: int, timestamp: int, *, is_reached: bool = True
+    ) -> None:
         """Adopt a floor. The values that it stands for must be durable or staged."""
-        if self.capped(Floor(keyspace, epoch, timestamp)) > self.of(keyspace):
-            floors = self._staged.floors
+        floor = self.capped(Floor(keyspace, epoch, timestamp))
+        floors, reached = self._staged.floors, self.reached(keyspace)
+        if floor > self.of(keyspace):
             later = {it: old for it, old in floors.get(keyspace, {}).items() if it > epoch}
-            self._store(turn, floors | {keyspace: later | {epoch: timestamp}}, {})
+            floors = floors | {keyspace: later | {epoch: timestamp}}
+        if floor > reached:
+            all_reached = self._staged.reached | {keyspace: floor if is_reached else reached}
+            self._store(turn, replace(self._staged, floors=floors, reached=all_reached))
 
     def close(self, turn: Turn, keyspace: int, timestamp: int) -> bool:
         """Promise to vote for nothing at or before `timestamp`. Return whether that has staged a row."""
         if is_higher := timestamp > self._staged.closed.get(keyspace, 0):
-            self._store(turn, self._staged.floors, {keyspace: timestamp})
+            self._store(turn, replace(self._staged, closed=self._staged.closed | {keyspace: timestamp}))
         return is_higher
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
@@ -110,8 +132,8 @@ class Floors(Component):
         self._in_flight.on_commit_failed()
         self._staged = self._durable
 
-    def _store(self, turn: Turn, floors: dict[int, dict[int, int]], closed: Mapping[int, int]) -> None:
-        self._staged = StoredFloors(floors, {**self._staged.closed, **closed})
+    def _store(self, turn: Turn, stored: StoredFloors) -> None:
+        self._staged = stored
         turn.stage(MetaRow(FLOORS_META_KEY, msgspec.msgpack.encode(self._staged)))
         self._in_flight.stage(turn.commit_number)
         self._in_flight.put([self._staged])

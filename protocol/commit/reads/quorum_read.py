@@ -9,6 +9,10 @@ encounters either the value or its lock.
 
 A witness purges a tombstone once the full voters have it, which they may not have had when they responded. If a
 witness has no entry for a key, the other voters are therefore asked again.
+
+A voter reports a key without an entry as deleted at its floor, which is false if its disk has lost the row. If
+another voter has an earlier value, the key is *disputed*. The value wins if its holder has reached that floor too,
+or if a majority holds a value. The floor wins only after the remaining voters have had time to respond.
 """
 
 from __future__ import annotations
@@ -16,6 +20,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from math import inf
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -25,6 +30,7 @@ from ...core.effects import Reply
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...limits import COMMIT_STEPS_BYTES_MAX, READ_UNPACED_BYTES_MAX, READS_WAITING_MAX, SCAN_BYTES_MAX
+from ...replica.floors import is_floor
 from ...types import FullKey, NodeId
 from ..interfaces import CommittedStore, Timers, UnreadableEntry, VoterConfig
 from ..messages import ReadRequest, ReadResponse
@@ -60,6 +66,8 @@ class QuorumResult(msgspec.Struct, frozen=True):
 
 
 ReadCallback = Callable[[Turn, QuorumResult | None], None]
+
+_timestamp_of = itemgetter(0)
 
 ADMIT_DELAY_S = 0.001
 """The delay before waiting reads may use the flow control capacity that a response has freed."""
@@ -97,6 +105,19 @@ class GroupRead:
         self.responses: dict[NodeId, ReadResponse] = {}
         self.earlier: dict[NodeId, ReadResponse] = {}
         """The responses of witnesses that had arrived before this request was sent."""
+        self.is_disputed = False
+        """Whether a majority has responded, and the read waits for the other voters because of a disputed key."""
+
+    def newest(self, index: int) -> tuple[VersionedValue, bool]:
+        """Return the version of the key at `index` that the responses show, and whether it is still disputed."""
+        responses = self.responses.values()
+        timestamp, value = max((it.values[index] for it in responses), key=_timestamp_of)
+        if value is not None or not is_floor(timestamp):
+            return VersionedValue(timestamp, value), False
+        holders = [it for it in responses if it.values[index][1] is not None]
+        if len(holders) >= majority(len(self.voters)) or any(it.reached_floor >= timestamp for it in holders):
+            return VersionedValue(*max((it.values[index] for it in holders), key=_timestamp_of)), False
+        return VersionedValue(timestamp, None), bool(holders)
 
 
 class PendingQuorumRead:
@@ -363,19 +384,30 @@ class QuorumReader:
             self._remove(turn, self._group_reads[read_id])
         pending.on_done(turn, result)
 
-    def _complete_group_read(self, turn: Turn, group_read: GroupRead) -> None:
+    def _await_other_voters(self, turn: Turn, group_read: GroupRead) -> None:
+        def give_up(turn: Turn) -> None:
+            if group_read.request.read_id in self._group_reads:
+                self._complete_group_read(turn, group_read, may_wait=False)
+
+        if not group_read.is_disputed:
+            group_read.is_disputed = True
+            delay_s = min(self._config.read_retry_s, (group_read.parent.deadline_s - turn.now.mono_s) / 2)
+            self._timers.after(turn.now, delay_s, give_up)
+
+    def _complete_group_read(self, turn: Turn, group_read: GroupRead, *, may_wait: bool = True) -> None:
         read, pending = group_read.request, group_read.parent
+        responses = group_read.responses.values()
+        key_count = min(len(read.keys), *(len(response.values) for response in responses))
+        versions = [group_read.newest(index) for index in range(key_count)]
+        if may_wait and len(responses) < len(group_read.voters) and any(disputed for _, disputed in versions):
+            self._await_other_voters(turn, group_read)
+            return
         self._remove(turn, group_read)
         if (window := self._windows.get(read.voter_group[0])) is not None:
             window.last_quorum_s = turn.now.mono_s
-        responses = list(group_read.responses.values())
         pending.has_duplicate = pending.has_duplicate or any(response.has_duplicate for response in responses)
-        key_count = min(len(response.values) for response in responses)
-        for index, key in enumerate(read.keys[:key_count]):
-            timestamp, value = max(
-                (response.values[index] for response in responses), key=lambda versioned: versioned[0]
-            )
-            pending.add((read.voter_group[0], key), VersionedValue(timestamp, value))
+        for key, (versioned, _) in zip(read.keys, versions, strict=False):
+            pending.add((read.voter_group[0], key), versioned)
             if pending.bytes_left < 0:
                 self._abort(turn, pending, pending.result)
                 return

@@ -8,14 +8,16 @@ from peernode.protocol.commit import lock_record
 from peernode.protocol.commit.closing import Closing
 from peernode.protocol.commit.idle_locks import IdleLockSweeper
 from peernode.protocol.commit.messages import ReadResponse
+from peernode.protocol.commit.reads.quorum_read import GroupRead
 from peernode.protocol.commit.reconfig import state_transfer
 from peernode.protocol.commit.replica_adapter import ReplicaAdapter
+from peernode.protocol.commit.voter import LocalVoter
 from peernode.protocol.gc.voted_tombstones import VotedTombstones
 from peernode.protocol.primary.forwarding import WriteRouter
 from peernode.protocol.replica import merge, replica
 from peernode.protocol.replica.floors import Floors
 
-from ..mutation import caught_by, mutants_of
+from ..mutation import caught_by, during, mutants_of, noop, wrap
 from .scenarios import (
     SCENARIOS,
     acquisition_stalls,
@@ -23,6 +25,7 @@ from .scenarios import (
     damaged_voter_meets_stale_one,
     floor_rises_during_a_sync,
     forwarded_write_is_repeated,
+    let_floors_win,
     outcome_is_in_doubt,
     prepare_is_delayed,
     row_is_lost,
@@ -54,7 +57,7 @@ def absent_keys_have_no_timestamp(patch):
 
     class Zero:
         def __init__(self, floors):
-            self.__dict__ |= {it: getattr(floors, it) for it in ("raise_to", "closed", "close")}
+            self.__dict__ |= {it: getattr(floors, it) for it in ("raise_to", "reached", "closed", "close")}
 
         def of(self, keyspace):
             return 0
@@ -133,6 +136,43 @@ def lists_a_damaged_store(patch):
     patch.setattr(SyncSender, "_withholds", lambda *_: False)
 
 
+@caught_by(SCENARIOS["unnoticed loss"], "Q1|Q2")
+def floor_beats_an_intact_row(patch):
+    """A floor wins a read although the holder of a value has reached it too, and that voter accepts the result."""
+    let_floors_win(patch)
+    votes_for_a_false_absence(patch)
+
+
+@caught_by(SCENARIOS["unnoticed loss"], "Q1|Q2")
+def voters_keep_their_own_floors(patch):
+    """A voter that closes a timestamp for another node does not raise its own floor."""
+    during(patch, Closing, "on_request", Closing, "begin", noop)
+
+
+@caught_by(SCENARIOS["unnoticed loss, witness"], "Q1|Q2")
+def first_majority_settles_a_dispute(patch):
+    """A floor beats a value without waiting for the remaining voters."""
+    wrap(patch, GroupRead, "newest", lambda newest, *args: (newest(*args)[0], False))
+
+
+@caught_by(SCENARIOS["unnoticed loss, old coordinator"], "Q2")
+def votes_for_a_false_absence(patch):
+    """A voter accepts any base above the timestamp of its value."""
+    patch.setattr(LocalVoter, "_refutes_absence", lambda *_: False)
+
+
+@caught_by(SCENARIOS["unnoticed loss, manifest"], "Q2")
+def manifest_beats_an_intact_row(patch):
+    """A manifest removes a value although its receiver has missed no delete in that keyspace."""
+    during(patch, Reconciler, "_floor_explains", Floors, "reached", lambda *_: 0)
+
+
+@caught_by(SCENARIOS["half a manifest"], "Q1|C1")
+def reaches_a_floor_before_the_removals(patch):
+    """A voter vouches for its values as soon as it has adopted the floor of a manifest."""
+    wrap(patch, Floors, "raise_to", lambda raise_to, *args, **_: raise_to(*args))
+
+
 @caught_by(stale_member_meets_the_witness_first, "Q1|Q5|C1")
 def witness_passes_over_purged_deletes(patch):
     """A witness lets a member cover deletes that it can no longer send."""
@@ -148,7 +188,10 @@ def witness_purges_at_once(patch):
 @caught_by(SCENARIOS["late witness, read"], "Q1")
 def combines_any_responses(patch):
     """A reader combines a witness's response with one that precedes the witness's purge."""
-    patch.setattr("peernode.protocol.commit.voter.ReadResponse", lambda *fields: ReadResponse(*fields[:3]))
+    patch.setattr(
+        "peernode.protocol.commit.voter.ReadResponse",
+        lambda *fields: ReadResponse(*fields[:3], False, *fields[4:]),
+    )
 
 
 @caught_by(SCENARIOS["late witness, swap"], "Q1")
