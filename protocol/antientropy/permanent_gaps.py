@@ -1,9 +1,10 @@
 """Spreads *stranded* entries: those beyond a gap in their origin's sequence numbers that no peer can fill.
 
-Such a gap remains if an author loses its disk, or stays away, after a peer has received only some of its writes.
-No head covers the later entries, so no announcement makes another node pull them. Every sync session includes them,
-however. A node whose gap has lasted for `Config.sync_idle_s` therefore asks its peers to pull (`Pull.has_stranded`),
-and each peer that gains an entry does the same in turn. Nothing is stored, because a new link starts with a pull.
+Such a gap remains if an author loses its disk, or stays away, after a peer has received only some of its writes. No
+head covers the later entries, so nothing makes another node pull them. A node whose gap has lasted for
+`Config.sync_idle_s` therefore announces them by the head of a stand-in origin (replica/stand_ins.py). It also asks
+its peers to pull (`Pull.has_stranded`), which needs no room on its disk or in its version vector. Each peer that
+gains an entry does the same in turn.
 
 From then on, the entries no longer keep this node from comparing digests (divergence.py).
 """
@@ -17,6 +18,7 @@ from typing import TYPE_CHECKING
 from ..config import Config
 from ..core.component import Component, MessageHandler, by_link
 from ..core.turn import Turn
+from ..limits import ORIGINS_MAX
 from ..replica.messages import Pull
 from ..replica.replica import Replica
 from ..replica.store import Origin
@@ -41,7 +43,8 @@ class GapMonitor(Component):
     @property
     def has_unoffered(self) -> bool:
         """Whether this store holds entries that its peers may lack, and that no version vector shows."""
-        return not all(map(self._may_close, self._due_s))
+        uncovered = self._replica.digest_history.uncovered_seqs
+        return not all(self._may_close(origin) for origin in self._due_s if origin in uncovered)
 
     @property
     def deadline_s(self) -> float:
@@ -55,10 +58,7 @@ class GapMonitor(Component):
         for origin in due:
             del self._due_s[origin]
         if stranded := [origin for origin in due if not self._may_close(origin)]:
-            self._replica.digest_history.accept_gaps(stranded, self._replica.digests.durable.row_digest)
-            for link in self._links.values():
-                if link.established.version >= STRANDED_SINCE:
-                    self._sync.pull(turn, link.id, has_stranded=True)
+            self._offer(turn, stranded)
         self._track_gaps(turn)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
@@ -68,8 +68,21 @@ class GapMonitor(Component):
         if pull.has_stranded:
             self._sync.pull(turn, link)
 
+    def _offer(self, turn: Turn, stranded: list[Origin]) -> None:
+        history, stand_ins = self._replica.digest_history, self._replica.stand_ins
+        links = [link.id for link in self._links.values() if link.established.version >= STRANDED_SINCE]
+        # A node without links cannot tell whether the gap is permanent, and each stand-in lengthens every vector.
+        if links or stand_ins.is_awaited:
+            room = max(0, ORIGINS_MAX // 2 - len(self._replica.versions.checkpoints.heads))
+            for origin in [it for it in stranded if it in stand_ins.unannounced][:room]:
+                stand_ins.announce(turn, origin)
+        if gained := [origin for origin in stranded if origin in history.uncovered_seqs]:
+            history.accept_gaps(gained, self._replica.digests.durable.row_digest)
+            for link in links:
+                self._sync.pull(turn, link, has_stranded=True)
+
     def _track_gaps(self, turn: Turn) -> None:
-        origins = self._replica.digest_history.uncovered_seqs
+        origins = [*self._replica.digest_history.uncovered_seqs, *self._replica.stand_ins.unannounced]
         if (origins or self._due_s) and not self._config.is_witness:  # a witness has gaps by design
             due_s = turn.now.mono_s + self._config.sync_idle_s
             self._due_s = {origin: self._due_s.get(origin, due_s) for origin in origins}

@@ -11,7 +11,7 @@ from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
 from ..replica.store import Origin
 from ..types import NodeId
-from ..versions import MANIFESTS_SINCE
+from ..versions import MANIFESTS_SINCE, STAND_IN_TOKENS_SINCE
 from .receiver import SyncReceiver
 
 
@@ -66,6 +66,11 @@ class Readiness:
     def is_away(self, node: NodeId) -> bool:
         """Return whether a node is a member with a copy of this store, in any state, but is not linked."""
         return node in self._cluster.data_peers() and not self._sync.is_linked(node)
+
+    @property
+    def may_issue_stand_in_tokens(self) -> bool:
+        """Whether a session token may name an unannounced head, which an older member might wait for forever."""
+        return not self._cluster.replicas_below(STAND_IN_TOKENS_SINCE)
 
     def has_all_of_run(self, node: NodeId, run: int) -> bool:
         """Return whether a run (one start) of a node has ended, and this node holds all its surviving writes."""

@@ -54,7 +54,8 @@ class ReplicaAdapter:
         """Return the local entries of a keyspace that the version vector from `heads()` does not cover.
 
         Such entries come from an unfinished sync session, or from a batch that arrived out of order. Returns None
-        if one is corrupt or if there are too many to send in one message.
+        if one is corrupt or if there are too many to send in one message. The caller then tries again later, when
+        the gap has closed or the vector accounts for them (replica/stand_ins.py).
         """
         try:
             stored = list(islice(self._stored_uncovered(keyspace), TRANSFER_VALUES_MAX + 1))
@@ -63,7 +64,10 @@ class ReplicaAdapter:
         entries = [entry for entry in self._replica.staged_in(keyspace) if self._is_uncovered(entry)]
         entries += [entry for entry in stored if entry.keyspace == keyspace]
         is_small = sum(map(row_bytes, entries)) <= TRANSFER_VALUES_BYTES_MAX
-        return entries if is_small and max(len(stored), len(entries)) <= TRANSFER_VALUES_MAX else None
+        if is_small and max(len(stored), len(entries)) <= TRANSFER_VALUES_MAX:
+            return entries
+        self._replica.stand_ins.is_awaited = True
+        return None
 
     def purges_tombstones(self, keyspace: int) -> bool:
         return keyspace in self._replica.horizons.gc_keyspaces
@@ -91,6 +95,8 @@ class ReplicaAdapter:
         """
         for origin in self._replica.unadvertised_origins():
             yield from (it for it in self._store.by_origin(origin, 0) if it.keyspace == keyspace)
-        for origin in filter(self._replica.advertises, sorted(self._replica.versions.origins_ahead)):
+        for origin in filter(
+            self._replica.advertises, self._replica.stand_ins.origins_unannounced_in(keyspace)
+        ):
             if self._store.max_seq(origin) > (head := self._replica.versions.staged_head(origin)):
                 yield from self._store.by_origin(origin, head)

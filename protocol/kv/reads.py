@@ -134,19 +134,27 @@ class KeyReader(Component):
         Staged entries are included only if they were exposed to a client, because their commit may still fail.
         """
         if self._token_heads is None:
-            replica = self._replica
+            versions = self._replica.versions
             heads = {(node, ISSUER_RUN_OFFSET + run): 0 for node, run in self._own_issuer.items()}
-            heads.update(replica.versions.checkpoints.heads)
-            for origin in filter(
-                replica.versions.staged_coverage.__contains__, replica.versions.origins_ahead
-            ):
-                exposed = min(self._exposed_heads.get(origin, 0), replica.versions.staged_head(origin))
-                heads[origin] = max(
-                    replica.versions.vector.get(origin, 0), replica.versions.max_seqs.get(origin, 0), exposed
-                )
+            heads.update(versions.checkpoints.heads)
+            beyond_gaps = []
+            for origin in filter(versions.staged_coverage.__contains__, versions.origins_ahead):
+                held, head = versions.max_seqs.get(origin, 0), versions.staged_head(origin)
+                seen = min(max(self._exposed_heads.get(origin, 0), held), head)
+                heads[origin] = max(versions.vector.get(origin, 0), seen)
+                if held > head:
+                    beyond_gaps.append(origin)
+            heads.update(map(self._head_beyond_gap, beyond_gaps))
             # All heads fit, except during a first sync of very many origins.
             self._token_heads = as_truncated_heads(heads)
         return self._token_heads
+
+    def _head_beyond_gap(self, origin: Origin) -> tuple[Origin, int]:
+        """Return the element of a session token that stands for the entries of `origin` beyond its head."""
+        stand_ins = self._replica.stand_ins
+        if origin in stand_ins.unannounced and not self._readiness.may_issue_stand_in_tokens:
+            return origin, self._replica.versions.max_seqs[origin]
+        return stand_ins.stand_in_of(origin), stand_ins.head_for(origin)
 
     def mark_staged_exposed(self) -> None:
         """Record that clients may have seen all currently staged entries, so session tokens must include them."""
@@ -221,7 +229,7 @@ class KeyReader(Component):
         }
 
     def _must_wait_for(self, origin: Origin, head: int, issuers: TokenIssuers) -> bool:
-        local_head = self._replica.versions.checkpoints.head_of(origin)
+        local_head = self._replica.stand_ins.reached_head(origin)
         if head <= local_head:
             return False
         # This run issued the token. Entries not exposed early were already on disk, possibly beyond a sequence gap.

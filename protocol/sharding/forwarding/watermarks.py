@@ -90,7 +90,7 @@ class Watermarks:
 
 def has_reached(replica: ShardReplica, heads: Iterable[Head]) -> bool:
     """Return whether all writes up to `heads` are durable in `replica`."""
-    head_of = replica.components.replica.versions.checkpoints.head_of
+    head_of = replica.components.replica.stand_ins.reached_head
     return all(not head or head_of((NodeId(node), lineage)) >= head for node, lineage, head in heads)
 
 

@@ -113,11 +113,21 @@ def test_token_includes_entries_after_a_gap() -> None:
     rig.join(a)
     rig.receive(a, a.envelope(batch(5, 5)))
     rig.commit()
-    assert token_heads(rig) == [(a.node_id, 1, 5)]
+    stand_in = rig.node.components.replica.stand_ins.stand_in_of((a.node_id, 1))
+    assert set(token_heads(rig)) == {(a.node_id, 1, 0), (*stand_in, 5)}
     assert outcomes(rig.handle(WaitForHeads(None, token(rig)))) == [Done()]
 
     other = Rig("c").start()
     assert outcomes(other.handle(WaitForHeads(None, token(rig)))) == []
+
+
+def test_token_names_no_unannounced_head_while_a_member_is_older() -> None:
+    """That member would wait for the head even after the gap has closed."""
+    rig, a = Rig("b").start(), Peer("a")
+    rig.link(a)
+    rig.receive(a, a.signed_record(protocol_max=7), a.envelope(batch(5, 5)))
+    rig.commit()
+    assert token_heads(rig) == [(a.node_id, 1, 5)]
 
 
 def test_token_of_earlier_release_is_accepted() -> None:

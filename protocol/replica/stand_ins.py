@@ -1,0 +1,100 @@
+"""Makes the version vector account for entries beyond a gap, without covering the numbers in the gap.
+
+If a writer disappears in the middle of a sync session, no head of its origin covers the entries that have arrived.
+Their holder then *announces* them: it advances its head of a *stand-in origin*, which has no entries of its own. No
+batch carries that head, so a peer reaches it only by adopting the cut of a sync session, and each session sends all
+entries beyond the receiver's heads. A node that has reached the head therefore has the announced entries or their
+successors, and passes both on. Whatever compares version vectors needs no further rule, even on older nodes.
+
+A stand-in origin belongs to one holder and one origin. Its head is at least the highest sequence number announced, so
+a node that has reached the same head of the real origin has those entries too. A session token can therefore name the
+next head at once: either the gap closes, or that head is announced.
+"""
+
+from __future__ import annotations
+
+from hashlib import blake2b
+
+from ..core.turn import Turn
+from ..types import NodeId
+from .pending_writes import PendingCommit
+from .store import Origin
+from .version_vector import VersionVector
+
+STAND_IN_PREFIX = b"stand-in"
+WRITER_PREFIX_BYTES = 16
+HOLDER_HASH_BYTES = 8
+
+
+class StandIns:
+    """Tracks the entries of one store that its version vector does not account for, and announces them."""
+
+    def __init__(self, versions: VersionVector) -> None:
+        self._versions = versions
+        node, lineage = versions.origin
+        self._holder = node + lineage.to_bytes(8, "big")
+        self.unannounced: dict[Origin, set[int] | None] = dict.fromkeys(versions.origins_ahead)
+        """For each origin with such entries, the keyspaces that they are in, or None if those are unknown."""
+        self.is_awaited = False
+        """Whether a request is waiting for the next announcement."""
+        self._announced_heads: dict[Origin, int] = {}
+        """For each origin, the head of its stand-in that this run has staged last."""
+        self._origins_by_prefix: dict[tuple[bytes, int], Origin] = {}
+
+    def stand_in_of(self, origin: Origin) -> Origin:
+        """Return the origin under which this store announces the entries of `origin`."""
+        node, lineage = origin
+        holder = blake2b(self._holder, digest_size=HOLDER_HASH_BYTES, person=b"pn/stand-in").digest()
+        return NodeId(STAND_IN_PREFIX + node[:WRITER_PREFIX_BYTES] + holder), lineage
+
+    def head_for(self, origin: Origin) -> int:
+        """Return the stand-in's head for all entries of `origin` in this store. It may not be announced yet."""
+        head = self._versions.staged_head(self.stand_in_of(origin))
+        return max(head + 1, self._versions.max_seqs.get(origin, 0)) if origin in self.unannounced else head
+
+    def announce(self, turn: Turn, origin: Origin) -> None:
+        """Stage the head that stands for the entries of an unannounced origin."""
+        head = self._announced_heads[origin] = self.head_for(origin)
+        self._versions.advance(turn, self.stand_in_of(origin), head)
+        del self.unannounced[origin]
+        self.is_awaited = False
+
+    def origins_unannounced_in(self, keyspace: int) -> list[Origin]:
+        """Return the origins that may have unannounced entries in a keyspace."""
+        unannounced = self.unannounced.items()
+        return sorted(origin for origin, touched in unannounced if touched is None or keyspace in touched)
+
+    def reached_head(self, origin: Origin) -> int:
+        """Return the durable head of an origin. For a stand-in, return that of its real origin if it is higher."""
+        node, lineage = origin
+        head_of, vector = self._versions.checkpoints.head_of, self._versions.vector
+        if not node.startswith(STAND_IN_PREFIX):
+            return head_of(origin)
+        if len(self._origins_by_prefix) != len(vector):
+            self._origins_by_prefix = {(_prefix_of(it[0]), it[1]): it for it in vector}
+        real = self._origins_by_prefix.get((node[len(STAND_IN_PREFIX) : -HOLDER_HASH_BYTES], lineage), origin)
+        return max(head_of(origin), head_of(real))
+
+    def on_staged(self, pending: PendingCommit, *, has_blocks: bool) -> None:
+        """Record the entries of a commit that lie beyond their heads. `pending` does not list snapshot blocks."""
+        for origin, seq in pending.max_seqs.items():
+            if seq > self._versions.staged_head(origin):
+                touched = self.unannounced.setdefault(origin, set())
+                if has_blocks:
+                    self.unannounced[origin] = None
+                elif touched is not None:
+                    touched.update({entry.keyspace for entry in pending.entries})
+
+    def on_gap_closed(self, origin: Origin) -> None:
+        """Cancel an announcement, unless a token may name a higher head than the real origin has."""
+        if origin in self.unannounced and self.head_for(origin) <= self._versions.vector[origin]:
+            del self.unannounced[origin]
+
+    def on_commit_failed(self) -> None:
+        for origin, head in self._announced_heads.items():
+            if self._versions.staged_head(self.stand_in_of(origin)) < head:
+                self.unannounced[origin] = None
+
+
+def _prefix_of(node: NodeId) -> bytes:
+    return node if node.startswith(STAND_IN_PREFIX) else node[:WRITER_PREFIX_BYTES]
