@@ -26,6 +26,7 @@ class Savepoint:
 
     def __init__(self, turn: Turn, replica: Replica) -> None:
         self.turn, self._replica = turn, replica
+        replica.skip_timestamp(turn)
         self._turn_lengths = len(turn.rows), len(turn.effects), len(turn.after_commit)
         self._staged_coverage = replica.versions.staged_coverage.get(replica.origin)
         commit = replica.commits.open

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from functools import partial
 from typing import TYPE_CHECKING
 
-from .antientropy import full_disk
 from .antientropy.completeness import CompletenessTracker
 from .antientropy.divergence import DivergenceDetector
 from .antientropy.peer_watermarks import PeerWatermarks
@@ -188,7 +186,6 @@ class StoreComponents(ABC):
             is_for_witnesses=self.keyspaces.is_stored_on_witnesses,
             reports_skipped_rows=reports_skipped_rows,
             supports_snapshots=lambda: not cluster.replicas_below(SNAPSHOTS_SINCE),
-            fits_full_disk=partial(full_disk.may_fit, self.keyspaces),
             is_source=sync.is_source,
         )
         self.divergence = DivergenceDetector(config, replica, sync, cluster, self.links)
@@ -197,7 +194,7 @@ class StoreComponents(ABC):
             config, replica, store, self.first_sync, sync, self.divergence, cluster, self.links, self.disk
         )
         self.broadcast = EntryPusher(
-            config, replica, sync, self._needs_acks, self._precedes_commit, cluster, self.disk, self.keyspaces
+            config, replica, sync, self._needs_acks, self._precedes_commit, cluster, self.disk
         )
 
     def _build_store_maintenance(self, now: Instant) -> None:

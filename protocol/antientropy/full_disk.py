@@ -2,18 +2,88 @@
 
 It needs the system keyspace to hand off its shards, and tombstones to gain space. Tombstones of other policies than
 `lww` are left out, because they can be a part of a write whose value is in another row.
+
+So can those of a rename, a transaction or a script. No field says which entries belong together, but they form a
+*burst*: they have one origin, and timestamps within one millisecond. A full disk takes no tombstone of a burst that
+has a value. That value may have been overwritten since, which leaves a gap in the sequence numbers. A request of
+several writes therefore skips a timestamp (savepoint.py), and a burst with both signs is left out too.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
+from itertools import islice
+
+from ..clock import COUNTER_BITS, timestamp_ms
 from ..core.rows import Entry
-from ..keyspaces.definitions import SYSTEM_KEYSPACE
+from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE, SYSTEM_KEYSPACE
 from ..keyspaces.index import Keyspaces
+from ..limits import SYNC_SCANNED_MAX
 from ..replica.replica import Replica
+from ..replica.store import Origin, Store
+
+BURST_LOOKBACK_MAX = 256
+"""How many entries before its first tombstone are searched for the start of a burst. They may have large values."""
+BULK_DELETE_MIN = 64
+"""A burst of this many tombstones is taken despite a gap, or one overwritten key could hold back a `FLUSHDB`."""
+
+
+class FullDiskFilter:
+    """Selects the entries that one sync session sends to a full disk whose version vector is `receiver_heads`."""
+
+    def __init__(self, replica: Replica, store: Store, receiver_heads: Mapping[Origin, int]) -> None:
+        self._keyspaces, self._vector = replica.keyspaces, replica.versions.vector
+        self._store, self._receiver_heads = store, receiver_heads
+        self._burst: tuple[Origin, int] | None = None
+        self._burst_fits = False
+
+    def fits(self, entry: Entry) -> bool:
+        if entry.keyspace == SYSTEM_KEYSPACE:
+            return True
+        if not may_fit(self._keyspaces, entry):
+            return False
+        if (burst := (entry.origin, timestamp_ms(entry.hlc))) != self._burst:
+            self._burst, self._burst_fits = burst, self._only_deletes(entry)
+        return self._burst_fits
+
+    def _only_deletes(self, tombstone: Entry) -> bool:
+        """Return whether the burst of a tombstone neither has nor seems to have had a value."""
+        origin, time_ms = tombstone.origin, timestamp_ms(tombstone.hlc)
+        before = tombstone.seq - 1 - min(_counter_of(tombstone), BURST_LOOKBACK_MAX)
+        before = max(before, self._receiver_heads.get(origin, 0))
+        after = max(self._vector.get(origin, 0), tombstone.seq) + 1
+        burst = []
+        for entry in islice(self._store.by_origin(origin, before, []), SYNC_SCANNED_MAX):
+            if timestamp_ms(entry.hlc) == time_ms:
+                if self._is_value(entry):
+                    return False
+                burst.append(entry)
+            elif entry.seq < tombstone.seq:
+                before = entry.seq
+            else:
+                after = entry.seq
+                break
+        has_gap = after - before - 1 > len(burst)
+        return len(burst) >= BULK_DELETE_MIN or not (has_gap and skips_timestamps(burst))
+
+    def _is_value(self, entry: Entry) -> bool:
+        """Return whether an entry adds data of an `lww` keyspace. The delete of a counter also writes values."""
+        if entry.value is None or entry.is_deleted_counter:
+            return False
+        if entry.keyspace == COUNTERS_KEYSPACE:
+            return not entry.refreshes
+        return entry.keyspace == MEMBERS_KEYSPACE or self._keyspaces.is_lww(entry.keyspace)
+
+
+def batch_fits(replica: Replica, entries: Sequence[Entry]) -> bool:
+    """Return whether a full disk takes a pushed batch. The rest of a burst may be in another batch."""
+    return all(may_fit(replica.keyspaces, it) and takes_no_space(replica, it) for it in entries) and (
+        all(it.keyspace == SYSTEM_KEYSPACE for it in entries) or not skips_timestamps(entries)
+    )
 
 
 def may_fit(keyspaces: Keyspaces, entry: Entry) -> bool:
-    """Return whether an entry is of a kind that a full disk stores. The sender can tell this."""
+    """Return whether an entry is of a kind that a full disk stores."""
     return entry.keyspace == SYSTEM_KEYSPACE or (entry.value is None and keyspaces.is_lww(entry.keyspace))
 
 
@@ -22,3 +92,13 @@ def takes_no_space(replica: Replica, entry: Entry) -> bool:
     return (
         entry.keyspace == SYSTEM_KEYSPACE or replica.newest_or_error((entry.keyspace, entry.key)) is not None
     )
+
+
+def skips_timestamps(entries: Sequence[Entry]) -> bool:
+    """Return whether an entry is neither the first of its millisecond, nor directly follows another of `entries`."""
+    timestamps = {it.hlc for it in entries}
+    return any(_counter_of(it) and it.hlc - 1 not in timestamps for it in entries)
+
+
+def _counter_of(entry: Entry) -> int:
+    return entry.hlc % (1 << COUNTER_BITS)

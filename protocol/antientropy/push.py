@@ -15,7 +15,6 @@ from ..core.disk import DiskView
 from ..core.head_announcements import Announcements
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
-from ..keyspaces.index import Keyspaces
 from ..limits import HEARTBEAT_HEADS_MAX
 from ..membership.cluster_view import ClusterView
 from ..replica.messages import Batch, DurableAck
@@ -23,7 +22,7 @@ from ..replica.replica import Replica
 from ..replica.store import Origin
 from ..types import CommitNumber, NodeId, Payload
 from ..wire.fields import Head
-from .full_disk import may_fit, takes_no_space
+from .full_disk import batch_fits
 from .receiver import SyncReceiver
 
 if TYPE_CHECKING:
@@ -43,9 +42,8 @@ class EntryPusher(Component):
         precedes_commit: Callable[[NodeId, Batch], bool],
         cluster: ClusterView,
         disk: DiskView,
-        keyspaces: Keyspaces,
     ) -> None:
-        self._disk, self._keyspaces = disk, keyspaces
+        self._disk = disk
         self._replica = replica
         self._sync = sync
         self._cluster = cluster
@@ -86,9 +84,7 @@ class EntryPusher(Component):
             )
         author, lineage = envelope.author, batch.lineage
         can_wait = not turn.is_urgent and self._precedes_commit(author, batch)
-        fits = not self._disk.state.refuses_values or all(
-            may_fit(self._keyspaces, it) and takes_no_space(self._replica, it) for it in batch.entries(author)
-        )
+        fits = not self._disk.state.refuses_values or batch_fits(self._replica, batch.entries(author))
         ack_link = link.id if link.peer == author else self._cluster.relayed_link(author)
         if not (fits and self._replica.merge_batch(turn, author, batch)):
             if link.peer == author:

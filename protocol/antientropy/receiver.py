@@ -424,6 +424,8 @@ class SyncReceiver(Component):
         session.lost_keys = chunk.lost_keys or session.lost_keys
         if session.manifest is not None:
             session.manifest.add_parts(chunk.manifest_parts)
+        if chunk.last and not session.refetch_above:
+            self._first_sync.on_last_chunk(session.link, has_omitted=session.has_omitted)
         if chunk.last and not session.has_omitted:
             self._replica.lost_keys.on_session_end(turn, session.lost_keys)
             self._record_stale_session(turn, session)

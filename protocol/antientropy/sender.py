@@ -54,6 +54,7 @@ from ..replica.vector_checkpoints import Vector, is_checkpoint
 from ..types import FullKey, LinkId, NodeId, Payload
 from ..versions import COMPLETENESS_SINCE, FLOORS_SINCE, MANIFESTS_SINCE
 from ..wire.fields import Head
+from .full_disk import FullDiskFilter
 from .outdated_peers import OutdatedPeers, missed_deletes_reason
 
 if TYPE_CHECKING:
@@ -97,14 +98,12 @@ class SyncSender(Component):
         is_for_witnesses: Callable[[int], bool] = lambda keyspace: True,
         reports_skipped_rows: bool = False,
         supports_snapshots: Callable[[], bool] = lambda: False,
-        fits_full_disk: Callable[[Entry], bool] = lambda entry: True,
         is_source: Callable[[LinkId], bool] = lambda link: False,
     ) -> None:
         self._is_source = is_source
         self._supports_snapshots = supports_snapshots
         self._offers: dict[LinkId, int] = {}
         """For each link whose latest pull was answered with the offer of a snapshot, the id of that session."""
-        self._fits_full_disk = fits_full_disk
         self._is_for_witnesses = is_for_witnesses
         self._config = config
         self._replica = replica
@@ -257,7 +256,8 @@ class SyncSender(Component):
         self._sessions[link] = SendSession(pull.session, scan, self._cut_of(scan, limits))
         self._sessions[link].floors = self._replica.floors.describe()
         self._sessions[link].offers_snapshot = pull.accepts_snapshot and self._may_offer_snapshot(link)
-        scan.fits_receiver = self._fits_full_disk if pull.is_disk_full else None
+        if pull.is_disk_full:
+            scan.fits_receiver = FullDiskFilter(self._replica, self._store, scan.receiver_heads).fits
         if link in self._links and self._links[link].established.is_witness:
             scan.includes_keyspace = self._is_for_witnesses
         elif self._needs_manifest(link, pull):

@@ -33,15 +33,16 @@ class StoreCompleteness:
     The store's replica and keyspace index share one instance, which only `FirstSync` updates. The errors are plain
     attributes, because every read checks them.
 
-    | The store                              | `filling_error` | `outdated_error` |
-    |----------------------------------------|-----------------|------------------|
-    | is new, or has lost its data           | set             | set              |
-    | started from a copy                    | None            | set              |
-    | has restarted, and is linked to a peer | None            | set              |
-    | has synced, or has restarted alone     | None            | None             |
+    | The store                              | `filling_error` | `outdated_error` | `missed_writes_error` |
+    |----------------------------------------|-----------------|------------------|-----------------------|
+    | is new, or has lost its data           | set             | set              | set                   |
+    | started from a copy                    | None            | set              | set                   |
+    | has restarted, and is linked to a peer | None            | set              | set                   |
+    | has synced only what a full disk takes | None            | None             | set                   |
+    | has synced, or has restarted alone     | None            | None             | None                  |
     """
 
-    __slots__ = ("best_state", "filling_error", "outdated_error")
+    __slots__ = ("best_state", "filling_error", "missed_writes_error", "outdated_error")
 
     def __init__(self) -> None:
         self.best_state = Completeness.CURRENT
@@ -52,8 +53,12 @@ class StoreCompleteness:
         It is returned instead of an absent key, a listing, or a value that consists of several rows.
         """
         self.outdated_error: RequestError | None = None
-        """Set while the store may have missed the keyspaces, users and writes that other members have added.
+        """Set while the store may have missed the keyspaces and users that other members have added.
 
-        It is returned for a request whose effect a missed change could make wrong, such as an increment or a write
-        to an unknown keyspace.
+        It is returned for a request that depends on them, such as a write to an unknown keyspace.
+        """
+        self.missed_writes_error: RequestError | None = None
+        """Set while the store has yet to fetch the writes that it missed.
+
+        It is returned for a request whose effect a missed write could make wrong: an increment, or a first write.
         """

@@ -33,6 +33,7 @@ from ..keyspaces.index import Keyspaces
 from ..keyspaces.policies import LWW
 from ..membership.cluster_view import ClusterView
 from ..outcomes import CountResult, KeyAbsent, Written
+from ..recovery.first_sync import MISSED_VALUES
 from ..replica.messages import DurableAck
 from ..replica.replica import Replica
 from ..replica.store import Store
@@ -322,6 +323,8 @@ class KeyWriter(Component):
             if is_lww
             else self._sibling_writes.prepare(write, keyspace)
         )
+        if prepared is MISSED_VALUES and self._disk.state.refuses_values:
+            prepared = DISK_FULL
         if cached is not None:
             if isinstance(write, Put) and write.while_alive and self._replica.is_newest(cached[0]):
                 self._ephemeral_keys.bind(turn, full_keys[0], write.owner)

@@ -69,6 +69,10 @@ JUST_STARTED = _unsynced_error(
     "this node has just started, and has not yet received the keyspaces and writes that it missed",
     "try again in a moment",
 )
+MISSED_VALUES = _unsynced_error(
+    "this node has not yet received the writes that it missed while its disk was full",
+    "try again in a moment, or use another member",
+)
 FIRST_SYNC_PENDING = _unsynced_error(
     "first sync not complete: this node is new, lost its database or was restored from a copy, "
     "and has not yet received keyspaces and keys from a member that has all of them",
@@ -104,6 +108,8 @@ class FirstSync(Component):
         self._replica = replica
         self._cause = FirstSyncCause(store.get_meta(FIRST_SYNC_META_KEY) or FirstSyncCause.COMPLETE.value)
         self._links: set[LinkId] = set()
+        self._omitting_links: set[LinkId] = set()
+        """The links whose last finished session left out entries, because this node's disk was full."""
         self.wait_until_s = -inf
         """The time until which requests should wait for the first sync.
 
@@ -185,6 +191,14 @@ class FirstSync(Component):
             self._finish(turn)
         return True
 
+    def on_last_chunk(self, link: LinkId, *, has_omitted: bool) -> None:
+        """Record whether a session has staged all entries of a peer, or only those that a full disk takes."""
+        if has_omitted:
+            self._omitting_links.add(link)
+        else:
+            self._omitting_links.discard(link)
+        self._update_completeness()
+
     def on_system_keyspace_fetched(self) -> None:
         """Record that a session has staged a peer's system keyspace, although it left out other entries."""
         if staged := self._replica.in_flight:
@@ -214,6 +228,7 @@ class FirstSync(Component):
 
     def on_link_down(self, turn: Turn, link: PeerLink) -> None:
         self._links.discard(link.id)
+        self._omitting_links.discard(link.id)
         if not self._links:
             self.wait_until_s, self._is_partial = turn.now.mono_s, False
         self._update_completeness()
@@ -267,3 +282,7 @@ class FirstSync(Component):
         completeness.best_state = _COMPLETENESS[self._cause]
         completeness.filling_error = None if is_copy else pending
         completeness.outdated_error = pending or (JUST_STARTED if is_early else None)
+        has_missed = self._omitting_links or (self._links and not self._has_synced_this_run)
+        completeness.missed_writes_error = completeness.outdated_error or (
+            MISSED_VALUES if has_missed else None
+        )

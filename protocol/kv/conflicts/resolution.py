@@ -42,9 +42,10 @@ from ..write_validation import (
 )
 from .lww_log import ConflictLog
 from .row_names import RowNames
-from .row_repair import newest_rows
+from .row_repair import delete_row, newest_rows
 from .siblings import (
     CausalContext,
+    KeyVersion,
     KeyVersions,
     encode,
     parse_context,
@@ -195,15 +196,20 @@ class SiblingWrites(Component):
             )
             text = f"a key appears twice in the request, and {reason}"
             return RequestError("invalid", text, "write each key only once")
-        return self._check_available(keyspace) or next(filter(None, map(check_value_size, values)), None)
+        error = self._check_available(keyspace, is_delete=isinstance(write, Delete))
+        return error or next(filter(None, map(check_value_size, values)), None)
 
-    def _check_available(self, keyspace: KeyspaceDefinition) -> RequestError | None:
+    def _check_available(
+        self, keyspace: KeyspaceDefinition, *, is_delete: bool = False
+    ) -> RequestError | None:
         if names := self._cluster.members_below(keyspace.rules.since):
             text = f"{', '.join(names)} cannot use the policy {keyspace.policy} (older peernode version)"
             return RequestError("unavailable", text, "upgrade all members first")
         # An fww key may have been written while this node was down. A second write would be accepted and then lose.
         completeness = self._replica.completeness
-        error = completeness.outdated_error if keyspace.rules.keeps_first else completeness.filling_error
+        error = completeness.filling_error
+        if keyspace.rules.keeps_first:
+            error = completeness.outdated_error if is_delete else completeness.missed_writes_error
         return DISK_BACKLOGGED if self._replica.is_backlogged else error
 
     def _check_versions(
@@ -301,7 +307,26 @@ class SiblingWrites(Component):
         is_tombstone = value is None and not self._cluster.replicas_below(PURGE_SINCE)
         self._replica.put(turn, full_key, None if value is None else b"", 0 if is_tombstone else policy_tag)
         self._delete_obsolete_rows(turn, full_key, versions)
+        if is_tombstone:
+            self._erase_values(turn, full_key, policy_tag, [it for it in versions.all if it.name != name])
         return Entry(*full_key, written.hlc, written.node, written.lineage, written.seq, value)
+
+    def _erase_values(
+        self, turn: Turn, full_key: FullKey, policy_tag: int, deleted: list[KeyVersion]
+    ) -> None:
+        """Remove the values from the rows of other runs that a delete has superseded.
+
+        A row keeps its counter and context, and ranks as a refresh, so its writer can still reuse it. A node that
+        receives it before the delete reads it as that delete. For that reason an overwrite erases nothing.
+        """
+        for version in (it for it in deleted if it.entry.value is not None):
+            row_key = (SIBLINGS_KEYSPACE, version_prefix(full_key) + version.name)
+            row = self._replica.newest(row_key)
+            if row and row.value is not None and not self._replica.retractions.is_retracted(row):
+                erased = encode(
+                    policy_tag, full_key[1], None, version.counter, version.seen, version.timestamp
+                )
+                self._replica.put_over(turn, row_key, row, erased, 0, row.value_hlc)
 
     def _delete_obsolete_rows(self, turn: Turn, full_key: FullKey, versions: KeyVersions) -> None:
         """Delete the version rows from this node's earlier runs (starts) that another such row supersedes.
@@ -324,10 +349,15 @@ class SiblingWrites(Component):
                 for other in own
                 if other is not candidate
             )
-            if is_covered and version > old.version and not self._replica.retractions.is_retracted(old):
-                self._replica.put_decided(
-                    turn, (SIBLINGS_KEYSPACE, version_prefix(full_key) + candidate.name), None, old.hlc
-                )
+            if not is_covered or self._replica.retractions.is_retracted(old):
+                continue
+            row_key = (SIBLINGS_KEYSPACE, version_prefix(full_key) + candidate.name)
+            if (row := self._replica.newest(row_key)) is not None and row.refreshes:
+                delete_row(
+                    self._replica, turn, row
+                )  # its timestamp is that of the erasure, not of the version
+            elif version > old.version:
+                self._replica.put_decided(turn, row_key, None, old.hlc)
 
 
 def make_writer_id(node: NodeId, run: int, started_at: Instant) -> bytes:

@@ -124,7 +124,9 @@ class Counters(Component):
         """
         if may_have_old_members and (names := self._cluster.members_below(TOMBSTONES_SINCE)):
             return outdated_members_error(names, "cannot replicate counters")
-        return DISK_BACKLOGGED if self._replica.is_backlogged else self._keyspaces.completeness.outdated_error
+        return (
+            DISK_BACKLOGGED if self._replica.is_backlogged else self._replica.completeness.missed_writes_error
+        )
 
     def latest(self, full_key: FullKey, time_ms: int) -> Entry | RequestError | None:
         """Return the entry that clients would read under an `lww` key if all staged writes were durable.

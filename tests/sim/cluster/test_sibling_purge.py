@@ -43,6 +43,13 @@ class Script(ScriptedCluster):
         self.clients.delete(host, KEY)
         self.advance(0.3)
 
+    def remove_without_erasing(self, host) -> None:
+        """Delete the key as version 0.4 does, which leaves the deleted value in its row."""
+        writes = host.node.components.sibling_writes
+        writes._erase_values = noop
+        self.remove(host)
+        del writes._erase_values
+
     def await_purge(self, host) -> None:
         self.advance(PURGE_S)
         require(not self.clients.rows(host, KEY), f"G3: {host.name} keeps the rows of a deleted key")
@@ -58,7 +65,7 @@ def written_again_after_the_purge() -> None:
     cluster = Script()
     a, b, _ = cluster.nodes
     cluster.write(b)
-    cluster.remove(a)
+    cluster.remove_without_erasing(a)
     cluster.isolate(b)
     cluster.keep_tombstones(b)
     cluster.await_purge(a)
@@ -98,7 +105,7 @@ def delete_is_removed_first() -> None:
     cluster = Script()
     a, b, _ = cluster.nodes
     cluster.write(a)
-    cluster.remove(b)
+    cluster.remove_without_erasing(b)
     cluster.isolate(b)
     cluster.keep_tombstones(b)
     (delete,) = (it for it in cluster.clients.rows(b, KEY) if it.value and decode(it).entry.value is None)

@@ -97,7 +97,7 @@ def test_quiet_full_disk_fetches_a_missed_delete(tmp_path: Path, monkeypatch: py
         full.add(host.ip)
         await writer.put(b"new", b"1")
         await trio.sleep(20)
-        monkeypatch.setattr(push, "may_fit", lambda *_: False)  # as for a batch that also has values
+        monkeypatch.setattr(push, "batch_fits", lambda *_: False)  # as for a batch that also has values
         before = host.digest
         await ask(writer, lambda ref: Delete(ref, "default", b"old"))
         assert await simulation.until(lambda: host.digest != before, "the delete") <= 3

@@ -95,7 +95,7 @@ def full_disk_stays_primary(patch):
 @caught_by(scenarios.full_member_is_drained, "placement")
 def full_disk_is_sent_all_entries(patch):
     """A pull brings values too, whose failed commit takes the rows of the shard directory with it."""
-    patch.setattr(full_disk, "may_fit", lambda keyspaces, entry: True)
+    patch.setattr(full_disk.FullDiskFilter, "fits", lambda self, entry: True)
     patch.setattr(PullSession, "storable", lambda self, replica, entries: entries)
 
 
