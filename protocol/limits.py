@@ -387,6 +387,10 @@ SYNC_SCANNED_MAX = 20_000
 """Rows that may be read and skipped for one chunk. This takes about 50 ms."""
 SYNC_TIMEOUT_FACTOR_MAX = 16
 """The factor by which the timeout for a chunk can grow on a slow link. It allows for a full chunk at 30 kbit/s."""
+SYNC_SHARE_S = 1.0
+"""How long a sync session keeps a store from starting one with another peer."""
+SYNC_SESSIONS_MAX = 32
+"""Sync sessions that a store runs at once. Each may have chunks waiting for the disk, and keeps a resume point."""
 HALF_SYNCS_MAX = 64
 """Peers whose unfinished sync sessions a store records separately, in one row. Further ones share a record."""
 WITHHELD_VERSIONS_MAX = 10_000

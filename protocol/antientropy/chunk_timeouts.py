@@ -27,10 +27,10 @@ class ChunkTimeouts:
         self._factors.setdefault(link, 1)
 
     def on_late_chunk(self, link: LinkId, running: PullSession | None, now_s: float) -> None:
-        """Handle a chunk of an aborted session. The chunks of the `running` session may be queued behind it."""
+        """Handle a chunk of an aborted session. Those of the link's `running` session may be queued behind it."""
         if link in self._factors:
             self._factors[link] = min(2 * self._factors[link], SYNC_TIMEOUT_FACTOR_MAX)
-            if running is not None and running.link == link:
+            if running is not None:
                 running.last_progress_s = now_s
 
     def reset(self, link: LinkId) -> None:

@@ -5,15 +5,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping
 from itertools import islice
+from math import inf
 
 import msgspec
+from msgspec.structs import replace
 
 from ..config import Config
 from ..core.completeness import Completeness
 from ..core.rows import Entry, MetaRow
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation
-from ..limits import CHECKPOINTS_ADVERTISED_MAX, SYNC_STAGED_MAX
+from ..limits import CHECKPOINTS_ADVERTISED_MAX, SYNC_SESSIONS_MAX, SYNC_STAGED_MAX
 from ..replica.manifest import Manifest
 from ..replica.messages import Chunk, ChunkRequest, Floor, Pull, ResumeVector, as_truncated_heads, as_vector
 from ..replica.replica import Replica
@@ -62,14 +64,37 @@ class ResumePoint(msgspec.Struct, frozen=True):
     """The scan position up to which the vector checkpoints in `heads` are valid."""
     snapshot: SnapshotCursor | None = None
     """The unfinished snapshot, if any. `heads` is empty until it is complete."""
+    earlier: tuple[ResumePoint, ...] = ()
+    """On disk, the latest point holds those of the other peers. Version 0.4 has only one point."""
 
-    @classmethod
-    def load(cls, store: Store) -> ResumePoint | None:
-        stored = store.get_meta(RESUME_META_KEY)
-        return msgspec.msgpack.decode(stored, type=cls) if stored else None
 
-    def as_row(self) -> MetaRow:
-        return MetaRow(RESUME_META_KEY, msgspec.msgpack.encode(self))
+class ResumePoints(dict[NodeId, ResumePoint]):
+    """The resume points of the peers whose sessions have advanced most recently, the latest one last."""
+
+    def __init__(self, store: Store) -> None:
+        super().__init__()
+        if stored := store.get_meta(RESUME_META_KEY):
+            latest = msgspec.msgpack.decode(stored, type=ResumePoint)
+            self.update((it.node, it) for it in (*latest.earlier, replace(latest, earlier=())))
+
+    @property
+    def latest(self) -> ResumePoint | None:
+        return next(reversed(self.values()), None)
+
+    def save(self, turn: Turn, point: ResumePoint) -> None:
+        self.pop(point.node, None)
+        self[point.node] = point
+        if len(self) > 2 * SYNC_SESSIONS_MAX:
+            del self[next(iter(self))]
+        self._stage(turn)
+
+    def discard(self, turn: Turn, node: NodeId) -> None:
+        if self.pop(node, None) is not None:
+            self._stage(turn)
+
+    def _stage(self, turn: Turn) -> None:
+        stored = self.latest and replace(self.latest, earlier=tuple(self.values())[:-1])
+        turn.stage(MetaRow(RESUME_META_KEY, msgspec.msgpack.encode(stored) if stored else b""))
 
 
 class QueuedPull(msgspec.Struct, frozen=True):
@@ -78,6 +103,7 @@ class QueuedPull(msgspec.Struct, frozen=True):
     `is_refetch` requests all entries above a timestamp, even covered ones (see `Pull.refetch_above`). `is_repair`
     requests the hash buckets that differ (see `Pull.bucket_hashes`). `peer_origins` holds the origins of the peer's
     version vector if the peer may not know the vector checkpoints that stand for them on this node.
+    `has_stalled` means that the pull repeats one that timed out. It does not start while `after_session` runs.
     """
 
     link: LinkId
@@ -86,6 +112,8 @@ class QueuedPull(msgspec.Struct, frozen=True):
     is_repair: bool = False
     peer_origins: tuple[Origin, ...] = ()
     has_stranded: bool = False
+    has_stalled: bool = False
+    after_session: int | None = None
 
     def vector(self, checkpoints: VectorCheckpoints) -> dict[Origin, int]:
         """Return the local version vector to send in the pull.
@@ -122,8 +150,9 @@ class PullQueue(deque[QueuedPull]):
 
 
 class PullSession(msgspec.Struct):
-    """The receiver's state of the running sync session."""
+    """The receiver's state of a running sync session."""
 
+    queued: QueuedPull
     link: LinkId
     node: NodeId
     id: int
@@ -168,6 +197,10 @@ class PullSession(msgspec.Struct):
     peer_run: int = 0
     """The id of the peer's current run (process start)."""
     started_s: float = 0.0
+    waiting_since_s: float = inf
+    """Since when the next chunk is awaited from the network. It is infinite while the session waits for the disk."""
+    last_wait_s: float = 0.0
+    """How long the last chunk was awaited."""
     requested_s: float = 0.0
     """The earliest time at which the next chunk can have been requested, on the clock that keeps running during
     system suspend.
@@ -204,15 +237,18 @@ class PullSession(msgspec.Struct):
         """The bytes (done, remaining) of this session's snapshot, or (0, 0) if it has none."""
         return (self.snapshot.bytes_done, self.snapshot.bytes_remaining) if self.snapshot else (0, 0)
 
-    def first_request(
-        self, queued: QueuedPull, known_seqs: list[tuple[int, int]], resume: ResumePoint | None
-    ) -> Pull:
-        """Return the message that starts this session, which continues from `resume` if that is for the same peer."""
+    def chunk_wait_s(self, now_s: float) -> float:
+        """Return how long the last chunk was awaited, or the next one if that is longer."""
+        return max(self.last_wait_s, now_s - self.waiting_since_s)
+
+    def first_request(self, known_seqs: list[tuple[int, int]], resume: ResumePoint | None) -> Pull:
+        """Return the message that starts this session, which continues from the peer's `resume` point."""
+        queued = self.queued
         self.is_repair = queued.is_repair
         if not (queued.peer_origins or self.refetch_above):
             self.sent_checkpoints = frozenset(filter(is_checkpoint, self.start_vector))
         resume_vector = None
-        if resume is not None and resume.node == self.node and not (self.refetch_above or resume.snapshot):
+        if resume is not None and not (self.refetch_above or resume.snapshot):
             self.resume_vector, self.position = as_vector(resume.heads), resume.position
             resume_vector = ResumeVector(resume.lineage, resume.heads)
         vector = as_truncated_heads(self.start_vector)
@@ -262,6 +298,8 @@ class PullSession(msgspec.Struct):
     def on_chunk_received(self, now: Instant) -> None:
         """Record that the expected chunk has arrived."""
         self.next_index += 1
+        self.last_wait_s = now.mono_s - self.waiting_since_s
+        self.waiting_since_s = now.mono_s if self.requested_index >= self.next_index else inf
         self.requested_s = self.received_s if self.prefetch else now.steady_s
         self.last_progress_s, self.received_s = now.mono_s, now.steady_s
 
@@ -283,6 +321,7 @@ class PullSession(msgspec.Struct):
             and self.requested_index < self.next_index + self.prefetch
         ):
             self.requested_index = self.next_index + self.prefetch
+            self.waiting_since_s = min(self.waiting_since_s, turn.now.mono_s)
             turn.send((self.link,), ChunkRequest(self.id, self.requested_index))
 
     def log_progress(self, turn: Turn, interval_s: float) -> None:
@@ -312,7 +351,8 @@ class PullSession(msgspec.Struct):
         for origin, head in self.cut.items():
             if not is_checkpoint(origin) and origin <= last:
                 self.resume_vector[origin] = head if origin < last else min(seq, head)
-        return ResumePoint(self.node, lineage, as_truncated_heads(self.resume_vector), self.position)
+        gained = {it: head for it, head in self.resume_vector.items() if head > self.start_vector.get(it, 0)}
+        return ResumePoint(self.node, lineage, as_truncated_heads(gained), self.position)
 
 
 class ReplicationLag(msgspec.Struct, frozen=True):

@@ -2,8 +2,8 @@
 
 `Pull` sends our version vector to the peer. `ChunkRequest` requests further chunks as long as only a few are
 waiting for the disk. The sender therefore reads while this node writes, nothing piles up on either side, and a slow
-disk slows the sender down. Only one session runs at a time. The others are queued, and find little left to fetch
-when they start.
+disk slows the sender down. Further sessions are queued, and usually find little left to fetch when they start.
+They run beside a session that takes long (running_pulls.py).
 
 The first chunk carries the sender's *cut*: the version vector of its snapshot (see sender.py and
 replica/snapshot_scan.py). Our own vector may advance to the cut only when the last chunk is stored. The cut is not
@@ -29,7 +29,7 @@ from ..core.component import Component, InputHandler, MessageHandler, by_link
 from ..core.disk import DiskView
 from ..core.durability_queue import AwaitedCommit
 from ..core.effects import EntriesFetched, Synced
-from ..core.rows import Entry, MetaRow
+from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..recovery.first_sync import FirstSync
@@ -48,15 +48,15 @@ from .peer_vectors import PeerVectors
 from .pre_horizon import PreHorizonEntries
 from .pull_session import (
     END_POSITION,
-    RESUME_META_KEY,
     PullControl,
     PullQueue,
     PullSession,
     QueuedPull,
     ReplicationLag,
-    ResumePoint,
+    ResumePoints,
 )
 from .reconcile import Reconciler
+from .running_pulls import RunningPulls
 from .snapshot.transfer import BlockFetched, SnapshotReceiver
 from .space_wait import SpaceWait
 
@@ -97,15 +97,17 @@ class SyncReceiver(Component):
         """For each link to a peer behind our GC horizon, the version vector of all entries that the last session
         brought from it, whether or not this node covers them.
         """
-        self._staged_from_stale: tuple[LinkId, dict[Origin, int]] | None = None
-        """The next item of `received_from_stale`, held until the session's rows are durable."""
+        self._staged_from_stale: dict[LinkId, dict[Origin, int]] = {}
+        """The next items of `received_from_stale`, held until the sessions' rows are durable."""
         self.rejected_manifests = 0
         """The number of consecutive manifests that could not be applied. It determines the retry backoff."""
         self._unfit_sessions = 0
         """The number of sessions from stores that awaited their own first sync. It lengthens the retry delay."""
         self._links: dict[LinkId, NodeId] = {}
         self._established: dict[LinkId, EstablishedLink] = {}
-        self._session: PullSession | None = None
+        self._running = RunningPulls(self._versions.checkpoints.head_of)
+        self._start_at_s = float("inf")
+        """When the running sessions stop holding up the queue."""
         self._queue = PullQueue()
         self._timeouts = ChunkTimeouts(config.sync_idle_s)
         self.peer_heads = PeerVectors(self._versions, self._links, self._is_witness)
@@ -121,7 +123,7 @@ class SyncReceiver(Component):
         self._space = SpaceWait(config, disk, self.missing_heads)
         self._refetched_peers: set[NodeId] = set()
         """The peers that have completed a re-fetch session since the last call of `refetch`."""
-        self._resume = ResumePoint.load(self._store)
+        self._resume = ResumePoints(store)
         self.last_sync_ms: dict[NodeId, int] = {}
         self.compared: dict[NodeId, int] = {}
         """For each peer, the id of the latest finished session, unless a commit has failed since."""
@@ -133,8 +135,8 @@ class SyncReceiver(Component):
     @property
     def deadline_s(self) -> float:
         due_s = self._retry_at_s
-        if self._session is not None:
-            due_s = min(due_s, self._timeouts.deadline_s(self._session))
+        if self._running:
+            due_s = min(due_s, self._start_at_s, *map(self._timeouts.deadline_s, self._running.values()))
         return min(due_s, self.missing_heads.deadline_s) if self.missing_heads else due_s
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
@@ -185,7 +187,7 @@ class SyncReceiver(Component):
         self._cancel_pulls(turn, link)
 
     def set_suspended(self, turn: Turn, link: PeerLink, *, is_suspended: bool) -> None:
-        """Stop or resume pulling on a link. A pull that the peer does not serve would delay all other pulls."""
+        """Stop or resume pulling on a link. A pull that the peer does not serve would be repeated without end."""
         if is_suspended:
             self._queue.suspended.add(link.id)
             self._cancel_pulls(turn, link)
@@ -196,18 +198,17 @@ class SyncReceiver(Component):
     def _cancel_pulls(self, turn: Turn, link: PeerLink) -> None:
         self._queue.cancel(link.id)
         self._timeouts.reset(link.id)
-        if self._session is not None and self._session.link == link.id:
-            self._session = None
+        self._running.pop(link.id, None)
         self._start_next(turn)
 
     def on_heartbeat(self, turn: Turn, link: PeerLink, heartbeat: Heartbeat) -> None:
         self.on_heads_announced(turn, link.id, heartbeat.heads)
 
     def tick(self, turn: Turn) -> None:
-        """Pull announced entries that have not arrived in time, and abort a stalled session."""
+        """Pull announced entries that have not arrived in time, and abort stalled sessions."""
         now_s = turn.now.mono_s
-        session = self._session
-        if session is not None and now_s >= self._timeouts.deadline_s(session):
+        self._start_at_s = float("inf")
+        for session in [it for it in self._running.values() if now_s >= self._timeouts.deadline_s(it)]:
             self._timeouts.on_timeout(session.link)
             self._abort_and_requeue(turn, session)
         for link in self.missing_heads.links_to_pull(now_s):
@@ -226,19 +227,19 @@ class SyncReceiver(Component):
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         """Request the next chunk, or start the next session, if it was waiting for this commit."""
-        if self._session is not None:
-            self._session.on_durable(turn, commit_number)
-            self.snapshots.request_next(turn, self._session)
+        for session in self._running.values():
+            session.on_durable(turn, commit_number)
+            self.snapshots.request_next(turn, session)
         if self._awaited_commit.finish(commit_number) or self._replica.staging.committed_blocks:
             self._start_next(turn)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
-        """Abandon the session, whose staged rows are lost, and schedule a new pull from all peers."""
-        self._resume = ResumePoint.load(self._store)
+        """Abandon the sessions, whose staged rows are lost, and schedule a new pull from all peers."""
+        self._resume = ResumePoints(self._store)
         if self.is_busy:
             self._retry_at_s = self._space.on_commit_failed(turn.now.mono_s)
-        self._session = None
-        self._staged_from_stale = None
+        self._running.clear()
+        self._staged_from_stale.clear()
         self._awaited_commit.cancel()
         self._synced_runs.clear()
         self.compared.clear()
@@ -299,7 +300,7 @@ class SyncReceiver(Component):
 
     @property
     def is_busy(self) -> bool:
-        return self._session is not None or self.is_storing or self.reconciler.is_active
+        return bool(self._running) or self.is_storing or self.reconciler.is_active
 
     @property
     def is_storing(self) -> bool:
@@ -309,23 +310,21 @@ class SyncReceiver(Component):
     @property
     def snapshot_bytes(self) -> tuple[int, int]:
         """The bytes (done, remaining) of the snapshot that is being fetched, or (0, 0)."""
-        return self._session.snapshot_bytes if self._session else (0, 0)
+        return max((it.snapshot_bytes for it in self._running.values()), default=(0, 0))
 
     def is_source(self, link: LinkId) -> bool:
-        """Return whether the running session receives rows on `link`, and will count as a full sync."""
-        session = self._session
-        if session is None or session.link != link:
-            return False
-        return session.next_index > 0 and self._counts_as_full_sync(session)
+        """Return whether a running session receives rows on `link`, and will count as a full sync."""
+        session = self._running.get(link)
+        return session is not None and session.next_index > 0 and self._counts_as_full_sync(session)
 
     def is_linked(self, node: NodeId) -> bool:
         return node in self._links.values()
 
     def have_peers_nothing_of(self, heads: Mapping[Origin, int]) -> bool:
         """Return whether the linked peers, one of them complete, are known to have no more of these origins."""
-        checkpoints, session = self._versions.checkpoints, self._session
+        checkpoints = self._versions.checkpoints
         for link, node in self._links.items():
-            cut = session.cut if session is not None and session.link == link else {}
+            cut = self._running[link].cut if link in self._running else {}
             if not (cut or link in self._compared_links or self._is_witness(link)):
                 return False
             for origin in heads:
@@ -349,16 +348,16 @@ class SyncReceiver(Component):
     def lag(self, node: NodeId) -> ReplicationLag:
         """Return the replication lag between this node and a peer, in both directions."""
         theirs = self._versions.checkpoints.heads_to_compare(self.peer_heads.get(node, {}))
-        session = self._session if self._session and self._session.node == node else None
+        session = next((it for it in self._running.values() if it.node == node), None)
         return ReplicationLag.between(self._versions.vector, theirs, self.last_sync_ms.get(node), session)
 
     def on_chunk(self, turn: Turn, link: LinkId, chunk: Chunk) -> None:
-        """Merge a chunk of the running sync session, then request more or finish the session.
+        """Merge a chunk of a running sync session, then request more or finish the session.
 
         Raises `ProtocolViolation` (MALFORMED) if the chunk is out of order or was not requested.
         """
-        session = self._session
-        if session is None or (session.link, session.id) != (link, chunk.session):
+        session = self._running.get(link)
+        if session is None or session.id != chunk.session:
             self._timeouts.on_late_chunk(link, session, turn.now.mono_s)
             return
         session.check_order(chunk)
@@ -378,11 +377,11 @@ class SyncReceiver(Component):
             session.manifest = self.reconciler.expect_manifest(chunk.gc_keyspaces) if has_manifest else None
             if not (chunk.last or session.sent_checkpoints <= session.cut.keys()):
                 # The peer may not know our checkpoints, and would then send every entry that they stand for.
-                self._session = None
+                del self._running[link]
                 self._queue.appendleft(QueuedPull(link, peer_origins=tuple(session.cut)))
                 self._start_next(turn)
                 return
-            if self._resume is None or self._resume.lineage != chunk.lineage:
+            if (resume := self._resume.get(session.node)) is None or resume.lineage != chunk.lineage:
                 # The resume point refers to a different store.
                 session.resume_vector = {}
                 session.position = None
@@ -392,23 +391,23 @@ class SyncReceiver(Component):
             session.sender_is_stale = self._versions.is_behind_horizon(session.cut)
         if session.sender_is_stale and (session.refetch_above or not self._write_gate.try_open(turn)):
             # Retry later: this node cannot resurrect entries yet, or a re-fetch could bring back deleted keys.
-            self._session = None
+            del self._running[link]
             self._schedule_retry(turn, self._config.sync_idle_s if session.refetch_above else 0.0)
             self._start_next(turn)
             return
         session.on_chunk_received(turn.now)
         if chunk.snapshot_rows:
-            self.snapshots.start(turn, session, chunk, self._resume)
+            self.snapshots.start(turn, session, chunk, self._resume.get(session.node))
         else:
             self._merge_chunk(turn, session, chunk)
 
     def _on_block(self, turn: Turn, fetched: BlockFetched) -> None:
-        session = self._session
-        if session is not None and session.id == fetched.request.session:
-            self._resume = self.snapshots.on_block(turn, session, fetched) or self._resume
+        for session in [it for it in self._running.values() if it.id == fetched.request.session]:
+            if (resume := self.snapshots.on_block(turn, session, fetched)) is not None:
+                self._resume.save(turn, resume)
             if session.snapshot is None:
                 self._queue.appendleft(QueuedPull(session.link))  # the resume point suits no other peer
-                self._close_session(turn)
+                self._close_session(turn, session)
 
     def _merge_chunk(self, turn: Turn, session: PullSession, chunk: Chunk) -> None:
         session.has_skipped |= bool(chunk.skipped)
@@ -437,8 +436,14 @@ class SyncReceiver(Component):
             self._complete(turn, session)
         else:
             self._save_resume_point(turn, session, chunk.position, chunk.lineage)
-            session.on_chunk_staged(turn)
-            session.log_progress(turn, self._config.sync_progress_s)
+            if chunk.index == 0 and not session.refetch_above:
+                for redundant, queued in list(self._running.redundant(session, turn.now.mono_s)):
+                    del self._running[redundant.link]
+                    self._queue.add(queued)
+            if session.link in self._running:
+                session.on_chunk_staged(turn)
+                session.log_progress(turn, self._config.sync_progress_s)
+            self._start_next(turn)
 
     def _merge_entries(self, turn: Turn, session: PullSession, origin: Origin, entries: list[Entry]) -> None:
         if session.is_repair and self._write_gate.seq_reuse.proves_reuse(origin, entries):
@@ -470,11 +475,11 @@ class SyncReceiver(Component):
         self._space.on_omitted(session, turn.now.mono_s)
         if not session.source.awaits_first_sync:
             self._first_sync.on_system_keyspace_fetched()
-        self._close_session(turn)
+        self._close_session(turn, session)
 
     def _record_stale_session(self, turn: Turn, session: PullSession) -> None:
         if session.sender_is_stale and not session.has_deferred:
-            self._staged_from_stale = (session.link, session.cut)
+            self._staged_from_stale[session.link] = session.cut
             resurrected = self.pre_horizon.resurrected_count - session.resurrected_before
             if resurrected:
                 session.log_resurrected(turn, resurrected)
@@ -493,19 +498,22 @@ class SyncReceiver(Component):
                 turn.log("sync.roll", peer=node_text(session.node)[:8], struck=str(removed))
             self._complete(turn, session)
 
-        self._session = None
         self.on_heads_announced(turn, session.link, as_heads(session.cut))
-        if not (
-            self.reconciler.is_plausible(chunk.manifest_trailer)
-            and self.reconciler.reconcile(turn, manifest, session, chunk.manifest_trailer, complete)
+        trailer = chunk.manifest_trailer
+        if self.reconciler.is_plausible(trailer) and self.reconciler.reconcile(
+            turn, manifest, session, trailer, complete
         ):
+            # Other sessions could bring back what the manifest removes. They resume afterwards.
+            self._queue.extendleft(it.queued for it in self._running.values() if it is not session)
+            self._running.clear()
+        else:
             self._save_resume_point(turn, session, END_POSITION, chunk.lineage)
             if self._counts_as_full_sync(session):
                 self._first_sync.complete(turn, has_deferred=True)
             self.rejected_manifests += 1
             delay_s = self._config.catch_up_s * 2 ** min(self.rejected_manifests // 3, 10)
             self._schedule_retry(turn, min(delay_s, self._config.sync_deferred_s))
-            self._close_session(turn)
+            self._close_session(turn, session)
 
     def _schedule_retry(self, turn: Turn, delay_s: float = 0.0) -> None:
         self._retry_at_s = min(self._retry_at_s, turn.now.mono_s + (delay_s or self._config.catch_up_s))
@@ -513,9 +521,11 @@ class SyncReceiver(Component):
     def _abort_and_requeue(self, turn: Turn, session: PullSession) -> None:
         self.snapshots.abort(turn, session, "the transfer has stalled")
         turn.log("sync.gave_up", peer=node_text(session.node)[:8], rows=str(session.rows))
-        self._session = None
+        del self._running[session.link]
         audits = session.refetch_above > 0 and not session.is_repair
-        self._enqueue(turn, QueuedPull(session.link, is_refetch=audits, is_repair=session.is_repair))
+        self._enqueue(
+            turn, QueuedPull(session.link, is_refetch=audits, is_repair=session.is_repair, has_stalled=True)
+        )
 
     def _complete(self, turn: Turn, session: PullSession) -> None:
         self._timeouts.reset(session.link)
@@ -531,14 +541,12 @@ class SyncReceiver(Component):
             self._unfit_sessions += 1
             delay_s = self._config.catch_up_s * self._unfit_sessions
             self._schedule_retry(turn, min(delay_s, self._config.sync_idle_s))
-        self._close_session(turn)
+        self._close_session(turn, session)
 
-    def _close_session(self, turn: Turn) -> None:
-        self._session = None
+    def _close_session(self, turn: Turn, session: PullSession) -> None:
+        self._running.pop(session.link, None)
         if turn.rows:
             self._awaited_commit.wait_for(turn.commit_number)
-        else:
-            self._awaited_commit.cancel()
         self._start_next(turn)
 
     def _adopt_cut(self, turn: Turn, session: PullSession) -> None:
@@ -553,9 +561,7 @@ class SyncReceiver(Component):
             self._versions.adopt(turn, session.cut)
             self._synced_runs[session.node] = session.peer_run
             self._write_gate.seq_reuse.on_resynced(turn, session.node, session.link)
-        if self._resume is not None:
-            self._resume = None
-            turn.stage(MetaRow(RESUME_META_KEY, b""))
+        self._resume.discard(turn, session.node)
         self.last_sync_ms[session.node] = turn.now.wall_ms
         self.compared[session.node] = session.id
         if not (self._is_witness(session.link) or session.source.awaits_first_sync):
@@ -585,8 +591,7 @@ class SyncReceiver(Component):
         """
         if position is None or session.refetch_above or session.has_deferred:
             return
-        self._resume = session.advance_to(position, lineage)
-        turn.stage(self._resume.as_row())
+        self._resume.save(turn, session.advance_to(position, lineage))
 
     @property
     def _refetch_above(self) -> int:
@@ -600,18 +605,24 @@ class SyncReceiver(Component):
         self._start_next(turn)
 
     def _start_next(self, turn: Turn) -> None:
-        if self.is_busy:
+        if self.is_storing or self.reconciler.is_active:
             return
-        if self._staged_from_stale is not None:
-            link, vector = self._staged_from_stale
+        while self._staged_from_stale:
+            link, vector = self._staged_from_stale.popitem()
             if link in self._links:
                 self.received_from_stale[link] = vector
-            self._staged_from_stale = None
-        if self._queue and self.pulls.may_start(turn.now.mono_s):
-            self._start_session(turn, self._queue.popleft())
+        if not self._queue or (queued := next(self._running.startable(self._queue), None)) is None:
+            return
+        start_s = self._running.next_start_s(is_filling=self._replica.completeness.filling_error is not None)
+        if turn.now.mono_s < start_s:
+            self._start_at_s = start_s
+        elif self.pulls.may_start(turn.now.mono_s):
+            self._queue.remove(queued)
+            self._start_session(turn, queued)
+            self._start_next(turn)
 
     def _start_session(self, turn: Turn, queued: QueuedPull) -> None:
-        """Make a queued pull the running session, and send its first request."""
+        """Make a queued pull a running session, and send its first request."""
         node = self._links[queued.link]
         now_s = turn.now.mono_s
         self.pulls.last_id += 1
@@ -620,11 +631,11 @@ class SyncReceiver(Component):
             refetch_above = self._refetch_above
         elif queued.is_repair:
             refetch_above = REFETCH_ALL
-        session = PullSession(queued.link, node, self.pulls.last_id, now_s, now_s, refetch_above)
-        self._session = session
+        session = PullSession(queued, queued.link, node, self.pulls.last_id, now_s, now_s, refetch_above)
+        self._running[queued.link] = session
         established = self._established[queued.link]
         session.peer_run = established.run
-        session.started_s = now_s
+        session.started_s = session.waiting_since_s = now_s
         session.requested_s = session.received_s = turn.now.steady_s
         session.resurrected_before = self.pre_horizon.resurrected_count
         if self._replica.completeness.filling_error is not None:
@@ -633,11 +644,11 @@ class SyncReceiver(Component):
         session.start_vector = queued.vector(self._versions.checkpoints)
         if not refetch_above:
             session.start_vector = self._write_gate.seq_reuse.heads_for(node, session.start_vector)
-        if established.version >= SNAPSHOTS_SINCE:
-            self.snapshots.prepare(session, self._resume)
+        if established.version >= SNAPSHOTS_SINCE and len(self._running) == 1:
+            self.snapshots.prepare(session, self._resume.get(node) or self._resume.latest)
         if self._disk.state.refuses_values and not (refetch_above or self._first_sync.is_pending):
             session.is_disk_full = established.version >= COMPLETENESS_SINCE
-        pull = session.first_request(queued, self._versions.max_seqs_of(node), self._resume)
+        pull = session.first_request(self._versions.max_seqs_of(node), self._resume.get(node))
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit
             hashes = self._replica.digests.repair_hashes()
             turn.send_after_commit((queued.link,), replace(pull, bucket_hashes=hashes))

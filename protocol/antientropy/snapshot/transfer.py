@@ -85,9 +85,9 @@ class SnapshotReceiver:
             session.accepts_snapshot = is_small if resume is None else resume.snapshot is not None
 
     def start(self, turn: Turn, session: PullSession, offer: Chunk, resume: ResumePoint | None) -> None:
-        """Request the first block, or the next one if `resume` belongs to a snapshot of the same store."""
+        """Request the first block, or the next one if the peer's `resume` point is in the same store."""
         cursor = SnapshotCursor(offer.lineage, as_heads(session.cut), offer.snapshot_rows)
-        if resume is not None and (resume.node, resume.lineage) == (session.node, offer.lineage):
+        if resume is not None and resume.lineage == offer.lineage:
             cursor = resume.snapshot or cursor
         session.snapshot = cursor
         turn.log(
@@ -108,7 +108,7 @@ class SnapshotReceiver:
             turn.emit(FetchBlock(session.node, BlockRequest(session.id, session.snapshot.after)))
 
     def on_block(self, turn: Turn, session: PullSession, fetched: BlockFetched) -> ResumePoint | None:
-        """Stage a block and its resume point. Return that point, or None if the block is unusable.
+        """Stage a block. Return the resume point to stage with it, or None if the block is unusable.
 
         `session.snapshot` becomes None if the session is over.
         """
@@ -191,7 +191,6 @@ class SnapshotReceiver:
             session.log_progress(turn, self._config.sync_progress_s)
             self.request_next(turn, session)
             turn.more_follows = session.awaits_block
-        turn.stage(resume.as_row())
         return resume
 
     def _finish(self, turn: Turn, session: PullSession, cursor: SnapshotCursor) -> ResumePoint:

@@ -5,7 +5,7 @@ the delete, the new version is a sibling of the deleted one until a tombstone or
 version is *withheld*: reads, watchers and writes treat the key as if it had not arrived, so no write supersedes it.
 
 It appears when its rivals are gone, when the head of its origin reaches it, or when the store stops waiting for that
-(antientropy/half_syncs.py). No session token is satisfied before the head is reached, so none misses the version.
+(antientropy/half_syncs.py).
 """
 
 from __future__ import annotations

@@ -210,7 +210,8 @@ class ScriptedCluster(GcSwarm):
 
 
 def pull_session(host: Host) -> PullSession | None:
-    return host.node.components.sync_receiver._session
+    """Return the oldest of the sessions that `host` is running."""
+    return next(iter(host.node.components.sync_receiver._running.values()), None)
 
 
 def is_receiving_manifest(host: Host) -> bool:

@@ -328,7 +328,7 @@ def test_a_session_completes_over_a_slow_network(chunk_s: int) -> None:
 
 
 def test_lost_chunks_do_not_lengthen_the_timeout() -> None:
-    """A node runs one session at a time, so a peer that never answers must not delay the others for longer."""
+    """A peer that drops pulls is asked again at the same interval."""
     reader = Session(Store("r"), Store("s")).reader
     for _ in range(4):
         reader.now_s += 5

@@ -47,6 +47,7 @@ def written_during_a_sync() -> None:
     entry = b.disk.get(KEYSPACE, KEY)
     cluster.step_until(lambda: receiver.peer_heads.head(b.keys.node_id, entry.origin) >= entry.seq)
     require(pull_session(c) is session, "the sync ends before the write is announced")
+    cluster.step_until(lambda: pull_session(c) is not session)  # before another peer can supply the write
     cluster.heal()
     cluster.check_outcome()
 

@@ -202,7 +202,7 @@ def partial_manifest_removes_entries(patch):
         if (
             chunk.manifest_parts
             and held is not None
-            and not self._session.manifest.lists(held.origin, held.seq)
+            and not self._running[link].manifest.lists(held.origin, held.seq)
         ):
             self._replica.drop(turn, held)
 
@@ -236,8 +236,8 @@ def accepts_stale_chunk(patch):
     """A chunk is accepted however long ago it was requested."""
 
     def never_stuck(original, self, turn, *rest):
-        if self._session is not None:
-            self._session.requested_s = turn.now.steady_s
+        for session in self._running.values():
+            session.requested_s = turn.now.steady_s
         original(self, turn, *rest)
 
     wrap(patch, SyncReceiver, "on_chunk", never_stuck)

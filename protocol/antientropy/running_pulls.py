@@ -1,0 +1,73 @@
+"""Decides which sync sessions of a store run side by side, so that a slow peer delays only itself.
+
+A session has the store to itself for `SYNC_SHARE_S`. Most finish in that time, and leave the next ones little to
+fetch. After that, a session with another peer may start. If its first chunk shows that both would bring mostly the
+same entries, one of them stops until the other has ended, so a backlog is not fetched from every peer.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from math import inf
+
+from msgspec.structs import replace
+
+from ..limits import SYNC_SESSIONS_MAX, SYNC_SHARE_S
+from ..replica.store import Origin
+from ..types import LinkId
+from .pull_session import PullQueue, PullSession, QueuedPull
+
+FASTER_FACTOR = 4
+"""How many times faster a session must get a chunk than an earlier one in order to replace it."""
+
+
+class RunningPulls(dict[LinkId, PullSession]):
+    """The running sessions, oldest first. `head_of` returns the store's own head of an origin."""
+
+    def __init__(self, head_of: Callable[[Origin], int]) -> None:
+        super().__init__()
+        self._head_of = head_of
+
+    def next_start_s(self, *, is_filling: bool) -> float:
+        """Return when another session may start. A filling store gains nothing by one, unless its source is slow."""
+        may_be_snapshot = any(
+            it.snapshot or (it.accepts_snapshot and not it.next_index) for it in self.values()
+        )
+        if may_be_snapshot or len(self) >= SYNC_SESSIONS_MAX:
+            return inf
+        since_s = (it.waiting_since_s if is_filling else it.started_s for it in self.values())
+        return max(since_s, default=-inf) + SYNC_SHARE_S
+
+    def startable(self, queue: PullQueue) -> Iterator[QueuedPull]:
+        """Yield the queued pulls that the running sessions do not hold up.
+
+        Stalled sessions are repeated one at a time, or their late chunks would pile up on this node's own link.
+        """
+        ids = {it.id for it in self.values()}
+        awaits_response = any(not it.next_index for it in self.values())
+        for it in queue:
+            if (
+                it.link not in self
+                and it.after_session not in ids
+                and not (it.has_stalled and awaits_response)
+            ):
+                yield it
+
+    def redundant(self, new: PullSession, now_s: float) -> Iterator[tuple[PullSession, QueuedPull]]:
+        """Yield the sessions that should stop, now that the cut of `new` is known, and the pulls that resume them."""
+        for old in [it for it in self.values() if it is not new and not it.refetch_above]:
+            is_faster = old.chunk_wait_s(now_s) > max(SYNC_SHARE_S, FASTER_FACTOR * new.last_wait_s)
+            if not is_faster and self._is_mostly_within(new, old):
+                yield new, replace(new.queued, after_session=old.id)
+                return
+            if is_faster and self._is_mostly_within(old, new):
+                yield old, replace(old.queued, after_session=new.id)
+
+    def _is_mostly_within(self, session: PullSession, other: PullSession) -> bool:
+        """Return whether the cut of `other` includes most of the sequence numbers that `session` has yet to bring."""
+        lacking = shared = 0
+        for origin, head in session.cut.items():
+            held = max(self._head_of(origin), session.resume_vector.get(origin, 0))
+            lacking += max(0, head - held)
+            shared += max(0, min(head, other.cut.get(origin, 0)) - held)
+        return 2 * shared > lacking
