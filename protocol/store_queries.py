@@ -14,12 +14,13 @@ from .errors import RequestError
 from .keyspaces.definitions import SYSTEM_KEYSPACE, KeyspaceDefinition
 from .keyspaces.policies import LWW
 from .kv.change_feed import ChangeFeed
+from .kv.conflicts.removals import is_unexplained
 from .kv.reads import ScanPage
 from .kv.watcher import WatchCursor, Watcher
 from .limits import SCAN_BYTES_MAX, SCAN_ROWS_MAX
 from .membership.table import MemberState
 from .replica.digests import DigestTotals
-from .replica.entry import is_version_covered
+from .replica.entry import dots_of_version
 from .replica.store import Origin
 from .replica.vanished_rows import VANISHED_ERROR
 from .store_wiring import StoreComponents
@@ -198,7 +199,15 @@ class StoreQueries:
 
     def has_received(self, version: str) -> bool:
         """Return whether this store has had the write with this version, or one that superseded it."""
-        return is_version_covered(version, self._store.replica.versions.durable_coverage)
+        coverage = self._store.replica.versions.durable_coverage
+        return any(coverage[origin].covers(seq) for origin, seq in dots_of_version(version, coverage))
+
+    def is_unexplained(self, keyspace: str, key: bytes, version: str) -> bool:
+        """Return whether a version of a key with siblings is gone, and this store may lack writes that say why."""
+        resolved = self.resolve_locally(keyspace)
+        return isinstance(resolved, KeyspaceDefinition) and is_unexplained(
+            self._store.replica, self._store.store, (resolved.id, key), version
+        )
 
     # Watches
 

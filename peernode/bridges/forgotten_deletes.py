@@ -7,6 +7,12 @@ the newest delete that has been forgotten.
 A version that the keyspace lacks is normally sent again, because a daemon has lost it. If it was stored before the
 horizon, and the daemon has once had it, it counts as deleted instead. That is never sent to other machines, and the
 bridge saves the local content.
+
+A sync delivers rows in no useful order. The removal of a version may arrive before the horizon that explains it, and
+a new version before the removal of the old one, so that the two appear to conflict. While the daemon has only half
+of a sync, such keys are therefore in doubt. The rest may never come, so a version is also in doubt if the daemon has
+removed it, but cannot show the write that replaced it along with all earlier writes of that origin. These include
+the horizon, because every bridge writes it before it forgets a delete, even if another bridge has raised it.
 """
 
 from __future__ import annotations
@@ -14,12 +20,12 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from typing import Any, NamedTuple
 
 from ..client import Client, Conflict, NotFound, PeernodeError
 from ..responses import DeletesKept
-from .replica_freshness import require_caught_up
+from .replica_freshness import CATCHING_UP, is_behind, is_half_synced, require_caught_up
 from .version_store import VersionStore, VersionWrite
 from .versions import ID_BYTES, ItemVersion, StoredVersions
 
@@ -31,14 +37,26 @@ SWEEP_INTERVAL_S = 60.0
 """How often a bridge looks for old deletes while the daemon does not allow removing them."""
 STORE_VERSION = re.compile(r"([0-9a-f]+)[0-9a-f]{4}-[a-z2-7]+-[0-9a-f]+-[0-9a-f]+")
 """The daemon's version of a value, which starts with the time of the write in milliseconds."""
+HALF_SYNCED = (
+    "this node has received only part of a sync, and waits for the rest; "
+    "if the members that have it are gone for good, run `peernode sync skip`"
+)
+UNEXPLAINED = (
+    "the cluster has probably deleted it, but this node has not received all of that; "
+    "change it to send it again, or delete it"
+)
 
 
 class KnownVersion(NamedTuple):
-    """The version of a file or row that a bridge has recorded, with the context under which it was stored."""
+    """The version of a file or row that a bridge has recorded, with the context under which it was stored.
+
+    `previous` has the id of the version that the bridge may still have instead, if a write was interrupted.
+    """
 
     version: ItemVersion
     context: str
     is_delete: bool
+    previous: tuple[bytes, ...] = ()
 
     @property
     def stored_ms(self) -> int:
@@ -61,6 +79,12 @@ class ForgottenDeletes:
         self.interval_s = SWEEP_INTERVAL_S
         """The pause after which `select` should be called again."""
         self._may_remove = False
+        self._age_ms = 0
+
+    @property
+    def horizon_max_ms(self) -> int:
+        """The latest horizon that the cluster can have by now, whatever this node has received."""
+        return int(time.time() * 1000) - self._age_ms
 
     def refresh(self) -> str:
         """Read the horizon, and return the context for raising it."""
@@ -69,51 +93,96 @@ class ForgottenDeletes:
         return stored.context
 
     def complete(
-        self, stored: dict[bytes, StoredVersions], known: Mapping[bytes, KnownVersion]
+        self,
+        stored: dict[bytes, StoredVersions],
+        known: Mapping[bytes, KnownVersion],
+        unknown: Collection[bytes] = (),
     ) -> dict[bytes, StoredVersions]:
-        """Return `stored` as it would be if no delete of a `known` version had been forgotten.
+        """Return `stored` as it would be if no delete of a `known` version had been forgotten, and with its doubts.
 
-        Raises a retryable PeernodeError if a missing version, or the horizon that explains it, may be on its way.
+        `unknown` has the keys of local files or rows that have no known version, and may be old copies. Raises a
+        retryable PeernodeError if a missing version, or the horizon that explains it, may be on its way.
         """
-        missing = {key: it for key, it in known.items() if key in stored and _lacks(stored[key], it.version)}
-        if not missing:
+        lost = {key: it for key, it in known.items() if stored[key].has_lost(*it.version[:2])}
+        absent = [key for key in unknown if not stored[key].versions]
+        conflicts = [
+            key
+            for key, it in stored.items()
+            if len(it.current) > 1 and not (key in known and known[key].context == it.context)
+        ]
+        if not (lost or absent or conflicts):
             return stored
         self.refresh()
-        if not all(it.is_delete and it.stored_ms <= self.horizon_ms for it in missing.values()):
-            require_caught_up(self._node)
+        missing = {key: it for key, it in lost.items() if _lacks(stored[key], it.version)}
+        old = {key: it for key, it in missing.items() if it.is_delete and self._is_old(it)}
+        suspects = {*(lost.keys() - old.keys()), *absent, *conflicts}
+        if suspects and is_half_synced(self._node, self._keyspace):
+            doubts = dict.fromkeys(suspects, HALF_SYNCED)
+        else:
+            if missing.keys() - old.keys():
+                require_caught_up(self._node)
             self.refresh()
-        old = {key: it for key, it in missing.items() if self.horizon_ms and it.stored_ms <= self.horizon_ms}
-        lost = self._never_received(old)
-        if not all(_lacks(it, old[key].version) for key, it in self._store.read(old).items()):
-            raise PeernodeError("this node has just received a version that it lacked", retryable=True)
-        return stored | {
-            key: self._with_delete(stored[key], it.version) for key, it in old.items() if key not in lost
-        }
+            old, doubts = self._explain(missing)
+            # Gossip can bring a new version before the sync has brought any row of this keyspace.
+            aged = [key for key in conflicts if key in known and known[key].stored_ms <= self.horizon_max_ms]
+            if aged and is_behind(self._node):
+                doubts |= dict.fromkeys(aged, CATCHING_UP)
+            self._require_unchanged(stored, missing, conflicts)
+        return (
+            stored
+            | {key: self._with_delete(stored[key], it) for key, it in old.items()}
+            | {key: stored[key]._replace(doubt=it) for key, it in doubts.items()}
+        )
 
-    def _never_received(self, known: Mapping[bytes, KnownVersion]) -> set[bytes]:
-        """Return the keys of live versions that a daemon lost before others got them, so that no delete followed.
+    def _is_old(self, known: KnownVersion) -> bool:
+        return bool(self.horizon_ms) and known.stored_ms <= self.horizon_ms
 
-        Raises a retryable PeernodeError while the daemon knows that rows have vanished from its disk.
+    def _explain(
+        self, missing: Mapping[bytes, KnownVersion]
+    ) -> tuple[dict[bytes, KnownVersion], dict[bytes, str]]:
+        """Return the missing versions that count as deleted, and the doubts about others. The rest is sent again.
+
+        No delete can have followed a version that a daemon lost before others got it. Raises a retryable
+        PeernodeError while the daemon knows that rows have vanished from its disk.
         """
-        keys = [key for key, it in known.items() if not it.is_delete and STORE_VERSION.fullmatch(it.context)]
+        old = {key: it for key, it in missing.items() if self._is_old(it)}
+        keys = [key for key, it in missing.items() if not it.is_delete and it.context]
         responses = self._node.call_many(
-            ("kv.get", {"key": key, "keyspace": self._keyspace, "sibling": known[key].context})
+            ("kv.get", {"key": key, "keyspace": self._keyspace, "sibling": missing[key].context})
             for key in keys
         )
-        lost = set()
+        doubts = {}
         for key, response in zip(keys, responses, strict=True):
             if isinstance(response, NotFound):
-                if response.details.get("received") is False:
-                    lost.add(key)
+                if response.details.get("received") is False and STORE_VERSION.fullmatch(
+                    missing[key].context
+                ):
+                    old.pop(key, None)
+                elif response.details.get("unexplained") and key not in old:
+                    doubts[key] = UNEXPLAINED
             elif isinstance(response, PeernodeError):
                 raise response
-        return lost
+        return old, doubts
 
-    def _with_delete(self, stored: StoredVersions, deleted: ItemVersion) -> StoredVersions:
+    def _require_unchanged(
+        self,
+        stored: Mapping[bytes, StoredVersions],
+        missing: Mapping[bytes, KnownVersion],
+        conflicts: list[bytes],
+    ) -> None:
+        """Raise a retryable PeernodeError if `stored` is outdated, as when it was read before a sync had ended."""
+        now = self._store.read({*missing, *conflicts})
+        if not all(_lacks(now[key], it.version) for key, it in missing.items()):
+            raise PeernodeError("this node has just received a version that it lacked", retryable=True)
+        if not all(it.change in now[key].changes for key in conflicts for it in stored[key].current):
+            raise PeernodeError("this node has just removed a version that was deleted", retryable=True)
+
+    def _with_delete(self, stored: StoredVersions, deleted: KnownVersion) -> StoredVersions:
         versions = stored.versions or (
             ItemVersion(FORGOTTEN_CHANGE, (), self.horizon_ms, "", self._delete_body),
         )
-        successors = tuple(it._replace(past=(*it.past, deleted.change)) for it in versions)
+        changes = deleted.version.change, *deleted.previous
+        successors = tuple(it._replace(past=(*it.past, *changes)) for it in versions)
         return StoredVersions(successors, stored.context, is_forgotten=True)
 
     def select(self, deletes: Iterable[tuple[int, bytes]], *, is_read_only: bool = False) -> list[bytes]:
@@ -122,9 +191,10 @@ class ForgottenDeletes:
         kept: DeletesKept | None = self._node.keyspace(self._keyspace).get("deletes_kept")
         by_age, until_ms = sorted(deletes, reverse=True), self.horizon_ms
         self._may_remove = kept is not None and not is_read_only
-        self.interval_s = kept["age_ms"] / 1000 / SWEEPS_PER_AGE if kept else SWEEP_INTERVAL_S
+        self._age_ms = kept["age_ms"] if kept else 0
+        self.interval_s = self._age_ms / 1000 / SWEEPS_PER_AGE if kept else SWEEP_INTERVAL_S
         if kept and not is_read_only and len(by_age) > kept["count"]:
-            until_ms = max(until_ms, min(by_age[kept["count"]][0], int(time.time() * 1000) - kept["age_ms"]))
+            until_ms = max(until_ms, min(by_age[kept["count"]][0], self.horizon_max_ms))
         return [key for stored_ms, key in by_age if until_ms and stored_ms <= until_ms]
 
     def forget(self, deletes: Mapping[bytes, KnownVersion]) -> list[bytes]:
@@ -138,8 +208,10 @@ class ForgottenDeletes:
         gone = [
             key for key, it in deletes.items() if not stored[key].context and it.stored_ms <= self.horizon_ms
         ]
-        if not current or not self._raise_horizon(max(it.stored_ms for it in current.values())):
+        if not (self._may_remove and (current or gone)):
             return gone
+        if not self._write_horizon(max((it.stored_ms for it in current.values()), default=0)):
+            return []
         responses = self._node.call_many(
             ("kv.delete", {"key": key, "keyspace": self._keyspace, "if_version": it.context})
             for key, it in current.items()
@@ -151,13 +223,13 @@ class ForgottenDeletes:
                 raise response
         return gone
 
-    def _raise_horizon(self, to_ms: int) -> bool:
+    def _write_horizon(self, at_least_ms: int) -> bool:
         context = self.refresh()
-        if to_ms > self.horizon_ms:
-            horizon = ItemVersion(os.urandom(ID_BYTES), (), to_ms, "", None)
-            if self._horizons.write([VersionWrite(self._key, horizon, context)]):
-                self.horizon_ms = to_ms
-        return to_ms <= self.horizon_ms
+        horizon = ItemVersion(os.urandom(ID_BYTES), (), max(at_least_ms, self.horizon_ms), "", None)
+        is_written = bool(self._horizons.write([VersionWrite(self._key, horizon, context)]))
+        if is_written:
+            self.horizon_ms = horizon.at_ms
+        return is_written
 
 
 def _lacks(stored: StoredVersions, version: ItemVersion) -> bool:

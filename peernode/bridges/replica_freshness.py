@@ -10,6 +10,7 @@ from ..responses import SyncPeer
 CATCH_UP_S = 2.0
 """How long to wait for a daemon to catch up with its peers, and for a running bridge to make progress."""
 POLL_S = 0.05
+CATCHING_UP = "this node is still catching up with the cluster"
 
 
 def staleness_reasons(node: Client) -> list[str]:
@@ -34,20 +35,29 @@ def is_catching_up(node: Client) -> bool:
     return any(peer["behind"] for peer in node.sync_status()["peers"] if peer["state"] == "alive")
 
 
-def require_caught_up(node: Client, *, allows_lag: bool = False) -> None:
-    """Raise a retryable PeernodeError while a key that the daemon lacks may merely not have arrived yet.
+def is_half_synced(node: Client, keyspace: str) -> bool:
+    """Whether the daemon has received only part of a sync of the keyspace. Every reader of the keyspace may ask."""
+    return bool(node.keyspace(keyspace).get("half_synced"))
+
+
+def is_behind(node: Client, *, allows_lag: bool = False) -> bool:
+    """Whether the daemon knows that a key which it lacks may merely not have arrived yet.
 
     A daemon that was restarted or restored cannot tell what it lacks until it has synced. `allows_lag` accepts the
     momentary lag of a busy cluster. The user of a receive-only directory need not be allowed to ask.
     """
     try:
-        is_behind = node.status().get("completeness") in ("filling", "copied", "behind") or (
+        return node.status().get("completeness") in ("filling", "copied", "behind") or (
             not allows_lag and is_catching_up(node)
         )
     except NotAllowed:
-        return
-    if is_behind:
-        raise PeernodeError("this node is still catching up with the cluster", retryable=True)
+        return False
+
+
+def require_caught_up(node: Client, *, allows_lag: bool = False) -> None:
+    """Raise a retryable PeernodeError if the daemon `is_behind`."""
+    if is_behind(node, allows_lag=allows_lag):
+        raise PeernodeError(CATCHING_UP, retryable=True)
 
 
 def reaches_majority(node: Client) -> bool:

@@ -58,11 +58,14 @@ class StoredVersions(NamedTuple):
     """The sibling versions stored under one key. A write with `context` supersedes exactly these versions.
 
     `is_forgotten` means that they are only presumed to follow the reader's version (see forgotten_deletes.py).
+    `doubt` says why they may not be what the cluster has. If it is set, a bridge sends a new local edit of the key,
+    and does nothing else.
     """
 
     versions: tuple[ItemVersion, ...] = ()
     context: str = ""
     is_forgotten: bool = False
+    doubt: str = ""
 
     @property
     def current(self) -> list[ItemVersion]:

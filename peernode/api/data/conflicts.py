@@ -197,7 +197,10 @@ def find_sibling(api: Api, keyspace: str, key: bytes, version: str) -> Entry | R
         "not_found",
         f"this key has no sibling {version[:80]!r} among its conflicting versions",
         "read the key again without `sibling`",
-        details=(("received", api.store.queries.has_received(version)),),
+        details=(
+            ("received", api.store.queries.has_received(version)),
+            ("unexplained", api.store.queries.is_unexplained(keyspace, key, version)),
+        ),
     )
 
 

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterable
 
 from ...client import PeernodeError
-from ..version_store import VersionStore, VersionWrite
+from ..version_store import VersionWrite
 from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from .disk.directory_io import MISSING_PATH_ERRNOS, SyncedDirectory, UnreadContent, UnsupportedPath
 from .disk.watcher import walk
@@ -46,6 +46,7 @@ from .path_versions import (
     summarized,
     times_of,
 )
+from .safeguards.old_deletes import DirectoryStore
 from .safeguards.saved_copies import SavedFiles
 from .state_db import StateDb
 
@@ -72,15 +73,14 @@ class PathMerger:
     `blocked` maps each path that could not be merged to the reason. `keys_with_prefix` lists keys of the keyspace.
     `waiting` has the paths of the last batch that must be merged again when their transfers are done, and
     `outdated` those that must be merged again soon, as when they have changed meanwhile. If `is_receive_only`,
-    nothing is sent: a local change is recorded, and stays until the cluster's version changes. `horizon_ms` returns
-    the time up to which deletes have been forgotten.
+    nothing is sent: a local change is recorded, and stays until the cluster's version changes.
     """
 
     def __init__(
         self,
         directory: SyncedDirectory,
         state_db: StateDb,
-        store: VersionStore,
+        store: DirectoryStore,
         node: str,
         bridge_id: str,
         keys_with_prefix: Callable[[bytes], list[bytes]],
@@ -89,12 +89,10 @@ class PathMerger:
         archive: Archive,
         *,
         is_receive_only: bool = False,
-        horizon_ms: Callable[[], int] = int,
     ) -> None:
         self._large = large
         self._keeper = VersionKeeper(archive, directory, large)
         self._is_receive_only = is_receive_only
-        self._horizon_ms = horizon_ms
         self._overrides: dict[bytes, bytes] = {}
         """For each path, the change with which this bridge has last superseded a version whose chunks were lost."""
         self.waiting: set[bytes] = set()
@@ -219,6 +217,9 @@ class PathMerger:
         recovered = self._state_db.get(path).recovered(summary, stored)
         winner = resolve_siblings(stored)[0] if stored.versions else None
         resolution = self._classify(path, recovered, on_disk, signature)
+        is_edit = resolution in (PathResolution.EDIT, PathResolution.BACKDATED_EDIT)
+        if stored.doubt and (self._is_receive_only or not is_edit or summary == recovered.local):
+            raise UnsupportedPath(stored.doubt)
         if self._is_receive_only:
             trusted = PathRecord() if resolution is PathResolution.OBSOLETE else recovered
             record = self._without_sending(
@@ -226,9 +227,12 @@ class PathMerger:
             )
             plan.before[path] = self._plan_receive(plan, path, record, on_disk, stored) if winner else record
             return
-        if recovered.distrust and not winner and recovered.may_be_old_copy(signature, self._horizon_ms()):
-            raise UnsupportedPath(OLD_COPY_REASON)
-        is_edit = resolution in (PathResolution.EDIT, PathResolution.BACKDATED_EDIT)
+        forgotten = self._store.forgotten
+        horizon_ms = forgotten.horizon_max_ms if stored.doubt else forgotten.horizon_ms
+        if self._state_db.get(path).may_have_been_sent(on_disk, stored, horizon_ms) or (
+            recovered.distrust and not winner and recovered.may_be_old_copy(signature, horizon_ms)
+        ):
+            raise UnsupportedPath(stored.doubt or OLD_COPY_REASON)
         record = recovered._replace(distrust=Distrust.NONE) if is_edit else PathRecord()
         if resolution is PathResolution.BACKDATED_EDIT and winner and body_of(winner).kind in (FILE, LINK):
             self._save_replaced(path, body_of(winner))
@@ -245,6 +249,7 @@ class PathMerger:
         if summary != record.local:
             if (
                 winner
+                and not stored.doubt
                 and body_of(winner).has_same_content(on_disk)
                 and not record.local.has_same_content(summary)
             ):
@@ -266,7 +271,9 @@ class PathMerger:
         elif on_disk.large_content and self._large.upload(path, signature) != on_disk.content:
             raise UnsupportedPath(CHANGED_REASON)
         else:
-            plan.before[path] = record._replace(signature=None, outgoing=version._replace(body=summary))
+            plan.before[path] = record._replace(
+                signature=None, outgoing=version._replace(body=summary), outgoing_ms=time.time_ns() // 10**6
+            )
             plan.sent[path] = PathRecord(summarized(version), "", summary, signature)
             plan.add_puts(path, [VersionWrite(path, version, context)])
             self._keep_overwritten(path, record, on_disk, stored)
@@ -310,7 +317,7 @@ class PathMerger:
             kept = kept_version(path, record, on_disk, winner.node, body)
             self._keeper.keep(kept, on_disk.content, is_only_copy=is_only_copy)
         plan.writes[path] = winner, stored.context
-        return record._replace(signature=None, incoming=summarized(winner))
+        return record._replace(signature=None, incoming=summarized(winner), incoming_context=stored.context)
 
     def _plan_resolution(
         self, plan: MergePlan, path: bytes, record: PathRecord, stored: StoredVersions
@@ -557,6 +564,8 @@ class PathMerger:
 
     def _resolve_directory_conflict(self, path: bytes, error: OSError) -> None:
         """Resurrect a directory that one node deleted while another node added a file to it."""
+        if self._store.is_half_synced():  # the delete of the file may be in the other half
+            return
         parent = path.rpartition(b"/")[0]
         if error.errno == errno.ENOTEMPTY:
             inside = self._store.read(self._keys_with_prefix(path + b"/"))

@@ -13,7 +13,7 @@ import sqlite3
 import stat
 import threading
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from contextlib import nullcontext
 from typing import Any
 
@@ -102,7 +102,6 @@ class DirectoryMirror:
             self._large,
             archive,
             is_receive_only=bridge.is_read_only,
-            horizon_ms=self._horizon_ms,
         )
         self._volumes = volumes
         self._saved = saved
@@ -118,7 +117,10 @@ class DirectoryMirror:
         self._recent = RecentChanges()
         self._databases = DatabaseReport(self._ignore_rules, state_db, self._store, bridge.log)
         if "has_git_rules" not in state_db.meta:
-            self._distrust_ignored(ignored_by_version_0_2(directory.root), state_db.records)
+            was_ignored = ignored_by_version_0_2(directory.root)
+            self._distrust_interrupted(
+                path for path, it in state_db.records.items() if was_ignored(path, it.local.kind == DIRECTORY)
+            )
             state_db.set_meta("has_git_rules", True)
         self._remote_changes: dict[bytes, str | None] = {}
         """The new version of each changed key: "" if it was deleted, and None if the version is unknown."""
@@ -217,9 +219,9 @@ class DirectoryMirror:
         now_s = time.monotonic()
         self._restores.begin_iteration(now_s)
         due = [path for path, due_s in self._due.items() if due_s <= now_s]
-        signatures = {
-            path: signature for path in due if (signature := self._examine(path, now_s)) is not None
-        }
+        interrupted: list[bytes] = []
+        signatures = {path: it for path in due if (it := self._examine(path, now_s, interrupted)) is not None}
+        self._distrust_interrupted(interrupted)
         ready = {path: signature for path, signature in signatures.items() if self._is_stable(path, now_s)}
         if self._has_remounted():  # the signatures may come from another volume
             return now_s
@@ -384,8 +386,8 @@ class DirectoryMirror:
             self._recheck(self._stored_keys)
         self._bridge.warn("ignore file", self._ignore_rules.problem)
 
-    def _distrust_ignored(self, is_ignored: Callable[[bytes, bool], bool], paths: Iterable[bytes]) -> None:
-        """Mark previously synchronized paths that are now ignored with `Distrust.INTERRUPTED`.
+    def _distrust_interrupted(self, paths: Iterable[bytes]) -> None:
+        """Mark previously synchronized paths that are now ignored or unreachable with `Distrust.INTERRUPTED`.
 
         Deleting an ignored path then stays a local change, even if the ignore rule is later removed.
         """
@@ -393,9 +395,7 @@ class DirectoryMirror:
         self._state_db.update(
             (path, record._replace(distrust=Distrust.INTERRUPTED))
             for path, record in records
-            if record.local.kind != ABSENT
-            and not record.distrust
-            and is_ignored(path, record.local.kind == DIRECTORY)
+            if record.local.kind != ABSENT and not record.distrust
         )
 
     @property
@@ -443,10 +443,11 @@ class DirectoryMirror:
         shortest_s, longest_s = SCAN_INTERVAL_RANGE_S
         self._scan_interval_s = min(max(shortest_s, duration_s / SCAN_TIME_SHARE), longest_s)
 
-    def _examine(self, path: bytes, now_s: float) -> StatSignature | None:
+    def _examine(self, path: bytes, now_s: float, interrupted: list[bytes]) -> StatSignature | None:
         """Return a path's stat signature, and restart its debounce timer if the signature has changed.
 
-        Returns None if the path is ignored, unreadable, or on a blocked volume.
+        Returns None if the path is ignored, unreadable, or on a blocked volume. If its record must be distrusted for
+        that reason, the path is added to `interrupted`.
         """
         record = self._state_db.get(path)
         if path == RESUME_FILE or self._volumes.is_blocked(path):
@@ -462,12 +463,13 @@ class DirectoryMirror:
         is_known = signature or record.local.kind != ABSENT  # otherwise the merge goes by the cluster's kind
         possible_kinds = [is_directory] if is_known else [False, True]
         if all(self._ignore_rules.is_ignored(path, as_directory) for as_directory in possible_kinds):
-            self._distrust_ignored(self._ignore_rules.is_ignored, [path])
+            if self._ignore_rules.is_ignored(path, record.local.kind == DIRECTORY):
+                interrupted.append(path)
             self._unschedule(path)
             return None
         reason = self._find_obstacle(path, signature) if record.local.kind != ABSENT else ""
         if reason:
-            self._state_db.update([(path, record._replace(distrust=record.distrust or Distrust.INTERRUPTED))])
+            interrupted.append(path)
             self._unschedule(path)
             self._block(path, reason)
             return None

@@ -134,7 +134,8 @@ class PathRecord(NamedTuple):
 
     `version` is the version in the directory, with a `PathState.summary` as its body. `local` summarizes the actual
     file, whose owner may differ. `outgoing` and `incoming` are versions that were about to be sent or written to
-    disk; they are recorded in advance for crash recovery.
+    disk; they are recorded in advance for crash recovery. `incoming_context` is the context of `incoming`, and
+    `outgoing_ms` the time at which `outgoing` was to be sent.
     """
 
     version: ItemVersion | None = None
@@ -144,6 +145,8 @@ class PathRecord(NamedTuple):
     outgoing: ItemVersion | None = None
     incoming: ItemVersion | None = None
     distrust: Distrust = Distrust.NONE
+    incoming_context: str = ""
+    outgoing_ms: int = 0
 
     @property
     def seen_changes(self) -> tuple[bytes, ...]:
@@ -233,6 +236,18 @@ class PathRecord(NamedTuple):
             return False
         return times_of(signature)[0] // 10**6 <= horizon_ms
 
+    def may_have_been_sent(self, on_disk: PathState, stored: StoredVersions, horizon_ms: int) -> bool:
+        """Return whether an interrupted send of a file may have succeeded, before a delete that was forgotten."""
+        outgoing = self.outgoing
+        if not (outgoing and self.outgoing_ms and on_disk.kind in (FILE, LINK)):
+            return False
+        return (
+            max(self.outgoing_ms, on_disk.modified_ns // 10**6) <= horizon_ms
+            and on_disk.summary.has_same_content(body_of(outgoing))
+            and outgoing.change not in stored.changes
+            and (stored.is_forgotten or stored.changes.isdisjoint(outgoing.past))
+        )
+
     def body_to_send(self, on_disk: PathState) -> PathState:
         """Return the state to publish for a path that now contains `on_disk`.
 
@@ -263,8 +278,9 @@ class PathRecord(NamedTuple):
             and body_of(incoming).has_same_content(summary)
             and not self.local.has_same_content(summary)
         ):
-            return PathRecord(incoming._replace(body=summary), self.context, summary, None)
-        return self._replace(outgoing=None, incoming=None)
+            context = self.incoming_context or self.context
+            return PathRecord(incoming._replace(body=summary), context, summary, None)
+        return self._replace(outgoing=None, incoming=None, incoming_context="", outgoing_ms=0)
 
 
 def times_of(signature: StatSignature) -> tuple[int, int]:

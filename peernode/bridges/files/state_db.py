@@ -1,7 +1,8 @@
 """Persists the last synchronized state of each path, in a SQLite file outside the synchronized directory.
 
-Losing this database deletes no data: files that differ from the cluster's become conflicts. Commits are therefore
-not fsynced.
+Losing this database deletes no data: files that differ from the cluster's become conflicts. Losing only its last
+commits would make a received or sent file look like a new edit, which wins against a later delete. Each commit is
+therefore synced, so callers should update many paths at once.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from ..versions import ItemVersion
 from .path_versions import ABSENT, CONFLICT_SUFFIX, FILE, LINK, Distrust, PathRecord, PathState
 
 SCHEMA = """
-PRAGMA locking_mode=EXCLUSIVE; PRAGMA journal_mode=WAL; PRAGMA synchronous=NORMAL;
+PRAGMA locking_mode=EXCLUSIVE; PRAGMA journal_mode=WAL; PRAGMA synchronous=FULL;
 CREATE TABLE IF NOT EXISTS paths (path blob PRIMARY KEY, known blob) WITHOUT ROWID;
 CREATE TABLE IF NOT EXISTS facts (name text PRIMARY KEY, value int);
 CREATE TABLE IF NOT EXISTS volumes (path blob PRIMARY KEY, identity text) WITHOUT ROWID;
@@ -58,7 +59,10 @@ class StateDb:
         """Store path records in one transaction, and remember a digest of any content that they replace."""
         paths = [(path, record) for path, record in paths if record != self.get(path)]
         with self._connection:
-            rows = ((path, msgpack.packb(record)) for path, record in paths)
+            # Version 0.4 cannot read a record that has the last two fields.
+            rows = (
+                (path, msgpack.packb(it if it.incoming or it.outgoing else it[:-2])) for path, it in paths
+            )
             self._connection.executemany("INSERT OR REPLACE INTO paths VALUES (?, ?)", rows)
             for path, record in paths:
                 if (before := self.get(path).local).kind != ABSENT and not before.has_same_content(
@@ -121,7 +125,7 @@ class StateDb:
         self.meta: dict[str, int] = dict(self._connection.execute("SELECT name, value FROM facts"))
         self.volumes = dict(self._connection.execute("SELECT path, identity FROM volumes"))
         for name, packed in self._connection.execute("SELECT path, known FROM paths"):
-            version, context, local, signature, outgoing, incoming, distrust = msgpack.unpackb(
+            version, context, local, signature, outgoing, incoming, distrust, *rest = msgpack.unpackb(
                 packed, use_list=False
             )
             self._cache_record(
@@ -134,6 +138,7 @@ class StateDb:
                     as_version(outgoing),
                     as_version(incoming),
                     Distrust(distrust),
+                    *rest,
                 ),
             )
 

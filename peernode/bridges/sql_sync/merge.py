@@ -113,9 +113,10 @@ class RowMerger:
             stored = self._store.read(
                 store_key for store_key in pending_rows if len(store_key) <= KEY_BYTES_MAX
             )
-            stored = self._old_deletes.complete(stored)
-            absent = (pending_rows[store_key] for store_key, it in stored.items() if not it.versions)
-            self._old_deletes.refresh({it.table for it in absent if it.at_ms == UNKNOWN_MS})
+            unlogged = {store_key for store_key in stored if pending_rows[store_key].at_ms == UNKNOWN_MS}
+            stored = self._old_deletes.complete(stored, unlogged)
+            absent = (it for it in unlogged if not (stored[it].versions or stored[it].doubt))
+            self._old_deletes.refresh({pending_rows[it].table for it in absent})
             moved = primary_key_changes.moved_rows(backend, pending_rows.values())
             outgoing = [
                 self._prepare_outgoing(
@@ -283,13 +284,15 @@ class RowMerger:
                 return OutgoingRow(pending, store_key, record=record_for(outcome.winner, "", current))
             if pending.at_ms == UNKNOWN_MS and record.is_reverted(current) and not record.is_behind(stored):
                 return OutgoingRow(pending, store_key, held_reason=REVERTED)
+            if pending.at_ms == UNKNOWN_MS and current is not None and stored.doubt:
+                return OutgoingRow(pending, store_key, held_reason=stored.doubt)
             is_unknown = (
                 not (record.change or stored.versions) and self._old_deletes.of(table.name).horizon_ms
             )
             if pending.at_ms == UNKNOWN_MS and current is not None and (is_unknown or stored.is_forgotten):
                 return OutgoingRow(pending, store_key, held_reason=MAYBE_DELETED)
             context = stored.context_after(record.version, context)
-        elif record.needs_resend(stored):
+        elif record.needs_resend(stored) and not stored.doubt:
             policy = body_of(resolve_siblings(stored).winner).policy if stored.versions else self._policy
             body = RowBody(record.full_row, policy)
             version = ItemVersion(record.change, record.past, record.at_ms, record.node, body)
@@ -323,6 +326,9 @@ class RowMerger:
                 if record.is_behind(stored) or (current is not None and not record.is_reverted(current)):
                     # Otherwise a trigger has logged the change, or `DriftRepair` must evaluate it.
                     backend.log_row(table, key)
+                return
+            if stored.doubt:
+                backend.set_record(store_key, record, stored.doubt)
                 return
             if stored.versions and not stored.has_lost(record.change, record.past):
                 record = self._apply_winner(store_key, table, key, stored, record, current).replacing(
@@ -387,7 +393,7 @@ class RowMerger:
             and (located := self._locate(store_key))
         ):
             visited.add(store_key)
-            stored = self._store.read([store_key])[store_key]
+            stored = self._old_deletes.complete(self._store.read([store_key]))[store_key]
             if not stored.versions or (body := body_of(resolve_siblings(stored).winner)).row is not None:
                 self._receive_row(store_key, stored)
                 return located[1]

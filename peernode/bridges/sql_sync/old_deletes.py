@@ -33,16 +33,26 @@ class OldRowDeletes:
             self._by_table[table] = ForgottenDeletes(self._node, self._keyspace, store, body, table)
         return self._by_table[table]
 
-    def complete(self, stored: dict[bytes, StoredVersions]) -> dict[bytes, StoredVersions]:
-        """Return `stored` with a stand-in for each forgotten delete of a recorded row. Call it in a transaction."""
-        known: dict[str, dict[bytes, KnownVersion]] = {}
-        for store_key, (record, _) in self._backend.get_records(list(stored)).items():
-            if record.version and (decoded := decode_store_key(store_key)):
-                known.setdefault(decoded[0], {})[store_key] = KnownVersion(
-                    record.version, record.context, record.row is None
-                )
-        for table, versions in known.items():
-            stored = self.of(table).complete(stored, versions)
+    def complete(
+        self, stored: dict[bytes, StoredVersions], unlogged: Collection[bytes] = ()
+    ) -> dict[bytes, StoredVersions]:
+        """Apply `ForgottenDeletes.complete` to rows of any tables. Call it in a transaction.
+
+        `unlogged` has the keys of rows that no trigger saw being written.
+        """
+        known = {
+            store_key: KnownVersion(record.version, record.context, record.row is None)
+            for store_key, (record, _) in self._backend.get_records(list(stored)).items()
+            if record.version
+        }
+        by_table: dict[str, dict[bytes, StoredVersions]] = {}
+        for store_key, versions in stored.items():
+            if decoded := decode_store_key(store_key):
+                by_table.setdefault(decoded[0], {})[store_key] = versions
+        for table, rows in by_table.items():
+            recorded = {it: known[it] for it in rows if it in known}
+            unknown = [it for it in rows if it in unlogged and it not in known]
+            stored = stored | self.of(table).complete(rows, recorded, unknown)
         return stored
 
     def refresh(self, tables: Collection[str]) -> None:

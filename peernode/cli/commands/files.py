@@ -19,7 +19,7 @@ from ...bridges.files.history.replacer import Replacer
 from ...bridges.files.settings import DirectorySettings, read_settings
 from ...bridges.files.startup import mirror
 from ...bridges.main_loop import Bridge, invalid_error, own_name, survey_reports
-from ...bridges.replica_freshness import is_catching_up, staleness_reasons
+from ...bridges.replica_freshness import is_catching_up, is_half_synced, staleness_reasons
 from ...client import Client, NotAllowed, PeernodeError
 from ...limits import FILE_HISTORY_DEFAULT_S, SYNCED_FILE_BYTES_MAX, SYNCED_FILE_DEFAULT_BYTES
 from ...text.progress import ProgressBar, progress_text
@@ -203,7 +203,7 @@ def verify(context: Context, folder: Path, keyspace: str | None, repairs: bool) 
                 f"no directory is synchronized through the keyspace {keyspace!r}",
                 "pass the directory's keyspace with --keyspace",
             )
-        caveats = doubts(node, repairs=repairs)
+        caveats = doubts(node, keyspace, repairs=repairs)
         directory = SyncedDirectory(root, name, settings.file_bytes_max)
         bar = ProgressBar(quiet=context.output.is_json or context.output.quiet)
         compared, reasons = compare(node, keyspace, directory, bar)
@@ -237,13 +237,19 @@ def verify(context: Context, folder: Path, keyspace: str | None, repairs: bool) 
     return 0 if is_equal else EXIT_DEGRADED
 
 
-def doubts(node: Client, *, repairs: bool) -> list[str]:
+def doubts(node: Client, keyspace: str, *, repairs: bool) -> list[str]:
     """Return why the daemon may lack changes. Raises PeernodeError if a repair would apply outdated versions."""
     try:
         reasons = staleness_reasons(node)
+        is_outdated = repairs and (
+            node.status().get("completeness", "current") != "current" or is_catching_up(node)
+        )
     except NotAllowed:
-        return ["it is unknown whether this daemon has all changes, because the user lacks `read --status`"]
-    if repairs and (node.status().get("completeness", "current") != "current" or is_catching_up(node)):
+        reasons = [
+            "it is unknown whether this daemon has all changes, because the user lacks `read --status`"
+        ]
+        is_outdated = False
+    if repairs and (is_outdated or is_half_synced(node, keyspace)):
         text = "nothing was repaired, because this node may lack changes of the cluster"
         raise PeernodeError(text, code="unavailable", hint="try again when `peernode sync status` is in sync")
     return reasons

@@ -33,8 +33,9 @@ class Site:
         self.daemons, self.bridges, self.keyspace = daemons, [], f"k{os.urandom(4).hex()}"
         self.node = daemons.all[0].connect()
 
-    def start(self, name, *words, **variables):
+    def start(self, name, *words, prefix=(), **variables):
         line = [
+            *prefix,
             sys.executable,
             "-m",
             "peernode",

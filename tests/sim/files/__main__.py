@@ -5,14 +5,16 @@ import sys
 import tempfile
 from pathlib import Path
 
-from .simulation import play
+from . import absences, simulation
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seeds", type=int, default=1000, help="the number of schedules")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
+    parser.add_argument("--absences", action="store_true", help="purge deletes, and break syncs")
     options, failed = parser.parse_args(), 0
+    play = absences.play if options.absences else simulation.play
     for seed in range(options.first, options.first + options.seeds):
         with tempfile.TemporaryDirectory(prefix="files-") as home:
             try:

@@ -7,12 +7,14 @@ an order that the seed determines. Then the faults stop, and these invariants ar
 - Convergence: all directories have the same content.
 - No lost edit: every edit is in some file, unless a user overwrote or deleted it, or a power cut took it before its
   bridge had sent it.
+- No deleted content returns, in the schedules of absences.py.
 - Recovery: content that has reached a second machine is in some file or in some history. What a bridge has removed
   from its directory is in the history of that machine.
 """
 
 import os
 from contextlib import ExitStack, closing, contextmanager, suppress
+from functools import partial
 from itertools import permutations
 from pathlib import Path
 from random import Random
@@ -20,6 +22,7 @@ from tempfile import TemporaryDirectory
 from types import SimpleNamespace
 from unittest.mock import patch
 
+from peernode.bridges import forgotten_deletes
 from peernode.bridges.files import merge
 from peernode.bridges.files.disk.directory_io import SyncedDirectory
 from peernode.bridges.files.history.archive import Archive, read_archive
@@ -27,8 +30,10 @@ from peernode.bridges.files.history.recovery import content_of
 from peernode.bridges.files.ignore.rules import TEMP_PREFIX
 from peernode.bridges.files.path_versions import body_of
 from peernode.bridges.files.safeguards import power_loss
+from peernode.bridges.files.safeguards.old_deletes import DirectoryStore
 from peernode.bridges.files.safeguards.saved_copies import SavedFiles
 from peernode.bridges.files.state_db import StateDb
+from peernode.bridges.forgotten_deletes import HORIZON_KEY
 from peernode.bridges.versions import unpack_version
 
 from .disks import Disk, syncing_to
@@ -44,7 +49,8 @@ DELIVERIES = 5, 25
 CRASH_PROBABILITY = 0.1
 POWER_CUT_SHARE = 0.5
 """The part of the crashes in which the whole machine loses power."""
-STATE_COMMITS_LOST_MAX = 3
+SYNCHRONOUS_FULL = 2
+"""Below this setting, a power cut can undo any number of the last commits of a SQLite database."""
 QUIET_ROUNDS_MAX = 50
 """Correct bridges need a few rounds: to resolve a conflict, to receive the result, and to write the file."""
 
@@ -74,22 +80,25 @@ class Machine:
         if self.memory:
             self.memory.close()
         self.memory = StateDb(":memory:")
-        update = self.memory.update
-        for records in self._commits:
-            update(records)
+        for method, argument in self._commits:
+            method(self.memory, argument)
 
-        def commit(records):
-            if records := [it for it in records if it[1] != self.memory.get(it[0])]:
-                self._commits.append(records)
-                update(records)
+        def commit(method, argument):
+            before = dict(self.memory.records)
+            method(self.memory, argument := list(argument))
+            if self.memory.records != before:
+                self._commits.append((method, argument))
 
-        self.memory.update = commit
+        self.memory.update, self.memory.forget = (
+            partial(commit, it) for it in (StateDb.update, StateDb.forget)
+        )
         self._directory = SyncedDirectory(self.root, self.name)
         saved, archive = SavedFiles(self._saved, print), Archive(self._history, 3600, print)
+        self._store = DirectoryStore(self.replica, "files", self.memory, is_read_only=False)
         self._merger = merge.PathMerger(
             self._directory,
             self.memory,
-            self.replica,
+            self._store,
             self.name,
             self.name,
             lambda _: [],
@@ -114,7 +123,11 @@ class Machine:
     @property
     def pending(self):
         """The paths that inotify or the watch has reported since the bridge last ran."""
-        return self._touched | self.replica.changed | self._merger.blocked.keys()
+        return (self._touched | self.replica.changed | self.blocked.keys()) - {HORIZON_KEY}
+
+    @property
+    def blocked(self):
+        return self._merger.blocked
 
     def edit(self, name):
         """Overwrite a file with new, unique content, and return that content."""
@@ -138,6 +151,7 @@ class Machine:
         """Merge all pending paths once. After a crash, the bridge starts again and examines every path."""
         if not self.pending:
             return
+        self._store.forgotten.refresh()
         paths, self._touched, self.replica.changed = sorted(self.pending), set(), set()
         timestamps, before = {path: self._directory.signature(path) for path in paths}, self.files
         try:
@@ -155,11 +169,24 @@ class Machine:
         elif has_crashed:
             self._restart()
 
+    def kill(self):
+        """Run the bridge, and kill it just before its last commit."""
+        count = len(self._commits)
+        self.run_bridge()
+        del self._commits[max(count, len(self._commits) - 1) :]
+        self._restart()
+
+    def sweep(self):
+        """Let the bridge forget all deletes that it has recorded."""
+        self._store.forget_old_deletes(self._simulation.tick())
+        self._simulation.tick()
+
     def lose_power(self, choose=None):
         """Lose what was not synced. `choose` picks from the possible outcomes, which begin with the worst one."""
         choose, before = choose or self._simulation.rng.choice, set(self.files.values())
         self.disk.lose_power(choose)
-        del self._commits[max(0, len(self._commits) - choose(range(STATE_COMMITS_LOST_MAX + 1))) :]
+        if self.memory._connection.execute("PRAGMA synchronous").fetchone()[0] < SYNCHRONOUS_FULL:
+            del self._commits[choose(range(len(self._commits) + 1)) :]
         self._simulation.written -= before - set(self.files.values()) - self._simulation.sent
         self._restart()
         power_loss.distrust_emptied_files(self._directory, self.memory)
@@ -184,13 +211,20 @@ class Simulation:
         self.rng, self._now_s = rng, 0
         self.crash_probability = 0.0
         self.written, self.replaced, self.spread = set(), set(), set()
-        self.machines = [Machine(self, f"n{it}", home, replica) for it, replica in enumerate(replicas(3), 1)]
+        self.deleted = set()
+        """The contents that were replaced without a conflict, and so must not be in any file again."""
+        self.machines = [
+            Machine(self, f"n{number}", home, it) for number, it in enumerate(replicas(3, self.now_s), 1)
+        ]
 
     @property
     def sent(self):
         """The contents that a bridge has given to its daemon."""
-        writes = (write for it in self.machines for write in it.replica.writes.values())
-        return {body_of(unpack_version(it.value)).content.decode() for it in writes}
+        writes = (it for machine in self.machines for it in machine.replica._own if it.key != HORIZON_KEY)
+        return {body_of(unpack_version(it.value)).content.decode() for it in writes if it.value}
+
+    def now_s(self):
+        return self._now_s
 
     def tick(self):
         """Advance the virtual clock by one second, and return the time."""
@@ -240,6 +274,8 @@ class Simulation:
             raise AssertionError(f"the bridges never stop writing: {[it.files for it in self.machines]}")
         first, *others = (machine.files for machine in self.machines)
         assert all(files == first for files in others), f"the directories differ: {first}, {others}"
+        returned = self.deleted.intersection(first.values())
+        assert not returned, f"deleted contents have returned: {sorted(returned)}"
         lost = self.written - self.replaced - set(first.values())
         assert not lost, f"edits were lost: {sorted(lost)}"
         histories = [it.recoverable | {"", *first.values()} for it in self.machines]
@@ -262,8 +298,10 @@ def simulation_in(home, seed=0):
     """Yield a simulation whose directories are in `home`. The bridges use its clock and its random numbers."""
     with ExitStack() as stack:
         simulation = stack.enter_context(closing(Simulation(home, Random(seed))))
-        stack.enter_context(patch.object(merge, "time", SimpleNamespace(time=simulation.tick)))
-        stack.enter_context(patch.object(merge, "os", SimpleNamespace(urandom=simulation.rng.randbytes)))
+        for module, now_s in ((merge, simulation.tick), (forgotten_deletes, simulation.now_s)):
+            clock = SimpleNamespace(time=now_s, time_ns=lambda: simulation.now_s() * 10**9)
+            stack.enter_context(patch.object(module, "time", clock))
+            stack.enter_context(patch.object(module, "os", SimpleNamespace(urandom=simulation.rng.randbytes)))
         stack.enter_context(syncing_to([it.disk for it in simulation.machines], simulation.maybe_crash))
         yield simulation
 

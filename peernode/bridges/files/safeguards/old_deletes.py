@@ -7,6 +7,7 @@ from collections.abc import Iterable
 from ....client import Client
 from ....limits import BRIDGE_BATCH_KEYS_MAX
 from ...forgotten_deletes import ForgottenDeletes, KnownVersion
+from ...replica_freshness import is_half_synced
 from ...version_store import VersionStore
 from ...versions import StoredVersions
 from ..large.large_format import file_version_store, pack_file_version, unpack_file_version
@@ -27,8 +28,17 @@ class DirectoryStore(VersionStore):
 
     def read(self, keys: Iterable[bytes]) -> dict[bytes, StoredVersions]:
         stored = super().read(keys)
-        known = {path: it for path in stored if (it := known_version(self._state_db.get(path)))}
-        return self.forgotten.complete(stored, known)
+        records = {path: self._state_db.get(path) for path in stored}
+        known = {
+            path: it
+            for path, record in records.items()
+            if (it := lost_incoming(record, stored[path]) or known_version(record))
+        }
+        unknown = [path for path, it in records.items() if path not in known and (it.distrust or it.outgoing)]
+        return self.forgotten.complete(stored, known, unknown)
+
+    def is_half_synced(self) -> bool:
+        return is_half_synced(self._node, self._keyspace)
 
     def forget_old_deletes(self, now_s: float) -> list[bytes]:
         """Remove a batch of old deletes from the keyspace and from the state, if due. Return their paths."""
@@ -58,3 +68,12 @@ class DirectoryStore(VersionStore):
 def known_version(record: PathRecord) -> KnownVersion | None:
     version = record.version
     return KnownVersion(version, record.context, body_of(version).kind == ABSENT) if version else None
+
+
+def lost_incoming(record: PathRecord, stored: StoredVersions) -> KnownVersion | None:
+    """Return the version that an interrupted write may have put in the directory, if the keyspace now lacks it."""
+    incoming = record.incoming
+    if not (incoming and record.incoming_context and stored.has_lost(incoming.change, incoming.past)):
+        return None
+    is_delete = body_of(incoming).kind == ABSENT == record.local.kind
+    return KnownVersion(incoming, record.incoming_context, is_delete, record.seen_changes[:1])
