@@ -73,9 +73,14 @@ class Readiness:
         return not self._cluster.replicas_below(STAND_IN_TOKENS_SINCE)
 
     def has_all_of_run(self, node: NodeId, run: int) -> bool:
-        """Return whether a run (one start) of a node has ended, and this node holds all its surviving writes."""
-        if not self._cluster.has_held_store_since(node, run):
+        """Return whether a run (one start) of a node has ended, and this node holds all its surviving writes.
+
+        Any member that is down may hold some of them, because the node may have been rolled back since.
+        """
+        if not self._cluster.has_held_store_since(node, run) or self._sync.is_catching_up:
+            return False
+        if not all(map(self._cluster.is_alive, self._cluster.data_peers())):
             return False
         if node != self._node:
             return self._sync.has_fetched_run(node, run)
-        return run < self._run and self._write_gate.is_confirmed and not self._sync.is_catching_up
+        return run < self._run and self._write_gate.is_confirmed

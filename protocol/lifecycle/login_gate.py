@@ -33,8 +33,8 @@ class LoginGate(Component):
 
     @property
     def deadline_s(self) -> float:
-        return self._write_gate.wait_until_s if self._is_starting else inf
+        return self._write_gate.timeout_at_s if self._is_starting else inf
 
     def tick(self, turn: Turn) -> None:
-        is_waiting = turn.now.mono_s < self._write_gate.wait_until_s
+        is_waiting = turn.now.mono_s < self._write_gate.timeout_at_s
         self._is_starting = is_waiting and bool(self._keyspaces.users.rows)

@@ -67,6 +67,10 @@ class ClusterView:
         member = self._table.find(node)
         return member is not None and member.state is MemberState.LEFT
 
+    def is_alive(self, node: NodeId) -> bool:
+        member = self._table.members.get(node)
+        return member is not None and member.state is MemberState.ALIVE
+
     def is_gone(self, node: NodeId) -> bool:
         """Return whether a listed member is dead or has left."""
         member = self._table.members.get(node)

@@ -1,7 +1,7 @@
 """Rewrites entries whose sequence numbers may have been used twice.
 
-Suppose that a data directory was rolled back without a trace, and the first peers that the node reached knew of no
-later writes. The node then reuses sequence numbers under which other nodes hold different entries. Version vectors
+Suppose that a rollback passes the write gate, because it includes the running process, or because only a member
+that the node does not know has the later writes. The node then reuses their sequence numbers. Version vectors then
 cover both entries, so sync transfers neither. Eventually a peer proves the rollback, by its knowledge of this node
 or by the entries that it holds (see antientropy/divergence.py). The node then rewrites the entries with those
 numbers under a new lineage, keeping their timestamps: first its local entries, then those that it re-fetches from

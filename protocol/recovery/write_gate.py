@@ -4,16 +4,17 @@ The dot of an entry, (node, lineage, seq), must identify one entry forever. A da
 an old copy, or that two processes use, would reuse sequence numbers that other nodes already hold. The first write
 therefore waits until one peer has reported what it knows about this node. If the peer knows a higher sequence
 number of our lineage, or a later run than our previous one, this node starts a new *lineage*: a new writer id whose
-sequence starts at 1. It also does so if no peer responds within `write_gate_s`. A new lineage costs one item in
-every version vector, whereas keeping the old one could lose data. Clock offsets are measured during the same wait,
-so that the first timestamp is as accurate as later ones. A single-node cluster does not wait, nor does a node whose
-peers have all lost their stores.
+sequence starts at 1. Clock offsets are measured during the same wait, so that the first timestamp is as accurate as
+later ones. A single-node cluster does not wait, nor does a node whose peers have all lost their stores.
 
-The first peer to respond may have been offline itself, and so confirm an old copy. The runtime therefore supplies a
-fingerprint of the data directory that no copy shares. If it differs from that of the last run, the lineage and the
-store id are replaced before any message is sent. A peer that connects later may still prove that sequence numbers
-were reused (see seq_reuse.py). A rollback that preserves the fingerprint, such as that of a whole disk, is detected
-only if a peer knows of later activity.
+Any peer that has not reported may be the only holder of a write that a rollback has taken from this node. If this
+node reused or skipped that number, version vectors would cover the write, and a manifest would erase it. The lineage
+is therefore kept only if every peer reports in time. A new lineage costs one item in every version vector.
+
+The runtime also supplies a fingerprint of the data directory that no copy shares. If it differs from that of the
+last run, the lineage and the store id are replaced before any message is sent. A rollback that preserves the
+fingerprint, such as that of a whole disk, is detected only if a peer knows of later activity. One that preserves the
+running process too passes no gate, and a peer may later prove that sequence numbers were reused (see seq_reuse.py).
 
 The *store id* identifies the history of this data directory. A voter is a node together with its store id, because
 a node that has lost its store has forgotten its Paxos promises. A directory that may be an old copy gets a new
@@ -62,6 +63,8 @@ LINEAGE_RANDOM_BITS = 20
 RUN_RANDOM_BITS = 20
 PLAUSIBLE_CLOCK_MIN_MS = 1_577_836_800_000
 """The start of 2020. A clock that shows an earlier time was never set, and shows about the same time at each boot."""
+LAST_REPORTS_S = 0.25
+"""How long writes wait for the remaining peers to report, if that is all that they wait for."""
 
 
 class FormerIdentity(msgspec.Struct, frozen=True, array_like=True):
@@ -178,6 +181,8 @@ class WriteGate(Component):
         """The peers that cannot know what this node's previous run wrote, because they are new or have lost their
         store.
         """
+        self._reported_peers: set[NodeId] = set()
+        """The peers that have told this run which of this node's sequence numbers they know."""
         self._is_rolled_back = False
         """Whether a peer has shown that the data directory was rolled back before this run."""
         self._is_store_id_durable = True
@@ -190,7 +195,10 @@ class WriteGate(Component):
         self._awaited_commit = AwaitedCommit()
         self._retry_at_s = float("inf")
         self._is_open = False
-        self._wait_until_s = float("inf")
+        self.timeout_at_s = float("inf")
+        """The time at which writes are allowed even if no peer has responded."""
+        self.wait_until_s = float("inf")
+        """The time at which writes are allowed unless further peers respond."""
 
     @property
     def store_id(self) -> bytes:
@@ -206,17 +214,14 @@ class WriteGate(Component):
         """Whether this store is known to hold every Paxos promise ever made under its store id."""
         return self._is_store_id_durable if self._has_new_store_id else self._is_confirmed
 
-    @property
-    def wait_until_s(self) -> float:
-        """The time at which writes are allowed even if no peer has responded."""
-        return self._wait_until_s
-
     def start(self, turn: Turn, *, alone: bool) -> None:
         """Start waiting for a peer to confirm this node's last sequence number.
 
         `alone` means that this node has never known another member, so it does not wait.
         """
-        self._wait_until_s = turn.now.mono_s + (0.0 if alone else self._config.write_gate_s)
+        self.wait_until_s = self.timeout_at_s = turn.now.mono_s + (
+            0.0 if alone else self._config.write_gate_s
+        )
         self._is_confirmed = self._is_confirmed or alone
         if self._identity.is_copy:
             turn.log("lineage.new", why="this data directory is a copy, or was restored from one")
@@ -248,6 +253,7 @@ class WriteGate(Component):
         knows_later = 0 < self._identity.previous_run < pull.known_run != self._identity.run
         if knows_more or (knows_later and not self._is_rolled_back):
             self.on_rollback_detected(turn, peer)
+        self._reported_peers.add(peer)
         if 0 < pull.known_run <= self._identity.previous_run:
             self._is_confirmed = True
         else:
@@ -313,15 +319,32 @@ class WriteGate(Component):
         """
         if not self._is_open:
             is_safe = self._is_confirmed and 2 * self._time.measured_peers > self._cluster.expected_count()
-            if not is_safe and turn.now.mono_s < self._wait_until_s:
+            is_lineage_safe = self._is_lineage_safe
+            if is_safe and not is_lineage_safe:
+                self.wait_until_s = min(self.wait_until_s, turn.now.mono_s + LAST_REPORTS_S)
+            if not (is_safe and is_lineage_safe) and turn.now.mono_s < self.wait_until_s:
                 return False
-            is_new = self._replica.versions.lineage != self._identity.lineage
-            if not self._is_confirmed and not is_new:
+            if not is_lineage_safe:
                 self._start_new_lineage(
-                    turn, "no peer has confirmed that this node still has all of its own writes"
+                    turn, "not every peer has confirmed that this node still has all of its own writes"
                 )
             self._is_open = True
         return True
+
+    @property
+    def _is_lineage_safe(self) -> bool:
+        """Whether no peer can hold a write under the sequence numbers that this node would use or skip next."""
+        identity = self._identity
+        if (
+            identity.previous_run == 0
+            or identity.is_copy
+            or self._replica.versions.lineage != identity.lineage
+        ):
+            return True
+        peers = self._cluster.remaining_peers().union(
+            self._cluster.data_peers()
+        )  # also those that were stopped
+        return self._is_confirmed and peers <= self._reported_peers
 
     @property
     def _has_new_store_id(self) -> bool:

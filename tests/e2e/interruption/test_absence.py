@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import os
+import shutil
+import signal
 import sqlite3
 from contextlib import closing
 
 import pytest
 
 from peernode.client import PeernodeError
+from peernode.store.rollback_detection import counter_files
 
 from ...soak.store_growth import tombstone_gc_prefix
 from ...soak.voted_purge import cycle
 from ...waiting import wait_until
+from ..harness.journal import await_applied
 
 KEPT = 8
 PREFIX = tombstone_gc_prefix(KEPT, 1.0)
@@ -57,3 +62,51 @@ def test_flipped_bit_on_one_voter_hides_no_value(daemons, policy):
             assert refused.value.code == "exists"
     with c.connect() as node:
         wait_until(lambda: node.get("precious", keyspace=policy), what="the repair")
+
+
+def take_snapshot(daemon, snapshot):
+    await_applied(daemon)
+    os.kill(daemon.pid, signal.SIGSTOP)
+    try:
+        shutil.copytree(daemon.directory, snapshot, ignore=shutil.ignore_patterns("*sock*"))
+    finally:
+        os.kill(daemon.pid, signal.SIGCONT)
+
+
+def roll_back(directory, snapshot):
+    """Restore a data directory like a snapshot of its machine, which keeps the inodes that identify it."""
+    (counter,), (old_counter,) = counter_files(directory).values(), counter_files(snapshot).values()
+    counter.rename(directory / old_counter.name)
+    for path in directory.iterdir():
+        if path.is_file() and not (snapshot / path.name).exists():
+            path.unlink()
+    shutil.copytree(snapshot, directory, dirs_exist_ok=True)
+
+
+@pytest.mark.sampled(0)
+@pytest.mark.parametrize(("durability", "stop"), [("memory", "kill"), ("disk", "terminate")])
+def test_write_survives_a_rollback_while_its_only_holder_is_down(daemons, tmp_path, durability, stop):
+    """The write's token is not satisfied without the write, and a manifest does not erase it."""
+    a, b, c = start(daemons)
+    with a.connect() as node:
+        node.call("kv.put", key=b"early", value=b"v", durability=durability)
+        node.put("synced", "v", acks=2)
+        c.terminate()
+        take_snapshot(a, tmp_path / "snapshot")
+        node.put("precious", "kept", acks=1)
+        token = node.token()
+    a.kill()
+    getattr(b, stop)()
+    roll_back(a.directory, tmp_path / "snapshot")
+    c.start(prefix=PREFIX)
+    a.start(prefix=PREFIX)
+    assert "is a copy" not in a.log.read_text()
+    purge_other_deletes("default", a, c)
+    with c.connect() as node, pytest.raises(PeernodeError) as unanswered:
+        node.get("precious", after=token)
+    assert unanswered.value.code == "timeout"
+    b.start(prefix=PREFIX)
+    for member in (a, c, b):
+        with member.connect() as node:
+            wait_until(lambda: node.get("precious"), what="the write to spread")
+            assert node.get("precious", after=token).value == b"kept"

@@ -17,10 +17,8 @@ from peernode.protocol.core.rows import Entry
 from peernode.protocol.keyspaces.definitions import INTERNAL_KEYSPACES, MEMBERS_KEYSPACE, SIBLINGS_KEYSPACE
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.replica.entry import DIGEST_MODULUS, hashes_of
-from peernode.protocol.replica.pending_writes import SeqReservation
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE
 from peernode.protocol.replica.store import Origin
-from peernode.protocol.replica.version_vector import RESERVED_META_KEY
 from peernode.protocol.types import FullKey, Instant
 
 if TYPE_CHECKING:
@@ -53,11 +51,6 @@ class InvariantChecker:
         self._altered: set[tuple[str, FullKey]] = set()
         """The rows that were silently lost or altered, as (host, key). They must be repaired before the run ends."""
         self.may_differ = False
-        self._skipped_writes: set[Dot] = set()
-        """The writes that their author lost in a rollback, and whose numbers it skips as part of a reservation.
-
-        If the first peers that it reaches lack such a write, they cover it unknowingly until its holder returns.
-        """
 
     def stored(self, host: Host, entries: list[Entry], latest_ms: int) -> None:
         """Check entries that have just been written to a host's disk.
@@ -128,10 +121,6 @@ class InvariantChecker:
             self.may_differ = True
             self.reused |= {origin for origin in host.disk.coverage() if origin[0] == host.keys.node_id}
             self._dots = {dot: entry for dot, entry in self._dots.items() if entry.origin not in self.reused}
-        reserved = SeqReservation.decode(host.disk.get_meta(RESERVED_META_KEY))
-        origin = (host.keys.node_id, reserved.lineage)
-        head = host.disk.coverage().get(origin, NO_COVERAGE).head
-        self._skipped_writes |= {it for it in self._dots if it[:2] == origin and head < it[2] <= reserved.seq}
         disks = [other.disk for other in self._hosts.values()]
         for dot, entry in list(self._acked.items()):
             if not any(
@@ -165,8 +154,6 @@ class InvariantChecker:
         if ticked and deadline_s <= now:
             raise Violation(f"L1: {host.name} leaves its deadline in the past")
         if host.node.components.divergence.divergent_peers and not self.may_differ:
-            self.check_coverage()  # a skipped write may explain the difference
-        if host.node.components.divergence.divergent_peers and not self.may_differ:
             raise Violation(f"C1: {host.name} finds a difference where there is none")
         vector, process = host.node.components.replica.versions.vector, (host.name, host.boot_count)
         before = self._vectors.get(process, {})
@@ -198,17 +185,12 @@ class InvariantChecker:
                 held = entries.get((entry.keyspace, entry.key))
                 if held == entry or not coverage.get((entry.node, lineage), NO_COVERAGE).covers(seq):
                     continue
-                if (
+                require(
                     self._equals_or_supersedes(held, entry)
                     or self._is_retracted(entry)
-                    or self._is_altered(entry)
-                ):
-                    continue
-                require(
-                    (node, lineage, seq) in self._skipped_writes,
+                    or self._is_altered(entry),
                     f"S2: {host.name} covers {node.hex()[:4]}:{seq} and does not hold it: {entry.key}",
                 )
-                self.may_differ = True
 
     def at_quiet(self, instant_of: Callable[[Host], Instant], earliest_ms: int) -> None:
         """Check the final state, after the faults have stopped and the cluster has had time to converge.
@@ -217,7 +199,6 @@ class InvariantChecker:
         holds a value that expired more than `VALUE_PURGE_MS` before `earliest_ms` (V2).
         """
         self._altered.clear()
-        self._skipped_writes.clear()
         self.check_coverage()
         hosts = list(self._hosts.values())
         times = [

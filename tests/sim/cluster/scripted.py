@@ -209,6 +209,12 @@ class ScriptedCluster(GcSwarm):
             self._run_until(self._heap[0][0])
 
 
+def overlook_absent_peers(host: Host) -> None:
+    """Let a node that has just started keep its lineage on one peer's word, as if it knew of no other member."""
+    components = host.node.components
+    components.write_gate._reported_peers |= components.write_gate._cluster.remaining_peers()
+
+
 def pull_session(host: Host) -> PullSession | None:
     """Return the oldest of the sessions that `host` is running."""
     return next(iter(host.node.components.sync_receiver._running.values()), None)

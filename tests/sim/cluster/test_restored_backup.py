@@ -9,6 +9,7 @@ from peernode.protocol.recovery.write_gate import STORE_ID_META_KEY
 
 from .hosts import Host, Plan
 from .scenarios.membership import start_cluster
+from .scripted import overlook_absent_peers
 from .simulation import Swarm
 
 
@@ -20,16 +21,25 @@ def write(swarm: Swarm, host: Host, prefix: str, keys: int = 5, **options) -> No
 
 @pytest.mark.fast
 @pytest.mark.parametrize(
-    ("place", "late", "in_memory"),
-    [(b"restored", 5, False), (b"here", 3, False), (b"here", 5, False), (b"here", 5, True)],
+    ("place", "late", "in_memory", "reuses"),
+    [
+        (b"restored", 5, False, False),
+        (b"here", 5, False, False),
+        (b"here", 5, True, False),
+        (b"here", 3, False, True),
+        (b"here", 5, False, True),
+        (b"here", 5, True, True),
+    ],
 )
-def test_writes_before_and_after_a_restore_reach_all_nodes(place: bytes, late: int, in_memory: bool) -> None:
+def test_writes_before_and_after_a_restore_reach_all_nodes(
+    place: bytes, late: int, in_memory: bool, reuses: bool
+) -> None:
     """No write is lost when a node is restored while its only peer is too stale to detect the rollback.
 
-    If the data directory is recognizable as a copy, the node reuses no sequence number that the third node holds.
-    If it is not, as with a snapshot of the whole disk, the rollback is detected when the third node returns. That
-    node knows higher sequence numbers or, if equally many were reused, holds different entries under them. If
-    the backup has a reservation for writes that are acknowledged from memory, it knows numbers that were skipped.
+    The node reuses no sequence number that the third node holds, unless it overlooks that member. A rollback of the
+    whole disk is detected when the third node returns. That node knows higher sequence numbers or, if equally many
+    were reused, holds different entries under them. If the backup has a reservation for writes that are acknowledged
+    from memory, it knows numbers that were skipped.
     """
     swarm = Swarm(1, Plan(nodes=3))
     n1, n2, n3 = swarm.hosts.values()
@@ -43,9 +53,11 @@ def test_writes_before_and_after_a_restore_reach_all_nodes(place: bytes, late: i
     swarm.crash(n1)
     swarm.crash(n3)
     n1.disk, n1.data_dir_id = backup, place
-    swarm.checks.restored(n1, reuses=place == b"here")
+    swarm.checks.restored(n1, reuses=reuses)
     for host in (n2, n1):
         swarm.boot(host)
+    if reuses:
+        overlook_absent_peers(n1)
     swarm.advance(3.0)
     write(swarm, n1, "late", late)
     swarm.boot(n3)

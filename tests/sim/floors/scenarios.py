@@ -18,6 +18,7 @@ from peernode.protocol.primary.messages import ForwardWrite
 from peernode.protocol.primary.unicast import Unicast
 
 from ..cluster.checks import require
+from ..cluster.scripted import overlook_absent_peers
 from ..mutation import noop
 from .simulation import FloorSwarm
 
@@ -181,6 +182,7 @@ def floor_rises_during_a_sync():
     sender._may_serve = lambda link: link not in sender._sessions or swarm.now > resumes_s
     swarm.block((other.name, stale.name), (stale.name, other.name))
     swarm.boot(stale)
+    overlook_absent_peers(stale)
     stale.node.components.sync_receiver._timeouts.deadline_s = lambda _: inf
     swarm.advance(4.0)
     swarm.settle()

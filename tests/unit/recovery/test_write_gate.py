@@ -13,7 +13,13 @@ from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import Delete, Put, PutMany
 from peernode.protocol.limits import WRITES_WAITING_MAX
 from peernode.protocol.outcomes import Written
-from peernode.protocol.recovery.write_gate import FormerIdentity, RunIdentity, fresh_lineage, next_identity
+from peernode.protocol.recovery.write_gate import (
+    LAST_REPORTS_S,
+    FormerIdentity,
+    RunIdentity,
+    fresh_lineage,
+    next_identity,
+)
 from peernode.protocol.replica.messages import DurableAck, Pull
 from peernode.protocol.wire.fields import Head
 
@@ -85,9 +91,21 @@ def test_most_clocks_must_be_measured() -> None:
     """Writes wait for clock samples from a majority of the peers: two of three, or both of two."""
     for peers, enough in (((B, C, D), 2), ((B, C), 2), ((B,), 1)):
         rig = restarted(*peers)
-        rig.receive(B, B.envelope(pull()))
+        for peer in peers:
+            rig.receive(peer, peer.envelope(pull()))
         counts = [len(written(rig.sample_clock(peer))) for peer in peers]
         assert counts == [int(number == enough) for number in range(1, len(peers) + 1)]
+
+
+def test_lineage_is_kept_only_if_every_peer_reports() -> None:
+    """A peer that stays silent may hold later writes. It delays the first write only briefly."""
+    for reporters, is_kept in (((B, C, D), True), ((B, C), False)):
+        rig = restarted(B, C, D)
+        for peer in reporters:
+            rig.receive(peer, peer.envelope(pull()))
+        effects = [*rig.sample_clock(B), *rig.sample_clock(C)]
+        (entry,) = written([*effects, *rig.wait(LAST_REPORTS_S)])
+        assert (entry.lineage == LINEAGE) == is_kept
 
 
 def test_standalone_node_writes_immediately() -> None:

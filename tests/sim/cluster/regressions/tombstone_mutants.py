@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from types import SimpleNamespace
 
 import msgspec
@@ -13,15 +14,18 @@ from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.antientropy.sender import SyncSender
+from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.clock import HybridClock
 from peernode.protocol.gc.orphan_entry_rewrite import OrphanRewriter
+from peernode.protocol.membership.cluster_view import ClusterView
 from peernode.protocol.membership.node_ephemeral_keys import EphemeralOwners
 from peernode.protocol.recovery.seq_reuse import SeqReuseRepair
+from peernode.protocol.recovery.write_gate import WriteGate
 from peernode.protocol.replica.manifest import ManifestBuilder
 from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.snapshot_scan import SnapshotScan
 
-from ...mutation import caught_by, despite, noop, wrap
+from ...mutation import caught_by, despite, during, noop, wrap
 from ..scripted import KEY, KEYSPACE
 from ..stand_ins import overriding
 from . import tombstones
@@ -282,3 +286,17 @@ def deletes_listed_refresh(patch):
         return original(self, replace(state, manifest=manifest))
 
     wrap(patch, Reconciler, "_refreshes_of_deleted", refreshes_of_deleted)
+
+
+@caught_by(tombstones.rolled_back_while_the_only_holder_is_down, "token")
+@caught_by(partial(tombstones.rolled_back_while_the_only_holder_is_down, in_memory=True), "token")
+@caught_by(partial(tombstones.rolled_back_while_the_only_holder_is_down, restarts=True), "token")
+def keeps_lineage_on_one_report(patch):
+    """A restarted node reuses or skips sequence numbers although a peer has not said which ones it holds."""
+    patch.setattr(WriteGate, "_is_lineage_safe", property(lambda gate: gate._is_confirmed))
+
+
+@caught_by(tombstones.rolled_back_while_the_only_holder_is_down, "token")
+def waives_tokens_while_a_member_is_down(patch):
+    """The writes that a restarted node lacks count as lost, although an absent member may hold them."""
+    during(patch, Readiness, "has_all_of_run", ClusterView, "data_peers", lambda _: [])
