@@ -304,7 +304,7 @@ class Reconciler(Component, MergeObserver):
 
         `seen` is the sender's version vector. Also return True if there are too many entries to check.
         """
-        for scanned, entry in enumerate(self._entries_beyond(seen)):
+        for scanned, entry in enumerate(self._entries_beyond(seen, manifest)):
             if scanned > SYNC_SCANNED_MAX:
                 return True
             is_below_floor = entry.value is not None and entry.hlc <= floors.get(entry.keyspace, 0)
@@ -314,11 +314,22 @@ class Reconciler(Component, MergeObserver):
                     return True
         return False
 
-    def _entries_beyond(self, seen: Vector) -> Iterator[Entry]:
+    def _entries_beyond(self, seen: Vector, manifest: Manifest) -> Iterator[Entry]:
         yield from (it for it in self._replica.staged_entries() if it.seq > seen.get(it.origin, 0))
         for origin, head in self._replica.versions.lagging_heads(seen).items():
-            stored = self._store.by_origin(origin, head, corrupt=[])
+            stored = self._unlisted_entries(manifest, origin, head)
             yield from (it for it in stored if not self._replica.is_staged((it.keyspace, it.key)))
+
+    def _unlisted_entries(self, manifest: Manifest, origin: Origin, after_seq: int) -> Iterator[Entry]:
+        """Yield the stored entries after a sequence number, except the stranded ones that the sender holds too."""
+        while seqs := self._store.seqs(origin, after_seq, MANIFEST_CHUNK_MAX):
+            if unlisted := set(manifest.unlisted(origin, seqs) if origin in manifest.origins else seqs):
+                for entry in self._store.by_origin(origin, min(unlisted) - 1, corrupt=[]):
+                    if entry.seq > seqs[-1]:
+                        break
+                    if entry.seq in unlisted:
+                        yield entry
+            after_seq = seqs[-1]
 
     def _may_be_deleted(self, entry: Entry, horizons: Mapping[int, Horizon]) -> bool:
         return entry.is_live_at(self._replica.digests.swept_ms) and is_before_horizon(entry, horizons)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from peernode.protocol.antientropy import reconcile
+from peernode.protocol.gc.orphan_entry_rewrite import OrphanRewriter
 from peernode.protocol.versions import PROTOCOL_MAX
 
 from .hosts import Host
@@ -109,3 +111,18 @@ def test_no_digests_are_compared_with_an_older_node_after_a_permanent_gap():
     strand(cluster, author, holder)
     cluster.advance(HOP_S)
     assert is_quiet(cluster)
+
+
+def test_a_manifest_is_applied_despite_many_stranded_entries(monkeypatch):
+    """They are not rewritten, as in a keyspace with voters, and are more than a reconciliation reads."""
+    monkeypatch.setattr(reconcile, "SYNC_SCANNED_MAX", 2)
+    monkeypatch.setattr(OrphanRewriter, "step", lambda *_: True)
+    cluster = started(3)
+    holder, other, author = cluster.nodes
+    cluster.put(holder, b"gone")
+    strand(cluster, author, holder)
+    cluster.advance(2 * HOP_S)
+    cluster.isolate(other)
+    cluster.delete_and_purge(holder, b"gone")
+    cluster.heal()
+    assert cluster.visible_values(b"gone") == {None}
