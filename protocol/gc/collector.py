@@ -230,7 +230,9 @@ class TombstonePurger:
 
     def _try_purge(self, turn: Turn, tombstone: Entry, cutoff_ms: int) -> bool:
         replica = self._replica
-        if replica.is_staged((tombstone.keyspace, tombstone.key)) or not replica.is_durable(tombstone):
+        if replica.is_staged((tombstone.keyspace, tombstone.key)):
+            return False
+        if not (replica.is_durable(tombstone) or self._voted.is_announced(tombstone)):
             return False
         if any(scan.needs(tombstone) for scan in replica.scans.values()) or replica.horizons.hides_rows(
             tombstone

@@ -50,6 +50,15 @@ class VotedTombstones:
             self._raise_floor(turn, keyspace, floor_at(wanted_ms))
         return min(wanted_ms, timestamp_ms(floor))
 
+    def is_announced(self, tombstone: Entry) -> bool:
+        """Return whether a stranded tombstone may be purged although no head of its origin covers it.
+
+        It cannot be rewritten as an orphan. Instead, the head of its stand-in shows which peers lack it, and the
+        floor discards it if it arrives again.
+        """
+        has_floor = not self._is_witness and self._replica.keyspaces.has_voters(tombstone.keyspace)
+        return has_floor and self._replica.stand_ins.durable_head(tombstone.origin) >= tombstone.seq
+
     def is_needed(self, tombstone: Entry) -> bool:
         """Return whether this node is a witness, and a full voter may lack the delete."""
         return self._is_witness and any(
@@ -59,7 +68,14 @@ class VotedTombstones:
         )
 
     def on_purged(self, turn: Turn, tombstone: Entry) -> None:
-        """Make a witness refuse the transactions on which a full voter may have voted before it had the delete."""
+        """Put the peers that lack a stranded tombstone behind the GC horizon.
+
+        Make a witness refuse the transactions on which a full voter may have voted before it had the delete.
+        """
+        if not self._replica.is_durable(tombstone):
+            stand_ins, origin = self._replica.stand_ins, tombstone.origin
+            purged_seqs = {stand_ins.stand_in_of(origin): stand_ins.durable_head(origin)}
+            self._replica.advance_gc_horizon(turn, purged_seqs, [])
         if self._is_witness and self._replica.keyspaces.has_voters(tombstone.keyspace):
             self._replica.floors.close(turn, tombstone.keyspace, floor_at(self._time.time_ms(turn.now)))
 

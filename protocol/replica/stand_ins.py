@@ -59,6 +59,11 @@ class StandIns:
         del self.unannounced[origin]
         self.is_awaited = False
 
+    def durable_head(self, origin: Origin) -> int:
+        """Return the stand-in's head if it durably accounts for all entries of `origin` in this store, or else 0."""
+        head = self._versions.vector.get(self.stand_in_of(origin), 0)
+        return head if head == self.head_for(origin) else 0
+
     def origins_unannounced_in(self, keyspace: int) -> list[Origin]:
         """Return the origins that may have unannounced entries in a keyspace."""
         unannounced = self.unannounced.items()
