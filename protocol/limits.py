@@ -391,6 +391,8 @@ SYNC_SHARE_S = 1.0
 """How long a sync session keeps a store from starting one with another peer."""
 SYNC_SESSIONS_MAX = 32
 """Sync sessions that a store runs at once. Each may have chunks waiting for the disk, and keeps a resume point."""
+UNCOVERED_WRITES_MAX = 100_000
+"""Replaced writes from unfinished syncs whose dots a store remembers, in about 10 MB of memory."""
 HALF_SYNCS_MAX = 64
 """Peers whose unfinished sync sessions a store records separately, in one row. Further ones share a record."""
 WITHHELD_VERSIONS_MAX = 10_000

@@ -280,6 +280,7 @@ class StoreComponents(ABC):
         tasks: tuple[GcTask, ...] = (
             self.purger,
             OrphanRewriter(replica, store, self.cluster),
+            replica.uncovered_writes,
             StrayCounterRowsTask(replica, store, self.counter_reset),
             DeadKeyPurger(config, replica, self.keyspaces, store, self.cluster),
             PlaceholderScan(replica, self.keyspaces, store, self.cluster, self.sibling_repair),

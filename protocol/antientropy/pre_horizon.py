@@ -162,7 +162,9 @@ class PreHorizonEntries:
         )
 
     def _has_seen(self, entry: Entry, synced_until: int) -> bool:
-        """Return whether a peer's entry only refreshes or rewrites a write that this node has had."""
+        """Return whether a peer's entry is, refreshes or rewrites a write that this node has had."""
+        if self._replica.uncovered_writes.includes(entry):
+            return True
         coverage = self._replica.versions.staged_coverage
         return self._keeps_seen_write(entry, synced_until, lambda origin, seq: coverage[origin].covers(seq))
 

@@ -198,12 +198,13 @@ class GcHorizons:
         entry: Entry,
         look_up: Callable[[FullKey], Entry | RequestError | None],
         coverage: Mapping[Origin, Coverage],
+        is_remembered: Callable[[Entry], bool],
     ) -> bool:
         """Return whether an incoming entry carries a write that a purged tombstone has superseded.
 
         That is certain if this node once had the write, and now holds neither it nor a later one. The sender need
         not be behind the GC horizon: it can have the entry from a node that resurrected it without knowing of the
-        delete.
+        delete. `is_remembered` is `UncoveredWrites.includes`.
         """
         if not entry.source or is_zero_based_counter(entry) or not is_before_horizon(entry, self.by_keyspace):
             return False
@@ -218,7 +219,7 @@ class GcHorizons:
             return False  # this node may have had the packed value without ever having its rows
         if self.collection_rules is not None and self.collection_rules.keeps_live_members(entry):
             return False
-        return any(
+        return is_remembered(entry) or any(
             coverage[origin].covers(seq) for origin, seq in self.sources.unpack(entry.source, coverage)
         )
 

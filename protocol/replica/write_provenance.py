@@ -38,16 +38,20 @@ def source_of(entry: Entry) -> bytes:
     return pack_source(entry.origin, entry.seq) if is_original else entry.source
 
 
+def original_dot(entry: Entry) -> bytes:
+    """Return the packed dot of the client's write alone, in one form for all entries that carry its value."""
+    first = source_of(entry)[:DOT_BYTES_MAX]
+    return first and first[:TAG_BYTES] + first[TAG_BYTES:].rjust(8, b"\0")
+
+
 def orphan_source(entry: Entry, origin: Origin, seq: int) -> bytes:
     """Return the `source` for an orphaned entry that is rewritten under the dot (`origin`, `seq`).
 
     It consists of the original write's dot, padded to full length, and the new dot. It is empty if the original
     write is unknown.
     """
-    first = source_of(entry)[:DOT_BYTES_MAX]
-    if not first:
-        return b""
-    return first[:TAG_BYTES] + first[TAG_BYTES:].rjust(8, b"\0") + pack_source(origin, seq)
+    first = original_dot(entry)
+    return first and first + pack_source(origin, seq)
 
 
 def refresh_source(current: Entry | None, value: bytes | None, refreshes: int) -> bytes:

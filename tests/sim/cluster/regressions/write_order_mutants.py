@@ -173,7 +173,7 @@ def counter_ties_with_lifted_tombstone(patch):
 def earlier_entry_admits_deleted_write(patch):
     """A write counts as superseded only if its key has no local entry."""
 
-    def was_superseded(original, self, entry, look_up, coverage):
-        return look_up((entry.keyspace, entry.key)) is None and original(self, entry, look_up, coverage)
+    def was_superseded(original, self, entry, look_up, *evidence):
+        return look_up((entry.keyspace, entry.key)) is None and original(self, entry, look_up, *evidence)
 
     wrap(patch, GcHorizons, "was_superseded", was_superseded)
