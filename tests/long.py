@@ -24,7 +24,10 @@ class Part(NamedTuple):
 
 
 PARTS = {
-    "faults": Part("every claim under every fault", ("-n", "3", "tests/e2e/claims")),
+    "faults": Part(
+        "every claim under every fault, and broken catch-ups",
+        ("-n", "3", "tests/e2e/claims", "tests/e2e/interruption"),
+    ),
     "networks": Part("sites behind real routers", ("-n", "3", "--dist", "loadfile", "tests/e2e/nat")),
     "releases": Part("the guard of every release", ("-n", "2", "--dist", "loadfile", "tests/release")),
     "pythons": Part("other Python builds and the oldest dependencies", ("tests/test_environments.py",)),

@@ -28,6 +28,7 @@ from .speed_assertions import speed_assertions
 ROOT = Path(__file__).parents[1]
 LINES_MAX = 500
 LENGTH_EXCEPTIONS = {
+    "tests/e2e/claims/rows.py": "`FAULTS` is one table, with a short function for each row",
     "peernode/store/reads/table_reader.py": "`TableReader` answers each query from SQLite and the journal",
     "peernode/bridges/files/merge.py": "`PathMerger` reconciles a path with its versions in the keyspace",
     "peernode/bridges/files/mirror.py": "`DirectoryMirror` decides when each path is examined and merged",

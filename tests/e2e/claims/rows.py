@@ -21,6 +21,7 @@ from peernode.runtime.fault_injection import set_packet_loss
 
 from ...integration.net.certificates import ROOT, Issued, install
 from ...release import NEWEST, SCHEMA_6
+from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..access.users import add_user, login_outcome
 from ..harness.daemons import environment
@@ -352,6 +353,62 @@ def sites(bed: Testbed, names: str, hub: str) -> Moments:
     yield "the hub is dead"
     bed.truth.cuts = set()
     bed.start(hub)
+
+
+# Interruption
+
+
+@fault
+def slow_catch_up(bed: Testbed) -> Moments:
+    start_catch_up(bed, source="a", target="c")
+    bed.delay("b", "c", 400)
+    bed.heal()
+    yield "c fetches a backlog over slow links, after a purge"
+    for other in "ab":
+        bed.delay(other, "c", 0)
+
+
+@fault
+def broken_catch_up(bed: Testbed) -> Moments:
+    start_catch_up(bed, source="a", target="c")
+    bed.cut("a", "c")
+    bed.delay("a", "c", 0)
+    yield "c has a part of the backlog, and has missed a purged delete"
+    bed.kill("c")
+    bed.start("c")
+    yield "c has restarted"
+    bed.heal()
+
+
+@fault
+def source_of_a_catch_up_dies(bed: Testbed) -> Moments:
+    start_catch_up(bed, source="c", target="a")
+    bed.kill("c")
+    bed.delay("a", "c", 0)
+    bed.heal()
+    bed.write("ab")
+    yield "a and b have a part of the writes of c, which is dead for good"
+    bed.erase("c")
+    bed.start("c")
+    bed.await_ready("c")
+    bed.forget_former()
+
+
+def start_catch_up(bed: Testbed, source: str, target: str) -> None:
+    """Cut c off while the others purge a delete. Return when the target has a part of the source's backlog."""
+    for node in bed.nodes.values():
+        node.prefix = tombstone_gc_prefix(0, 2.0)
+    bed.form()
+    bed.cut("c", "ab")
+    wait_until(lambda: not bed.call("c", "node.status")["links"], 60, "c to give up its links")
+    bed.insist("a", lambda it: (it.put("passing", "v"), it.delete("passing")))
+    await_none(lambda: [it for it in "ab" if bed.call(it, "node.status")["markers"]], "the purge")
+    bed.insist(source, lambda it: it.put_many((f"backlog/{n}", bytes(40_000)) for n in range(100)))
+    if source != "c":
+        bed.write(source)
+    bed.delay("a", "c", 400)
+    bed.heal("a", "c")
+    wait_until(lambda: bed.insist(target, lambda it: it.get("backlog/10")), 60, "a part of the backlog")
 
 
 # Members

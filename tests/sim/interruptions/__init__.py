@@ -1,0 +1,1 @@
+"""Simulates catch-ups that break, and members that end in the middle of them."""
