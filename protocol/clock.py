@@ -251,3 +251,13 @@ class HybridClock:
 def timestamp_ms(timestamp: int) -> int:
     """Return the physical part of an HLC timestamp, in milliseconds since 1970."""
     return timestamp >> COUNTER_BITS
+
+
+def floor_at(time_ms: int) -> int:
+    """Return the last timestamp of a millisecond. All floors (replica/floors.py) have this form."""
+    return time_ms << COUNTER_BITS | (1 << COUNTER_BITS) - 1
+
+
+def is_floor(timestamp: int) -> bool:
+    """Return whether a timestamp has the form of a floor."""
+    return timestamp == floor_at(timestamp_ms(timestamp))

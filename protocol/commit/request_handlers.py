@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from ..clock import HybridClock
+from ..clock import HybridClock, is_floor
 from ..config import Config
 from ..core.component import Component, InputHandler, MessageHandler, by_peer
 from ..core.turn import Turn
@@ -40,7 +40,6 @@ from ..membership.membership import Membership
 from ..membership.table import MemberState
 from ..outcomes import Done
 from ..recovery.write_gate import RunIdentity, WriteGate
-from ..replica.floors import is_floor
 from ..replica.messages import Batch
 from ..replica.replica import Replica
 from ..replica.store import Store

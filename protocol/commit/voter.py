@@ -25,7 +25,7 @@ from collections.abc import Callable, Iterable
 
 import msgspec
 
-from ..clock import AHEAD_MAX_MS, COUNTER_BITS, HybridClock, timestamp_ms
+from ..clock import AHEAD_MAX_MS, COUNTER_BITS, HybridClock, is_floor, timestamp_ms
 from ..config import Config
 from ..core.turn import Turn
 from ..limits import (
@@ -33,7 +33,6 @@ from ..limits import (
     READ_TURN_BYTES_MAX,
     TXN_RECORDS_MAX,
 )
-from ..replica.floors import is_floor
 from ..types import FullKey, NodeId
 from .interfaces import CommittedStore, StorageCheck, Timers, UnreadableEntry, VoterConfig
 from .locks import LockTable

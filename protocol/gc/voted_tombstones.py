@@ -12,12 +12,11 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from ..antientropy.peer_vectors import PeerVectors
-from ..clock import ClusterTime, timestamp_ms
+from ..clock import ClusterTime, floor_at, timestamp_ms
 from ..config import Config
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..membership.cluster_view import ClusterView
-from ..replica.floors import floor_at
 from ..replica.replica import Replica
 from ..types import NodeId
 from ..versions import FLOORS_SINCE

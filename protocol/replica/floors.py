@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterable
 import msgspec
 from msgspec.structs import replace
 
-from ..clock import COUNTER_BITS
+from ..clock import floor_at
 from ..core.component import Component
 from ..core.durability_queue import DurabilityQueue
 from ..core.rows import Entry, MetaRow
@@ -30,17 +30,6 @@ from ..types import CommitNumber, FullKey
 from .messages import Floor
 
 FLOORS_META_KEY = "floors"
-LAST_TICK = (1 << COUNTER_BITS) - 1
-
-
-def floor_at(time_ms: int) -> int:
-    """Return the last timestamp of a millisecond. All floors have this form."""
-    return time_ms << COUNTER_BITS | LAST_TICK
-
-
-def is_floor(timestamp: int) -> bool:
-    """Return whether a timestamp has the form of a floor."""
-    return timestamp & LAST_TICK == LAST_TICK
 
 
 class StoredFloors(msgspec.Struct, frozen=True, array_like=True):

@@ -25,12 +25,12 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from ...clock import is_floor
 from ...config import Config
 from ...core.effects import Reply
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...limits import COMMIT_STEPS_BYTES_MAX, READ_UNPACED_BYTES_MAX, READS_WAITING_MAX, SCAN_BYTES_MAX
-from ...replica.floors import is_floor
 from ...types import FullKey, NodeId
 from ..interfaces import CommittedStore, Timers, UnreadableEntry, VoterConfig
 from ..messages import ReadRequest, ReadResponse
