@@ -25,6 +25,7 @@ from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..inputs import AddressChanged, DialFailed, Probed
 from ..keyspaces.voter_identity import VoterCandidate
+from ..limits import HEARTBEAT_REPORTS_MAX
 from ..types import Instant, Keys, LinkId, NodeId, Payload
 from ..wire.hello import EstablishedLink
 from .admission.revocation import Revocations
@@ -413,7 +414,7 @@ class Membership(Component):
             reports = self._observer.reports_to_send(turn.now.mono_s)
             if self._detector.publish_reports(turn, self._run, self.incarnation, reports):
                 self.publish_record(turn)
-            self.heartbeats.send_round(turn, self.incarnation, reports)
+            self.heartbeats.send_round(turn, self.incarnation, reports[:HEARTBEAT_REPORTS_MAX])
         if self._pending_leave is not None:
             self._pending_leave.shut_down_if_done(turn, self.table, self.dialer)
             self.heartbeats.timer.hurry(turn.now.mono_s)

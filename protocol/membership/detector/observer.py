@@ -45,7 +45,7 @@ from ...core.effects import Dial, DialOutcome
 from ...core.turn import Turn
 from ...errors import CloseReason
 from ...inputs import DialFailed
-from ...limits import ADDRESSES_PROBED_MAX, HEARTBEAT_REPORTS_MAX
+from ...limits import ADDRESSES_PROBED_MAX, FAILURE_REPORTS_MAX
 from ...network_profile import slack_s
 from ...types import NodeId
 from ..relays.routes import Routes
@@ -312,7 +312,7 @@ class Observer:
                 reports.append(
                     HeartbeatReport(member.node, member.run, evidence, member.state is MemberState.DEAD)
                 )
-        return sorted(reports, key=lambda report: (report.is_dead, report.subject))[:HEARTBEAT_REPORTS_MAX]
+        return sorted(reports, key=lambda report: (report.is_dead, report.subject))[:FAILURE_REPORTS_MAX]
 
     def _mark_alive(self, member: Member, now_s: float) -> None:
         member.last_seen_s, member.had_contact, member.suspicion, member.silent_answers = now_s, True, None, 0

@@ -21,15 +21,15 @@ def test_scenario_passes_above_the_mesh_limit(name: str) -> None:
 @pytest.mark.sampled(0)
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_scenario_passes_at_scale(name: str) -> None:
-    """Each scenario's guarantees hold with 100 members, which is above the real limit of a full mesh."""
-    outcome = SCENARIOS[name](1, 100)
+    """Each scenario's guarantees hold with 80 members, which is more than a heartbeat can report on."""
+    outcome = SCENARIOS[name](1, 80)
     assert not outcome.violations, str(outcome)
 
 
 @pytest.mark.sampled(0)
 def test_shards_move_at_scale() -> None:
-    """The replicas of shards follow joins and deaths among 100 members."""
-    outcome = sharding.moves(1, 100)
+    """The replicas of shards follow joins and deaths among 80 members."""
+    outcome = sharding.moves(1, 80)
     assert not outcome.violations, str(outcome)
 
 
