@@ -196,7 +196,7 @@ def idle_api() -> Api:
         environment=SimpleNamespace(now=lambda: rig.now),
         faults=None,
         batch=nullcontext(),
-        on_durable=[],
+        disk=SimpleNamespace(on_durable=[]),
         on_effects=[],
     )
     return DaemonState(runtime, "", "", ("", 0)).root_view()

@@ -2,16 +2,13 @@
 
 from functools import partial
 from math import inf
-from operator import itemgetter
 
 import pytest
 
 from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.clock import JUMP_HOLD_S
 from peernode.protocol.commit.messages import Prepare, ReadRequest, Steps
-from peernode.protocol.commit.reads.quorum_read import GroupRead
 from peernode.protocol.commit.recovery import TxnRecoveries
-from peernode.protocol.commit.request_types import VersionedValue
 from peernode.protocol.commit.role_wiring import CommitProtocol
 from peernode.protocol.inputs import Delete, Put, SetVoters
 from peernode.protocol.primary.messages import ForwardWrite
@@ -19,7 +16,6 @@ from peernode.protocol.primary.unicast import Unicast
 
 from ..cluster.checks import require
 from ..cluster.scripted import overlook_absent_peers
-from ..mutation import noop
 from .simulation import FloorSwarm
 
 
@@ -234,121 +230,6 @@ def damaged_voter_meets_stale_one():
     swarm.settle()
 
 
-def with_unnoticed_loss(layout, policy="coordinated", before_loss=lambda swarm: None):
-    """Return a swarm in which `n1` has lost the key `k` below its floor. No scrub has noticed that yet."""
-    swarm = FloorSwarm(0, layout, faults_s=0).form(policy)
-    damaged, *_ = swarm.hosts.values()
-    swarm.advance(2.0)
-    write(swarm, damaged, b"k", b"live")
-    for host in swarm.full[1:]:
-        host.node.components.readiness.may_collect = lambda _: False
-    delete_others(swarm, damaged)
-    require(damaged.node.components.replica.floors.of(swarm.data), "the voter has no floor")
-    before_loss(swarm)
-    swarm.checks.altered(damaged, (swarm.data, b"k"))
-    damaged.disk.lose((swarm.data, b"k"))
-    return swarm
-
-
-def claim_lost_key(swarm, *hosts):
-    """Read `k` and try to create it through each of `hosts`. Then let the damaged node notice its loss."""
-    for host in hosts:
-        read(swarm, host, b"k")
-        write(swarm, host, b"k", b"usurper", 0)
-    swarm.crash(swarm.hosts["n1"])
-    swarm.boot(swarm.hosts["n1"])
-    swarm.advance(10.0)
-    swarm.settle()
-
-
-def damaged_voter_meets_intact_one(policy="coordinated"):
-    """The third voter is down, and the intact one has purged nothing itself."""
-    swarm = with_unnoticed_loss("v v v", policy)
-    damaged, intact, down = swarm.hosts.values()
-    swarm.crash(down)
-    swarm.advance(6.0 if policy == "primary" else 0.0)
-    claim_lost_key(swarm, intact, damaged)
-
-
-def damaged_voter_meets_the_witness():
-    """The witness, which has no floor, responds before the intact voter."""
-    swarm = with_unnoticed_loss("v v w")
-    damaged, intact, _ = swarm.hosts.values()
-    swarm.pause(intact)
-    swarm.at(0.1, lambda: swarm.resume(intact))
-    claim_lost_key(swarm, damaged)
-
-
-def coordinator_believes_the_floor():
-    """The coordinator lets any floor win a read, as version 0.4 does. The intact voters refuse its write."""
-    swarm = with_unnoticed_loss("v v v")
-    damaged, intact, down = swarm.hosts.values()
-    swarm.crash(down)
-    with pytest.MonkeyPatch.context() as patch:
-        let_floors_win(patch)
-        written = swarm.clients.write(intact, b"k", b"usurper", 0)
-        swarm.advance(0.3)
-    require(not written.timestamp, "Q2: a live value is replaced as if it were absent")
-    claim_lost_key(swarm, damaged)
-
-
-def let_floors_win(patch):
-    def newest(read, index):
-        return VersionedValue(
-            *max((it.values[index] for it in read.responses.values()), key=itemgetter(0))
-        ), False
-
-    patch.setattr(GroupRead, "newest", newest)
-
-
-def damaged_voter_is_joined_by_new_ones():
-    """Two members that hold the row become voters next to the damaged one."""
-    swarm = with_unnoticed_loss("v n n")
-    swarm.handle(swarm.hosts["n1"], SetVoters(lambda _: None, "data", tuple(swarm.hosts)))
-    swarm.advance(2.0)
-    claim_lost_key(swarm, *swarm.full)
-
-
-def damaged_voter_sends_a_manifest():
-    """An intact voter has missed purged deletes of another keyspace, and meets only the damaged voter."""
-
-    def purge_without_n3(swarm):
-        swarm.crash(swarm.hosts["n3"])
-        for key in (b"lww %d" % it for it in range(9)):
-            swarm.handle(swarm.hosts["n1"], Put(noop, "default", key, b"v"), Delete(noop, "default", key))
-            swarm.advance(0.01)
-        swarm.advance(4.0)
-
-    swarm = with_unnoticed_loss("v v v", before_loss=purge_without_n3)
-    damaged, other, intact = swarm.hosts.values()
-    swarm.crash(other)
-    swarm.boot(intact)
-    swarm.advance(3.0)
-    require(damaged.node.components.sync_sender.manifests_sent, "no manifest is sent")
-    require(b"k" in swarm.values_on(intact), "Q2: a manifest has removed the intact copy")
-    claim_lost_key(swarm, intact)
-
-
-def voter_is_killed_amid_a_manifest():
-    """A stale voter has adopted the floor of a manifest, but restarts before it has removed the deleted value."""
-    swarm = formed("v v v")
-    one, two, stale = swarm.hosts.values()
-    write(swarm, one, b"k", b"old")
-    swarm.crash(stale)
-    delete_and_purge(swarm, b"k", one, two)
-    swarm.crash(two)
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(Reconciler, "_schedule_step", lambda *_: None)
-        for _ in range(2):
-            swarm.crash(stale)
-            swarm.boot(stale)
-            swarm.advance(3.0)
-            require(stale.node.components.replica.floors.of(swarm.data), "the floor is not adopted")
-            read(swarm, stale, b"k")
-        swarm.crash(stale)
-    swarm.settle()
-
-
 def only_copy_loses_a_row():
     """A voter without peers has nothing to wait for."""
     swarm = formed("v")
@@ -506,7 +387,7 @@ def forwarded_write_is_repeated():
     swarm.settle()
 
 
-SCENARIOS = {
+PURGE_SCENARIOS = {
     "stale voter": stale_voter_meets_purged_one,
     "late outcome": partial(voter_learns_an_outcome_late, stores_it_first=False),
     "unseen copy": partial(voter_learns_an_outcome_late, stores_it_first=True),
@@ -519,13 +400,6 @@ SCENARIOS = {
     "lost row": row_is_lost,
     "lost row, stale voter": damaged_voter_meets_stale_one,
     "lost row, only copy": only_copy_loses_a_row,
-    "unnoticed loss": damaged_voter_meets_intact_one,
-    "unnoticed loss, primary": partial(damaged_voter_meets_intact_one, "primary"),
-    "unnoticed loss, witness": damaged_voter_meets_the_witness,
-    "unnoticed loss, old coordinator": coordinator_believes_the_floor,
-    "unnoticed loss, new voters": damaged_voter_is_joined_by_new_ones,
-    "unnoticed loss, manifest": damaged_voter_sends_a_manifest,
-    "half a manifest": voter_is_killed_amid_a_manifest,
     "witness first": stale_member_meets_the_witness_first,
     "witness's copy": witness_has_the_only_other_copy,
     "late witness, read": partial(witness_responds_after_its_purge, swaps=False),

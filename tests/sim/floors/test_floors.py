@@ -19,13 +19,12 @@ from peernode.protocol.replica.floors import Floors
 
 from ..mutation import caught_by, during, mutants_of, noop, wrap
 from .scenarios import (
-    SCENARIOS,
+    PURGE_SCENARIOS,
     acquisition_stalls,
     clocks_jump_ahead,
     damaged_voter_meets_stale_one,
     floor_rises_during_a_sync,
     forwarded_write_is_repeated,
-    let_floors_win,
     outcome_is_in_doubt,
     prepare_is_delayed,
     row_is_lost,
@@ -36,6 +35,9 @@ from .scenarios import (
     witness_has_the_only_other_copy,
 )
 from .simulation import LAYOUTS, FloorSwarm
+from .unnoticed_losses import LOSS_SCENARIOS, let_floors_win
+
+SCENARIOS = PURGE_SCENARIOS | LOSS_SCENARIOS
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS.values(), ids=SCENARIOS)

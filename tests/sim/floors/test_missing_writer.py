@@ -8,6 +8,7 @@ import pytest
 from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.commit import replica_adapter
 from peernode.protocol.core.rows import Entry
+from peernode.protocol.gc.voted_tombstones import VotedTombstones
 from peernode.protocol.inputs import Put, SetVoters, WaitForHeads
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.outcomes import Done
@@ -38,6 +39,11 @@ class Survivors(FloorSwarm):
     """A cluster whose first node is the writer that goes missing."""
 
     isolate, link, step_until = ScriptedCluster.isolate, ScriptedCluster.link, ScriptedCluster.step_until
+    deliver_entry, turn, timestamp = (
+        ScriptedCluster.deliver_entry,
+        ScriptedCluster.turn,
+        ScriptedCluster.timestamp,
+    )
 
     def __init__(self, layout, policy="coordinated"):
         super().__init__(0, layout, faults_s=0)
@@ -188,6 +194,40 @@ def row_arrives_below_an_announced_one(*, closes_gap=False):
             holder.node.components.replica.versions.advance(turn, late.origin, 5)
     require(any(Survivors.accepts(cluster, other, token) for _ in range(3)), "token: it is never accepted")
     require(cluster.value(other, b"late"), "session: a seen key is missing")
+
+
+def stranded_tombstones_are_purged():
+    """A member that has missed the deletes, and is away during their purge, still loses the keys."""
+    swarm = Survivors("v v v n")
+    keys, away = [b"key %d" % number for number in range(8)], swarm.nodes[3]
+    for key in keys:
+        write(swarm, swarm.holder, key, b"v")
+    swarm.advance(1.0)
+    swarm.isolate(away)
+    swarm.crash(swarm.writer)
+    author = b"\xff" * 32  # its tombstones outrank the copies that the voters make
+    for seq, key in enumerate(keys, 5):
+        swarm.advance(0.01)
+        tombstone = Entry(swarm.data, key, swarm.timestamp(0), author, 7, seq, None)
+        swarm.deliver_entry(swarm.holder, tombstone)
+    swarm.advance(0.5)
+    swarm.until(lambda: swarm.tombstones_on(swarm.holder) <= 1, 2 * SPREAD_S, "liveness: no purge")
+    swarm.advance(SPREAD_S)
+    swarm.blocked.clear()
+    swarm.advance(2 * SPREAD_S)
+    require(not swarm.values_on(away).keys() & keys, "revival: a deleted key remains")
+
+
+@caught_by(stranded_tombstones_are_purged, "liveness")
+def keeps_stranded_tombstones(patch):
+    """A tombstone is purged only if a head of its own origin covers it."""
+    patch.setattr(VotedTombstones, "is_announced", noop)
+
+
+@caught_by(stranded_tombstones_are_purged, "C1|revival")
+def purge_puts_no_peer_behind_the_horizon(patch):
+    """The purge of a stranded tombstone is recorded only under its own origin, which no head covers."""
+    patch.setattr(VotedTombstones, "on_purged", noop)
 
 
 @caught_by(voter_is_replaced, "liveness")

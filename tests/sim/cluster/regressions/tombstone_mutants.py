@@ -28,7 +28,7 @@ from peernode.protocol.replica.snapshot_scan import SnapshotScan
 from ...mutation import caught_by, despite, during, noop, wrap
 from ..scripted import KEY, KEYSPACE
 from ..stand_ins import overriding
-from . import tombstones
+from . import rollbacks, tombstones
 from .write_order_mutants import omits_sources
 
 
@@ -288,15 +288,15 @@ def deletes_listed_refresh(patch):
     wrap(patch, Reconciler, "_refreshes_of_deleted", refreshes_of_deleted)
 
 
-@caught_by(tombstones.rolled_back_while_the_only_holder_is_down, "token")
-@caught_by(partial(tombstones.rolled_back_while_the_only_holder_is_down, in_memory=True), "token")
-@caught_by(partial(tombstones.rolled_back_while_the_only_holder_is_down, restarts=True), "token")
+@caught_by(rollbacks.rolled_back_while_the_only_holder_is_down, "token")
+@caught_by(partial(rollbacks.rolled_back_while_the_only_holder_is_down, in_memory=True), "token")
+@caught_by(partial(rollbacks.rolled_back_while_the_only_holder_is_down, restarts=True), "token")
 def keeps_lineage_on_one_report(patch):
     """A restarted node reuses or skips sequence numbers although a peer has not said which ones it holds."""
     patch.setattr(WriteGate, "_is_lineage_safe", property(lambda gate: gate._is_confirmed))
 
 
-@caught_by(tombstones.rolled_back_while_the_only_holder_is_down, "token")
+@caught_by(rollbacks.rolled_back_while_the_only_holder_is_down, "token")
 def waives_tokens_while_a_member_is_down(patch):
     """The writes that a restarted node lacks count as lost, although an absent member may hold them."""
     during(patch, Readiness, "has_all_of_run", ClusterView, "data_peers", lambda _: [])
