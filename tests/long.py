@@ -21,6 +21,7 @@ class Part(NamedTuple):
     description: str
     arguments: tuple[str, ...]
     is_simulation: bool = False
+    mark: str = "sampled"
 
 
 PARTS = {
@@ -31,6 +32,11 @@ PARTS = {
     "networks": Part("sites behind real routers", ("-n", "3", "--dist", "loadfile", "tests/e2e/nat")),
     "releases": Part("the guard of every release", ("-n", "2", "--dist", "loadfile", "tests/release")),
     "pythons": Part("other Python builds and the oldest dependencies", ("tests/test_environments.py",)),
+    "rotation": Part(
+        "the costly tests that take turns in CI",
+        ("-n", "3", "--dist", "loadfile", "--timeout", "900"),
+        mark="rotating",
+    ),
     "seeds": Part("all seeds", ("-n", "2", "tests/sim", *(f"--ignore={it}" for it in SCALE)), True),
     "scale": Part("large clusters and many writers", ("-n", "2", *SCALE), True),
 }
@@ -75,7 +81,7 @@ def run(name: str, options: list[str]) -> bool:
         "--sample",
         "all",
         "-m",
-        "sampled",
+        part.mark,
         *part.arguments,
     ]
     if part.is_simulation:

@@ -11,6 +11,9 @@
 remainder of the seed meets different layouts. They start at the first case, or at one that is derived from the option
 `--sample`, to which CI passes its commit. `sampled(0)` leaves the cases to the long run. A case that is named on the
 command line always runs.
+
+The cases of all tests that are marked `rotating` form one list. Under `--sample`, every `ROTATION`th of them runs, and
+otherwise all do.
 """
 
 from collections import defaultdict
@@ -20,6 +23,7 @@ from shlex import quote
 import pytest
 
 ALL = "all"
+ROTATION = 5
 
 
 def pytest_addoption(parser):
@@ -66,7 +70,11 @@ def pytest_collection_modifyitems(config, items):
     for group, cases in groups.items():
         [size] = cases[0].get_closest_marker("sampled").args
         start = Random(f"{text} {group}").randrange(len(cases)) if text else 0
-        left_out.update(it for it in [*cases[start:], *cases[:start]][size:] if it.nodeid not in config.args)
+        left_out.update([*cases[start:], *cases[:start]][size:])
+    if text:
+        rotating = [item for item in items if item.get_closest_marker("rotating")]
+        left_out.update({*rotating} - {*rotating[Random(text).randrange(ROTATION) :: ROTATION]})
+    left_out = {item for item in left_out if item.nodeid not in config.args}
     config.hook.pytest_deselected(items=list(left_out))
     items[:] = [item for item in items if item not in left_out]
 
@@ -87,9 +95,9 @@ def pytest_terminal_summary(terminalreporter, config):
     if (text := config.getoption("sample")) not in (None, ALL):
         cases_of = defaultdict(list)
         for report in reports_of("passed", "failed", "xfailed"):
-            if "sampled" in report.keywords:
+            if {"sampled", "rotating"} & {*report.keywords}:
                 test, _, case = report.nodeid.removesuffix("]").partition("[")
-                cases_of[test].append(case)
+                cases_of[test].append(case or "runs")
         for test, cases in sorted(cases_of.items()):
             terminalreporter.write_line(f"sample {text}: {test}: {', '.join(cases)}")
     options = [
