@@ -5,6 +5,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from peernode.bridges.sql_sync.hold_reasons import explain
 from peernode.bridges.sql_sync.operator_commands import backend_for
 
 from ...waiting import wait_until
@@ -74,7 +75,7 @@ def test_truncating_a_table_and_loading_an_old_dump_reverts_nothing_elsewhere(sy
     one("UPDATE item SET note = 'seen' WHERE id = 'd'")
     wait_for_rows(two, "SELECT note, (SELECT count(*) FROM _pn_log) FROM item WHERE id = 'd'", [("seen", 0)])
     load(two, f"BEGIN; TRUNCATE item;\n{backup}\nCOMMIT;")
-    assert "earlier content" in wait_until(lambda: held(two).get("a"), TIMEOUT_S)
+    assert "earlier content" in explain(wait_until(lambda: held(two).get("a"), TIMEOUT_S))
     wait_for_rows(two, NUMBERS, numbers(a=0, b=0, c=0, d=1))
     assert one(NUMBERS) == later
 

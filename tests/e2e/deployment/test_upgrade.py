@@ -7,6 +7,8 @@ from typing import Any
 
 import pytest
 
+from peernode.protocol.versions import PROTOCOL_MAX
+
 from ...waiting import DEADLINE_S, wait_until
 from ..harness.clusters import Cluster, WriteLoad, digests, states
 from ..harness.old_releases import NoHistory, skip, version_1
@@ -35,7 +37,7 @@ def test_nodes_are_upgraded_one_by_one_under_load(
         cluster.up(size)
     with WriteLoad(cluster, names) as load:
         for upgraded, name in enumerate(names):
-            assert [protocol_version(cluster, each) for each in names] == [7] * upgraded + [1] * (
+            assert [protocol_version(cluster, each) for each in names] == [PROTOCOL_MAX] * upgraded + [1] * (
                 size - upgraded
             )
             before = len(load.acknowledged)

@@ -89,6 +89,7 @@ def test_terminated_node_leaves_and_rejoins(daemons: Daemons) -> None:
     wait_until(lambda: a.state_of("b") == "alive")
 
 
+@pytest.mark.fresh_interpreter
 def test_an_interrupt_during_the_start_is_not_lost(daemons: Daemons) -> None:
     """Ctrl-C stops the daemon even if it arrives in an import callback, where Python ignores exceptions."""
     a = daemons("a")

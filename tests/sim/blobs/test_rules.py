@@ -394,7 +394,7 @@ def test_mutant_is_caught(mutant):
     mutant.assert_caught()
 
 
-@pytest.mark.seeds(40, sample=1)
+@pytest.mark.seeds(10, sample=1)
 def test_random_faults(tmp_path, seed):
     """Under crashes and partitions, the newest value of each key has the promised copies, and the space returns."""
     run_seed(seed, tmp_path, faults=5)

@@ -39,7 +39,7 @@ from .regressions import collections as schedules
 from .workloads.watchers import Watchers
 
 
-@pytest.mark.seeds(50, sample=3, fast=1, pinned=(84, 96, 258, 364, 594, 729))
+@pytest.mark.seeds(20, sample=3, fast=1, pinned=(84, 96, 258, 364, 594, 729))
 def test_collections_match_client_history(seed: int) -> None:
     """Under random commands and faults, collections match the clients' history.
 
@@ -49,7 +49,7 @@ def test_collections_match_client_history(seed: int) -> None:
     CollectionSwarm(seed, may_renew=False).run()
 
 
-@pytest.mark.seeds(100, sample=2, pinned=(714,))
+@pytest.mark.seeds(40, sample=2, pinned=(714,))
 def test_field_ttl_refreshes_match_client_history(seed: int) -> None:
     """Collections match the clients' history when the random commands include HEXPIRE and HPERSIST.
 

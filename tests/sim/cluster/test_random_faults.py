@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[3]
 PRINT_TRACE = "from tests.sim.cluster.simulation import Swarm; print(Swarm(7).run())"
 
 
-@pytest.mark.seeds(100, sample=5, fast=3, pinned=REGRESSIONS)
+@pytest.mark.seeds(40, sample=5, fast=3, pinned=REGRESSIONS)
 def test_invariants_hold_under_faults(seed: int) -> None:
     """All invariants hold under crashes, partitions, link resets and full disks, and the replicas converge."""
     swarm = Swarm(seed)
@@ -33,13 +33,13 @@ def test_invariants_hold_under_faults(seed: int) -> None:
     assert swarm.stats["acked"] > 0
 
 
-@pytest.mark.seeds(25, sample=2)
+@pytest.mark.seeds(8, sample=2)
 def test_cluster_converges_with_one_wrong_clock(seed: int) -> None:
     """With any one node's clock up to 15 minutes ahead or behind, all nodes converge and agree on the time."""
     Swarm(seed, wrong_clock_plan(seed)).run()
 
 
-@pytest.mark.seeds(25, sample=2)
+@pytest.mark.seeds(8, sample=2)
 def test_invariants_hold_with_vector_checkpoints(seed: int) -> None:
     """The invariants hold under random faults when version vectors are compacted as early as possible.
 

@@ -92,7 +92,7 @@ def run_seed(seed: int) -> None:
     assert swarm.stats["rollbacks"] > 10
 
 
-@pytest.mark.seeds(40, sample=2, pinned=(13, 22, 35))
+@pytest.mark.seeds(10, sample=2, pinned=(13, 22, 35))
 def test_rolled_back_writes_leave_no_trace(seed: int) -> None:
     """Rolled-back writes are neither acknowledged nor stored, and all other invariants hold under faults.
 

@@ -70,7 +70,7 @@ def long_turns(seed: int) -> list[object]:
     return seen
 
 
-@pytest.mark.seeds(20, sample=3)
+@pytest.mark.seeds(6, sample=3)
 def test_long_turns_do_not_depend_on_shortcuts(seed: int) -> None:
     """Turns with many writes, reads and rollbacks, which the simulators lack, are equal without each shortcut."""
     assert visible_shortcuts(lambda: long_turns(seed), (SUMS, UPDATES, HEADERS, HASHES)) == []

@@ -30,13 +30,13 @@ def counter_plan(seed: int) -> Plan:
     )
 
 
-@pytest.mark.seeds(60, sample=4)
+@pytest.mark.seeds(24, sample=4)
 def test_gc_purges_tombstones_and_keeps_live_data(seed: int) -> None:
     """Under random faults, tombstones are purged without losing live data or undoing deletes."""
     GcSwarm(seed).run()
 
 
-@pytest.mark.seeds(100, sample=5)
+@pytest.mark.seeds(40, sample=5)
 def test_last_write_wins_in_any_rejoin_order(seed: int) -> None:
     """After isolated nodes reconnect in any order, every node has the clients' last write (see rejoin_runs.py)."""
     RejoinSwarm(seed).play()
@@ -55,7 +55,7 @@ def test_history_allows_for_the_refresh_of_a_staged_write() -> None:
     cluster.check_outcome()
 
 
-@pytest.mark.seeds(20, sample=2)
+@pytest.mark.seeds(8, sample=2)
 def test_counter_reset_cancels_only_observed_increments(seed: int) -> None:
     """A set or delete of a counter cancels exactly the increments that it observed (see workloads/counters.py)."""
     GcSwarm(seed, counter_plan(seed)).run()

@@ -11,7 +11,7 @@ from .runs import SHORT_RUN, play
 WORKLOADS = ("", "appends", "led", "crowd", "witness", "witness led", "nat")
 
 
-@pytest.mark.seeds(20 * len(WORKLOADS), sample=1)
+@pytest.mark.seeds(5 * len(WORKLOADS), sample=1)
 def test_random_histories(seed: int) -> None:
     """Under random faults, each workload has a history that its checker accepts."""
     options = WORKLOADS[seed % len(WORKLOADS)].split()

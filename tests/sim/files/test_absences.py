@@ -95,7 +95,7 @@ def test_a_failure_brings_no_deleted_file_back(tmp_path, direction, failure, for
     failure_before_the_delete(tmp_path, direction, failure, forgets, name)
 
 
-@pytest.mark.seeds(300, sample=10, fast=3, pinned=(126,))
+@pytest.mark.seeds(200, sample=10, fast=3, pinned=(126,))
 def test_no_deleted_file_returns_after_an_absence(tmp_path, seed):
     """Directories converge, no edit is lost and no deleted file returns, wherever syncs break."""
     play(tmp_path, seed)

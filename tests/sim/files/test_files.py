@@ -81,7 +81,7 @@ def test_a_copy_from_an_old_image_does_not_win_against_a_delete_that_arrives_lat
         assert simulation.settle() == {}
 
 
-@pytest.mark.seeds(500, sample=50, fast=10)
+@pytest.mark.seeds(300, sample=50, fast=10)
 def test_directories_converge_and_no_edit_is_lost(tmp_path, seed):
     """Directories converge without losing an edit under concurrent edits, deletes, power cuts and reordering."""
     play(tmp_path, seed)

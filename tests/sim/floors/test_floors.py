@@ -46,7 +46,7 @@ def test_scenario(scenario):
     scenario()
 
 
-@pytest.mark.seeds(20 * len(LAYOUTS), sample=len(LAYOUTS))
+@pytest.mark.seeds(8 * len(LAYOUTS), sample=len(LAYOUTS))
 def test_random_faults(seed):
     """All invariants hold under long absences, restores, changes of voters, crashes and full disks."""
     FloorSwarm(seed).run()

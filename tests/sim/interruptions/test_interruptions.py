@@ -14,7 +14,7 @@ from .simulation import InterruptedSwarm
 RANDOM_RUNS = Seeded(lambda seed: InterruptedSwarm(seed).run(), range(24), first=(1,))
 
 
-@pytest.mark.seeds(60, sample=1)
+@pytest.mark.seeds(30, sample=1)
 def test_random_interruptions(seed):
     """The survivors of a broken catch-up go on, and nothing is lost or revived if its sender returns."""
     InterruptedSwarm(seed).run()

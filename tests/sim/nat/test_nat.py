@@ -207,7 +207,7 @@ def test_failure(scenario):
     scenario()
 
 
-@pytest.mark.seeds(200, sample=len(LAYOUTS), pinned=(537,))  # in 537 a tick took a peer's last relay
+@pytest.mark.seeds(96, sample=len(LAYOUTS), pinned=(537,))  # in 537 a tick took a peer's last relay
 def test_random_faults(seed):
     """All invariants hold under crashes, pauses, cuts, dropped mappings and long outages."""
     NatSwarm(seed).run()

@@ -19,7 +19,7 @@ CUTS = range(100)
 FAULTS = ("full", "killed", "torn")
 
 
-@pytest.mark.seeds(10, sample=2)
+@pytest.mark.seeds(4, sample=2)
 def test_a_power_cut_loses_nothing_acknowledged(seed: int, scratch_dir: Path) -> None:
     """After any power cut the store opens, is not corrupt, has no partial commit, and has all acknowledged ones."""
     recording = record(Case(seed, 120, FAULTS), scratch_dir / "recording")

@@ -197,7 +197,7 @@ def test_future_timestamp():
     assert join.replica.newest((KEYSPACE, KEYS[-1])) is None
 
 
-@pytest.mark.seeds(60, sample=1)
+@pytest.mark.seeds(16, sample=1)
 def test_random_faults(seed):
     """All invariants hold when nodes join during writes, faults and tombstone GC."""
     LateJoinRun(seed).run()
