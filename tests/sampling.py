@@ -12,8 +12,8 @@ remainder of the seed meets different layouts. They start at the first case, or 
 `--sample`, to which CI passes its commit. `sampled(0)` leaves the cases to the long run. A case that is named on the
 command line always runs.
 
-The cases of all tests that are marked `rotating` form one list. Under `--sample`, every `ROTATION`th of them runs, and
-otherwise all do.
+The cases of all tests that are marked `rotating` form one list. Under `--sample`, every `ROTATION`th of them runs,
+and otherwise all do.
 """
 
 from collections import defaultdict

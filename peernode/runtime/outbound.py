@@ -214,8 +214,9 @@ class OutboundConnector:
         if effect.node is None and outcome not in (DialOutcome.SELF, DialOutcome.FAULT):
             failures = [*self.unreachable_seeds.items(), (effect.address, detail)]
             self.unreachable_seeds = dict(failures[-SEED_FAILURES_SHOWN_MAX:])
-        is_new = failure != self.refusing_seeds.get(effect.address)
-        if is_new:  # a seed's address may also be dialed as that of a member
+        # A seed's address may also be dialed as that of a member, which changes only the outcome.
+        is_new = failure._replace(outcome=DialOutcome.FAULT) != self.refusing_seeds.get(effect.address)
+        if is_new:
             self.refusing_seeds.pop(effect.address, None)
         if outcome is DialOutcome.FAULT:
             if effect.node is None:
