@@ -20,6 +20,7 @@ from .servers import kinds
 RPC = MessagePackRpc()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("name", MEASURES)
 def test_every_measure_runs(name: str, tmp_path: Path) -> None:
     """Each benchmark fills every cell of its tables for every installed server."""

@@ -72,6 +72,7 @@ def reword(directory: Path) -> None:
                     path.write_text(path.read_text().replace(old, new))
 
 
+@pytest.mark.rotating
 @pytest.mark.timeout(900)
 def test_old_tests_pass_on_todays_code(released: Path) -> None:
     """A release's tests pass on the current code. List intended differences in differences.py, with a reason."""

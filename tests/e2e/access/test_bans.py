@@ -34,6 +34,7 @@ def create_secret(founder, name):
     return ("--secret-file", str(path), "--seed", founder.address), node_text(secret.id)
 
 
+@pytest.mark.rotating
 def test_stopped_member_is_named_until_it_has_left(daemons):
     """Every removal names a member that was only stopped. None names it once it has run `leave`."""
     a, b = daemons.start("ab")

@@ -43,6 +43,7 @@ def status(bridges):
     return json.loads(bridges.command("files", "status", "--keyspace", bridges.keyspace, "--json").stdout)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", range(4))
 def test_directories_converge_after_faults_without_losing_edits(bridges, seed):
     """After random faults, no file is partially written, and each losing edit is kept as a conflict copy."""

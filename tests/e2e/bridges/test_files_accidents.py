@@ -61,6 +61,7 @@ def lose_chunks(pair):
     pair.node = pair.bridges.cluster.clients("n1")[0]
 
 
+@pytest.mark.rotating
 def test_lost_chunks_block_no_path(bridges):
     """Writing or deleting a file replaces a version without chunks. Its author uploads what it still has."""
     pair = LargePair(bridges)

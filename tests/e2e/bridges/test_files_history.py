@@ -152,6 +152,7 @@ def test_damaged_and_dropped_versions_are_not_recovered(bridges):
     pair.wait_for({})
 
 
+@pytest.mark.rotating
 def test_large_file_is_copied_to_a_history_on_another_disk(bridges):
     """Across mounts, the old content is copied first. One that does not fit is listed, and delays no change."""
     with small_disk(archive_path(bridges.directory / "n2/sites"), 12):

@@ -44,6 +44,7 @@ def start_pair(bridges, ttl="1m", **how):
     return one, two, writer, standby
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("seed", [0, 1, 5])  # one for each page size
 def test_files_are_equal_after_faults_and_nothing_is_lost(bridges, seed):
     """Under random faults, no read is torn, and each transfer ends up in the database or in a saved copy."""
@@ -210,6 +211,7 @@ def test_offline_restore_wins_only_on_the_last_writer(bridges):
     assert len(saved(bridges.directory)) == 2
 
 
+@pytest.mark.rotating
 def test_stale_standby_catches_up_and_keyspace_shrinks_with_the_file(bridges):
     """A standby older than the replicated log catches up, and the keyspace shrinks after a VACUUM.
 

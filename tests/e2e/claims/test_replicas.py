@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from peernode.client import Client
 
 from ...release import SCHEMA_6
@@ -29,6 +31,7 @@ def primaries(bed: Testbed, name: str, keyspace: str) -> set[str]:
     return {it["primary"] for it in bed.placement(name, keyspace)["map"]}
 
 
+@pytest.mark.rotating
 def test_full_replica_is_not_the_primary(bed: Testbed) -> None:
     """Through a node without a replica, Redis writes succeed, and reads and a backup have the new values."""
     keys = [f"key/{number}" for number in range(600)]
@@ -83,6 +86,7 @@ def test_third_node_notices_replicas_that_are_cut(bed: Testbed) -> None:
     assert not bed.call("c", "node.health")["healthy"]
 
 
+@pytest.mark.rotating
 def test_restarted_replica_is_healthy_only_with_its_keys(bed: Testbed) -> None:
     """The other replica may be stopped at the first moment at which `health` passes."""
     keys = {f"key/{number}" for number in range(8000)}
@@ -158,6 +162,7 @@ def test_partial_backup(bed: Testbed) -> None:
         assert {it.key.decode() for it in node.scan(keyspace="big")} == kept
 
 
+@pytest.mark.rotating
 def test_a_member_of_0_3_is_compared_afresh(bed: Testbed) -> None:
     """It answers no survey. What it has announced earlier shows neither its later writes nor that it is alive."""
     bed.use_release("b", SCHEMA_6)

@@ -100,6 +100,7 @@ def test_workers_get_their_own_answers(node: Client) -> None:
         assert [each.result(STUCK_S) for each in served] == [[]] * 6
 
 
+@pytest.mark.rotating
 def test_a_fork_while_threads_wait(node: Client) -> None:
     """A child can use the client even if other threads held its internal locks at the time of the fork."""
     over = Event()

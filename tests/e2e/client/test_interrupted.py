@@ -11,6 +11,7 @@ from ...soak.interrupted_calls import PROGRAMS
 from ..harness.old_releases import ROOT
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_client_stays_usable_after_a_signal(program: str) -> None:
     """An interrupted call raises only the signal handler's exception, and the client remains usable."""

@@ -153,6 +153,7 @@ async def test_tasks_share_a_cluster(trio_of_daemons: list[Daemon]) -> None:
     assert responders.keys() == {"a", "b", "c"}
 
 
+@pytest.mark.rotating
 def test_session_consistency_holds_under_faults(trio_of_daemons: list[Daemon]) -> None:
     """A client sees the effects of all its own operations while nodes are killed and paused."""
     wait_until(lambda: all(it.state_of(name) == "alive" for it in trio_of_daemons for name in "abc"))

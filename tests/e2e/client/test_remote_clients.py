@@ -156,6 +156,7 @@ def test_a_tunnel_serves_programs_in_any_language(daemons: Daemons, elsewhere: P
     assert not path.exists()
 
 
+@pytest.mark.rotating
 def test_remote_client_connects_while_the_ticket_issuer_is_down(daemons: Daemons, elsewhere: Path) -> None:
     """A ticket can be used for the first time while the node that issued it is down.
 
@@ -264,6 +265,7 @@ with peernode.connect_sync(ticket=sys.argv[1]) as node, node.watch("news") as ch
 """
 
 
+@pytest.mark.rotating
 def test_both_ends_notice_a_machine_that_is_off(daemons: Daemons, tmp_path: Path) -> None:
     """When a member's machine drops off the network, both the remote client and the member notice.
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import re
 
+import pytest
+
 from peernode.protocol.config import Config
 
 from ...waiting import wait_until
@@ -41,6 +43,7 @@ def test_messages_tell_a_dead_member_from_its_replacement(daemons: Daemons) -> N
             assert f"peernode forget {old_id}" in str(node.health()["reasons"])
 
 
+@pytest.mark.rotating
 def test_new_member_without_a_zone_is_explained(daemons: Daemons) -> None:
     """`keyspace show` names the delay and how to skip it, and `doctor` the missing tag."""
     a = daemons("a").start("--tag", "zone=eu", prefix=TOLERATES_STALLS)

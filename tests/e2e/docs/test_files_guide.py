@@ -46,6 +46,7 @@ def test_every_example_has_a_test():
     check_sections(REFERENCE, LARGE)
 
 
+@pytest.mark.rotating
 def test_sites(machines):
     """The examples share a directory, undo mistakes, roll back, ignore files, and make one copy receive-only."""
     a, b = machines

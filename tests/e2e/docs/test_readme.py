@@ -92,6 +92,7 @@ def test_getting_started(tmp_path: Path) -> None:
         assert shell.run("ls -A .local/state/peernode/dev") == ""
 
 
+@pytest.mark.rotating
 def test_guide(tmp_path: Path) -> None:
     """Every block of the guide produces its documented output on a new local cluster."""
     with shell_in(tmp_path) as shell:

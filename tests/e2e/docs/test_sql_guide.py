@@ -57,6 +57,7 @@ def test_examples_are_found_and_must_be_run():
         pass
 
 
+@pytest.mark.rotating
 def test_sql_keep(machines):
     """The examples of `sql keep` replicate, back up and restore a database, and show the transfer of a large one."""
     a, b = machines
@@ -99,6 +100,7 @@ def test_sql_keep(machines):
         wait_for_notes("first\n")
 
 
+@pytest.mark.rotating
 def test_sql_sync(machines):
     """The examples of `sql sync` merge SQLite with PostgreSQL, resolve a conflict, and restore a backup."""
     a, b = machines

@@ -34,6 +34,7 @@ def files_report(node: Client, keyspace: str, **fields: object) -> Iterator[None
     node.delete(key, keyspace="bridges")
 
 
+@pytest.mark.rotating
 def test_header_counts_the_keys_of_users(
     site: tuple[HttpClient, Browser], browser: Browser, daemons: Daemons
 ) -> None:

@@ -22,6 +22,7 @@ def undo(browser: Browser, outcome: str = "Undid") -> None:
     browser.wait_for_text("#outcome", outcome)
 
 
+@pytest.mark.rotating
 def test_broken_json_is_saved_only_after_a_warning(browser: Browser, node: Client) -> None:
     """The warning gives the position of the mistake, and puts the cursor there. Other values cause no warning."""
     valid = '\ufeff{\r\n  "a": 1\r\n}'.encode()

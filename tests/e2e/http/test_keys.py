@@ -151,6 +151,7 @@ def resident_mb(web: HttpClient) -> float:
     return int(Path(f"/proc/{web.daemon.pid}/statm").read_text().split()[1]) * 4096 / 1e6
 
 
+@pytest.mark.rotating
 @pytest.mark.slow
 def test_readers_that_do_not_read_cost_no_memory(web: HttpClient) -> None:
     """100 idle streams, and 10 watches with 10 MB unread each, use little memory.

@@ -57,6 +57,7 @@ def prometheus(directory: Path, first: HttpClient) -> Iterator[Callable[[str], l
         server.wait()
 
 
+@pytest.mark.rotating
 @pytest.mark.timeout(180)
 def test_each_alert_fires_for_its_fault(daemons: Daemons, tmp_path: Path) -> None:
     """Every alert fires for its fault.

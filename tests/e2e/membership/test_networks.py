@@ -62,6 +62,7 @@ def test_member_behind_rejecting_firewall_is_not_declared_dead(number: int, daem
         assert "member.dead" not in isolated.log.read_text()
 
 
+@pytest.mark.rotating
 def test_member_that_blocks_inbound_connections_works_normally(daemons: Daemons) -> None:
     """A node that can only dial out joins and replicates in both directions, even after a restart."""
     with hosts(3) as machines:

@@ -183,6 +183,7 @@ CollectionQueries.load = load_slowly
 """Slows each step of loading an index until the file `served` exists. Otherwise a load can outrun a commit."""
 
 
+@pytest.mark.rotating
 def test_a_large_sorted_set_is_loaded_and_removed_while_others_are_served(daemons, tmp_path):
     """Loading or emptying a large sorted set does not block other clients.
 

@@ -66,6 +66,7 @@ def test_script_cannot_escape_its_sandbox(script: str, redis: RespClient) -> Non
     assert redis("EVAL", script, 0).startswith(b"-ERR ")
 
 
+@pytest.mark.rotating
 @pytest.mark.slow
 def test_endless_scripts_do_not_block_heartbeats(daemons: Daemons) -> None:
     """Scripts that loop forever do not get their node declared dead.

@@ -8,6 +8,8 @@ from __future__ import annotations
 import random
 from typing import Any
 
+import pytest
+
 from ...waiting import wait_until
 from ..harness.clusters import Cluster, WriteLoad, dead, digests, states, value
 
@@ -61,6 +63,7 @@ def test_healed_partition_converges(cluster: Cluster) -> None:
     wait_until(lambda: all(set(states(node).values()) == {"alive"} for node in nodes))
 
 
+@pytest.mark.rotating
 def test_no_acknowledged_write_is_missing_after_kills(cluster: Cluster, request: Any) -> None:
     """No acknowledged write is lost while random nodes are repeatedly killed and restarted under load."""
     names = ["n1", "n2", "n3"]
@@ -81,6 +84,7 @@ def test_no_acknowledged_write_is_missing_after_kills(cluster: Cluster, request:
         assert {key: stored.get(key) for key in load.acknowledged} == load.acknowledged
 
 
+@pytest.mark.rotating
 def test_returning_node_receives_little_more_than_the_changes(cluster: Cluster) -> None:
     """A node that missed changes to 1,000 of 20,000 keys receives at most 1.5 times their size.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..harness.clusters import value
@@ -50,6 +52,7 @@ def converged(key: str, *daemons: Daemon) -> set[bytes | None]:
     return values
 
 
+@pytest.mark.rotating
 def test_later_writes_win_when_their_node_returns_last(daemons: Daemons) -> None:
     """A node's second write wins over its first, and a stale TTL refresh does not delete a later login."""
     c = start(daemons, "c")

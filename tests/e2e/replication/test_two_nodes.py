@@ -110,6 +110,7 @@ def test_sighup_causes_graceful_leave(daemons: Daemons) -> None:
     assert a.state_of("b") == "left"
 
 
+@pytest.mark.rotating
 def test_no_acknowledged_write_is_lost_in_twenty_kills(daemons: Daemons) -> None:
     """After twenty rounds of writing to both nodes and crashing one, both nodes have every write."""
     nodes = [daemons("a").start()]

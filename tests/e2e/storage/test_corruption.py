@@ -275,6 +275,7 @@ def test_single_node_reports_lost_commits(daemons: Daemons, suffix: str) -> None
     assert daemons.command("health").returncode == 0
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("has_peer", [False, True])
 def test_any_bit_flip_is_repaired_or_reported(tmp_path: Path, has_peer: bool) -> None:
     """Run a small sample of the cases of `python -m tests.soak.bit_flips`."""

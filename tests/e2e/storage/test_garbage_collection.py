@@ -45,6 +45,7 @@ def churn(node: Client, name: str) -> None:
     )
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("kind", ["away", "limits"])
 def test_tombstones_stay_bounded_under_churn(daemons: Daemons, kind: str) -> None:
     """Churning 800 keys leaves a bounded number of tombstones.
@@ -142,6 +143,7 @@ def test_mostly_empty_database_is_compacted_at_startup(daemons: Daemons) -> None
     assert "compacting " in a.log.read_text()
 
 
+@pytest.mark.rotating
 def test_closed_client_connections_do_not_leak_memory(daemons: Daemons, tmp_path: Path) -> None:
     """Closed Redis sessions are freed, although they are in reference cycles that need Python's GC."""
     count_file, port, clients = tmp_path / "sessions", free_port(), 2000

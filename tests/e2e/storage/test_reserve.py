@@ -168,6 +168,7 @@ def test_redis_clients_can_remove_data_from_a_full_disk(start) -> None:
         assert redis.ask(("DBSIZE",), ("SET", "new", "v")) == [b":0\r\n", b"+OK\r\n"]
 
 
+@pytest.mark.rotating
 def test_deletes_on_another_member_free_a_full_one(start) -> None:
     """A member that lacks values for want of space still applies tombstones, and then catches up by itself."""
     a, b = start("a"), start("b", is_small=True)
@@ -213,6 +214,7 @@ def test_a_full_member_that_is_behind_serves_after_a_restart(start) -> None:
         assert wait_until(lambda: on_b.status()["markers"]) == 1
 
 
+@pytest.mark.rotating
 @pytest.mark.timeout(180)
 @pytest.mark.parametrize("way", ["tags set weight=0", "leave"])
 def test_a_full_member_can_be_drained(daemons: Daemons, start, way: str) -> None:
@@ -240,6 +242,7 @@ def test_a_full_member_can_be_drained(daemons: Daemons, start, way: str) -> None
         assert replicas_on(a) == replicas_on(b) == (3, 60)
 
 
+@pytest.mark.rotating
 @pytest.mark.timeout(180)
 def test_a_move_waits_for_room_and_says_so(daemons: Daemons, start) -> None:
     """A shard that does not fit leaves its target writable. `leave` names the target, and can be cancelled."""
@@ -269,6 +272,7 @@ def test_a_move_waits_for_room_and_says_so(daemons: Daemons, start) -> None:
             assert replicas_on(b) == (1, 200)
 
 
+@pytest.mark.rotating
 @pytest.mark.timeout(180)
 def test_the_plan_avoids_a_member_without_room(daemons: Daemons, start) -> None:
     """Shards that do not fit on one successor go to another, and `leave` ends by itself."""

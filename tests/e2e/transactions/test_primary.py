@@ -129,6 +129,7 @@ def test_replica_reports_its_staleness_bound(daemons: Daemons) -> None:
             reader.get("age", max_lag=2)
 
 
+@pytest.mark.rotating
 def test_reported_lag_never_exceeds_max_lag(daemons: Daemons) -> None:
     """A response stays within `max_lag_ms`, even if the replica is right at that limit when checked."""
     with other_than(daemons, primary_of(daemons)).connect() as node:

@@ -22,6 +22,7 @@ def voters(client, keyspace):
     return sorted(it["name"] for it in client.keyspace(keyspace)["voters"])
 
 
+@pytest.mark.rotating
 def test_any_one_of_three_nodes_may_die(daemons):
     """Under load nothing is lost that was acknowledged, no lock is held twice, and transactions are linearizable."""
     start_cluster(daemons)

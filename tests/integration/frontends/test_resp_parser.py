@@ -13,6 +13,7 @@ from peernode.protocol.limits import VALUE_BYTES_MAX
 from .resp_requests import encoded, fuzz, read
 
 
+@pytest.mark.rotating
 @pytest.mark.slow
 def test_parser_survives_fuzzing() -> None:
     """For 100,000 valid, mutated and random inputs, the parser returns requests or raises `RespError`."""

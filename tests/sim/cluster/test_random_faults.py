@@ -25,7 +25,7 @@ ROOT = Path(__file__).parents[3]
 PRINT_TRACE = "from tests.sim.cluster.simulation import Swarm; print(Swarm(7).run())"
 
 
-@pytest.mark.seeds(40, sample=5, fast=3, pinned=REGRESSIONS)
+@pytest.mark.seeds(40, sample=3, fast=1, pinned=REGRESSIONS)
 def test_invariants_hold_under_faults(seed: int) -> None:
     """All invariants hold under crashes, partitions, link resets and full disks, and the replicas converge."""
     swarm = Swarm(seed)

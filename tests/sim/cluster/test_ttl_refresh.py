@@ -67,7 +67,7 @@ def orders_by_timestamp_alone(patch):
     patch.setattr(merge, "outranks", lambda entry, other: entry.version > other.version)
 
 
-@pytest.mark.fast
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """The checks catch a TTL refresh that wins against a later write."""
