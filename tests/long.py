@@ -35,7 +35,7 @@ PARTS = {
     "rotation": Part(
         "the costly tests that take turns in CI",
         ("-n", "3", "--dist", "loadfile", "--timeout", "900"),
-        mark="rotating",
+        mark="rotating and not sampled",
     ),
     "seeds": Part("all seeds", ("-n", "2", "tests/sim", *(f"--ignore={it}" for it in SCALE)), True),
     "scale": Part("large clusters and many writers", ("-n", "2", *SCALE), True),
