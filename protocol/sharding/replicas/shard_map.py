@@ -166,9 +166,14 @@ class ShardMap:
         )
 
     def disconnected(self, shard: ShardId) -> list[NodeId]:
-        """Return the reachable members whose replicas of a shard have published that they cannot reach each other."""
+        """Return the reachable members whose replicas of a shard have published that they cannot reach each other.
+
+        A withheld copy (old_copies.py) counts too, because it may have writes that it cannot hand off.
+        """
         servers, holdings = self.servers(shard), self.directory.holdings.get(shard[0], {})
-        pairs = [(one, other) for one in servers for other in holdings[one].unreached if other in servers]
+        unassigned = (self.holders(shard).keys() & self.reachable).difference(self.assigned(shard))
+        sources = {*servers, *unassigned}
+        pairs = [(one, other) for one in sources for other in holdings[one].unreached if other in servers]
         return sorted({node for pair in pairs for node in pair})
 
     def _ranked(self, shard: ShardId) -> list[NodeId]:
