@@ -317,6 +317,7 @@ HANDSHAKES_PER_TIMER_MAX = 8
 """A signature with an RSA-4096 key takes up to 10 ms, so this many stay below 100 ms."""
 
 
+@pytest.mark.rotating
 def test_timers_run_between_handshakes(tmp_path):
     """When many handshakes begin at once on any TLS port, all are answered, and a timer waits for only a few."""
     counts, hello = tmp_path / "counts", client_hello()

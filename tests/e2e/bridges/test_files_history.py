@@ -82,6 +82,7 @@ def test_recover_sees_a_pause_before_its_report_is_stored(bridges, node):
     pair.wait_for_files(FILES | {"a": "newest"})
 
 
+@pytest.mark.rotating
 def test_recover_goes_back_to_a_time_and_can_be_undone(bridges):
     """`--before` undoes only later changes. A repeated recovery changes nothing, and what it replaced is kept."""
     pair = DirectoryPair(bridges, FILES)
@@ -183,6 +184,7 @@ def local_changes(pair):
     return [it.get("local_changes") for it in pair.status()][-1]
 
 
+@pytest.mark.rotating
 def test_receive_only_directory_sends_nothing(bridges):
     """Local changes are reported, kept when the cluster's version replaces them, and reverted by `--repair`."""
     pair = DirectoryPair(bridges, FILES, words=("--receive-only",))

@@ -396,6 +396,7 @@ def test_silent_corruption_is_detected_and_repaired(bridges):
     assert contents(saved(bridges.directory)) == [[("girst",)]]
 
 
+@pytest.mark.rotating
 def test_verify_reports_and_repairs_a_corrupt_page(bridges):
     """`sql verify` reports and repairs a corrupt page, and detects pages missing from the keyspace.
 

@@ -50,6 +50,7 @@ class LargePair(DirectoryPair):
         return next(Path(it["data_dir"]) for it in self.bridges.cluster.nodes() if it["name"] == node)
 
 
+@pytest.mark.rotating
 def test_large_file_is_created_moved_changed_and_verified(bridges):
     """A large file arrives with its metadata, triggers a reload, and can move and shrink. `verify` reads it all."""
     reloaded = bridges.directory / "reloaded"

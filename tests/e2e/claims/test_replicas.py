@@ -138,6 +138,7 @@ def test_forgetting_the_only_copy(bed: Testbed) -> None:
     assert bed.listing("c", "big") == lost | kept
 
 
+@pytest.mark.rotating
 def test_partial_backup(bed: Testbed) -> None:
     """An unavailable shard prevents a backup. With `--partial`, the rest is saved, and can be restored elsewhere."""
     _, kept = lose_only_copies(bed)

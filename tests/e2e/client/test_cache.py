@@ -55,6 +55,7 @@ def put_everywhere(on: Clients, *keys: str) -> None:
 # Local entries
 
 
+@pytest.mark.rotating
 def test_entries_are_not_replicated(on: Clients) -> None:
     """A cache entry is absent on other nodes, even after a later write to the store has replicated."""
     on["a"].cache_put("k", b"\xffvalue")

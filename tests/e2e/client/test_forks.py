@@ -91,6 +91,7 @@ def work(number: int) -> list[str]:
         return [key for keys in found for key in keys]
 
 
+@pytest.mark.rotating
 def test_workers_get_their_own_answers(node: Client) -> None:
     """Each thread of each forked worker reads its own writes while the parent also uses the client."""
     LOADED[:] = [node]

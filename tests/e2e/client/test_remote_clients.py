@@ -55,6 +55,7 @@ def elsewhere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path / "elsewhere"
 
 
+@pytest.mark.rotating
 def test_remote_client_needs_only_a_ticket(daemons: Daemons, tmp_path: Path) -> None:
     """A client on another host connects with only a ticket, without becoming a member.
 

@@ -15,6 +15,7 @@ from ..harness.shard_deadlines import TOLERATES_STALLS
 from ..sharding.zoned_cluster import is_placed
 
 
+@pytest.mark.rotating
 def test_messages_tell_a_dead_member_from_its_replacement(daemons: Daemons) -> None:
     """No report about the dead member reads as if it were about the new one, even on that node itself."""
     a = daemons("a").start("--require-user", prefix=TOLERATES_STALLS)

@@ -114,6 +114,7 @@ def test_sites(machines):
         assert texts(two)["shop.conf"] == texts(one)["shop.conf"] == original["shop.conf"]
 
 
+@pytest.mark.rotating
 def test_large_files(machines):
     """The status shows the progress of a transfer, and a file above `--max-file-size` is skipped."""
     a, b = machines

@@ -74,6 +74,7 @@ def test_header_counts_the_keys_of_users(
             browser.visit(site[0].port)
 
 
+@pytest.mark.rotating
 def test_phone_has_navigation(browser: Browser) -> None:
     """The bar lists the visible sections and stays in view. Its buttons move the focus, and leave the URL alone."""
     browser.go_to("keyspace=default&prefix=phone")

@@ -82,6 +82,7 @@ def test_member_that_blocks_inbound_connections_works_normally(daemons: Daemons)
             c.start(listen=f"{machines[2].address}:7755", prefix=machines[2].prefix)
 
 
+@pytest.mark.rotating
 def test_long_paused_member_is_not_declared_dead(daemons: Daemons) -> None:
     """A paused member stays `stalled` through repeated dials, even with a listen backlog of only four."""
     with hosts(3) as machines:

@@ -44,6 +44,7 @@ def test_gossip_routes_around_a_broken_link(cluster: Cluster) -> None:
     assert dead(nodes) == []
 
 
+@pytest.mark.rotating
 def test_healed_partition_converges(cluster: Cluster) -> None:
     """Both sides of a 2-3 partition write. After healing, all nodes have equal data and are alive."""
     cluster.up(5)

@@ -288,6 +288,7 @@ def test_the_plan_avoids_a_member_without_room(daemons: Daemons, start) -> None:
         node.put("k", bytes(200_000))
 
 
+@pytest.mark.rotating
 @pytest.mark.timeout(180)
 def test_leave_names_the_stopped_member_that_it_waits_for(daemons: Daemons, start) -> None:
     """The command says which member its handoff needs, and ends when that member is back."""

@@ -29,6 +29,7 @@ def tombstones(node):
     return node.status()["markers"]
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("policy", ["coordinated", "primary"])
 def test_absent_voter_brings_nothing_back(daemons, policy):
     """Deletes are purged while a voter is away. It drops the old value, and a watch that missed it gets `resync`."""

@@ -93,6 +93,7 @@ def test_unsupported_writes_are_rejected(
     assert (refused.value.code, refused.value.hint) == ("invalid", way_out)
 
 
+@pytest.mark.rotating
 def test_zero_lag_reads_are_balanced_and_current(daemons: Daemons) -> None:
     """Reads with `max_lag=0` are spread evenly over three nodes, and see every acknowledged write."""
     requests_by_node: Counter[str] = Counter()

@@ -68,6 +68,7 @@ def test_a_witness_is_a_voter_and_serves_no_keys(daemons):
             witness.get("k", keyspace=BANK)
 
 
+@pytest.mark.rotating
 def test_witness_votes_automatically_until_a_full_member_replaces_it(daemons):
     """A witness votes until a third full member joins. It serves no keys and does not count for `acks`.
 

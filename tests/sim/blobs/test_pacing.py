@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from peernode.limits import BLOB_PACED_COMMITS_PER_S
@@ -10,6 +11,7 @@ from ..daemon.simulation import simulate
 from .cluster import BlobCluster
 
 
+@pytest.mark.rotating
 def test_chunks_are_written_one_at_a_time_during_small_writes(tmp_path):
     """Chunks are written concurrently, except while a client writes often to a keyspace without blobs."""
 

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
+from pytest import MonkeyPatch
+
 from peernode.protocol.antientropy.pull_session import PullSession
 from peernode.protocol.clock import COUNTER_BITS
 from peernode.protocol.core.rows import Entry
@@ -15,6 +17,7 @@ from peernode.protocol.inputs import Delete, Increment, LinkDown, Put, Touch
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE, define
 from peernode.protocol.replica.entry import to_rows
 from peernode.protocol.replica.messages import Batch
+from peernode.protocol.replica.uncovered_writes import UncoveredWrites
 
 from .checks import require
 from .fakes import Disk, FakeKeys
@@ -223,3 +226,8 @@ def pull_session(host: Host) -> PullSession | None:
 def is_receiving_manifest(host: Host) -> bool:
     """Return whether `host` is pulling in a sync session that will end with the sender's manifest."""
     return pull_session(host) is not None and pull_session(host).manifest is not None
+
+
+def forget_uncovered_writes(patch: MonkeyPatch) -> None:
+    """Let a write count as seen only if the version vector covers it, which disables a redundant safeguard."""
+    patch.setattr(UncoveredWrites, "includes", lambda *_: False)

@@ -110,6 +110,7 @@ def run_seed(seed: int, *, cuts: bool = True) -> None:
         require(not missing, f"L2: {len(missing)} writes were silently lost on {host.name}")
 
 
+@pytest.mark.rotating
 def test_every_losing_concurrent_write_is_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every value that lost against a concurrent write is in the conflict log of every node."""
     monkeypatch.setattr(lww_log, "CONFLICT_LOG_PER_S", 1000)
@@ -117,6 +118,7 @@ def test_every_losing_concurrent_write_is_logged(monkeypatch: pytest.MonkeyPatch
         run_seed(seed)
 
 
+@pytest.mark.rotating
 def test_sequential_overwrites_are_not_logged(monkeypatch: pytest.MonkeyPatch) -> None:
     """While all nodes are connected, a value overwritten by a node that had seen it is not logged as a conflict.
 

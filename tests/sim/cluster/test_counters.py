@@ -87,6 +87,7 @@ def seed_runner(*, restores: bool) -> Callable[[int], None]:
     return run
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("restores", [False, True])
 def test_acknowledged_increments_are_not_lost(restores: bool) -> None:
     """Increments survive crashes, partitions and pauses. A restored disk loses only unreplicated increments."""

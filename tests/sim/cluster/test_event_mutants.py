@@ -87,6 +87,7 @@ def test_mutant_is_caught(mutant):
     mutant.assert_caught()
 
 
+@pytest.mark.rotating
 def test_real_node_loses_no_events_when_links_break() -> None:
     """The unmodified node delivers thousands of events without loss while its link keeps breaking."""
     for seed in range(3):

@@ -241,6 +241,7 @@ def seed_runner(policy: str, settings: Plan) -> Callable[[int], None]:
     return run
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("policy", [FWW, MANUAL])
 @pytest.mark.parametrize(
     "settings", [plan(restores=False), plan(restores=True), plan(restores=False, wrong_clock=True)]

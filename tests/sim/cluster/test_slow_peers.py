@@ -59,9 +59,12 @@ class Sites(ScriptedCluster):
 
     def await_writes(self, site: Host, within_s: float, otherwise: str) -> None:
         """Wait until the hub covers all writes of a site, which is what lets it acknowledge the next one."""
-        written = site.node.components.replica
-        vector = lambda: self.hub.node.components.replica.versions.vector  # noqa: E731
-        self.until(lambda: vector().get(written.origin) == written.versions.own_head, within_s, otherwise)
+
+        def has_all() -> bool:
+            held, written = (it.node.components.replica.versions.vector for it in (self.hub, site))
+            return all(held.get(it, 0) == head for it, head in written.items() if it[0] == site.keys.node_id)
+
+        self.until(has_all, within_s, otherwise)
 
     def require_traffic(self, backlogs: int, chunks: int) -> None:
         total = self.received.total()

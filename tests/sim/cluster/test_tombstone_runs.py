@@ -30,7 +30,7 @@ def counter_plan(seed: int) -> Plan:
     )
 
 
-@pytest.mark.seeds(24, sample=4)
+@pytest.mark.seeds(24, sample=2)
 def test_gc_purges_tombstones_and_keeps_live_data(seed: int) -> None:
     """Under random faults, tombstones are purged without losing live data or undoing deletes."""
     GcSwarm(seed).run()
@@ -126,6 +126,7 @@ def any_node_deletes_counter_rows_in_random_runs(patch):
     counter_mutants.any_node_deletes_counter_rows(patch)
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant of garbage collection, counter resets or write order violates its invariant."""

@@ -55,6 +55,7 @@ def run_seed(seed: int) -> None:
     assert sessions.refreshes > 10
 
 
+@pytest.mark.rotating
 def test_ttl_refresh_never_wins_against_a_later_write() -> None:
     """A TTL refresh of an old value never overrides a later set or delete, under crashes, partitions and pauses."""
     for seed in range(6):

@@ -78,12 +78,14 @@ def test_mutant_is_caught(mutant):
     mutant.assert_caught()
 
 
+@pytest.mark.rotating
 def test_ephemeral_keys_disappear_with_their_node() -> None:
     """Watchers on every node see the ephemeral keys of running nodes, and none of dead nodes."""
     for seed in range(3):
         Swarm(seed, ephemeral_plan(seed)).run()
 
 
+@pytest.mark.rotating
 def test_watchers_resync_after_disk_rollback() -> None:
     """On unmodified nodes, watchers keep a correct view of the keys through repeated disk rollbacks."""
     for seed in range(15):

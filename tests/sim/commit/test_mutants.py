@@ -15,6 +15,7 @@ def test_mutant_is_caught(mutant):
     mutant.assert_caught()
 
 
+@pytest.mark.rotating
 def test_unmodified_protocol_passes_the_seeds_that_catch_mutants():
     """The recorded seeds pass without a mutant, so their violations are caused by the mutants."""
     assert play(sorted({seed for it in MUTANTS for seed in it.scenario.first})).violations == []

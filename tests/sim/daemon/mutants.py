@@ -13,7 +13,7 @@ from peernode.runtime.node_disk import NodeDisk
 from peernode.store.committer import StoreFailed
 
 from ..commit import mutants as commit_mutants
-from ..mutation import Scenario, bugs_of, caught_by, wrap
+from ..mutation import Scenario, Seeded, bugs_of, caught_by, wrap
 from .runs import SHORT_RUN, play
 
 
@@ -59,7 +59,9 @@ def ignores_failed_sync(patch):
     wrap(patch, NodeDisk, "on_commit_outcome", on_commit_outcome)
 
 
-@caught_by(history(1), r"\w+: \d+ operations can be put in an order")
+@caught_by(
+    Seeded(lambda seed: history(seed)(), range(20), first=(5,)), r"\w+: \d+ operations can be put in an order"
+)
 def reads_one_voter(patch):
     """The response of one voter is enough for a quorum read."""
     commit_mutants.reads_one_voter(patch)

@@ -3,10 +3,10 @@
 import pytest
 
 from peernode.protocol.replica.stand_ins import StandIns
-from peernode.protocol.replica.uncovered_writes import UNCOVERED_WRITE_RECORD, UncoveredWrites
+from peernode.protocol.replica.uncovered_writes import UNCOVERED_WRITE_RECORD
 
 from ..cluster.checks import require
-from ..cluster.scripted import KEY, KEYSPACE
+from ..cluster.scripted import KEY, KEYSPACE, forget_uncovered_writes
 from ..cluster.test_permanent_gaps import HOP_S, started, strand
 from ..mutation import Seeded, caught_by, mutants_of, noop, scripts_of
 from .simulation import InterruptedSwarm
@@ -42,7 +42,7 @@ def writer_returns_after_a_purge():
 @caught_by(writer_returns_after_a_purge, "R2")
 def forgets_uncovered_writes(patch):
     """A write counts as seen only if the version vector covers it."""
-    patch.setattr(UncoveredWrites, "includes", noop)
+    forget_uncovered_writes(patch)
 
 
 @caught_by(RANDOM_RUNS, "R5|R6")
@@ -60,6 +60,7 @@ def test_schedule_passes(script):
     script()
 
 
+@pytest.mark.rotating
 @pytest.mark.parametrize("mutant", MUTANTS, ids=str)
 def test_mutant_is_caught(mutant):
     """Each mutant violates the invariant that is meant to catch it."""

@@ -213,6 +213,7 @@ def test_random_faults(seed):
     NatSwarm(seed).run()
 
 
+@pytest.mark.rotating
 def test_one_hub_serves_thirty_sites():
     """Thirty sites form a cluster, commit, and agree on a death, with few relayed links."""
     swarm = formed(" ".join(["H", *(f"s{it}" for it in range(30))]))

@@ -8,10 +8,12 @@ from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from ..checks import require
 from ..scripted import (
     CALM_S,
+    KEY,
     ScriptedCluster,
+    overlook_absent_peers,
 )
-from ..tombstone_runs import ignore
-from .tombstones import expect
+from ..tombstone_runs import GC_AGE_S, ignore
+from .tombstones import ABSENT, PRESENT, expect
 
 
 def rolled_back_while_the_only_holder_is_down(*, in_memory: bool = False, restarts: bool = False) -> None:
@@ -48,3 +50,47 @@ def rolled_back_while_the_only_holder_is_down(*, in_memory: bool = False, restar
     cluster.advance(CALM_S)
     expect(cluster.visible_values(), {b"v"})
     cluster.check_outcome()
+
+
+def cluster_with_reused_seq() -> ScriptedCluster:
+    """Return a cluster in which a node reused the sequence number of a delete for another write.
+
+    The node's whole disk is rolled back to before the delete, and the only reachable peer has missed the delete
+    too.
+    """
+    cluster = ScriptedCluster()
+    a, c, d = cluster.nodes
+    cluster.put(c)
+    cluster.advance(1)
+    backup = c.disk.copy()
+    cluster.isolate(d)
+    cluster.delete_and_purge(c, KEY)
+    cluster.isolate(c)
+    cluster.crash(c)
+    c.disk = backup
+    cluster.checks.restored(c)
+    cluster.watchers.on_disk_rollback(c)
+    cluster.link(c, d)
+    cluster.boot(c)
+    overlook_absent_peers(c)
+    cluster.until(lambda: c.node.components.write_gate.is_confirmed, 30, "no peer confirms c")
+    cluster.isolate(d)
+    cluster.put(c, b"new")
+    cluster.advance(CALM_S)
+    assert cluster.stats["numbers used twice"]
+    cluster.link(a, c)
+    cluster.until(lambda: c.node.components.sync_receiver.replica_peer_count, 30, "no link")
+    cluster.advance(CALM_S)
+    cluster.heal()
+    cluster.advance(10 * GC_AGE_S)
+    return cluster
+
+
+def write_with_reused_seq() -> None:
+    """After a disk rollback, a new write reuses the sequence number of a purged delete. The write must survive."""
+    expect(cluster_with_reused_seq().visible_values(b"new"), PRESENT)
+
+
+def delete_with_reused_seq() -> None:
+    """After a disk rollback, a write reuses the sequence number of a purged delete. The key must stay deleted."""
+    expect(cluster_with_reused_seq().visible_values(), ABSENT)

@@ -26,7 +26,7 @@ from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.snapshot_scan import SnapshotScan
 
 from ...mutation import caught_by, despite, during, noop, wrap
-from ..scripted import KEY, KEYSPACE
+from ..scripted import KEY, KEYSPACE, forget_uncovered_writes
 from ..stand_ins import overriding
 from . import rollbacks, tombstones
 from .write_order_mutants import omits_sources
@@ -38,13 +38,13 @@ def sends_no_manifest(patch):
     patch.setattr(SyncSender, "_is_behind_horizon", noop)
 
 
-@caught_by(tombstones.write_with_reused_seq, "outcome")
+@caught_by(rollbacks.write_with_reused_seq, "outcome")
 def reused_seqs_are_not_rewritten(patch):
     """Writes under reused sequence numbers keep those numbers, so a manifest removes them."""
     patch.setattr(SeqReuseRepair, "rewrite", noop)
 
 
-@caught_by(tombstones.delete_with_reused_seq, "outcome")
+@caught_by(rollbacks.delete_with_reused_seq, "outcome")
 def pull_hides_reused_seqs(patch):
     """A node that has reused sequence numbers pulls as if it had the original writes."""
     patch.setattr(SeqReuseRepair, "heads_for", lambda *it: it[-1])
@@ -235,7 +235,7 @@ def orphan_rewrite_keeps_timestamp(patch):
     wrap(patch, Replica, "rewrite", with_its_timestamp)
 
 
-@caught_by(tombstones.orphan_sent_to_paused_node, "outcome")
+@caught_by(despite(forget_uncovered_writes, tombstones.orphan_sent_to_paused_node), "outcome")
 def accepts_stale_chunk(patch):
     """A chunk is accepted however long ago it was requested."""
 

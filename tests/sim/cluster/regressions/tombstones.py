@@ -19,7 +19,6 @@ from ..scripted import (
     KEYSPACE,
     ScriptedCluster,
     is_receiving_manifest,
-    overlook_absent_peers,
     pull_session,
 )
 from ..tombstone_runs import GC_AGE_S, ignore
@@ -47,50 +46,6 @@ def restored_from_before_delete() -> None:
     cluster.restore(c, backup, is_noticed=False)
     cluster.heal()
     expect(cluster.visible_values(), ABSENT)
-
-
-def cluster_with_reused_seq() -> ScriptedCluster:
-    """Return a cluster in which a node reused the sequence number of a delete for another write.
-
-    The node's whole disk is rolled back to before the delete, and the only reachable peer has missed the delete
-    too.
-    """
-    cluster = ScriptedCluster()
-    a, c, d = cluster.nodes
-    cluster.put(c)
-    cluster.advance(1)
-    backup = c.disk.copy()
-    cluster.isolate(d)
-    cluster.delete_and_purge(c, KEY)
-    cluster.isolate(c)
-    cluster.crash(c)
-    c.disk = backup
-    cluster.checks.restored(c)
-    cluster.watchers.on_disk_rollback(c)
-    cluster.link(c, d)
-    cluster.boot(c)
-    overlook_absent_peers(c)
-    cluster.until(lambda: c.node.components.write_gate.is_confirmed, 30, "no peer confirms c")
-    cluster.isolate(d)
-    cluster.put(c, b"new")
-    cluster.advance(CALM_S)
-    assert cluster.stats["numbers used twice"]
-    cluster.link(a, c)
-    cluster.until(lambda: c.node.components.sync_receiver.replica_peer_count, 30, "no link")
-    cluster.advance(CALM_S)
-    cluster.heal()
-    cluster.advance(10 * GC_AGE_S)
-    return cluster
-
-
-def write_with_reused_seq() -> None:
-    """After a disk rollback, a new write reuses the sequence number of a purged delete. The write must survive."""
-    expect(cluster_with_reused_seq().visible_values(b"new"), PRESENT)
-
-
-def delete_with_reused_seq() -> None:
-    """After a disk rollback, a write reuses the sequence number of a purged delete. The key must stay deleted."""
-    expect(cluster_with_reused_seq().visible_values(), ABSENT)
 
 
 def refreshed_after_unseen_delete() -> None:

@@ -16,6 +16,7 @@ from peernode.protocol.replica.replica import Replica
 from peernode.protocol.replica.write_provenance import refresh_source
 
 from ...mutation import caught_by, despite, during, noop, wrap
+from ..scripted import forget_uncovered_writes
 from . import write_order
 from .counter_mutants import counter_admits_deleted_value
 
@@ -85,7 +86,7 @@ def orphan_rewrite_omits_original(patch):
     patch.setattr(orphan_entry_rewrite, "orphan_source", lambda _, *dot: write_provenance.pack_source(*dot))
 
 
-@caught_by(write_order.deleted_after_its_adoption, "outcome")
+@caught_by(despite(forget_uncovered_writes, write_order.deleted_after_its_adoption), "outcome")
 def orphan_rewrite_omits_itself(patch):
     """The rewrite of an orphaned entry names only the original write as its source."""
     patch.setattr(orphan_entry_rewrite, "orphan_source", lambda entry, *_: write_provenance.source_of(entry))
