@@ -26,6 +26,7 @@ from ..types import CommitNumber, Instant
 from .counters.layout import counter_of, generation_of
 from .feed_items import FeedReader, LiveRuns, StoreChange
 from .idle_watchers import IdleWatchers
+from .unmarked_deadlines import UnmarkedDeadlines
 from .user_key_mapping import RowOwners, user_entry_of
 
 CHANGE_OVERHEAD_BYTES = 256
@@ -95,6 +96,7 @@ class ChangeFeed(Component):
         self._changes: deque[StoreChange] = deque()
         self._pool = replica.memory.pool(ChangePool, self._clear)
         self._swept_ms = 0
+        self._unmarked = UnmarkedDeadlines(renderer.committed_reader)
         self.has_started = False
         """Whether the first tick has run, which establishes which entries had expired before this node started."""
 
@@ -120,6 +122,7 @@ class ChangeFeed(Component):
         for counter in shrunk:
             self.replica.force_watch_resync(turn, counter.keyspace)
         if self.watchers:
+            self._unmarked.on_committed(self.replica.committed_entries, self._swept_ms)
             _, heads = self.replica.to_announce
             owners = RowOwners(
                 self.renderer.committed_reader, self.replica.digests.swept_ms, self.replica.displaced_entries
@@ -139,7 +142,8 @@ class ChangeFeed(Component):
             # If the clock was corrected backwards, some expired entries become live again.
             span = sorted((before_ms, self._swept_ms))
             owners = RowOwners(self.renderer.committed_reader, self._swept_ms)
-            if expired := owners.user_changes(list(self.store.expiring(*span))):
+            expired = owners.user_changes(list(self.store.expiring(*span)))
+            if expired := expired + self._unmarked.take_passed(self._swept_ms):
                 self._append(turn, StoreChange(expired, {}, self._swept_ms))
 
     def end_turn(self, turn: Turn) -> None:

@@ -8,9 +8,11 @@ import msgspec
 import pytest
 
 from peernode.protocol.kv.change_feed import ChangeFeed
+from peernode.protocol.kv.unmarked_deadlines import UnmarkedDeadlines
 from peernode.protocol.kv.watcher import Watcher
 
-from ..mutation import after_init, caught_by, mutants_of, wrap
+from ..mutation import Seeded, after_init, caught_by, mutants_of, noop, wrap
+from .collection_runs import CollectionSwarm
 from .hosts import Plan, plan_of
 from .mutation import random_faults
 from .simulation import Swarm
@@ -34,6 +36,12 @@ def restore_plan(_: int) -> Plan:
 def ephemeral_plan(seed: int) -> Plan:
     """Return a plan in which half of the puts write ephemeral keys, which exist only while their node runs."""
     return replace(plan_of(seed), tied=0.5)
+
+
+@caught_by(Seeded(lambda seed: CollectionSwarm(seed).run(), range(400), first=(16,)), "W1")
+def expiry_is_found_only_through_headers(patch):
+    """A collection's expiry is not reported if a header without that deadline arrives just before it."""
+    patch.setattr(UnmarkedDeadlines, "on_committed", noop)
 
 
 @caught_by(random_faults(), "W1")
