@@ -554,6 +554,10 @@ class SyncReceiver(Component):
         self.pulls.on_finished(turn, session)
         if session.has_skipped:
             self._schedule_retry(turn, self._config.sync_deferred_s)
+        if session.lost_keys:
+            # The cut ends before a corrupt row. Nothing announces the rest again when that row is overwritten.
+            for origin, head in list(self.peer_heads.get(session.node, {}).items()):
+                self._note_head(turn, session.link, origin, head)
         if session.has_deferred:
             turn.log("sync.held_back", peer=node_text(session.node)[:8])
             self.missing_heads.postpone(turn.now.mono_s + self._config.sync_deferred_s)
