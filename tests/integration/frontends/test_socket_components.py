@@ -194,9 +194,9 @@ def idle_api() -> Api:
         node=rig.node.queries,
         root_store=SimpleNamespace(queries=rig.node.queries.root_store, dispatch=None),
         environment=SimpleNamespace(now=lambda: rig.now),
-        faults=None,
         batch=nullcontext(),
         disk=SimpleNamespace(on_durable=[]),
+        links=SimpleNamespace(faults=None),
         on_effects=[],
     )
     return DaemonState(runtime, "", "", ("", 0)).root_view()
