@@ -24,6 +24,7 @@ def older(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 
 @pytest.mark.rotating
+@pytest.mark.timeout(600)
 def test_nodes_are_upgraded_one_by_one_under_load(
     cluster: Cluster, older: str, monkeypatch: pytest.MonkeyPatch, request: Any
 ) -> None:
