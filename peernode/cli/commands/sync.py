@@ -130,9 +130,7 @@ def skip(context: Context) -> None:
     if context.output.is_json:
         context.output.document({})
     else:
-        context.output.notice(
-            "this node is no longer waiting for its first sync (the initial copy of the cluster's data)"
-        )
+        context.output.notice("this node no longer waits for its first sync, or for the rest of a broken one")
 
 
 def peer_rows(peers: list[SyncPeer], no_lag_text: str, *, is_confirmed: bool) -> list[tuple[object, ...]]:
