@@ -3,20 +3,28 @@
 A replica from a copy of a data directory normally serves the keys that it has. If the shard has moved on, the copy
 is none of its replicas, and would hide that all of them are unreachable. It is then *withheld*: it serves no client,
 and is published as filling. It keeps its rows and syncs as any copy does, so that a wholly restored cluster recovers.
+
+Forgetting the members that took its place does not make the copy complete. They are told from the members that were
+lost before the copy was made, because a replica stores which forgotten holders it has *outlived*.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 
-from ...core.rows import ReplicaRow, ShardRows
+import msgspec
+
+from ...core.rows import MetaRow, ReplicaRow, ShardRows
 from ...core.turn import Turn
 from ...keyspaces.placement import ShardId
 from ...keyspaces.shard_directory import Holding
 from ...recovery.first_sync import ROLLED_BACK_ROW, FirstSyncCause
+from ...types import NodeId
 from .local_replicas import LocalReplicas
 from .messages import ReplicaState
 from .replica import ShardHost, ShardReplica
+
+OUTLIVED_META_KEY = "outlived"
 
 
 class OldCopies:
@@ -52,21 +60,42 @@ class OldCopies:
     def update(self) -> None:
         """Withhold and release the replicas according to the shard map."""
         replicas, awaits_directory = self._local.replicas, self.awaits_directory()
-        self.given_away = {
-            shard
-            for shard, it in replicas.items()
-            if it.is_copy and (shard in self.given_away or self._has_moved_on(it))
-        }
+        self.given_away = {shard for shard, it in replicas.items() if self._is_given_away(it)}
         for shard, replica in replicas.items():
             is_withheld = shard in self.given_away or (replica.is_copy and awaits_directory)
             self._local.has_changed |= is_withheld != replica.is_withheld
             replica.is_withheld = is_withheld
 
+    def store_outlived(self, turn: Turn) -> None:
+        """Record the forgotten holders of each shard whose replica is complete all the same."""
+        if self.awaits_directory():
+            return
+        for replica in self._local.replicas.values():
+            if not replica.components.first_sync.is_pending and self._newly_forgotten(replica):
+                outlived = msgspec.msgpack.encode(self._map.forgotten_holders(replica.shard))
+                turn.stage(ShardRows(replica.row.number, (MetaRow(OUTLIVED_META_KEY, outlived),)))
+
+    def lost_successors(self, replica: ShardReplica) -> set[NodeId]:
+        """Return the forgotten members that held the shard in place of a copy, which has yet to compare with them."""
+        return self._newly_forgotten(replica) if self._is_given_away(replica) else set()
+
+    def _is_given_away(self, replica: ShardReplica) -> bool:
+        return replica.is_copy and (replica.shard in self.given_away or self._has_moved_on(replica))
+
+    def _newly_forgotten(self, replica: ShardReplica) -> set[NodeId]:
+        forgotten = {*self._map.forgotten_holders(replica.shard)}
+        stored = replica.components.store.get_meta(OUTLIVED_META_KEY) if forgotten else None
+        return forgotten - msgspec.msgpack.decode(stored, type=set[NodeId]) if stored else forgotten
+
     def _has_moved_on(self, replica: ShardReplica) -> bool:
-        """Return whether other members, reachable or not, hold the shard in place of this node.
+        """Return whether other members, reachable, absent or forgotten, hold the shard in place of this node.
 
         The assignment alone cannot tell, because the planner gives the shard back if they stay away.
         """
         me, holders = self._map.me, self._map.holders(replica.shard)
-        others = sum(node != me and state >= Holding.READY for node, state in holders.items())
-        return others >= (replica.placement.replicas if me in self._map.assigned(replica.shard) else 1)
+        others = {node for node, state in holders.items() if state >= Holding.READY} | self._newly_forgotten(
+            replica
+        )
+        return len(others - {me}) >= (
+            replica.placement.replicas if me in self._map.assigned(replica.shard) else 1
+        )

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from ...keyspaces.placement import ShardId
@@ -43,6 +45,8 @@ class ShardPeers(ClusterView):
         self._map, self._shard, self.first_run = shard_map, shard, first_run
         self._root = root
         self.connected: dict[NodeId, ShardPeer] = {}
+        self.lost_successors: Callable[[], set[NodeId]] = set
+        """Returns the forgotten members that an old copy was given away to (see old_copies.py)."""
 
     def links(self) -> list[LinkId]:
         return [peer.link.id for peer in self.connected.values()]
@@ -65,7 +69,7 @@ class ShardPeers(ClusterView):
         listed = filter(
             self._map.record_of, {*self._map.assigned(self._shard), *self._map.holders(self._shard)}
         )
-        return {*listed} - {
+        return {*listed, *self.lost_successors()} - {
             self._me,
             *(node for node, peer in self.connected.items() if not peer.is_complete),
         }

@@ -171,6 +171,8 @@ class ShardSupervisor(Component):
             if now_s >= self._retry_at_s:
                 self._change_table(turn)
         self._old_copies.update()
+        if now_s >= self._retry_at_s:
+            self._old_copies.store_outlived(turn)
         for replica in self._local.replicas.values():
             if is_map_new or self._has_new_link:
                 replica.greet(self._local.turn_of(turn, replica))
@@ -209,6 +211,7 @@ class ShardSupervisor(Component):
                 last_lineage = self._last_lineages.get(shard, 0)
                 replica = ShardReplica(self._host, definition, self._rows[shard], last_lineage, turn.now)
                 replica.components.purger.sharers = partial(self._purgers_of, shard[0])
+                replica.peers.lost_successors = partial(self._old_copies.lost_successors, replica)
                 self._local.add(turn, replica)
                 self._root.replica.progress.report()
 

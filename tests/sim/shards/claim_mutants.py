@@ -65,6 +65,19 @@ def given_away_copy_serves(patch):
     patch.setattr(OldCopies, "_has_moved_on", lambda self, replica: False)
 
 
+@caught_by(scenarios.holder_is_forgotten, "absence")
+@caught_by(scenarios.holder_was_forgotten, "absence")
+def forgetting_completes_a_copy(patch):
+    """A copy need not compare with a member that is forgotten."""
+    patch.setattr(OldCopies, "_newly_forgotten", lambda self, replica: set())
+
+
+@caught_by(scenarios.copy_outlives_a_holder, "placement")
+def any_forgotten_holder_is_a_successor(patch):
+    """A member that was lost before a copy was made counts as having taken its place."""
+    patch.setattr(OldCopies, "store_outlived", lambda self, turn: None)
+
+
 @caught_by(scenarios.rollback_of_moved_shard, "absence")
 def rollback_spares_replicas(patch):
     """The proof of a rollback concerns only the root store."""

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from peernode.protocol.lifecycle.removal import ForgetMember
 from peernode.protocol.membership.tags import ChangeTags
 from peernode.protocol.replica.messages import Batch, Chunk
+from peernode.protocol.sharding.placement.planner import Rebalance
 from peernode.protocol.types import FullKey
 
 from ..cluster.checks import require
@@ -185,7 +187,9 @@ def restored_cluster() -> None:
     cluster.settle_claims()
 
 
-def given_away(names: str, replicas: int, *, is_recognizable: bool) -> tuple[ClaimCluster, list[FullKey]]:
+def given_away(
+    names: str, replicas: int, *, is_recognizable: bool, is_forgotten: bool = False
+) -> tuple[ClaimCluster, list[FullKey]]:
     """Move a shard, write to it, stop its new holders, and start its first holders from copies made before."""
     cluster, *machines = started(names, replicas)
     old, new = machines[:replicas], machines[replicas:-1]
@@ -195,11 +199,26 @@ def given_away(names: str, replicas: int, *, is_recognizable: bool) -> tuple[Cla
     keys = write(cluster, new[0], 0)
     for machine in new:
         cluster.crash(machine)
+    if is_forgotten:
+        forget(cluster, *new)
     for machine, backup in backups.items():
         cluster.restore(machine, backup, is_recognizable=is_recognizable)
     for machine in old:
         cluster.boot(machine)
     return cluster, keys
+
+
+def forget(cluster: ClaimCluster, *machines: Machine) -> None:
+    """Let the last machine forget stopped ones, as soon as it accepts that."""
+    asker = cluster.machines[-1]
+    for machine in machines:
+        for _ in range(60):
+            cluster.handle(asker, ForgetMember(ignore, machine.name))
+            cluster.advance(1)
+            if asker.node.queries.shards.map.record_of(machine.id) is None:
+                break
+        else:
+            raise AssertionError(f"{machine} is not forgotten")
 
 
 def require_unavailable(cluster: ClaimCluster, keys: list[FullKey]) -> None:
@@ -228,6 +247,40 @@ def old_copy_of_moved_shard(names: str = "abx", replicas: int = 1, *, is_recogni
     require_unavailable(cluster, keys)
     cluster.settle_claims()
     assert all({*keys} <= it.entries.keys() for it in cluster.truth.copies(0).values())
+
+
+def holder_is_forgotten(*, is_early: bool = False) -> tuple[ClaimCluster, list[FullKey]]:
+    """The holder of a moved shard is forgotten while an old copy runs, or before it starts. The copy restarts."""
+    cluster, keys = given_away("abx", 1, is_recognizable=True, is_forgotten=is_early)
+    old, holder, _ = cluster.machines
+    if not is_early:
+        cluster.advance(4)
+        forget(cluster, holder)
+    require_unavailable(cluster, keys)
+    cluster.crash(old)
+    cluster.boot(old)
+    require_unavailable(cluster, keys)
+    return cluster, keys
+
+
+def holder_was_forgotten() -> None:
+    holder_is_forgotten(is_early=True)
+
+
+def copy_outlives_a_holder() -> None:
+    """A shard is restarted by force after its holder is lost. Its new holder later starts from a recent copy."""
+    cluster, a, b, x = started("abx", 1)
+    cluster.crash(a)
+    forget(cluster, a)
+    cluster.truth.settled[0].clear()  # the operator declares them lost
+    cluster.handle(x, Rebalance(ignore, cluster.definition, force=True))
+    cluster.until(lambda: cluster.primary(x))
+    cluster.advance(4)
+    holder = cluster.primary(x)
+    cluster.restore(holder, holder.disk)
+    cluster.boot(holder)
+    cluster.advance(8)
+    require(cluster.primary(b) is holder, "placement: a recent copy is withheld")
 
 
 def rollback_of_moved_shard() -> None:

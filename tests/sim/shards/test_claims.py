@@ -9,7 +9,14 @@ from peernode.protocol.replica.replica import HLC_META_KEY
 from peernode.protocol.sharding.placement.planner import Rebalance
 
 from .claim_runs import ClaimRun
-from .claim_scenarios import given_away, old_copy_of_moved_shard, require_unavailable, started, write
+from .claim_scenarios import (
+    given_away,
+    holder_is_forgotten,
+    old_copy_of_moved_shard,
+    require_unavailable,
+    started,
+    write,
+)
 from .claims import NEWS_S
 from .simulation import ignore
 from .truth import ROOT
@@ -99,6 +106,18 @@ def test_a_forced_rebalance_releases_an_old_copy():
     cluster.until(lambda: cluster.primary(x) is a and cluster.ready(a))
     cluster.settle_claims()
     assert all({*keys} <= it.entries.keys() for it in cluster.truth.copies(0).values())
+
+
+def test_a_forced_rebalance_releases_a_copy_whose_successor_is_forgotten():
+    """The shard has the keys of the copy from then on."""
+    cluster, keys = holder_is_forgotten()
+    a, _, x = cluster.machines
+    kept = {*cluster.truth.disk_of(a, 0).entries}
+    cluster.truth.settled[0] -= {*keys}  # the operator declares them lost
+    cluster.handle(x, Rebalance(ignore, cluster.definition, force=True))
+    cluster.until(lambda: cluster.primary(x))
+    cluster.advance(10)
+    assert kept <= cluster.truth.disk_of(cluster.primary(x), 0).entries.keys()
 
 
 def test_an_old_copy_serves_no_peer_before_it_has_the_shard_directory():
