@@ -40,6 +40,7 @@ WARNINGS = frozenset(
         "node.isolated",
         "store.altered",
         "sync.damaged_rows",
+        "sync.manifest_unsound",
     )
 )
 """The events that are logged as warnings, because they need an operator's attention."""

@@ -391,12 +391,19 @@ SYNC_SHARE_S = 1.0
 """How long a sync session keeps a store from starting one with another peer."""
 SYNC_SESSIONS_MAX = 32
 """Sync sessions that a store runs at once. Each may have chunks waiting for the disk, and keeps a resume point."""
+HELD_SEQS_MAX = 100_000
+"""Entries beyond its heads that a store lists in a pull, which takes about 50 ms. Any others are sent to it again."""
+HELD_BOUNDS_MAX = 16_384
+"""Twice the number of ranges in that list. Each overwritten key can split a range, and adds about 2 bytes."""
 UNCOVERED_WRITES_MAX = 100_000
 """Replaced writes from unfinished syncs whose dots a store remembers, in about 10 MB of memory."""
 HALF_SYNCS_MAX = 64
 """Peers whose unfinished sync sessions a store records separately, in one row. Further ones share a record."""
 WITHHELD_VERSIONS_MAX = 10_000
-"""Versions that a half synced store hides from clients. They are listed in one row, and checked after each commit."""
+"""Hidden versions that a half synced store lists in one row, and checks after each commit. Others are derived from
+ranges of sequence numbers, which costs each read of a key with siblings a second scan."""
+WITHHELD_REPORTED_MAX = 128
+"""Rows of such a range that are read after one commit, to tell watchers that they have appeared."""
 SYNC_STAGED_MAX = 2
 """Chunks that may wait for the disk before a node stops requesting more. Client writes queue behind them."""
 FIRST_SYNC_STAGED_MAX = 32

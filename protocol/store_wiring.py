@@ -252,6 +252,7 @@ class StoreComponents(ABC):
         self.sibling_repair = SiblingRepair(replica, store, self.readiness)
         self.withheld_versions = WithheldVersions(replica, store, self.sync_receiver.half_syncs)
         self.sync_receiver.half_syncs.withhold = self.withheld_versions.withhold
+        self.sync_receiver.half_syncs.has_rival = self.withheld_versions.has_rival
         self.ephemeral_keys = EphemeralKeys(replica, cluster)
         self.key_writer = KeyWriter(
             replica=replica,

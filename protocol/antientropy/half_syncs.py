@@ -54,6 +54,8 @@ class HalfSyncs(Component):
         self._config, self._replica, self._checkpoints = config, replica, replica.versions.checkpoints
         self.withhold: Callable[[PullSession, Entry], bool] = lambda session, row: False
         """`WithheldVersions.withhold` of this store."""
+        self.has_rival: Callable[[Entry], bool] = lambda row: False
+        """`WithheldVersions.has_rival` of this store."""
         self.may_be_supplied: Callable[[NodeId, Mapping[Origin, int]], bool] = lambda sender, heads: True
         """`Readiness.may_be_supplied` of this store."""
         self.is_away: Callable[[NodeId], bool] = lambda sender: True
@@ -155,8 +157,7 @@ class HalfSyncs(Component):
         """
         marks = dict(self.marks)
         cut = as_vector(marks.pop(sender, Mark()).cut)
-        withholds = any(it.seq <= cut.get(it.origin, 0) for it in self._replica.withheld.values())
-        if withholds and self.is_away(sender):
+        if self._replica.withheld.has_any_within(cut) and self.is_away(sender):
             marks[sender] = Mark(as_heads(cut))
         self._replace_marks(turn, marks)
 

@@ -86,7 +86,8 @@ class EntryPusher(Component):
         can_wait = not turn.is_urgent and self._precedes_commit(author, batch)
         fits = not self._disk.state.refuses_values or batch_fits(self._replica, batch.entries(author))
         ack_link = link.id if link.peer == author else self._cluster.relayed_link(author)
-        if not (fits and self._replica.merge_batch(turn, author, batch)):
+        is_mergeable = fits and not self._may_show_false_conflict(link, author, batch)
+        if not (is_mergeable and self._replica.merge_batch(turn, author, batch)):
             if link.peer == author:
                 self._sync.on_heads_announced(turn, link.id, [(author, lineage, batch.last)])
             else:
@@ -95,3 +96,10 @@ class EntryPusher(Component):
             turn.send_after_commit((ack_link,), DurableAck([(author, lineage, batch.last)]))
         elif can_wait:
             turn.is_urgent, turn.expects_commit = False, True
+
+    def _may_show_false_conflict(self, link: PeerLink, author: NodeId, batch: Batch) -> bool:
+        """Return whether a version in a batch conflicts with one whose delete this store may have missed."""
+        has_gap = batch.first > self._replica.versions.staged_head((author, batch.lineage)) + 1
+        if self._sync.has_compared(link.id) and not has_gap:
+            return False
+        return any(map(self._sync.half_syncs.has_rival, batch.entries(author)))

@@ -34,12 +34,13 @@ from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
+from ..replica.held_seqs import list_held
 from ..replica.manifest import Manifest
-from ..replica.messages import Chunk, DurableAck, Pull, SkippedRows, as_heads, as_vector
+from ..replica.messages import Chunk, DurableAck, ManifestPart, Pull, SkippedRows, as_heads, as_vector
 from ..replica.replica import Replica
 from ..replica.store import Origin, Store
 from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
-from ..versions import COMPLETENESS_SINCE, PREFETCH_SINCE, SNAPSHOTS_SINCE
+from ..versions import COMPLETENESS_SINCE, HELD_SEQS_SINCE, PREFETCH_SINCE, SNAPSHOTS_SINCE
 from ..wire.fields import Head
 from .chunk_timeouts import ChunkTimeouts
 from .half_syncs import HalfSyncs
@@ -316,6 +317,10 @@ class SyncReceiver(Component):
         """Return whether a running session receives rows on `link`, and will count as a full sync."""
         session = self._running.get(link)
         return session is not None and session.next_index > 0 and self._counts_as_full_sync(session)
+
+    def has_compared(self, link: LinkId) -> bool:
+        """Return whether a session from a complete store has finished on `link`."""
+        return link in self._compared_links
 
     def is_linked(self, node: NodeId) -> bool:
         return node in self._links.values()
@@ -653,8 +658,20 @@ class SyncReceiver(Component):
         if self._disk.state.refuses_values and not (refetch_above or self._first_sync.is_pending):
             session.is_disk_full = established.version >= COMPLETENESS_SINCE
         pull = session.first_request(self._versions.max_seqs_of(node), self._resume.get(node))
+        if established.version >= HELD_SEQS_SINCE and not refetch_above:
+            pull = replace(pull, held=self._held_beyond_heads())
         if queued.is_repair:  # the bucket hashes include staged entries, so send them after the commit
             hashes = self._replica.digests.repair_hashes()
             turn.send_after_commit((queued.link,), replace(pull, bucket_hashes=hashes))
         else:
             turn.send((queued.link,), pull)
+
+    def _held_beyond_heads(self) -> tuple[ManifestPart, ...]:
+        """Return `Pull.held`. A corrupt row needs its entry again, and so may a number that this node has reused."""
+        if self._store.corrupt_keys or self._config.is_witness:
+            return ()
+        versions, me = self._versions, self._replica.origin[0]
+        heads = {it: versions.staged_head(it) for it in versions.origins_ahead if it[0] != me}
+        return list_held(
+            self._store, {it: head for it, head in heads.items() if versions.max_seq_of(it) > head}
+        )

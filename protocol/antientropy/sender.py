@@ -34,7 +34,8 @@ from ..core.turn import Turn
 from ..errors import CloseReason
 from ..limits import LOST_KEYS_MAX, MANIFEST_CHUNK_MAX, SYNC_ROWS_MAX
 from ..recovery.first_sync import FirstSync
-from ..replica.manifest import ManifestBuilder
+from ..replica.held_seqs import HeldSeqs
+from ..replica.manifest import ManifestBuilder, ManifestCheck
 from ..replica.messages import (
     Chunk,
     ChunkRequest,
@@ -51,7 +52,7 @@ from ..replica.replica import Replica
 from ..replica.snapshot_scan import BucketScan, SnapshotScan
 from ..replica.store import CorruptRow, Origin, Store
 from ..replica.vector_checkpoints import Vector, is_checkpoint
-from ..types import FullKey, LinkId, NodeId, Payload
+from ..types import FullKey, LinkId, NodeId, Payload, node_text
 from ..versions import COMPLETENESS_SINCE, FLOORS_SINCE, MANIFESTS_SINCE
 from ..wire.fields import Head
 from .full_disk import FullDiskFilter
@@ -208,12 +209,17 @@ class SyncSender(Component):
         return not (is_older and is_filling) or self._is_source(link)
 
     def _withholds(self, link: LinkId) -> bool:
-        """Return whether a request must wait, because its manifest would pass off vanished rows as deleted."""
-        if not self._replica.lost_keys.vanished_rows.has_any:
+        """Return whether a request must wait, because its manifest could pass off vanished rows as deleted."""
+        digests = self._replica.digests
+        if digests.can_check_manifest and not self._replica.lost_keys.vanished_rows.has_any:
             return False
         if (pull := self._requests[link]) is not None:
-            return self._needs_manifest(link, pull)
-        return link in self._sessions and self._sessions[link].scan.manifest is not None
+            has_manifest = self._needs_manifest(link, pull)
+        else:
+            has_manifest = link in self._sessions and self._sessions[link].scan.manifest is not None
+        if has_manifest:
+            digests.hurry_scrub()
+        return has_manifest
 
     def _needs_manifest(self, link: LinkId, pull: Pull) -> bool:
         return (
@@ -248,6 +254,7 @@ class SyncSender(Component):
         if pull.refetch_above:
             receiver_heads = {}
         scan = self._replica.start_scan(link, receiver_heads, pull.refetch_above)
+        scan.held = HeldSeqs(pull.held)
         self._last_intact_seqs = {it for it in self._last_intact_seqs if self._is_next_row_corrupt(*it)}
         limits = self._cut_limits(scan)
         if self._config.is_witness and self._is_behind_horizon(pull) and not self._is_forced_voter(link):
@@ -431,7 +438,13 @@ class SyncSender(Component):
         self, turn: Turn, link: LinkId, session: SendSession, builder: ManifestBuilder
     ) -> None:
         seqs_max = MANIFEST_CHUNK_MAX * self._config.sync_rows_max // SYNC_ROWS_MAX
+        check = builder.check or builder.start_check(self._new_check())
         parts = builder.next_parts(self._store, min(seqs_max, MANIFEST_CHUNK_MAX))
+        if not (parts or self._is_sound(check)):
+            turn.log("sync.manifest_unsound", peer=node_text(self._links[link].peer)[:8])
+            self._replica.digests.suspect_loss()
+            self.stop(link)
+            return
         trailer = None if parts else self._manifest_trailer(session)
         self.manifests_sent += not parts
         lineage = self._replica.versions.lineage
@@ -447,6 +460,18 @@ class SyncSender(Component):
             manifest_trailer=trailer,
         )
         self._send(turn, link, session, chunk)
+
+    def _new_check(self) -> ManifestCheck:
+        replica = self._replica
+        max_seqs = {it: replica.versions.max_seq_of(it) for it in replica.versions.staged_coverage}
+        check = ManifestCheck(replica.digests.staged.seq_sum, max_seqs, replica.staged_entries())
+        check.ignore(self._entries_in_flux(), was_stored=False)
+        check.ignore((it for pending in replica.in_flight for it in pending.dropped), was_stored=False)
+        return check
+
+    def _is_sound(self, check: ManifestCheck) -> bool:
+        """Return whether a manifest has read every row. It also reads corrupt ones, which a scrub does not count."""
+        return check.missing_sum == 0 or (check.missing_sum < 0 and bool(self._store.corrupt_keys))
 
     def _manifest_trailer(self, session: SendSession) -> ManifestTrailer:
         replica = self._replica

@@ -7,6 +7,8 @@ Until a scrub has computed the buckets, a repair of divergence compares whole gr
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from ..clock import ClusterTime
 from ..core.component import Component
 from ..core.effects import StoreAltered
@@ -47,8 +49,8 @@ class Scrubber(Component):
         self._next_scrub_s = 0.0
         """When the next scrub is due."""
         self._has_new_damage = False
-        self.marks_vanished_rows = False
-        """Set for the root store of a full member. A shard replica has `DivergenceDetector.is_suspect` instead."""
+        self.marks_vanished_rows = True
+        """False on a witness, which compares no digests, and so could never clear the mark."""
 
     @property
     def is_at_rest(self) -> bool:
@@ -74,7 +76,7 @@ class Scrubber(Component):
         if turn.now.mono_s < self._pause_until_s and self._may_pause:
             return
         self._pause_until_s, had_row_digest = turn.now.mono_s + SCRUB_PAUSE_S, digests.has_row_digest
-        had_new_damage = self._has_new_damage
+        had_new_damage, had_seq_sum = self._has_new_damage, digests.has_seq_sum
         discrepancy = digests.scrub_step(
             self._store, self._replica.staged_entries(), self._replica.staging.dropped
         )
@@ -84,8 +86,11 @@ class Scrubber(Component):
         self._next_scrub_s = turn.now.mono_s + SCRUB_INTERVAL_S
         self._reset_digest_history()
         is_altered = bool(discrepancy.keys or discrepancy.content_digest)
-        if self.marks_vanished_rows and (is_altered or (had_row_digest and discrepancy.row_digest)):
+        has_other_rows = discrepancy.row_digest if had_row_digest else had_seq_sum and discrepancy.seq_sum
+        if self.marks_vanished_rows and (is_altered or has_other_rows):
             self._replica.lost_keys.vanished_rows.has_any |= not self._is_due_to_corrupt_rows(discrepancy)
+        if not had_seq_sum:
+            discrepancy = replace(discrepancy, seq_sum=0)
         # A row digest that a single step recomputes can wait for the next write.
         if is_altered or (discrepancy != ZERO_TOTALS if had_row_digest else digests.scrub.steps > 1):
             self._replica.stage_digests(turn)

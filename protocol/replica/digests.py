@@ -8,6 +8,8 @@ The *row digest* is the sum of the row hashes of all entries, live or not. Nodes
 antientropy/divergence.py). In a keyspace with tombstone GC, each node purges at its own pace, so the digest
 includes only the entries that are live at `as_of_ms`, a time that advances in whole minutes.
 
+The *sequence sum* adds up the sequence numbers of all entries. A manifest is checked against it (manifest.py).
+
 Each commit stores the digests and counts together with both times, so they are known immediately after a restart.
 Storing the row digest of every bucket would add pages to each commit, so only the sums of `ROW_GROUPS` *groups* of
 buckets are stored.
@@ -22,7 +24,7 @@ import struct
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Sequence
 from itertools import chain, takewhile
-from operator import add, itemgetter
+from operator import add, attrgetter, itemgetter
 from zlib import crc32
 
 import msgspec
@@ -73,6 +75,8 @@ class StoredDigests(msgspec.Struct, frozen=True, array_like=True, gc=False):
     as_of_ms: int = 0
     row_digest: bytes = b""
     group_hashes: bytes = bytes(GROUP_HASHES.size)
+    seq_sum: bytes = b""
+    """Empty if the sequence sum is unknown, as in a store that version 0.4 has written."""
 
 
 def require_recount(stored: bytes) -> bytes:
@@ -91,6 +95,7 @@ class DigestTotals(msgspec.Struct, frozen=True, gc=False):
     keys: int = 0
     row_digest: int = 0
     entries: int = 0
+    seq_sum: int = 0
 
     def __add__(self, other: DigestTotals) -> DigestTotals:
         return DigestTotals(
@@ -98,6 +103,7 @@ class DigestTotals(msgspec.Struct, frozen=True, gc=False):
             self.keys + other.keys,
             (self.row_digest + other.row_digest) % DIGEST_MODULUS,
             self.entries + other.entries,
+            (self.seq_sum + other.seq_sum) % DIGEST_MODULUS,
         )
 
     def __sub__(self, other: DigestTotals) -> DigestTotals:
@@ -106,6 +112,7 @@ class DigestTotals(msgspec.Struct, frozen=True, gc=False):
             self.keys - other.keys,
             (self.row_digest - other.row_digest) % DIGEST_MODULUS,
             self.entries - other.entries,
+            (self.seq_sum - other.seq_sum) % DIGEST_MODULUS,
         )
 
 
@@ -162,8 +169,10 @@ class StoreDigests:
         self.as_of_ms = row.as_of_ms
         content_digest = int.from_bytes(row.content_digest, "big")
         row_digest = int.from_bytes(row.row_digest, "big")
-        self.durable = DigestTotals(content_digest, row.keys, row_digest, row.entries or 0)
-        """The totals of the committed rows. See `is_counted` and `has_row_digest`."""
+        seq_sum = int.from_bytes(row.seq_sum, "big")
+        self.durable = DigestTotals(content_digest, row.keys, row_digest, row.entries or 0, seq_sum)
+        """The totals of the committed rows. See `is_counted`, `has_row_digest` and `has_seq_sum`."""
+        self.has_seq_sum = bool(row.seq_sum)
         self.is_counted = row.entries is not None
         """Whether the number of entries and the key counts are known."""
         self._is_new = not stored
@@ -191,7 +200,7 @@ class StoreDigests:
         """Read the key counts, and decide which stored values apply. Call once `gc_keyspaces` is complete."""
         self._subtotals.load_key_counts(store.get_meta(KEY_COUNTS_META_KEY))
         if self._is_new and next(iter(store.entries_after(FIRST_FULL_KEY)), None) is None:
-            self.is_counted = True
+            self.is_counted = self.has_seq_sum = True
             self._gc_fingerprint = _fingerprint(())
         self.is_counted &= self._subtotals.key_counts.total() == self.durable.keys
         if not self.is_counted or self._gc_fingerprint != _fingerprint(self._gc_keyspaces):
@@ -201,6 +210,11 @@ class StoreDigests:
     def has_row_digest(self) -> bool:
         """Whether the row digest and its groups are known. If not, the running scrub computes them."""
         return self._gc_fingerprint is not None
+
+    @property
+    def can_check_manifest(self) -> bool:
+        """Whether the sequence sum is known, and no running scrub has to explain why a manifest has missed it."""
+        return self.has_seq_sum and (self._scrub.is_complete or not self._scrub.suspects_loss)
 
     @property
     def staged(self) -> DigestTotals:
@@ -233,18 +247,20 @@ class StoreDigests:
             self._progress.report()
             self.hash_pending()
 
-    def add_sums(self, keyspace: int, count: int, bucket_sums: list[int], entries: Iterable[Entry]) -> None:
-        """Add `count` staged keys that are new, live and without expiry, given the sums of their hashes per bucket.
+    def add_sums(
+        self, keyspace: int, seqs: Sequence[int], bucket_sums: list[int], entries: Iterable[Entry]
+    ) -> None:
+        """Add staged keys that are new, live and without expiry, given the sums of their hashes per bucket.
 
         `entries` yields the same keys in key order. It is read only as far as a running scrub has scanned.
         """
         scrub = self._scrub
-        total = sum(bucket_sums)
+        total, count = sum(bucket_sums), len(seqs)
         if scrub.is_complete:
             scrub.buckets = list(map(add, scrub.buckets, bucket_sums))
         else:
             self._add_to_scrub([*takewhile(scrub.has_scanned, entries)], ())
-        change = DigestTotals(total, count, total, count)
+        change = DigestTotals(total, count, total, count, sum(seqs))
         groups = dict(enumerate(fold(bucket_sums)))
         delta = DigestDelta(change, {(keyspace, False): count}, groups)
         self._stage(delta)
@@ -313,6 +329,11 @@ class StoreDigests:
         self._scrub = ScrubPass()
         self._scrub.is_urgent = is_urgent
 
+    def suspect_loss(self) -> None:
+        """Scrub from the beginning, because the stored sequence numbers do not add up to the sequence sum."""
+        self.restart_scrub()
+        self._scrub.suspects_loss = True
+
     def hurry_scrub(self) -> None:
         """Finish the running scrub, if there is one, at full pace."""
         self._scrub.is_urgent = True
@@ -345,7 +366,7 @@ class StoreDigests:
         self._staged += discrepancy
         self.durable += discrepancy
         self._subtotals.correct(scrub)
-        self.is_counted = True
+        self.is_counted = self.has_seq_sum = True
         self._gc_fingerprint = _fingerprint(self._gc_keyspaces)
         return discrepancy
 
@@ -364,6 +385,7 @@ class StoreDigests:
                 self.as_of_ms,
                 staged.row_digest.to_bytes(16, "big"),
                 self._subtotals.group_hashes(),
+                staged.seq_sum.to_bytes(16, "big") if self.has_seq_sum else b"",
             )
         )
 
@@ -491,7 +513,8 @@ class StoreDigests:
                     buckets[bucket] += row_hash
         keys = sum(key_counts.values())
         row_digest = sum(groups.values())
-        change = DigestTotals(row_digest + content_offset, keys, row_digest, keys + dead_keys)
+        seq_sum = sum(map(_seq_of, added)) - sum(map(_seq_of, removed))
+        change = DigestTotals(row_digest + content_offset, keys, row_digest, keys + dead_keys, seq_sum)
         return DigestDelta(change, key_counts, groups, content_expiry_ms, row_expiry_ms)
 
 
@@ -579,6 +602,7 @@ class ScrubPass:
         self.is_complete = False
         self.is_urgent = False
         """Whether the pass runs at full pace even in a large store whose digests are known."""
+        self.suspects_loss = False
 
     def has_scanned(self, entry: Entry) -> bool:
         return (entry.keyspace, entry.key) <= self._cursor
@@ -645,4 +669,5 @@ def _fingerprint(keyspaces: Collection[int]) -> int:
     return crc32(_encode(sorted(keyspaces)))
 
 
+_seq_of = attrgetter("seq")
 _encode = msgspec.msgpack.Encoder().encode

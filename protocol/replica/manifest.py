@@ -4,6 +4,9 @@ If the receiver holds an entry that the sender's snapshot covers and the manifes
 by a tombstone that has been purged (see gc_horizon.py). For a key that changed since the snapshot, the manifest
 must therefore list both the old and the new entry, as the receiver may hold either. A manifest takes one or two
 bytes per entry.
+
+A row that the sender's disk has lost would pass for a deleted one. The sender therefore ends a manifest only if the
+sequence numbers that it has read add up to the sum of those that were written (`ManifestCheck`).
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable
-from itertools import accumulate, pairwise
+from itertools import accumulate, filterfalse, pairwise
 
 from ..core.rows import Entry
 from ..errors import CloseReason, ProtocolViolation
@@ -23,6 +26,8 @@ from .store import Origin, Store
 
 ORIGIN_COST_SEQS = 20
 """The overhead of one origin in a manifest, in time and space, as an equivalent count of sequence numbers."""
+SAME_SEQ_MAX = 64
+"""More entries than can share a sequence number, each of which takes a rollback of their writer."""
 
 
 class ManifestBuilder:
@@ -33,6 +38,24 @@ class ManifestBuilder:
         self._after_seq = 0
         self._extra_seqs: dict[Origin, array[int]] = {}
         self._extra_count = 0
+        self.check: ManifestCheck | None = None
+        self._late_origins: set[Origin] = set()
+        """The origins that are new since the cut. They are read only for the check, and their parts are empty."""
+
+    def start_check(self, check: ManifestCheck) -> ManifestCheck:
+        """Pass all sequence numbers to `check`, and return it. Call this before the first part is read."""
+        self.check, self._late_origins = check, check.max_seqs.keys() - self._origins
+        self._origins = sorted([*self._origins, *self._late_origins], reverse=True)
+        return check
+
+    def on_changed(self, added: Iterable[Entry] = (), removed: Iterable[Entry] = ()) -> None:
+        """Leave the entries that a commit adds or removes out of the check, unless their place has been read."""
+        if self.check is not None:
+            self.check.ignore(filter(self._is_unread, removed), was_stored=True)
+            self.check.ignore(filter(self._is_unread, added), was_stored=False)
+
+    def _is_unread(self, entry: Entry) -> bool:
+        return bool(self._origins) and (entry.origin, entry.seq) > (self._origins[-1], self._after_seq)
 
     def include(self, entry: Entry) -> bool:
         """Add an entry to the manifest that may not be on disk when the scan reaches it.
@@ -47,8 +70,13 @@ class ManifestBuilder:
         """Return the manifest parts for the next chunk, or an empty tuple if all have been returned."""
         parts: list[ManifestPart] = []
         while seqs_max > 0 and (self._origins or self._extra_seqs):
-            origin, seqs = self._next_stored(store, seqs_max) if self._origins else self._next_extra(seqs_max)
-            parts.append(ManifestPart(*origin, [later - seq for seq, later in pairwise([0, *seqs])]))
+            if self._origins:
+                origin, seqs = self._next_stored(store, seqs_max)
+                listed = [] if origin in self._late_origins else seqs
+            else:
+                origin, seqs = self._next_extra(seqs_max)
+                listed = seqs
+            parts.append(ManifestPart(*origin, [later - seq for seq, later in pairwise([0, *listed])]))
             seqs_max -= len(seqs) + ORIGIN_COST_SEQS
         return tuple(parts)
 
@@ -56,6 +84,8 @@ class ManifestBuilder:
         origin = self._origins[-1]
         seqs = store.seqs(origin, self._after_seq, limit)
         self._after_seq = seqs[-1] if len(seqs) == limit else 0
+        if self.check is not None:
+            self.check.count(origin, _with_repeats(store, origin, seqs) if self._after_seq else seqs)
         if not self._after_seq:
             self._origins.pop()
         return origin, seqs
@@ -65,6 +95,38 @@ class ManifestBuilder:
         if len(seqs) > limit:
             self._extra_seqs[origin] = seqs[limit:]
         return origin, sorted(seqs[:limit])
+
+
+class ManifestCheck:
+    """Compares the sequence numbers that a manifest reads from the disk with those that were written.
+
+    `seq_sum` is their sum, including that of the `staged` entries, and `max_seqs` has the highest of each origin.
+    Entries that change before they are read count on neither side, because a read may precede or follow the commit.
+    """
+
+    def __init__(self, seq_sum: int, max_seqs: dict[Origin, int], staged: Iterable[Entry]) -> None:
+        self.missing_sum = seq_sum - sum(it.seq for it in staged)
+        """The sum of the numbers that have not been read. It is negative if unexpected ones have been."""
+        self.max_seqs = max_seqs
+        self._ignored: dict[Origin, set[int]] = {}
+
+    def ignore(self, entries: Iterable[Entry], *, was_stored: bool) -> None:
+        for entry in entries:
+            ignored = self._ignored.setdefault(entry.origin, set())
+            if entry.seq <= self.max_seqs.get(entry.origin, 0) and entry.seq not in ignored:
+                ignored.add(entry.seq)
+                self.missing_sum -= entry.seq if was_stored else 0
+
+    def count(self, origin: Origin, seqs: list[int]) -> None:
+        expected = seqs[: bisect_right(seqs, self.max_seqs.get(origin, 0))]
+        self.missing_sum -= sum(filterfalse(self._ignored.get(origin, set()).__contains__, expected))
+
+
+def _with_repeats(store: Store, origin: Origin, seqs: list[int]) -> list[int]:
+    """Return a page of sequence numbers with all repeats of the last one, which the next page starts after."""
+    last = seqs[-1]
+    following = store.seqs(origin, last - 1, SAME_SEQ_MAX)
+    return seqs[: bisect_left(seqs, last)] + following[: bisect_right(following, last)]
 
 
 class Manifest:

@@ -48,6 +48,14 @@ class ResumeVector(Payload, frozen=True):
     heads: Heads
 
 
+class ManifestPart(Payload, frozen=True):
+    """A part of a manifest: ascending sequence numbers of one origin, delta-encoded starting from 0."""
+
+    node: Id32
+    lineage: Counter
+    deltas: Annotated[list[Counter], msgspec.Meta(max_length=MANIFEST_CHUNK_MAX)]
+
+
 class Pull(Payload, frozen=True):
     """Starts a sync session by requesting all entries that the version vector `vector` does not cover.
 
@@ -62,9 +70,10 @@ class Pull(Payload, frozen=True):
     - `accepts_snapshot`: whether the responder may offer a snapshot instead of rows (see antientropy/snapshot/).
     - `is_disk_full`: requests only the entries that a full disk can store (see antientropy/full_disk.py).
     - `has_stranded`: asks the responder to pull in return (see antientropy/permanent_gaps.py).
+    - `held`: the entries beyond `vector` that the requester has, and need not be sent (see held_seqs.py).
     """
 
-    later_fields = 5
+    later_fields = 6
     session: Counter
     vector: Heads
     known_run: Counter
@@ -76,6 +85,7 @@ class Pull(Payload, frozen=True):
     accepts_snapshot: bool = False
     is_disk_full: bool = False
     has_stranded: bool = False
+    held: Annotated[tuple[ManifestPart, ...], msgspec.Meta(max_length=ORIGINS_MAX)] = ()
 
 
 class Horizon(Payload, frozen=True):
@@ -96,14 +106,6 @@ class Floor(Payload, frozen=True):
     keyspace: Counter
     epoch: Counter
     timestamp: Timestamp
-
-
-class ManifestPart(Payload, frozen=True):
-    """A part of a manifest: ascending sequence numbers of one origin, delta-encoded starting from 0."""
-
-    node: Id32
-    lineage: Counter
-    deltas: Annotated[list[Counter], msgspec.Meta(max_length=MANIFEST_CHUNK_MAX)]
 
 
 class ManifestTrailer(Payload, frozen=True):

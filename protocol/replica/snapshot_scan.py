@@ -22,6 +22,7 @@ from ..types import FullKey
 from ..wire.fields import Head
 from .digests import FIRST_FULL_KEY, bucket_of
 from .entry import row_bytes
+from .held_seqs import HeldSeqs
 from .manifest import ManifestBuilder
 from .store import CorruptRow, Origin, Store
 
@@ -59,6 +60,8 @@ class SnapshotScan:
         """Returns False for an entry that is newer than the manifest's floor, whose absence would prove nothing."""
         self.includes_keyspace: Callable[[int], bool] = lambda keyspace: True
         """Returns whether the receiver stores a keyspace. A witness stores only a few."""
+        self.held = HeldSeqs()
+        """The entries beyond `receiver_heads` that the receiver has."""
         self.fits_receiver: Callable[[Entry], bool] | None = None
         """If the receiver's disk is full, returns whether it can store an entry all the same."""
         self.has_omitted = False
@@ -90,6 +93,7 @@ class SnapshotScan:
             self._keys_to_reread[old.keyspace, old.key] = None
             self.is_aborted = len(self._keys_to_reread) > SNAPSHOT_REPLACED_MAX
         if self.manifest is not None and not self.is_aborted:
+            self.manifest.on_changed(removed=[old])
             self.is_aborted = not (self.manifest.include(old) and self.manifest.include(new))
 
     def needs(self, entry: Entry) -> bool:
@@ -134,6 +138,7 @@ class SnapshotScan:
                     self.last_intact_seqs.setdefault(origin, last)
                 has_same_seq = entry.seq == self._after_seq
                 is_wanted = entry.hlc > self._refetch_above and self.includes_keyspace(entry.keyspace)
+                is_wanted = is_wanted and not self.held.includes(entry)
                 if not (chunk.try_add(entry, has_same_seq=has_same_seq) if is_wanted else chunk.skip()):
                     return False
                 self._after_seq = last = entry.seq

@@ -37,7 +37,7 @@ def insert_rows(turn: Turn, replica: Replica, store: Store, rows: RowBlock, sums
     size = rows.size
     replica.commits.of(turn).size += size
     replica.backlog.staged_bytes += size
-    replica.digests.add_sums(rows.keyspace, len(rows.keys), sums, rows.entries())
+    replica.digests.add_sums(rows.keyspace, rows.seqs, sums, rows.entries())
     replica.staging.blocks.append((turn.commit_number, rows))
     turn.stage(rows)
     return contested

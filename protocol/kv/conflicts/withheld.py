@@ -6,11 +6,17 @@ version is *withheld*: reads, watchers and writes treat the key as if it had not
 
 It appears when its rivals are gone, when the head of its origin reaches it, or when the store stops waiting for that
 (antientropy/half_syncs.py).
+
+Only `WITHHELD_VERSIONS_MAX` versions are listed with their rivals. Of the others, a range of sequence numbers is kept
+for each origin. Every version outside those ranges is their rival. They appear at once, and are then
+reported to the watchers a few at a time.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from contextlib import suppress
+from itertools import islice, takewhile
 
 from ...antientropy.half_syncs import HalfSyncs
 from ...antientropy.pull_session import PullSession
@@ -20,16 +26,18 @@ from ...core.stored_state import StoredState
 from ...core.turn import Turn
 from ...errors import RequestError
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE
-from ...limits import WITHHELD_VERSIONS_MAX
+from ...limits import WITHHELD_REPORTED_MAX, WITHHELD_VERSIONS_MAX
 from ...replica.entry import WithheldVersion
 from ...replica.replica import Replica
-from ...replica.store import CorruptRow, Store
+from ...replica.seq_ranges import SeqRange
+from ...replica.store import CorruptRow, Origin, Store
 from ...replica.vector_checkpoints import is_checkpoint
 from ...types import CommitNumber
 from .row_repair import newest_rows
-from .siblings import ROW_PREFIX_BYTES, KeyVersions
+from .siblings import ROW_PREFIX_BYTES, KeyVersion, KeyVersions
 
 WITHHELD_META_KEY = "withheld"
+UNLISTED_META_KEY = "withheld_ranges"
 
 
 class WithheldVersions(Component):
@@ -41,11 +49,21 @@ class WithheldVersions(Component):
         self._stored = StoredState(WITHHELD_META_KEY)
         stored = StoredState.decode(store.get_meta(WITHHELD_META_KEY), list[tuple[bytes, WithheldVersion]])
         self._withheld.update(stored)
+        self._stored_unlisted = StoredState(UNLISTED_META_KEY)
+        self._unlisted_keyspaces: set[int] = set()
+        for origin, seqs, keyspaces in StoredState.decode(
+            store.get_meta(UNLISTED_META_KEY), list[tuple[Origin, SeqRange, list[int]]]
+        ):
+            self._withheld.unlisted[origin] = seqs
+            self._unlisted_keyspaces.update(keyspaces)
+        self._unreported: deque[tuple[Origin, SeqRange]] = deque()
+        """The released ranges that watchers have yet to be told of. One that resumes later has to resync."""
+        self._withheld.find_unlisted = self._find_unlisted
         self._release()
 
     def withhold(self, session: PullSession, row: Entry) -> bool:
         """Withhold a staged version if it conflicts with one that its sender has had. Return whether it does."""
-        if row.value is None or len(self._withheld) >= WITHHELD_VERSIONS_MAX:
+        if row.value is None:
             return False
         prefix, name = row.key[:ROW_PREFIX_BYTES], row.key[ROW_PREFIX_BYTES:]
         live = KeyVersions(newest_rows(self._replica, self._store, prefix, corrupt=[])).live
@@ -59,20 +77,95 @@ class WithheldVersions(Component):
         }
         if version is None or not rivals:
             return False
-        self._withheld[row.key] = WithheldVersion(row.origin, row.seq, version.counter, rivals)
-        self._stored.is_outdated = True
+        if len(self._withheld) < WITHHELD_VERSIONS_MAX or self._withheld.get(row.key):
+            self._withheld[row.key] = WithheldVersion(row.origin, row.seq, version.counter, rivals)
+            self._stored.is_outdated = True
+        else:
+            first, last = self._withheld.unlisted.get(row.origin, (row.seq, row.seq))
+            self._withheld.unlisted[row.origin] = (min(first, row.seq), max(last, row.seq))
+            self._unlisted_keyspaces.add(version.entry.keyspace)
+            self._stored_unlisted.is_outdated = True
         return True
+
+    def has_rival(self, row: Entry) -> bool:
+        """Return whether an entry is a version that conflicts with one that its writer may have purged.
+
+        A row that the version's context names was not purged, so a conflict with its later write is real.
+        """
+        live, name = self._live_with(row), row.key[ROW_PREFIX_BYTES:]
+        version = next((it for it in live if it.name == name), None)
+        return version is not None and any(it is not version and it.name not in version.seen for it in live)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         if self._withheld:
             self._replica.displaced_entries += self._release()  # the change feed reports their keys
+        if self._withheld.unlisted:
+            self._release_unlisted(turn)
+        if self._unreported:
+            self._report_released(turn)
 
     def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
         self._stored.on_commit_failed()
+        self._stored_unlisted.on_commit_failed()
 
     def end_turn(self, turn: Turn) -> None:
         if self._stored.is_outdated and turn.rows:
             self._stored.stage(turn, list(self._withheld.items()))
+        if self._stored_unlisted.is_outdated and turn.rows:
+            self._stage_unlisted(turn)
+
+    def _live_with(self, row: Entry) -> list[KeyVersion]:
+        """Return the live versions that a key has with this version row, or none for any other entry."""
+        if row.keyspace != SIBLINGS_KEYSPACE or row.value is None:
+            return []
+        rows = newest_rows(self._replica, self._store, row.key[:ROW_PREFIX_BYTES], corrupt=[])
+        return KeyVersions([row, *(it for it in rows if it.key != row.key)]).live
+
+    def _find_unlisted(self, key: bytes) -> WithheldVersion | None:
+        """Describe a row if it is unlisted. The caller may be reading the stored rows or the staged ones."""
+        prefix = key[:ROW_PREFIX_BYTES]
+        stored = self._store.scan(SIBLINGS_KEYSPACE, prefix, None, [])
+        rows = [*stored, *self._replica.staging.rows_with_prefix(SIBLINGS_KEYSPACE, prefix).values()]
+        if (row := next((it for it in rows if it.key == key and self._is_unlisted(it)), None)) is None:
+            return None
+        others = (
+            it for it in rows if it.key != key and not (self._is_unlisted(it) or self._withheld.get(it.key))
+        )
+        return WithheldVersion(
+            row.origin, row.seq, 0, {it.name: it.counter for it in KeyVersions(others).all}
+        )
+
+    def _is_unlisted(self, row: Entry) -> bool:
+        first, last = self._withheld.unlisted.get(row.origin, (1, 0))
+        return first <= row.seq <= last
+
+    def _release_unlisted(self, turn: Turn) -> None:
+        awaited, unlisted = self._half_syncs.awaited_heads(), self._withheld.unlisted
+        for origin, (first, last) in list(unlisted.items()):
+            head = self._checkpoints.head_of(origin)
+            if max(head + 1, first) > min(last, awaited.get(origin, 0)):
+                self._unreported.append((origin, unlisted.pop(origin)))
+                self._stored_unlisted.is_outdated = True
+                for keyspace in sorted(self._unlisted_keyspaces):
+                    self._replica.force_watch_resync(turn, keyspace)
+        if not unlisted:
+            self._unlisted_keyspaces.clear()
+
+    def _report_released(self, turn: Turn) -> None:
+        """Pass some released rows to the change feed. It runs only after a commit, so cause another."""
+        origin, (first, last) = self._unreported.popleft()
+        stored = takewhile(lambda it: it.seq <= last, self._store.by_origin(origin, first - 1, []))
+        rows = list(islice(stored, WITHHELD_REPORTED_MAX))
+        self._replica.displaced_entries += (it for it in rows if len(self._live_with(it)) > 1)
+        if len(rows) == WITHHELD_REPORTED_MAX:
+            self._unreported.appendleft((origin, (rows[-1].seq + 1, last)))
+        if self._unreported:
+            self._stage_unlisted(turn)
+            turn.flush_now()
+
+    def _stage_unlisted(self, turn: Turn) -> None:
+        keyspaces = sorted(self._unlisted_keyspaces)
+        self._stored_unlisted.stage(turn, [(*it, keyspaces) for it in self._withheld.unlisted.items()])
 
     def _has_had(self, session: PullSession, entry: Entry) -> bool:
         """Return whether the sender's cut covers an entry, or may do so by a checkpoint that has not arrived."""

@@ -40,6 +40,8 @@ def _wrong_values(disk: Disk) -> list[str]:
         "entries": stored.durable.entries == sum(not is_internal(it) for it in entries),
         "key counts": stored.key_counts == Counter((it.keyspace, it.has_expiry) for it in keys),
     }
+    if stored.has_seq_sum:
+        matches["sequence sum"] = stored.durable.seq_sum == sum(it.seq for it in entries)
     if stored.has_row_digest:
         groups = [0] * ROW_GROUPS
         for entry in entries:

@@ -11,10 +11,11 @@ from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.inputs import Put, SkipFirstSync
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
+from peernode.protocol.kv.conflicts import withheld
 from peernode.protocol.kv.conflicts.withheld import WithheldVersions
 from peernode.protocol.replica.replica import Replica
 
-from ..mutation import caught_by, mutants_of, noop, scripts_of, wrap
+from ..mutation import caught_by, despite, mutants_of, noop, planted, scripts_of, wrap
 from .checks import require
 from .hosts import Host
 from .scripted import pull_session
@@ -106,6 +107,42 @@ def written_during_the_catch_up() -> None:
     cluster.finish()
 
 
+def gossiped_before_the_first_chunk() -> None:
+    """The new value is gossiped on a new link, while the node is too busy to pull."""
+    cluster = Catchup()
+    for host in (cluster.source, cluster.other):  # gossip would repeat the delete
+        cluster.crash(host)
+        cluster.boot(host)
+    cluster.advance(5)
+    cluster.hold_pulls(cluster.away, 40)
+    cluster.link(cluster.source, cluster.away)
+    cluster.step_until(lambda: cluster.away.node.components.sync_receiver.replica_peer_count)
+    cluster.advance(0.5)
+    cluster.write(cluster.source)
+    cluster.require_old()
+    cluster.advance(40)
+    cluster.finish()
+
+
+def too_many_to_list(schedule=broken_catch_up) -> None:
+    """The list of withheld versions is full."""
+
+    def lower_limits(patch):
+        patch.setattr(withheld, "WITHHELD_VERSIONS_MAX", 0)
+        patch.setattr(withheld, "WITHHELD_REPORTED_MAX", 1)
+
+    with planted(lower_limits):
+        schedule()
+
+
+def too_many_to_list_and_skipped() -> None:
+    too_many_to_list(operator_skips)
+
+
+def too_many_to_list_and_passed_on() -> None:
+    too_many_to_list(passed_on_to_a_second_absent_node)
+
+
 def passed_on_to_a_second_absent_node() -> None:
     """The neighbor of the half synced node has missed the delete too, and fetches the new version from it."""
     cluster = Catchup(is_deleted=False)
@@ -194,7 +231,13 @@ def lonely_node_gives_up(patch):
     patch.setattr(Readiness, "may_be_supplied", noop)
 
 
-@caught_by(written_during_the_catch_up, "conflict")
+@caught_by(gossiped_before_the_first_chunk, "conflict")
+def gossip_precedes_the_session(patch):
+    """Gossiped versions are merged until a chunk has announced a manifest."""
+    patch.setattr(WithheldVersions, "has_rival", noop)
+
+
+@caught_by(despite(gossip_precedes_the_session, written_during_the_catch_up), "conflict")
 def gossip_overtakes_the_manifest(patch):
     """Gossiped versions are merged while a manifest is awaited."""
 
@@ -223,6 +266,19 @@ def mark_outlives_its_sender(patch):
 def watchers_miss_the_release(patch):
     """A version that appears is no change."""
     patch.setattr(WithheldVersions, "on_durable", lambda self, *_: self._release())
+
+
+@caught_by(too_many_to_list, "conflict")
+@caught_by(too_many_to_list_and_passed_on, "conflict")
+def unlisted_versions_are_visible(patch):
+    """The versions beyond the limit are not withheld."""
+    patch.setattr(WithheldVersions, "_find_unlisted", noop)
+
+
+@caught_by(too_many_to_list_and_skipped, "watch")
+def watchers_miss_unlisted_versions(patch):
+    """No watcher is told when they appear."""
+    patch.setattr(WithheldVersions, "_report_released", noop)
 
 
 MUTANTS = mutants_of(__name__)

@@ -5,9 +5,14 @@ from __future__ import annotations
 import pytest
 
 from peernode.protocol.antientropy import reconcile
+from peernode.protocol.antientropy.receiver import SyncReceiver
 from peernode.protocol.gc.orphan_entry_rewrite import OrphanRewriter
+from peernode.protocol.replica import held_seqs
+from peernode.protocol.replica.held_seqs import HeldSeqs
 from peernode.protocol.versions import PROTOCOL_MAX
 
+from ..mutation import caught_by, mutants_of, noop, planted, scripts_of, wrap
+from .checks import require
 from .hosts import Host
 from .scripted import KEY, KEYSPACE, ScriptedCluster, pull_session
 from .test_divergence import DETECTION_S, REPAIR_S, detects_divergence
@@ -126,3 +131,74 @@ def test_a_manifest_is_applied_despite_many_stranded_entries(monkeypatch):
     cluster.delete_and_purge(holder, b"gone")
     cluster.heal()
     assert cluster.visible_values(b"gone") == {None}
+
+
+def site_reconnects() -> None:
+    """A hub and a site hold half an upload, with holes. They reconnect, restart, and gain one more of its entries."""
+    sent: list[int] = []
+
+    def on_chunk(original, self, turn, link, chunk):
+        sent.extend(it.seq for origin, rows in chunk.entries() if origin == writer for it in rows)
+        original(self, turn, link, chunk)
+
+    def count_rows(patch):
+        wrap(patch, SyncReceiver, "on_chunk", on_chunk)
+        patch.setattr(OrphanRewriter, "step", lambda *_: True)
+
+    writer = None
+    with planted(count_rows):
+        cluster = started(3)
+        hub, site, author = cluster.nodes
+        writer = author.node.components.replica.origin
+        cluster.isolate(author)
+        for index in range(30):
+            cluster.put(author, b"upload/%d" % (index if index % 4 else 0))
+        cluster.advance(1)
+        *half, late = list(author.disk.by_origin(writer, 0))[-16:]
+        cluster.crash(author)
+        for entry in half:
+            cluster.deliver_entry(hub, entry)
+        cluster.advance(3 * HOP_S)
+        require(
+            sorted(sent) == [it.seq for it in half], f"traffic: {len(half)} entries take {len(sent)} rows"
+        )
+        sent.clear()
+        cluster.isolate(site)
+        cluster.deliver_entry(hub, late)
+        cluster.advance(1)
+        for host in (site, hub):
+            cluster.crash(host)
+            cluster.boot(host)
+            cluster.heal()
+            cluster.advance(2 * HOP_S)
+        require(hub.disk.entries == site.disk.entries, "delivery: the site lacks an entry")
+        require(sent == [late.seq], f"traffic: one entry takes {len(sent)} rows")
+
+
+@caught_by(site_reconnects, "traffic")
+def resends_stranded_entries(patch):
+    """Each session carries all entries beyond the receiver's heads."""
+    patch.setattr(HeldSeqs, "includes", noop)
+
+
+@caught_by(site_reconnects, "C1|delivery")
+def lists_more_than_it_holds(patch):
+    """The last range includes the number after it."""
+    wrap(
+        patch, held_seqs, "_bounds_of", lambda original, seqs: original([*seqs, seqs[-1] + 1] if seqs else [])
+    )
+
+
+MUTANTS = mutants_of(__name__)
+
+
+@pytest.mark.parametrize("schedule", scripts_of(MUTANTS))
+def test_schedule_passes_without_mutants(schedule):
+    """Each stranded entry crosses a link once."""
+    schedule()
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant makes its schedule violate its invariant."""
+    mutant.assert_caught()

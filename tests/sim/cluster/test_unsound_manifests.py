@@ -1,0 +1,105 @@
+"""A node that has silently lost a row sends no manifest that would erase the intact copy (replica/manifest.py)."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import pytest
+from msgspec.structs import replace
+
+from peernode.protocol.antientropy.sender import SyncSender
+from peernode.protocol.replica.digests import StoreDigests
+from peernode.protocol.replica.manifest import ManifestBuilder
+
+from ..mutation import caught_by, mutants_of, noop, planted, scripts_of
+from .checks import require
+from .scripted import KEY, KEYSPACE, ScriptedCluster
+from .test_permanent_gaps import started
+
+SETTLE_S = 40.0
+
+
+def with_absent_node() -> ScriptedCluster:
+    """Return a cluster in which all nodes have `KEY`, and the last one has missed the purged delete of another."""
+    cluster = started(3)
+    source, _, away = cluster.nodes
+    cluster.put(source)
+    cluster.put(source, b"gone")
+    cluster.fill(source, 60)
+    cluster.advance(1)
+    cluster.isolate(away)
+    cluster.delete_and_purge(source, b"gone")
+    cluster.advance(2)
+    return cluster
+
+
+def row_is_lost(*, is_renumbered: bool = False) -> None:
+    """The damage follows the last scrub, and the absent node first reaches only the damaged one."""
+    cluster = with_absent_node()
+    source, _, away = cluster.nodes
+    cluster.isolate(source)
+    entry = source.disk.get(KEYSPACE, KEY)
+    cluster.checks.altered(source, (KEYSPACE, KEY))
+    source.disk.lose((KEYSPACE, KEY))
+    if is_renumbered:
+        source.disk._put(replace(entry, seq=entry.seq + 1))
+    cluster.link(source, away)
+    cluster.advance(SETTLE_S)
+    require(cluster.value(away) == b"v", "erased: the manifest removes an intact row")
+    if not is_renumbered:
+        cluster.heal()
+        cluster.advance(SETTLE_S)
+        assert (cluster.visible_values(), cluster.visible_values(b"gone")) == ({b"v"}, {None})
+
+
+def sender_keeps_writing() -> None:
+    """Keys are added, replaced and deleted, locally and by a peer, while an intact store is listed."""
+
+    def suspect_loss(_):
+        require(False, "alarm: an intact store counts as damaged")
+
+    with planted(lambda patch: patch.setattr(StoreDigests, "suspect_loss", suspect_loss)):
+        cluster = with_absent_node()
+        source, other, away = cluster.nodes
+        cluster.link(source, away)
+        for step in range(10_000):
+            if source.node.components.sync_sender.manifests_sent:
+                break
+            if any(it.manifest and it.manifest.check for it in source.node.components.replica.scans.values()):
+                write = partial(cluster.delete if step % 5 == 0 else cluster.put, (source, other)[step % 2])
+                write(b"other/%d" % (70 - step % 70))
+            cluster.advance(0.002)
+        cluster.advance(2)
+        require(cluster.value(away, b"gone") is None, "the manifest is not applied")
+
+
+def test_a_row_with_an_altered_sequence_number_erases_nothing():
+    """The number of rows is the same."""
+    row_is_lost(is_renumbered=True)
+
+
+@caught_by(row_is_lost, "erased")
+def trusts_its_disk(patch):
+    """A manifest is sent unless a scrub has found damage."""
+    patch.setattr(SyncSender, "_is_sound", lambda *_: True)
+
+
+@caught_by(sender_keeps_writing, "alarm")
+def expects_replaced_rows(patch):
+    """An entry that is replaced before the manifest reaches it counts as lost."""
+    patch.setattr(ManifestBuilder, "on_changed", noop)
+
+
+MUTANTS = mutants_of(__name__)
+
+
+@pytest.mark.parametrize("schedule", scripts_of(MUTANTS))
+def test_schedule_passes_without_mutants(schedule):
+    """Only a damaged store holds back its manifest."""
+    schedule()
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant makes its schedule violate its invariant."""
+    mutant.assert_caught()
