@@ -13,6 +13,9 @@ a new version before the removal of the old one, so that the two appear to confl
 of a sync, such keys are therefore in doubt. The rest may never come, so a version is also in doubt if the daemon has
 removed it, but cannot show the write that replaced it along with all earlier writes of that origin. These include
 the horizon, because every bridge writes it before it forgets a delete, even if another bridge has raised it.
+
+`sync skip` ends a half sync, but supplies no delete. Until the daemon has the writes of all members, a bridge
+assumes the latest possible horizon for a send that was interrupted, and for a version whose key was created again.
 """
 
 from __future__ import annotations
@@ -25,7 +28,7 @@ from typing import Any, NamedTuple
 
 from ..client import Client, Conflict, NotFound, PeernodeError
 from ..responses import DeletesKept
-from .replica_freshness import CATCHING_UP, is_behind, is_half_synced, require_caught_up
+from .replica_freshness import CATCHING_UP, has_all_writes, is_behind, is_half_synced, require_caught_up
 from .version_store import VersionStore, VersionWrite
 from .versions import ID_BYTES, ItemVersion, StoredVersions
 
@@ -86,6 +89,28 @@ class ForgottenDeletes:
         """The latest horizon that the cluster can have by now, whatever this node has received."""
         return int(time.time() * 1000) - self._age_ms
 
+    def possible_horizon_ms(self) -> int:
+        """Return the latest horizon that any member may have now."""
+        is_certain = has_all_writes(self._node)
+        self.refresh()
+        if is_certain or not self._read_retention():
+            return self.horizon_ms
+        return max(self.horizon_ms, self.horizon_max_ms)
+
+    def recreated_roots(self, stored: StoredVersions) -> set[bytes]:
+        """Return the roots of the concurrent versions that may have been created after another one was forgotten."""
+        if len(current := stored.current) < 2 or stored.is_forgotten:
+            return set()
+        times_ms = [
+            (KnownVersion(it, stored.sibling_contexts[it.change], is_delete=False).stored_ms, it.history.root)
+            for it in current
+        ]
+        first_ms, first_root = min(times_ms)
+        roots = {root for _, root in times_ms if root != first_root}
+        if not (roots and self._read_retention()):
+            return set()
+        return roots - {root for at_ms, root in times_ms if at_ms < first_ms + self._age_ms}
+
     def refresh(self) -> str:
         """Read the horizon, and return the context for raising it."""
         stored = self._horizons.read([self._key])[self._key]
@@ -122,12 +147,12 @@ class ForgottenDeletes:
             if missing.keys() - old.keys():
                 require_caught_up(self._node)
             self.refresh()
-            old, doubts = self._explain(missing)
+            old, doubts = self._explain(stored, lost, missing)
             # Gossip can bring a new version before the sync has brought any row of this keyspace.
             aged = [key for key in conflicts if key in known and known[key].stored_ms <= self.horizon_max_ms]
             if aged and is_behind(self._node):
                 doubts |= dict.fromkeys(aged, CATCHING_UP)
-            self._require_unchanged(stored, missing, conflicts)
+            self._require_unchanged(stored, missing, conflicts, old.keys() - missing.keys())
         return (
             stored
             | {key: self._with_delete(stored[key], it) for key, it in old.items()}
@@ -138,27 +163,37 @@ class ForgottenDeletes:
         return bool(self.horizon_ms) and known.stored_ms <= self.horizon_ms
 
     def _explain(
-        self, missing: Mapping[bytes, KnownVersion]
+        self,
+        stored: Mapping[bytes, StoredVersions],
+        lost: Mapping[bytes, KnownVersion],
+        missing: Mapping[bytes, KnownVersion],
     ) -> tuple[dict[bytes, KnownVersion], dict[bytes, str]]:
-        """Return the missing versions that count as deleted, and the doubts about others. The rest is sent again.
+        """Return the lost versions that count as deleted, and the doubts about others. The rest is sent again.
 
         No delete can have followed a version that a daemon lost before others got it. Raises a retryable
-        PeernodeError while the daemon knows that rows have vanished from its disk.
+        PeernodeError while the daemon knows that rows have vanished from its disk. A version that is `lost` but not
+        `missing` has left an ancestor behind, which may be a newer version against which it had won a conflict.
         """
         old = {key: it for key, it in missing.items() if self._is_old(it)}
-        keys = [key for key, it in missing.items() if not it.is_delete and it.context]
+        keys = [key for key, it in lost.items() if not it.is_delete and it.context]
         responses = self._node.call_many(
-            ("kv.get", {"key": key, "keyspace": self._keyspace, "sibling": missing[key].context})
-            for key in keys
+            ("kv.get", {"key": key, "keyspace": self._keyspace, "sibling": lost[key].context}) for key in keys
         )
         doubts = {}
         for key, response in zip(keys, responses, strict=True):
             if isinstance(response, NotFound):
-                if response.details.get("received") is False and STORE_VERSION.fullmatch(
-                    missing[key].context
-                ):
+                known, details = lost[key], response.details
+                if details.get("received") is False and STORE_VERSION.fullmatch(known.context):
                     old.pop(key, None)
-                elif response.details.get("unexplained") and key not in old:
+                elif details.get("unexplained") and self._is_old(known):
+                    old[key] = known
+                elif details.get("unexplained") or (
+                    key in missing
+                    and key not in old
+                    and details.get("received")
+                    and any(it.history.root != known.version.history.root for it in stored[key].versions)
+                    and known.stored_ms <= self.possible_horizon_ms()
+                ):
                     doubts[key] = UNEXPLAINED
             elif isinstance(response, PeernodeError):
                 raise response
@@ -169,10 +204,15 @@ class ForgottenDeletes:
         stored: Mapping[bytes, StoredVersions],
         missing: Mapping[bytes, KnownVersion],
         conflicts: list[bytes],
+        overruled: Collection[bytes],
     ) -> None:
-        """Raise a retryable PeernodeError if `stored` is outdated, as when it was read before a sync had ended."""
-        now = self._store.read({*missing, *conflicts})
-        if not all(_lacks(now[key], it.version) for key, it in missing.items()):
+        """Raise a retryable PeernodeError if `stored` is outdated, as when it was read before a sync had ended.
+
+        `overruled` has the keys whose stored version had lost a conflict against one that now counts as deleted.
+        """
+        now = self._store.read({*missing, *conflicts, *overruled})
+        has_moved_on = any(now[key].context != stored[key].context for key in overruled)
+        if has_moved_on or not all(_lacks(now[key], it.version) for key, it in missing.items()):
             raise PeernodeError("this node has just received a version that it lacked", retryable=True)
         if not all(it.change in now[key].changes for key in conflicts for it in stored[key].current):
             raise PeernodeError("this node has just removed a version that was deleted", retryable=True)
@@ -188,10 +228,9 @@ class ForgottenDeletes:
     def select(self, deletes: Iterable[tuple[int, bytes]], *, is_read_only: bool = False) -> list[bytes]:
         """Return the keys to forget, newest first, given the `stored_ms` and the key of every recorded delete."""
         self.refresh()
-        kept: DeletesKept | None = self._node.keyspace(self._keyspace).get("deletes_kept")
+        kept = self._read_retention()
         by_age, until_ms = sorted(deletes, reverse=True), self.horizon_ms
         self._may_remove = kept is not None and not is_read_only
-        self._age_ms = kept["age_ms"] if kept else 0
         self.interval_s = self._age_ms / 1000 / SWEEPS_PER_AGE if kept else SWEEP_INTERVAL_S
         if kept and not is_read_only and len(by_age) > kept["count"]:
             until_ms = max(until_ms, min(by_age[kept["count"]][0], self.horizon_max_ms))
@@ -222,6 +261,11 @@ class ForgottenDeletes:
             elif not isinstance(response, Conflict | NotFound):
                 raise response
         return gone
+
+    def _read_retention(self) -> DeletesKept | None:
+        kept: DeletesKept | None = self._node.keyspace(self._keyspace).get("deletes_kept")
+        self._age_ms = kept["age_ms"] if kept else 0
+        return kept
 
     def _write_horizon(self, at_least_ms: int) -> bool:
         context = self.refresh()

@@ -30,6 +30,14 @@ def _staleness_reason(peer: SyncPeer) -> str:
     return f"the member {peer['name']} {state}, and may have changes that this daemon lacks"
 
 
+def has_all_writes(node: Client) -> bool:
+    """Whether the daemon has compared with every member, and lacks nothing. `sync skip` does not make that true."""
+    try:
+        return not any(map(_staleness_reason, node.sync_status()["peers"]))
+    except NotAllowed:
+        return False
+
+
 def is_catching_up(node: Client) -> bool:
     """Whether a reachable member has writes that this daemon lacks."""
     return any(peer["behind"] for peer in node.sync_status()["peers"] if peer["state"] == "alive")

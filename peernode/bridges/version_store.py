@@ -76,14 +76,21 @@ class VersionStore:
                 raise PeernodeError(
                     "a key's concurrent versions changed while they were being read", retryable=True
                 ) from None
-            context = response.context
-        elif isinstance(response, PeernodeError):
+            versions = [self._parse(it) for it in values]
+            contexts = {
+                it.change: sibling["version"]
+                for it, sibling in zip(versions, response.siblings, strict=True)
+                if it
+            }
+            return StoredVersions(tuple(filter(None, versions)), response.context, sibling_contexts=contexts)
+        if isinstance(response, PeernodeError):
             raise response
-        else:
-            values, context = [response["value"]], response["version"]
-        return StoredVersions(
-            tuple(it for it in map(self._unpack, values) if it and self._is_valid(it.body)), context
-        )
+        version = self._parse(response["value"])
+        return StoredVersions((version,) if version else (), response["version"])
+
+    def _parse(self, value: bytes) -> ItemVersion | None:
+        version = self._unpack(value)
+        return version if version and self._is_valid(version.body) else None
 
     def _fetch_sibling(self, key: bytes, version: str) -> bytes:
         return bytes(self._node.call("kv.get", key=key, keyspace=self._keyspace, sibling=version)["value"])

@@ -7,7 +7,7 @@ explicit version (a tombstone): a key that is merely missing from the keyspace n
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 import msgpack
@@ -59,13 +59,14 @@ class StoredVersions(NamedTuple):
 
     `is_forgotten` means that they are only presumed to follow the reader's version (see forgotten_deletes.py).
     `doubt` says why they may not be what the cluster has. If it is set, a bridge sends a new local edit of the key,
-    and does nothing else.
+    and does nothing else. `sibling_contexts` has the daemon's version of each change, if there are several.
     """
 
     versions: tuple[ItemVersion, ...] = ()
     context: str = ""
     is_forgotten: bool = False
     doubt: str = ""
+    sibling_contexts: Mapping[bytes, str] = {}
 
     @property
     def current(self) -> list[ItemVersion]:

@@ -229,7 +229,8 @@ class PathMerger:
             return
         forgotten = self._store.forgotten
         horizon_ms = forgotten.horizon_max_ms if stored.doubt else forgotten.horizon_ms
-        if self._state_db.get(path).may_have_been_sent(on_disk, stored, horizon_ms) or (
+        sent_ms = self._state_db.get(path).unconfirmed_send_ms(on_disk, stored)
+        if (sent_ms and sent_ms <= forgotten.possible_horizon_ms()) or (
             recovered.distrust and not winner and recovered.may_be_old_copy(signature, horizon_ms)
         ):
             raise UnsupportedPath(stored.doubt or OLD_COPY_REASON)

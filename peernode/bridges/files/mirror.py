@@ -89,7 +89,9 @@ class DirectoryMirror:
         self._directory = directory
         self._state_db = state_db
         self._reloader = reloader
-        self._store = DirectoryStore(bridge.node, bridge.keyspace, state_db, is_read_only=bridge.is_read_only)
+        self._store = DirectoryStore(
+            bridge.node, bridge.keyspace, bridge.name, state_db, is_read_only=bridge.is_read_only
+        )
         self._large = LargeFiles(bridge, directory, state_db)
         self._merger = PathMerger(
             directory,

@@ -236,17 +236,17 @@ class PathRecord(NamedTuple):
             return False
         return times_of(signature)[0] // 10**6 <= horizon_ms
 
-    def may_have_been_sent(self, on_disk: PathState, stored: StoredVersions, horizon_ms: int) -> bool:
-        """Return whether an interrupted send of a file may have succeeded, before a delete that was forgotten."""
+    def unconfirmed_send_ms(self, on_disk: PathState, stored: StoredVersions) -> int:
+        """Return the time of an interrupted send of this file that a forgotten delete may have followed, or 0."""
         outgoing = self.outgoing
         if not (outgoing and self.outgoing_ms and on_disk.kind in (FILE, LINK)):
-            return False
-        return (
-            max(self.outgoing_ms, on_disk.modified_ns // 10**6) <= horizon_ms
-            and on_disk.summary.has_same_content(body_of(outgoing))
+            return 0
+        has_no_trace = (
+            on_disk.summary.has_same_content(body_of(outgoing))
             and outgoing.change not in stored.changes
             and (stored.is_forgotten or stored.changes.isdisjoint(outgoing.past))
         )
+        return max(self.outgoing_ms, on_disk.modified_ns // 10**6) if has_no_trace else 0
 
     def body_to_send(self, on_disk: PathState) -> PathState:
         """Return the state to publish for a path that now contains `on_disk`.

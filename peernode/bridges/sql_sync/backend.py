@@ -24,7 +24,17 @@ from ...client import PeernodeError
 from ...limits import BRIDGE_BATCH_KEYS_MAX
 from ..main_loop import invalid_error
 from ..versions import ID_BYTES, ItemVersion
-from .row_versions import UNKNOWN_MS, Key, Row, RowRecord, Value, as_text, body_of, store_key_prefix
+from .row_versions import (
+    UNKNOWN_MS,
+    Key,
+    Row,
+    RowRecord,
+    SendAttempt,
+    Value,
+    as_text,
+    body_of,
+    store_key_prefix,
+)
 
 INTERNAL_TABLES = {
     "_pn_log": "n {serial} PRIMARY KEY, tbl text, key text, at_ms bigint, id {blob}",
@@ -398,10 +408,7 @@ class Backend(ABC):
             f"SELECT key, known, held FROM _pn_rows WHERE key IN ({placeholders(len(store_keys))})",
             *store_keys,
         )
-        return {
-            key: (RowRecord(*msgpack.unpackb(record, use_list=False)), held_reason)
-            for key, record, held_reason in rows
-        }
+        return {key: (unpack_record(record), held_reason) for key, record, held_reason in rows}
 
     def set_record(self, store_key: bytes, record: RowRecord, held_reason: str | None = None) -> None:
         if record == RowRecord() and held_reason is None:
@@ -411,7 +418,7 @@ class Backend(ABC):
             "INSERT INTO _pn_rows VALUES (?, ?, ?) ON CONFLICT (key)"
             " DO UPDATE SET known = excluded.known, held = excluded.held",
             store_key,
-            msgpack.packb(record),
+            msgpack.packb(record if record.outgoing else record[:-1]),  # version 0.4 lacks that field
             held_reason,
         )
 
@@ -450,6 +457,11 @@ class Backend(ABC):
         """
         which = f"is_open = 1 OR id IN ({placeholders(len(resolved))})" if resolved else "is_open = 1"
         self.run(f"DELETE FROM _pn_conflicts WHERE key = ? AND ({which})", store_key, *resolved)
+
+
+def unpack_record(packed: bytes) -> RowRecord:
+    record = RowRecord(*msgpack.unpackb(packed, use_list=False))
+    return record._replace(outgoing=SendAttempt(*record.outgoing)) if record.outgoing else record
 
 
 def reason_of(error: Exception) -> str:

@@ -2,12 +2,14 @@
 
 A row is sent with the causal context of the version that the database had, so it supersedes only that version. Its
 change-log lines are deleted once the keyspace has stored it. An incoming row never overwrites a local change that
-has not been sent.
+has not been sent. The attempt to send a row is committed first, because after a crash the keyspace may have forgotten
+both the row and its delete.
 """
 
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import AbstractContextManager, suppress
 from typing import NamedTuple, TypeVar
@@ -19,16 +21,18 @@ from ..versions import ID_BYTES, ItemVersion, StoredVersions, nearest_ancestors
 from . import primary_key_changes
 from .backend import Backend, IncompatibleRow, PendingRow, SyncedTable, reason_of
 from .hold_reasons import REVERTED
-from .old_deletes import MAYBE_DELETED, OldRowDeletes
+from .old_deletes import MAYBE_DELETED, MAYBE_SENT, OldRowDeletes
 from .row_versions import (
     UNKNOWN_MS,
     Key,
     Row,
     RowBody,
     RowRecord,
+    SendAttempt,
     Value,
     are_equal,
     body_of,
+    checksum,
     decode_store_key,
     differences,
     encode_store_key,
@@ -50,7 +54,7 @@ class OutgoingRow(NamedTuple):
     """The plan for one row from the change log.
 
     `put` is the write to the keyspace, if one is needed, and `record` is the state to save afterwards.
-    `held_reason` is set if the row cannot be sent.
+    `held_reason` is set if the row cannot be sent. `attempt` is the state to save before the write.
     """
 
     pending: PendingRow
@@ -58,6 +62,7 @@ class OutgoingRow(NamedTuple):
     put: VersionWrite | None = None
     record: RowRecord | None = None
     held_reason: str | None = None
+    attempt: RowRecord | None = None
 
 
 class RowMerger:
@@ -124,10 +129,14 @@ class RowMerger:
                 )
                 for store_key, pending in pending_rows.items()
             ]
+        if attempts := [(it.store_key, it.attempt) for it in outgoing if it.attempt]:
+            with self._transaction(True):
+                for store_key, attempt in attempts:
+                    backend.set_record(store_key, attempt)
         contexts = self._store.write(it.put for it in outgoing if it.put)
 
         def finish(row: OutgoingRow) -> None:
-            pending, store_key, put, record, held_reason = row
+            pending, store_key, put, record, held_reason, _ = row
             backend.clear_pending(pending)
             if pending[:2] in moved:
                 primary_key_changes.clear_moves(backend, pending)
@@ -255,6 +264,9 @@ class RowMerger:
                 else f"the row's key is longer than {KEY_BYTES_MAX} bytes"
             )
             return OutgoingRow(pending, store_key, held_reason=reason if current else None)
+        sent_ms = record.unconfirmed_send_ms(current, pending.at_ms, stored)
+        if sent_ms and sent_ms <= self._old_deletes.of(table.name).possible_horizon_ms():
+            return OutgoingRow(pending, store_key, held_reason=MAYBE_SENT)
         context = record.context
         # Already sent before a crash.
         sent = backend.logged_ids(pending, stored.changes) if stored.context != context else []
@@ -312,9 +324,14 @@ class RowMerger:
                 store_key,
                 held_reason=f"the row is too large ({size} bytes); the limit is {BRIDGED_BYTES_MAX} bytes",
             )
-        return OutgoingRow(
-            pending, store_key, VersionWrite(store_key, version, context), record_for(version, "", current)
-        )
+        attempt = None
+        if current:
+            now_ms = time.time_ns() // 10**6
+            attempt = record._replace(
+                outgoing=SendAttempt(version.change, checksum(current), pending.at_ms, now_ms)
+            )
+        put = VersionWrite(store_key, version, context)
+        return OutgoingRow(pending, store_key, put, record_for(version, "", current), attempt=attempt)
 
     def _receive_row(self, store_key: bytes, stored: StoredVersions) -> None:
         if (located := self._locate(store_key)) is None:

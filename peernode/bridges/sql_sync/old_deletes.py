@@ -18,6 +18,10 @@ MAYBE_DELETED = (
     "no trigger saw it being written, and it may be an old copy of a row whose delete the cluster has forgotten: "
     "an UPDATE of this row sends it, and a DELETE discards it"
 )
+MAYBE_SENT = (
+    "the bridge was interrupted while sending it, and the cluster may have deleted it and forgotten that since: "
+    "an UPDATE of this row sends it, and a DELETE discards it"
+)
 
 
 class OldRowDeletes:

@@ -35,11 +35,21 @@ class RowBody(NamedTuple):
     resolves: tuple[bytes, ...] = ()
 
 
+class SendAttempt(NamedTuple):
+    """A change that was logged at `logged_ms`, and was about to be sent at `at_ms`. `checksum` is that of the row."""
+
+    change: bytes
+    checksum: int
+    logged_ms: int
+    at_ms: int
+
+
 class RowRecord(NamedTuple):
     """The last synchronized version of a row, including columns that the local table lacks.
 
     `local_values` has the values that read back differently than they were written, and the columns that exist only
-    locally. `earlier_checksums` identifies the row's previous contents, newest first.
+    locally. `earlier_checksums` identifies the row's previous contents, newest first. `outgoing` is recorded before
+    a row is sent, and stays if that is interrupted.
     """
 
     context: str = ""
@@ -50,6 +60,7 @@ class RowRecord(NamedTuple):
     row: Row | None = None
     local_values: Mapping[str, Value] = {}
     earlier_checksums: tuple[int, ...] = ()
+    outgoing: SendAttempt | None = None
 
     @property
     def version(self) -> ItemVersion | None:
@@ -72,6 +83,20 @@ class RowRecord(NamedTuple):
                 return True
             columns.popitem()
         return False
+
+    def unconfirmed_send_ms(self, current: Row | None, logged_ms: int, stored: StoredVersions) -> int:
+        """Return the time of an interrupted send of this row that a forgotten delete may have followed, or 0.
+
+        `logged_ms` is the time of the row's latest line in the change log.
+        """
+        if not (self.outgoing and current) or logged_ms not in (self.outgoing.logged_ms, UNKNOWN_MS):
+            return 0
+        has_no_trace = (
+            checksum(current) == self.outgoing.checksum
+            and self.outgoing.change not in stored.changes
+            and (stored.is_forgotten or stored.changes.isdisjoint((self.change, *self.past)))
+        )
+        return self.outgoing.at_ms if has_no_trace else 0
 
     def is_behind(self, stored: StoredVersions) -> bool:
         """Return whether the keyspace's winning version of the row has yet to be applied to this database."""

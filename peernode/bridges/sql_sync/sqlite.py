@@ -71,6 +71,7 @@ class SqliteBackend(Backend):
         self._connection.text_factory = lambda it: it.decode(errors="surrogateescape")
         try:
             self.run("PRAGMA foreign_keys=OFF")
+            self.run("PRAGMA synchronous=FULL")  # a lost commit would make a sent row look new
             self.run("SELECT count(*) FROM sqlite_master")
         except sqlite3.DatabaseError as error:
             self.close()

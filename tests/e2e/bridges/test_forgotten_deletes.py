@@ -37,6 +37,7 @@ class Site:
         line = [
             *prefix,
             sys.executable,
+            "-P",
             "-m",
             "peernode",
             "--node",

@@ -5,7 +5,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from . import absences, simulation
+from . import absences, rows, simulation
 
 
 def main():
@@ -13,8 +13,9 @@ def main():
     parser.add_argument("--seeds", type=int, default=1000, help="the number of schedules")
     parser.add_argument("--first", type=int, default=0, help="the first seed")
     parser.add_argument("--absences", action="store_true", help="purge deletes, and break syncs")
+    parser.add_argument("--rows", action="store_true", help="the same for the rows of `sql sync`")
     options, failed = parser.parse_args(), 0
-    play = absences.play if options.absences else simulation.play
+    play = rows.play if options.rows else absences.play if options.absences else simulation.play
     for seed in range(options.first, options.first + options.seeds):
         with tempfile.TemporaryDirectory(prefix="files-") as home:
             try:

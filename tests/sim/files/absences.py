@@ -124,8 +124,7 @@ def come_back(absence, simulation):
             lambda rows: rng.sample(rows, rng.randint(0, len(rows))),
             has_tombstones=rng.random() < 0.5,
         )
-        # A skip gives up the deletes that have not arrived in any form.
-        if rng.random() < 0.5 and not away.replica.has_missed_deletes(hub.replica):
+        if rng.random() < 0.5:
             absence.skip()
         simulation.crash_probability = rng.choice((0, CRASH_PROBABILITY))
         away.run_bridge()

@@ -40,6 +40,8 @@ class Replica:
         self._beyond_heads = set()
         """The numbers of the writes that a broken sync has brought. Earlier ones of their origins may be missing."""
         self.is_half_synced = False
+        self.is_cut_off = False
+        """Whether the last sync broke."""
         self.changed = set()
         self.after_write = lambda: None
 
@@ -50,7 +52,7 @@ class Replica:
         return {"completeness": "current"}
 
     def sync_status(self):
-        return {"peers": []}
+        return {"peers": [{"name": "hub", "state": "dead"}] if self.is_cut_off else []}
 
     def call(self, method, items, keyspace):
         assert method == "kv.mput"
@@ -86,6 +88,7 @@ class Replica:
         for _, deliver in arrived:
             deliver()
         self.is_half_synced = bool(select and (arrived or self.is_half_synced))
+        self.is_cut_off = bool(select)
         self._beyond_heads = self._beyond_heads | {it.number for it in missing} if select else set()
         self.purged |= {} if select else other.purged
 
@@ -93,12 +96,6 @@ class Replica:
         """Remove all writes of the keys that have no value."""
         dead = {key for key in self.keys() if not self._live(key)}
         self._remove([it for it in self.writes.values() if it.key in dead])
-
-    def has_missed_deletes(self, other):
-        """Whether a write is current here whose key the other replica has deleted or purged since."""
-        deletes = (it for it in other.writes.values() if it.value is None)
-        deleted = {number for it in deletes for number in it.supersedes} | other.purged.keys()
-        return any(it.number in deleted for key in self.keys() for it in self._live(key))
 
     def keys(self):
         return {write.key for write in self.writes.values()}
@@ -109,9 +106,10 @@ class Replica:
             return NotFound("", details=self._fate_of(key, numbers_in(sibling)))
         if len(live) < 2:
             return {"value": live[0].value, "version": live[0].version} if live else NotFound("")
-        values = dict.fromkeys(it.value for it in live)  # the daemon reports equal siblings as a single value
+        values = {it.value: it.version for it in live}  # the daemon reports equal siblings as a single value
         context = " ".join(it.version for it in live)
-        return Conflict("", details={"siblings": [{"value": it} for it in values], "context": context})
+        siblings = [{"value": value, "version": version} for value, version in values.items()]
+        return Conflict("", details={"siblings": siblings, "context": context})
 
     def _fate_of(self, key, numbers):
         successors = [it for it in self._siblings(key) if numbers <= it.supersedes]

@@ -94,7 +94,7 @@ class Machine:
         )
         self._directory = SyncedDirectory(self.root, self.name)
         saved, archive = SavedFiles(self._saved, print), Archive(self._history, 3600, print)
-        self._store = DirectoryStore(self.replica, "files", self.memory, is_read_only=False)
+        self._store = DirectoryStore(self.replica, "files", self.name, self.memory, is_read_only=False)
         self._merger = merge.PathMerger(
             self._directory,
             self.memory,

@@ -24,17 +24,36 @@ def without_horizon(rows):
     return [it for it in rows if it[0] != HORIZON_KEY]
 
 
-def new_file_before_the_manifest(home):
+def new_file_before_the_manifest(home, skips=False):
     """A file is deleted, purged and written again. The new version arrives while the old one is still stored."""
     with absence_in(home) as absence:
         absence.change("delete", NAME)
         absence.forget(purges=True)
         absence.change("edit", NAME)
         absence.away.replica.sync(absence.hub.replica, list)
+        if skips:
+            absence.skip()
         absence.edit_away("b.conf")
         blocked = dict(absence.away.blocked)
         absence.end()
-        assert blocked == {NAME.encode(): HALF_SYNCED}
+        assert blocked == {NAME.encode(): old_deletes.MAYBE_RECREATED if skips else HALF_SYNCED}
+
+
+def interrupted_send_before_a_skip(home):
+    """A new file is sent but not recorded. Its removal arrives without the horizon, and the rest is skipped."""
+    with absence_in(home) as absence:
+        away = absence.away
+        away.edit("new.conf")
+        away.kill()
+        for machine in (absence.hub, absence.other):
+            machine.replica.pull(away.replica)
+        absence.settle_connected()
+        absence.change("delete", "new.conf")
+        absence.forget(purges=True)
+        away.replica.sync(absence.hub.replica, without_horizon, has_tombstones=True)
+        absence.skip()
+        absence.edit_away("b.conf")
+        absence.end()
 
 
 def removal_before_the_horizon(home, purges, skips):
@@ -74,9 +93,15 @@ def failure_before_the_delete(home, direction, failure, forgets, name="new.conf"
         assert name not in absence.end()
 
 
-def test_a_conflict_in_half_of_a_sync_makes_no_copy(tmp_path):
+@pytest.mark.parametrize("skips", [False, True])
+def test_a_conflict_in_half_of_a_sync_makes_no_copy(tmp_path, skips):
     """The bridge waits for the rest, says so, and sends the edit of another file."""
-    new_file_before_the_manifest(tmp_path)
+    new_file_before_the_manifest(tmp_path, skips)
+
+
+def test_an_interrupted_send_is_not_repeated_after_a_skip(tmp_path):
+    """The bridge has no record of a version about which it could ask the daemon."""
+    interrupted_send_before_a_skip(tmp_path)
 
 
 @pytest.mark.parametrize("purges", [False, True])
@@ -95,7 +120,7 @@ def test_a_failure_brings_no_deleted_file_back(tmp_path, direction, failure, for
     failure_before_the_delete(tmp_path, direction, failure, forgets, name)
 
 
-@pytest.mark.seeds(200, sample=10, fast=3, pinned=(126,))
+@pytest.mark.seeds(200, sample=10, fast=3, pinned=(126, 127))
 def test_no_deleted_file_returns_after_an_absence(tmp_path, seed):
     """Directories converge, no edit is lost and no deleted file returns, wherever syncs break."""
     play(tmp_path, seed)
@@ -108,8 +133,20 @@ def trusts_any_horizon(patch):
     wrap(patch, ForgottenDeletes, "_explain", lambda explain, *arguments: (explain(*arguments)[0], {}))
 
 
+@caught_by(in_new_home(new_file_before_the_manifest, True), RETURNED)
+def resolves_any_conflict(patch):
+    """After a skip, a version whose delete has not arrived becomes a conflict copy."""
+    patch.setattr(ForgottenDeletes, "recreated_roots", lambda *_: set())
+
+
+@caught_by(in_new_home(interrupted_send_before_a_skip), RETURNED)
+def takes_a_skip_for_a_sync(patch):
+    """The local horizon counts as the cluster's, although a member's writes are missing."""
+    patch.setattr(forgotten_deletes, "has_all_writes", lambda _: True)
+
+
 @caught_by(despite(trusts_any_horizon, in_new_home(removal_before_the_horizon, False, False)), RETURNED)
-@caught_by(in_new_home(new_file_before_the_manifest), RETURNED)
+@caught_by(despite(resolves_any_conflict, in_new_home(new_file_before_the_manifest)), RETURNED)
 def ignores_half_syncs(patch):
     """Conflicts are resolved, and missing versions are sent again, in the middle of a sync."""
     patch.setattr(forgotten_deletes, "is_half_synced", lambda *_: False)
@@ -143,7 +180,7 @@ def overlooks_an_interrupted_write(patch):
 @caught_by(in_new_home(failure_before_the_delete, "sends", "kill", True), RETURNED)
 def repeats_an_interrupted_send(patch):
     """A send of which the keyspace shows no trace has always failed."""
-    patch.setattr(PathRecord, "may_have_been_sent", lambda *_: False)
+    patch.setattr(PathRecord, "unconfirmed_send_ms", lambda *_: 0)
 
 
 @pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)

@@ -7,20 +7,27 @@ from collections.abc import Iterable
 from ....client import Client
 from ....limits import BRIDGE_BATCH_KEYS_MAX
 from ...forgotten_deletes import ForgottenDeletes, KnownVersion
-from ...replica_freshness import is_half_synced
+from ...replica_freshness import has_all_writes, is_half_synced
 from ...version_store import VersionStore
 from ...versions import StoredVersions
 from ..large.large_format import file_version_store, pack_file_version, unpack_file_version
 from ..path_versions import ABSENT, PathRecord, PathState, body_of, is_valid_body
 from ..state_db import StateDb
 
+MAYBE_RECREATED = (
+    "it may have been deleted and created again while this node was away; a machine with the newer file settles "
+    "that, as does this one when it is in sync with all members"
+)
+
 
 class DirectoryStore(VersionStore):
     """The versions of a directory's paths, with a stand-in for each forgotten delete of a recorded version."""
 
-    def __init__(self, node: Client, keyspace: str, state_db: StateDb, *, is_read_only: bool) -> None:
+    def __init__(
+        self, node: Client, keyspace: str, name: str, state_db: StateDb, *, is_read_only: bool
+    ) -> None:
         super().__init__(node, keyspace, is_valid_body, pack_file_version, unpack_file_version)
-        self._state_db, self._is_read_only = state_db, is_read_only
+        self._name, self._state_db, self._is_read_only = name, state_db, is_read_only
         self.forgotten = ForgottenDeletes(node, keyspace, file_version_store(node, keyspace), PathState())
         self._selected: list[bytes] = []
         self.next_s = 0.0
@@ -35,7 +42,27 @@ class DirectoryStore(VersionStore):
             if (it := lost_incoming(record, stored[path]) or known_version(record))
         }
         unknown = [path for path, it in records.items() if path not in known and (it.distrust or it.outgoing)]
-        return self.forgotten.complete(stored, known, unknown)
+        stored = self.forgotten.complete(stored, known, unknown)
+        doubtful = [] if self._is_read_only else self._doubtful_conflicts(stored)
+        return stored | {path: stored[path]._replace(doubt=MAYBE_RECREATED) for path in doubtful}
+
+    def _doubtful_conflicts(self, stored: dict[bytes, StoredVersions]) -> list[bytes]:
+        """Return the paths whose conflict copy could be a deleted file, because this daemon has missed the delete.
+
+        A machine that has written or applied the newer file has seen any such delete, so it resolves the conflict.
+        """
+        paths = [
+            path
+            for path, it in stored.items()
+            if not it.doubt and self.forgotten.recreated_roots(it) - self._own_roots(path, it)
+        ]
+        if not (paths and has_all_writes(self._node)):
+            return paths
+        return [path for path, it in super().read(paths).items() if it.context != stored[path].context]
+
+    def _own_roots(self, path: bytes, stored: StoredVersions) -> set[bytes]:
+        seen = self._state_db.get(path).seen_changes
+        return {it.history.root for it in stored.versions if it.node == self._name or it.change in seen}
 
     def is_half_synced(self) -> bool:
         return is_half_synced(self._node, self._keyspace)
