@@ -395,8 +395,6 @@ HELD_SEQS_MAX = 100_000
 """Entries beyond its heads that a store lists in a pull, which takes about 50 ms. Any others are sent to it again."""
 HELD_BOUNDS_MAX = 16_384
 """Twice the number of ranges in that list. Each overwritten key can split a range, and adds about 2 bytes."""
-UNCOVERED_WRITES_MAX = 100_000
-"""Replaced writes from unfinished syncs whose dots a store remembers, in about 10 MB of memory."""
 HALF_SYNCS_MAX = 64
 """Peers whose unfinished sync sessions a store records separately, in one row. Further ones share a record."""
 WITHHELD_VERSIONS_MAX = 10_000
@@ -450,6 +448,8 @@ TOMBSTONE_AGE_S = 600.0
 DELETED_KEYS_KEPT_MAX = 10_000
 """The newest deleted keys that are kept in each `fww` or `manual` keyspace, about 6 MB. Purging more brings back no
 value, but watchers and members that were away have to compare all keys."""
+OVERWRITTEN_KEYS_MAX = 10_000
+"""Keys with siblings whose overwritten values are waiting to be erased. A periodic scan finds any others."""
 HIDDEN_KEYS_MAX = 10_000
 """Keys with siblings whose placeholder is to be checked once the node may write. A periodic scan finds any others."""
 SWEPT_MAX = 10_000

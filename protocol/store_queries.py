@@ -218,7 +218,12 @@ class StoreQueries:
 
     def can_resume(self, cursor: WatchCursor) -> bool:
         """Return whether a watch can resume at `cursor`: this replica has lost no write that the watcher had seen."""
-        return not self._store.replica.versions.has_lost_writes(cursor.required_heads)
+        replica = self._store.replica
+        return not replica.versions.has_lost_writes(replica.stand_ins.resolve(cursor.required_heads))
+
+    def resume_point(self, cursor: WatchCursor) -> WatchCursor:
+        """Return the form of a local watcher's cursor that a client is given."""
+        return cursor.for_token(self._store.key_reader)
 
     def watcher(
         self, keyspace: int, prefix: bytes, cursor: WatchCursor | None, *, list_existing: bool

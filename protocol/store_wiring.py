@@ -43,13 +43,16 @@ from .gc.voted_tombstones import VotedTombstones
 from .keyspaces.definitions import KeyspaceDefinition
 from .keyspaces.index import Keyspaces
 from .kv.change_feed import ChangeFeed
+from .kv.conflicts.erasure import ValueEraser
 from .kv.conflicts.lww_log import ConflictLog
 from .kv.conflicts.purge import DeadKeyPurger, PlaceholderScan
 from .kv.conflicts.resolution import SiblingWrites, make_writer_id
 from .kv.conflicts.row_repair import SiblingRepair
+from .kv.conflicts.superseded import SupersededVersions
 from .kv.conflicts.withheld import WithheldVersions
 from .kv.counters.increment import Counters
 from .kv.counters.reset import CounterReset
+from .kv.counters.stranded import StrandedCounters
 from .kv.ephemeral import EphemeralKeys
 from .kv.gc_tasks import DeadEphemeralKeysTask, StrayCounterRowsTask
 from .kv.idempotency import EvictedResultPurger
@@ -246,10 +249,20 @@ class StoreComponents(ABC):
             sync=self.sync_receiver,
             cluster=cluster,
         )
+        self.value_eraser = ValueEraser(replica, store, cluster, self.sync_receiver.peer_heads)
         self.sibling_writes = SiblingWrites(
-            replica, keyspaces, store, self._writer_id, cluster, self.conflict_log, self.time
+            replica,
+            keyspaces,
+            store,
+            self._writer_id,
+            cluster,
+            self.conflict_log,
+            self.time,
+            self.value_eraser,
         )
-        self.sibling_repair = SiblingRepair(replica, store, self.readiness)
+        self.superseded_versions = SupersededVersions(replica, store)
+        replica.is_superseded_version = self.superseded_versions.includes
+        self.sibling_repair = SiblingRepair(replica, store, self.readiness, self.superseded_versions)
         self.withheld_versions = WithheldVersions(replica, store, self.sync_receiver.half_syncs)
         self.sync_receiver.half_syncs.withhold = self.withheld_versions.withhold
         self.sync_receiver.half_syncs.has_rival = self.withheld_versions.has_rival
@@ -277,14 +290,23 @@ class StoreComponents(ABC):
         voted = VotedTombstones(
             config, replica, self.cluster, self.clock.time, self.sync_receiver.peer_heads, self._raise_floor
         )
-        self.purger = TombstonePurger(config, replica, store, voted, self.counter_reset.delete_idle_rows)
+        stranded = StrandedCounters(
+            replica, store, self.counter_reset, self.cluster, self.sync_receiver.peer_heads
+        )
+        self.purger = TombstonePurger(
+            config, replica, store, voted, stranded.without_needed, self.counter_reset.delete_idle_rows
+        )
         tasks: tuple[GcTask, ...] = (
             self.purger,
-            OrphanRewriter(replica, store, self.cluster),
-            replica.uncovered_writes,
+            OrphanRewriter(replica, store, self.cluster, self.counter_reset.awaits_increments),
+            replica.uncovered_writes.dots,
+            self.superseded_versions.counters,
+            self.value_eraser,
             StrayCounterRowsTask(replica, store, self.counter_reset),
             DeadKeyPurger(config, replica, self.keyspaces, store, self.cluster),
-            PlaceholderScan(replica, self.keyspaces, store, self.cluster, self.sibling_repair),
+            PlaceholderScan(
+                replica, self.keyspaces, store, self.cluster, self.sibling_repair, self.value_eraser
+            ),
             DeadEphemeralKeysTask(replica, store, self.ephemeral_owners),
             RepairScan(store, self.repair, self.collection_gate, config.tombstone_age_s),
             IdleLockSweeper(config, replica, store, self.cluster, voted, self._transact),
@@ -309,6 +331,7 @@ class StoreComponents(ABC):
             self.scrubber,
             self.sync_receiver.half_syncs,
             self.withheld_versions,
+            self.superseded_versions,
             self.change_feed,
             self.peer_watermarks,
             self.conflict_log,

@@ -87,3 +87,5 @@ STAND_IN_TOKENS_SINCE = 8
 """A node that has reached a head of an origin has also reached that head of each of its stand-in origins."""
 HELD_SEQS_SINCE = 8
 """A pull lists the entries that the puller holds beyond its heads, and the sender leaves them out."""
+SUPERSEDED_VERSIONS_SINCE = 8
+"""A node remembers the uncovered versions of a purged key with siblings, and deletes them when they arrive."""

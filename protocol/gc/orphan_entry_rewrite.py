@@ -7,6 +7,7 @@ own origin.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from itertools import islice
 
 from msgspec.structs import replace
@@ -22,37 +23,51 @@ from ..replica.write_provenance import orphan_source
 
 
 class OrphanRewriter:
-    """The GC task that rewrites entries stranded after a permanent sequence gap as local writes."""
+    """The GC task that rewrites entries stranded after a permanent sequence gap as local writes.
+
+    `must_keep_author` is `CounterReset.awaits_increments`.
+    """
 
     interval_ages = 1.0
 
-    def __init__(self, replica: Replica, store: Store, cluster: ClusterView) -> None:
+    def __init__(
+        self, replica: Replica, store: Store, cluster: ClusterView, must_keep_author: Callable[[Entry], bool]
+    ) -> None:
         self._replica = replica
         self._store = store
         self._cluster = cluster
+        self._must_keep_author = must_keep_author
+        self._read_seqs: dict[Origin, int] = {}
+        """How far the running pass has read each origin. Entries that cannot be rewritten must not hold it up."""
 
     def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
-        replica, rewritten = self._replica, 0
+        replica = self._replica
         if not replica.horizons.gc_keyspaces:
             return True
-        for origin in [it for it in replica.versions.origins_ahead if self._is_closed(it)]:
+        for origin in [it for it in replica.versions.origins_ahead if is_closed(it, replica, self._cluster)]:
             head = replica.versions.staged_head(origin)
-            orphans = list(islice(self._store.by_origin(origin, head, corrupt=[]), rows_max - rewritten))
-            if not orphans and not any(origin in pending.max_seqs for pending in replica.in_flight):
+            after = max(head, self._read_seqs.get(origin, 0))
+            orphans = list(islice(self._store.by_origin(origin, after, corrupt=[]), rows_max))
+            if orphans:
+                self._read_seqs[origin] = orphans[-1].seq
+            elif after == head and not any(origin in pending.max_seqs for pending in replica.in_flight):
                 replica.digest_history.clear_uncovered(origin)
             for entry in (it for it in orphans if self._may_rewrite(it, cutoff_ms)):
-                # Write a refresh that is one clock tick later, so that it supersedes only the orphan itself.
-                hlc, timestamp = (
-                    (entry.hlc, entry.value_hlc + 1) if entry.is_lifted else (entry.hlc + 1, entry.value_hlc)
-                )
-                source = orphan_source(entry, replica.origin, replica.versions.next_seq)
-                replica.rewrite(
-                    turn, replace(entry, hlc=hlc, refreshes=entry.refreshes_for(timestamp), source=source)
-                )
-                rewritten += 1
-            if rewritten == rows_max:
+                self._rewrite(turn, entry)
+            if (rows_max := rows_max - len(orphans)) == 0:
                 return False
+        self._read_seqs.clear()
         return True
+
+    def _rewrite(self, turn: Turn, entry: Entry) -> None:
+        """Write a refresh that is one clock tick later, so that it supersedes only the orphan itself."""
+        hlc, timestamp = (
+            (entry.hlc, entry.value_hlc + 1) if entry.is_lifted else (entry.hlc + 1, entry.value_hlc)
+        )
+        source = orphan_source(entry, self._replica.origin, self._replica.versions.next_seq)
+        self._replica.rewrite(
+            turn, replace(entry, hlc=hlc, refreshes=entry.refreshes_for(timestamp), source=source)
+        )
 
     def _may_rewrite(self, entry: Entry, cutoff_ms: int) -> bool:
         replica = self._replica
@@ -65,15 +80,17 @@ class OrphanRewriter:
             or (
                 entry.keyspace == SIBLINGS_KEYSPACE and entry.value is not None
             )  # a copy could outlive its delete
+            or self._must_keep_author(entry)
             or replica.retractions.is_retracted(entry)
         ):
             return False
         return timestamp_ms(entry.hlc) < cutoff_ms and not replica.is_staged((entry.keyspace, entry.key))
 
-    def _is_closed(self, origin: Origin) -> bool:
-        """Return whether an origin will write no more: its node has a newer lineage or is not expected back."""
-        node, lineage = origin
-        if node == self._replica.origin[0]:
-            return origin != self._replica.origin
-        has_later_lineage = any(later > lineage for later, _ in self._replica.versions.max_seqs_of(node))
-        return has_later_lineage or not self._cluster.may_be_writing(origin)
+
+def is_closed(origin: Origin, replica: Replica, cluster: ClusterView) -> bool:
+    """Return whether an origin will write no more: its node has a newer lineage or is not expected back."""
+    node, lineage = origin
+    if node == replica.origin[0]:
+        return origin != replica.origin
+    has_later_lineage = any(later > lineage for later, _ in replica.versions.max_seqs_of(node))
+    return has_later_lineage or not cluster.may_be_writing(origin)

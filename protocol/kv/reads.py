@@ -149,6 +149,15 @@ class KeyReader(Component):
             self._token_heads = as_truncated_heads(heads)
         return self._token_heads
 
+    def token_heads_for(self, seqs: Mapping[Origin, int]) -> dict[Origin, int]:
+        """Return heads that stand for the entries up to `seqs`, and that every node can reach despite a gap."""
+        versions, heads = self._replica.versions, dict[Origin, int]()
+        for origin, seq in seqs.items():
+            is_beyond_gap = versions.staged_head(origin) < seq <= versions.max_seqs.get(origin, 0)
+            named, head = self._head_beyond_gap(origin) if is_beyond_gap else (origin, seq)
+            heads[named] = max(head, heads.get(named, 0))
+        return heads
+
     def _head_beyond_gap(self, origin: Origin) -> tuple[Origin, int]:
         """Return the element of a session token that stands for the entries of `origin` beyond its head."""
         stand_ins = self._replica.stand_ins

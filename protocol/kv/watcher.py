@@ -34,7 +34,7 @@ from .change_feed import ChangeFeed, is_deleted_or_expired
 from .conflicts.siblings import MergedEntry, read_for_watcher
 from .counters.layout import with_stored_sum
 from .feed_items import LiveRuns
-from .reads import read_page
+from .reads import KeyReader, read_page
 from .user_key_mapping import MemberChange, RowOwners
 
 ChangeKind = Literal["put", "delete", "expire"]
@@ -61,6 +61,12 @@ class WatchCursor(msgspec.Struct, frozen=True):
     def required_heads(self) -> dict[Origin, int]:
         """The version vector that a node must have reached before the watcher can resume on it."""
         return self.heads | self.extra_seqs
+
+    def for_token(self, reader: KeyReader) -> WatchCursor:
+        """Return the cursor with stand-ins for the entries beyond a gap, which may never close."""
+        if not self.extra_seqs:
+            return self
+        return msgspec.structs.replace(self, extra_seqs=reader.token_heads_for(self.extra_seqs))
 
     def requiring(self, later: WatchCursor) -> WatchCursor:
         """Return the cursor for a watcher that has received only part of the changes up to `later`.
@@ -137,6 +143,10 @@ class Watcher:
         self._renderer = feed.renderer
         self.items_max = SCAN_ITEMS_MAX
         """The number of changes at which a batch is full."""
+        if cursor is not None:  # a stand-in is never announced if its gap has closed
+            cursor = msgspec.structs.replace(
+                cursor, extra_seqs=self._replica.stand_ins.resolve(cursor.extra_seqs)
+            )
         self.cursor = cursor or WatchCursor(
             dict(self._checkpoints.heads),
             self._replica.digests.swept_ms,

@@ -158,8 +158,10 @@ class GcHorizons:
         is_gc_enabled = entry.keyspace in self.gc_keyspaces or entry.keyspace in self.peer_gc_keyspaces
         if entry.refreshed_hlc != EARLIEST_HLC or not entry.is_counter or not is_gc_enabled:
             return False
-        is_earlier_delete = tombstone.is_deleted_counter and tombstone.hlc < entry.hlc
-        reference_ms = max(timestamp_ms(entry.hlc), time_ms if is_earlier_delete else 0)
+        # The delete of a lifted counter keeps that counter's timestamp, so only its rank shows that it is later.
+        if tombstone.is_deleted_counter and max(tombstone.hlc, tombstone.value_hlc) >= entry.hlc:
+            return False
+        reference_ms = max(timestamp_ms(entry.hlc), time_ms if tombstone.is_deleted_counter else 0)
         return dead_since_ms(tombstone) + self.tombstone_age_ms // 2 < reference_ms and outranks(
             tombstone, entry
         )

@@ -14,6 +14,7 @@ from ..core.rows import Entry
 from ..core.turn import Turn
 from ..expiry_encoding import EARLIEST_HLC
 from ..keepalive_hook import ProgressReporter
+from ..keyspaces.definitions import SIBLINGS_KEYSPACE
 from ..limits import LOOKUP_KEYS_MAX
 from .digests import StoreDigests
 from .entry import NEVER_MS, has_purgeable_value, is_inverted, outranks
@@ -74,6 +75,13 @@ def choose_winners(
         if 0 < entry.expires_ms <= replica.values_purged_ms and has_purgeable_value(entry):
             entry = msgspec.structs.replace(entry, value=None)
         current = staging.by_full_key.get((entry.keyspace, entry.key), found)
+        if (
+            entry.keyspace == SIBLINGS_KEYSPACE
+            and replica.would_resurrect(entry)
+            and (current is None or (current.value is None and outranks(entry, current)))
+        ):
+            replica.set_aside.append(entry)
+            continue
         # Without refreshes and retractions, the later timestamp wins.
         if entry.refreshes or (
             current and (current.hlc >= entry.hlc or current.refreshes or has_retractions)

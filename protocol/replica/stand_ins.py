@@ -13,6 +13,7 @@ next head at once: either the gap closes, or that head is announced.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from hashlib import blake2b
 
 from ..core.turn import Turn
@@ -71,14 +72,21 @@ class StandIns:
 
     def reached_head(self, origin: Origin) -> int:
         """Return the durable head of an origin. For a stand-in, return that of its real origin if it is higher."""
-        node, lineage = origin
-        head_of, vector = self._versions.checkpoints.head_of, self._versions.vector
-        if not node.startswith(STAND_IN_PREFIX):
+        head_of = self._versions.checkpoints.head_of
+        if not origin[0].startswith(STAND_IN_PREFIX):
             return head_of(origin)
-        if len(self._origins_by_prefix) != len(vector):
-            self._origins_by_prefix = {(_prefix_of(it[0]), it[1]): it for it in vector}
-        real = self._origins_by_prefix.get((node[len(STAND_IN_PREFIX) : -HOLDER_HASH_BYTES], lineage), origin)
-        return max(head_of(origin), head_of(real))
+        return max(head_of(origin), head_of(self._real_origin(origin)))
+
+    def resolve(self, heads: Mapping[Origin, int]) -> dict[Origin, int]:
+        """Return `heads` with each stand-in that this store has not reached replaced by its real origin."""
+        resolved: dict[Origin, int] = {}
+        for origin, head in heads.items():
+            is_unreached = (
+                origin[0].startswith(STAND_IN_PREFIX) and self._versions.checkpoints.head_of(origin) < head
+            )
+            named = self._real_origin(origin) if is_unreached else origin
+            resolved[named] = max(head, resolved.get(named, 0))
+        return resolved
 
     def on_staged(self, pending: PendingCommit, *, has_blocks: bool) -> None:
         """Record the entries of a commit that lie beyond their heads. `pending` does not list snapshot blocks."""
@@ -99,6 +107,15 @@ class StandIns:
         for origin, head in self._announced_heads.items():
             if self._versions.staged_head(self.stand_in_of(origin)) < head:
                 self.unannounced[origin] = None
+
+    def _real_origin(self, stand_in: Origin) -> Origin:
+        """Return the origin whose entries a stand-in announces, or the stand-in itself if that is unknown."""
+        (node, lineage), vector = stand_in, self._versions.vector
+        if len(self._origins_by_prefix) != len(vector):
+            self._origins_by_prefix = {(_prefix_of(it[0]), it[1]): it for it in vector}
+        return self._origins_by_prefix.get(
+            (node[len(STAND_IN_PREFIX) : -HOLDER_HASH_BYTES], lineage), stand_in
+        )
 
 
 def _prefix_of(node: NodeId) -> bytes:

@@ -4,41 +4,54 @@ A node recognizes a write whose delete it has purged by covering the write's dot
 a sync session that never finished is not covered. If it is deleted and the tombstone is purged, its returning author
 offers it again, and it would pass for a write that no node has seen. The dot is therefore stored in the commit that
 replaces the entry, and is kept until the version vector covers it.
+
+The dots are not held in memory, and each takes less disk space than its entry did, so their number needs no limit.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
-from ..core.rows import Entry, RecordRow
+from ..collections.layout import is_converted, row_kind
+from ..core.rows import Entry
 from ..core.turn import Turn
-from ..limits import UNCOVERED_WRITES_MAX
+from ..keyspaces.definitions import MEMBERS_KEYSPACE
+from .entry import is_zero_based_counter
+from .gc_horizon import GcHorizons
 from .observers import MergeObserver
+from .record_table import RecordTable
 from .store import Store
 from .version_vector import VersionVector
-from .write_provenance import SourceIndex, original_dot
+from .write_provenance import SourceIndex, original_dot, pack_source
 
 UNCOVERED_WRITE_RECORD = "uncovered"
 
 
 class UncoveredWrites(MergeObserver):
-    """The packed dots of such writes in the `lww` keyspaces of one store. It is also the GC task that drops them."""
+    """The packed dots of such writes to the `lww` keys and the collections of one store."""
 
-    interval_ages = 1.0
-
-    def __init__(self, store: Store, versions: VersionVector, is_lww: Callable[[int], bool]) -> None:
-        self._store = store
+    def __init__(
+        self, store: Store, versions: VersionVector, horizons: GcHorizons, is_lww: Callable[[int], bool]
+    ) -> None:
         self._versions = versions
+        self._horizons = horizons
         self._is_lww = is_lww
         self._sources = SourceIndex()
-        self._dots = set(store.records(UNCOVERED_WRITE_RECORD))
-        self._unstaged: list[bytes] = []
-        self._unchecked: list[bytes] = []
-        """The dots that the running GC pass has yet to compare with the version vector."""
+        self.dots = RecordTable(store, UNCOVERED_WRITE_RECORD, lambda dot, _: self._is_covered(dot))
 
     def includes(self, entry: Entry) -> bool:
-        """Return whether this store has replaced the write whose value `entry` carries, without covering it."""
-        return bool(self._dots) and not entry.is_counter and original_dot(entry) in self._dots
+        """Return whether this store has replaced the write whose value `entry` carries, without covering it.
+
+        The lifted copy of a counter that starts from zero counts even if it is covered, as no other rule detects it.
+        """
+        if entry.source and entry.is_lifted and is_zero_based_counter(entry):
+            return self._is_covered(original_dot(entry))
+        if self.dots.is_empty or not self._is_tracked(entry):
+            return False
+        if not any(self.dots.get(dot) is not None for dot in (_dot_of(entry), original_dot(entry))):
+            return False
+        rules = self._horizons.collection_rules
+        return rules is None or not rules.keeps_live_members(entry)
 
     def on_displaced(self, old: Entry, new: Entry | None) -> None:
         self._remember(old)
@@ -47,33 +60,28 @@ class UncoveredWrites(MergeObserver):
         self._remember(current)
 
     def end_turn(self, turn: Turn) -> None:
-        while self._unstaged:
-            turn.stage(RecordRow(UNCOVERED_WRITE_RECORD, self._unstaged.pop(), b""))
-
-    def on_commit_failed(self) -> None:
-        """Forget the dots that were not stored, because their entries may never have been durable."""
-        if self._dots:
-            self._dots, self._unstaged = set(self._store.records(UNCOVERED_WRITE_RECORD)), []
-
-    def step(self, turn: Turn, cutoff_ms: int, rows_max: int) -> bool:
-        self._unchecked = self._unchecked or sorted(self._dots)
-        for _ in range(min(rows_max, len(self._unchecked))):
-            if self._is_covered(dot := self._unchecked.pop()):
-                self._dots.discard(dot)
-                turn.stage(RecordRow(UNCOVERED_WRITE_RECORD, dot, None))
-        return not self._unchecked
+        self.dots.stage(turn)
 
     def _remember(self, entry: Entry) -> None:
         if not entry.source and entry.seq <= self._versions.staged_head(entry.origin):
             return
-        if entry.value is None or entry.is_counter or not self._is_lww(entry.keyspace):
-            return
-        dot = original_dot(entry)
-        is_new = dot and dot not in self._dots and not self._is_covered(dot)
-        if is_new and len(self._dots) < UNCOVERED_WRITES_MAX:
-            self._dots.add(dot)
-            self._unstaged.append(dot)
+        if self._is_tracked(entry) and (dot := _dot_of(entry)) and not self._is_covered(dot):
+            self.dots.put(dot, b"")
+
+    def _is_tracked(self, entry: Entry) -> bool:
+        """A counter that only increments have created is no write of its own (see kv/counters/stranded.py)."""
+        if entry.value is None or entry.is_deleted_counter:
+            return False
+        if is_zero_based_counter(entry) and entry.refreshed_hlc:
+            return False
+        return entry.keyspace == MEMBERS_KEYSPACE or self._is_lww(entry.keyspace)
 
     def _is_covered(self, dot: bytes) -> bool:
         coverage = self._versions.staged_coverage
         return any(coverage[origin].covers(seq) for origin, seq in self._sources.unpack(dot, coverage))
+
+
+def _dot_of(entry: Entry) -> bytes:
+    """The source of a TTL row or a converted row is a write of another key, which this store may never have had."""
+    is_derived = entry.keyspace == MEMBERS_KEYSPACE and (row_kind(entry.key) is None or is_converted(entry))
+    return pack_source(entry.origin, entry.seq) if is_derived else original_dot(entry)

@@ -23,6 +23,11 @@ DOT_BYTES_MAX = TAG_BYTES + 8
 SOURCE_BYTES_MAX = 2 * DOT_BYTES_MAX
 
 
+def is_zero_based_counter(entry: Entry) -> bool:
+    """Return whether the entry is a counter that starts from zero, and so consists of increments only."""
+    return entry.is_counter and (entry.value or b"0").startswith(b"0")
+
+
 def pack_source(origin: Origin, seq: int) -> bytes:
     """Return the short form of a dot: a hash of the origin, then the sequence number."""
     return _origin_tag(origin) + seq.to_bytes((seq.bit_length() + 7) // 8, "big")
@@ -32,8 +37,10 @@ def source_of(entry: Entry) -> bytes:
     """Return the packed dot of the write that produced this entry's value, or b"" if it is unknown.
 
     A lifted (re-ranked) value without a source stands in for the original write, because its timestamp does not
-    show which nodes have had it.
+    show which nodes have had it. So does a counter that starts from zero, until it is lifted.
     """
+    if is_zero_based_counter(entry) and not entry.is_lifted:
+        return pack_source(entry.origin, entry.seq)
     is_original = not entry.refreshed_hlc or (entry.is_lifted and not entry.source and not entry.is_counter)
     return pack_source(entry.origin, entry.seq) if is_original else entry.source
 
@@ -60,7 +67,7 @@ def refresh_source(current: Entry | None, value: bytes | None, refreshes: int) -
     That is the packed dot of the original write if the new write only refreshes the TTL of `current`, and otherwise
     empty.
     """
-    if current is None or current.value is None or value is None:
+    if current is None or current.value is None or value is None or is_zero_based_counter(current):
         return b""
     return (
         source_of(current) if refreshes in (current.value_hlc, with_counter_flag(current.value_hlc)) else b""

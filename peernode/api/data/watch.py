@@ -196,6 +196,7 @@ class WatchSubscription:
         }
 
     def _encode_token(self, cursor: WatchCursor) -> str:
+        cursor = self._api.store.queries.resume_point(cursor)
         heads, beyond = as_heads(cursor.heads), as_heads(cursor.extra_seqs)
         living = sorted(cursor.live_runs.items())
         token = WatchToken(

@@ -402,6 +402,22 @@ class TableReader:
             records |= changes.records.get(kind, {})
         return {key: value for key, value in sorted(records.items()) if value is not None}
 
+    def record(self, kind: str, key: bytes) -> bytes | None:
+        rows = self._verified_rows("record", "kind = ? AND key = ?", kind, key)
+        value = next((value for _, _, value in rows), None)
+        for changes in self.overlay.changes:
+            value = changes.records.get(kind, {}).get(key, value)
+        return value
+
+    def records_after(self, kind: str, after: bytes, count: int) -> dict[bytes, bytes]:
+        changed: dict[bytes, bytes | None] = {}
+        for changes in self.overlay.changes:
+            changed |= {key: value for key, value in changes.records.get(kind, {}).items() if key > after}
+        where = "kind = ? AND key > ? ORDER BY key LIMIT ?"
+        rows = self._verified_rows("record", where, kind, after, count + len(changed))
+        records = {key: value for _, key, value in rows} | changed
+        return dict([(key, value) for key, value in sorted(records.items()) if value is not None][:count])
+
     def add_committed(self, changes: StoreChanges, segment: int, *, is_cached: bool) -> None:
         """Make this store's durable changes visible. `segment` is their journal segment, or 0 if they have none."""
         if segment:
@@ -445,7 +461,7 @@ class TableReader:
     def _execute(self, query: str, arguments: tuple[object, ...]) -> sqlite3.Cursor:
         return self._connection.execute(query, self._scope + arguments)
 
-    def _verified_rows(self, table: str, where: str = "1", *arguments: str) -> Iterator[tuple[Any, ...]]:
+    def _verified_rows(self, table: str, where: str = "1", *arguments: object) -> Iterator[tuple[Any, ...]]:
         """Verify and yield the rows of a metadata table, without their checksum column. Raises `CorruptRow`."""
         query = self._query(f"checksum, {CHECKSUMMED_COLUMNS[table]}", where, table=table)
         for row in self._execute(query, arguments):

@@ -2,9 +2,11 @@
 
 A key is *dead* if it has no live sibling. Once its delete is old, a node replaces all its rows with tombstones
 in one commit, provided that it has had every write that their contexts name. One that it has not had would become
-a sibling on arrival. Tombstones are then purged by each node on its own, and a manifest removes the rows from a node
-that has missed them. A version that no context names is concurrent with the delete, and survives as it would
-without garbage collection. No write is ever ordered against a purged one, so these keyspaces need no GC horizon.
+a sibling on arrival. If its author is gone, the purge goes ahead, and the write is remembered (superseded.py).
+
+Tombstones are then purged by each node on its own, and a manifest removes the rows from a node that has missed them.
+A version that no context names is concurrent with the delete, and survives as it would without garbage collection. No
+write is ever ordered against a purged one, so these keyspaces need no GC horizon.
 
 The rows are deleted by replicated writes, so that nodes with equal version vectors have equal digests. Otherwise
 the repair of the difference would copy superseded versions back.
@@ -19,6 +21,7 @@ from ...clock import timestamp_ms
 from ...config import Config
 from ...core.rows import Entry
 from ...core.turn import Turn
+from ...gc.orphan_entry_rewrite import is_closed
 from ...keyspaces.definitions import SIBLINGS_KEYSPACE, SYSTEM_KEYSPACE
 from ...keyspaces.index import Keyspaces
 from ...limits import DELETED_KEYS_KEPT_MAX
@@ -26,8 +29,9 @@ from ...membership.cluster_view import ClusterView
 from ...replica.entry import dead_since_ms
 from ...replica.gc_horizon import gc_flag_key
 from ...replica.replica import Replica
-from ...replica.store import CorruptRow, Store
-from ...versions import PURGE_SINCE
+from ...replica.store import CorruptRow, Origin, Store
+from ...versions import PURGE_SINCE, SUPERSEDED_VERSIONS_SINCE
+from .erasure import ValueEraser
 from .row_names import RowAuthors
 from .row_repair import SiblingRepair, delete_row, newest_rows
 from .siblings import ROW_PREFIX_BYTES, KeyVersions, user_entry_of_version, version_prefix
@@ -105,7 +109,7 @@ class DeadKeyPurger:
 
     def _delete_rows(self, turn: Turn, rows: list[Entry], versions: KeyVersions, cutoff_ms: int) -> bool:
         """Delete all `rows` of a key and return True, or return False if any of them is still needed."""
-        if not (self._is_dead(versions) and self._has_had_contexts(versions)):
+        if not self._is_dead(versions) or self._awaits_context(versions):
             return False
         if not all(self._is_settled(row, cutoff_ms) for row in rows):
             return False
@@ -117,24 +121,32 @@ class DeadKeyPurger:
         return not (versions.live or self._replica.lost_keys.keys)
 
     def _is_settled(self, row: Entry, cutoff_ms: int) -> bool:
-        is_old = timestamp_ms(row.hlc) <= cutoff_ms
-        return is_old and self._replica.is_durable(row) and not self._replica.retractions.is_retracted(row)
+        if timestamp_ms(row.hlc) > cutoff_ms or self._replica.retractions.is_retracted(row):
+            return False
+        return self._replica.is_durable(row) or self._is_given_up([row.origin])
 
-    def _has_had_contexts(self, versions: KeyVersions) -> bool:
-        """Return whether this node has had every write that the contexts of a key's versions name."""
+    def _awaits_context(self, versions: KeyVersions) -> bool:
+        """Return whether the contexts of a key's versions name a write that is still expected to arrive."""
         stored, vector = {it.name: it.counter for it in versions.all}, self._replica.versions.vector
         for name, counter in versions.superseded.items():
             if counter > stored.get(name, 0):
                 authors = self._authors.of(name, vector)
-                if not (
+                has_had = (
                     all(counter <= vector[it] for it in authors) if authors else name in versions.deleted
-                ):
-                    return False
-        return True
+                )
+                if not (has_had or self._is_given_up(authors)):
+                    return True
+        return False
+
+    def _is_given_up(self, origins: list[Origin]) -> bool:
+        """Return whether a purge need not wait for the missing writes of these origins (see superseded.py)."""
+        return not self._cluster.replicas_below(SUPERSEDED_VERSIONS_SINCE) and all(
+            is_closed(it, self._replica, self._cluster) for it in origins
+        )
 
 
 class PlaceholderScan:
-    """Makes each placeholder show whether its key is live.
+    """Makes each placeholder show whether its key is live, and finds overwritten values that are not erased.
 
     Until all members support purging, a delete leaves a placeholder that is no ordinary tombstone. A placeholder can
     also be wrong after concurrent writes, or after a crash before `SiblingRepair` was allowed to write.
@@ -149,9 +161,10 @@ class PlaceholderScan:
         store: Store,
         cluster: ClusterView,
         repair: SiblingRepair,
+        eraser: ValueEraser,
     ) -> None:
         self._replica, self._keyspaces, self._store = replica, keyspaces, store
-        self._cluster, self._repair = cluster, repair
+        self._cluster, self._repair, self._eraser = cluster, repair, eraser
         self._remaining: list[int] = []
         self._after: bytes | None = None
         self._scanned_state: object = None
@@ -183,6 +196,8 @@ class PlaceholderScan:
     def _correct(self, turn: Turn, entry: Entry, cutoff_ms: int) -> None:
         full_key = entry.keyspace, entry.key
         if self._repair.reveal_if_live(turn, full_key, entry.expires_ms):
+            if entry.node == self._replica.origin[0] and not self._eraser.schedule_if_needed(entry):
+                self._scanned_state = None
             return
         placeholder = self._replica.newest(full_key)
         if placeholder is not None and not placeholder.is_versioned:

@@ -40,12 +40,12 @@ from ..write_validation import (
     keys_exist_error,
     keys_of,
 )
+from .erasure import ValueEraser
 from .lww_log import ConflictLog
 from .row_names import RowNames
 from .row_repair import delete_row, newest_rows
 from .siblings import (
     CausalContext,
-    KeyVersion,
     KeyVersions,
     encode,
     parse_context,
@@ -77,7 +77,9 @@ class SiblingWrites(Component):
         cluster: ClusterView,
         conflict_log: ConflictLog,
         time: ClusterTime,
+        eraser: ValueEraser,
     ) -> None:
+        self._eraser = eraser
         self._keyspaces = keyspaces
         self._conflict_log = conflict_log
         self._time = time
@@ -307,26 +309,12 @@ class SiblingWrites(Component):
         is_tombstone = value is None and not self._cluster.replicas_below(PURGE_SINCE)
         self._replica.put(turn, full_key, None if value is None else b"", 0 if is_tombstone else policy_tag)
         self._delete_obsolete_rows(turn, full_key, versions)
+        others = [it for it in versions.all if it.name != name and it.entry.value is not None]
         if is_tombstone:
-            self._erase_values(turn, full_key, policy_tag, [it for it in versions.all if it.name != name])
+            self._eraser.erase(turn, full_key, policy_tag, others)
+        elif others:
+            self._eraser.schedule(full_key, policy_tag)
         return Entry(*full_key, written.hlc, written.node, written.lineage, written.seq, value)
-
-    def _erase_values(
-        self, turn: Turn, full_key: FullKey, policy_tag: int, deleted: list[KeyVersion]
-    ) -> None:
-        """Remove the values from the rows of other runs that a delete has superseded.
-
-        A row keeps its counter and context, and ranks as a refresh, so its writer can still reuse it. A node that
-        receives it before the delete reads it as that delete. For that reason an overwrite erases nothing.
-        """
-        for version in (it for it in deleted if it.entry.value is not None):
-            row_key = (SIBLINGS_KEYSPACE, version_prefix(full_key) + version.name)
-            row = self._replica.newest(row_key)
-            if row and row.value is not None and not self._replica.retractions.is_retracted(row):
-                erased = encode(
-                    policy_tag, full_key[1], None, version.counter, version.seen, version.timestamp
-                )
-                self._replica.put_over(turn, row_key, row, erased, 0, row.value_hlc)
 
     def _delete_obsolete_rows(self, turn: Turn, full_key: FullKey, versions: KeyVersions) -> None:
         """Delete the version rows from this node's earlier runs (starts) that another such row supersedes.

@@ -23,12 +23,16 @@ from ...replica.replica import Replica
 from ...replica.store import CorruptRow, Store
 from ...types import FullKey
 from .siblings import ROW_PREFIX_BYTES, KeyVersions, version_prefix
+from .superseded import SupersededVersions
 
 
 class SiblingRepair(Component, MergeObserver):
     """Notes the version rows and placeholders that a turn removes, and repairs their keys at its end."""
 
-    def __init__(self, replica: Replica, store: Store, readiness: Readiness) -> None:
+    def __init__(
+        self, replica: Replica, store: Store, readiness: Readiness, superseded: SupersededVersions
+    ) -> None:
+        self._superseded = superseded
         self._replica, self._store, self._readiness = replica, store, readiness
         self._removed: dict[bytes, list[Entry]] = {}
         """The version rows that this turn has deleted or dropped, by the prefix of their key."""
@@ -74,11 +78,13 @@ class SiblingRepair(Component, MergeObserver):
         rows = {it.key: it for it in newest_rows(replica, self._store, prefix, corrupt=[])}
         gone = {it.key: it for it in removed if it.key not in rows or rows[it.key].value is None}
         before = KeyVersions((rows | gone).values())
+        self._superseded.remember(turn, prefix, gone.values(), before)
         siblings = {it.name for it in before.siblings}
         # A manifest has dropped the row, and will drop the others. A tombstone may be all that a peer ever gets.
         is_replicated = any(key in rows for key in gone) and self._readiness.may_write_keys(turn)
         remaining = KeyVersions(rows.values())
         while exposed := [rows.pop(prefix + it.name) for it in remaining.siblings if it.name not in siblings]:
+            self._superseded.remember(turn, prefix, exposed, before)
             for row in exposed:
                 if is_replicated and not replica.retractions.is_retracted(row):
                     delete_row(replica, turn, row)

@@ -134,6 +134,12 @@ class KeyVersions:
             first.setdefault(version.entry.value, version)
         return list(first.values())
 
+    @property
+    def overwritten(self) -> list[KeyVersion]:
+        """The superseded versions that still have their values."""
+        superseded = (it for it in self.all if it.counter <= self.superseded.get(it.name, 0))
+        return [it for it in superseded if it.entry.value is not None]
+
     def context_of(self, versions: Iterable[KeyVersion]) -> CausalContext:
         """Return the causal context that contains `versions` and everything that they supersede.
 

@@ -176,6 +176,8 @@ class CounterReset(Component, MergeObserver):
         increment row's author knows that none will. Unless that author has left, other nodes keep both rows, and
         reset the remaining amount instead.
         """
+        if self.awaits_increments(row):
+            return
         key = increment_key(row.key)
         pair = [self._replica.newest((COUNTERS_KEYSPACE, it)) for it in (key, key + RESET_SUFFIX)]
         share = next(iter(shares_in(filter(None, pair))), None)
@@ -187,7 +189,22 @@ class CounterReset(Component, MergeObserver):
                 return
         self._replica.put(turn, (COUNTERS_KEYSPACE, row.key), None, 0, row.value_hlc)
 
+    def awaits_increments(self, row: Entry) -> bool:
+        """Return whether `row` is a reset row whose increment row may be on its way.
+
+        Only the reset's author knows that a missing increment row has been purged.
+        """
+        key = increment_key(row.key)
+        is_reset = row.keyspace == COUNTERS_KEYSPACE and row.value is not None and key != row.key
+        if not is_reset or row.node == self._node_id:
+            return False
+        return self._replica.newest((COUNTERS_KEYSPACE, key)) is None and not self._cluster.has_left(row.node)
+
     # Hidden increments
+
+    def may_restore(self, full_key: FullKey) -> bool:
+        """Return whether the key has yet to be checked for hidden increments."""
+        return full_key in self._pending_checks
 
     def on_counter_replaced(self, full_key: FullKey) -> None:
         self.schedule_check(full_key)

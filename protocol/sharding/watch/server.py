@@ -69,7 +69,8 @@ class ShardWatcher:
     @property
     def position(self) -> ShardPosition:
         cursor = self.watcher.cursor
-        return ShardPosition.of(self._batch_start.requiring(cursor) if self._unsent else cursor)
+        cursor = self._batch_start.requiring(cursor) if self._unsent else cursor
+        return ShardPosition.of(cursor.for_token(self.replica.components.key_reader))
 
     @property
     def state(self) -> PollState:
@@ -191,7 +192,7 @@ class WatchServer:
         self, replica: ShardReplica, poll: WatchPoll, respond: PollResponder, waited: Outcome
     ) -> None:
         assert poll.position is not None
-        required = poll.position.cursor({}).required_heads
+        required = replica.components.replica.stand_ins.resolve(poll.position.cursor({}).required_heads)
         if replica.state is not ReplicaState.READY:
             respond(NOT_HERE)
         elif isinstance(waited, RequestError) and waited.code != "timeout":

@@ -104,6 +104,7 @@ def read_all(store, random):
         store.coverage(),
         store.get_meta("name"),
         list(store.records("kind").items()),
+        [(store.record("kind", key), store.records_after("kind", key, 2)) for key in (b"", *KEYS)],
         store.replicas(),
     ]
 

@@ -280,3 +280,9 @@ class Disk:
 
     def records(self, kind: str) -> dict[bytes, bytes]:
         return dict(self._records.get(kind, {}))
+
+    def record(self, kind: str, key: bytes) -> bytes | None:
+        return self._records.get(kind, {}).get(key)
+
+    def records_after(self, kind: str, after: bytes, count: int) -> dict[bytes, bytes]:
+        return dict(sorted(it for it in self._records.get(kind, {}).items() if it[0] > after)[:count])

@@ -206,13 +206,7 @@ class PurgeClients(Watchers):
         """The newest tombstones of the placeholders and those of the version rows may each keep a key."""
         plan = self._swarm.plan
         remaining = [key for key in dead if self.rows(host, key)]
-        # A key stays if a context names a write that a restore has lost, or a row follows the gap that it has left.
-        lost, is_covered = set(), host.node.components.replica.is_durable
-        if plan.restore_every_s < NEVER_S:
-            lost = {it.key for it in self.writes.values() if not it.holders}
-            lost |= {key for key in remaining if not all(map(is_covered, self.rows(host, key)))}
-        count = sum(key not in lost for key in remaining)
-        require(count <= 2 * plan.tombstones_kept, f"G3: {host.name} keeps the rows of {remaining}")
+        require(len(remaining) <= 2 * plan.tombstones_kept, f"G3: {host.name} keeps the rows of {remaining}")
         self._swarm.stats.update({"dead keys": len(dead), "of them stored": len(remaining)})
 
     def rows(self, host: Host, key: bytes) -> list[Entry]:

@@ -7,10 +7,12 @@ import pytest
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.keyspaces.policies import FWW, MANUAL
 from peernode.protocol.kv.conflicts import resolution
+from peernode.protocol.kv.conflicts.erasure import ValueEraser
 from peernode.protocol.kv.conflicts.purge import DeadKeyPurger, PlaceholderScan
 from peernode.protocol.kv.conflicts.row_names import RowNames, origin_tag
 from peernode.protocol.kv.conflicts.row_repair import SiblingRepair
 from peernode.protocol.kv.conflicts.siblings import KeyVersions, decode
+from peernode.protocol.kv.conflicts.superseded import SUPERSEDED_VERSION_RECORD, SupersededVersions
 from peernode.protocol.kv.watcher import Watcher
 from peernode.protocol.versions import PROTOCOL_MAX, PURGE_SINCE
 
@@ -31,7 +33,8 @@ class Script(ScriptedCluster):
         super().__init__(3, protocol=PROTOCOL_MAX)
         self.clients = self.watchers = PurgeClients(self, policy)
         self.clients.step = noop
-        self.checks = PurgeChecker(self, self.clients)
+        history, self.checks = self.checks._history, PurgeChecker(self, self.clients)
+        self.checks._history = history  # the running nodes are instrumented by the first checker
         self.advance(CALM_S)
         self.write_everywhere()
 
@@ -45,10 +48,10 @@ class Script(ScriptedCluster):
 
     def remove_without_erasing(self, host) -> None:
         """Delete the key as version 0.4 does, which leaves the deleted value in its row."""
-        writes = host.node.components.sibling_writes
-        writes._erase_values = noop
+        eraser = host.node.components.value_eraser
+        eraser.erase = noop
         self.remove(host)
-        del writes._erase_values
+        del eraser.erase
 
     def await_purge(self, host) -> None:
         self.advance(PURGE_S)
@@ -98,6 +101,62 @@ def deleted_before_it_arrives() -> None:
     cluster.lose_batches(a)  # gossip would repeat the delete
     cluster.advance(PURGE_S)
     cluster.finish()
+
+
+def author_is_gone(*, is_stranded: bool) -> None:
+    """A value is deleted while its author is down. It has arrived beyond a gap, or only a client has read it."""
+    cluster = Script()
+    a, b, _ = cluster.nodes
+    cluster.isolate(a)
+    cluster.write(a)
+    found, rows = cluster.clients.read(a, KEY), cluster.clients.rows(a, KEY)
+    cluster.crash(a)
+    if is_stranded:
+        for row in rows:
+            cluster.deliver_entry(b, row)
+        cluster.advance(0.3)
+    else:
+        cluster.write(b, found)
+    cluster.remove(b)
+    cluster.until(lambda: not cluster.clients.rows(b, KEY), 40, "G3: the rows of a deleted key stay")
+    cluster.crash(b)
+    for host in (a, b):
+        cluster.boot(host)
+    cluster.finish()
+    cluster.advance(PURGE_S)
+    require(not any(it.disk.records(SUPERSEDED_VERSION_RECORD) for it in cluster.nodes), "G3: a record stays")
+
+
+def stranded_value_is_deleted() -> None:
+    author_is_gone(is_stranded=True)
+
+
+def missing_value_is_deleted() -> None:
+    author_is_gone(is_stranded=False)
+
+
+def overwritten_while_a_member_is_away(*, restarts: bool = False) -> None:
+    """A later run overwrites a value. The absent member must not get the erased row before the new version."""
+    cluster = Script()
+    a, b, _ = cluster.nodes
+    cluster.write(a)
+    cluster.crash(a)
+    cluster.boot(a)
+    cluster.heal()
+    cluster.isolate(b)
+    cluster.write(a)
+    cluster.advance(PURGE_S)
+    require(stored_values(cluster, a) == 2, "G2: a value is erased before all members have its successor")
+    if restarts:
+        cluster.crash(a)
+        cluster.boot(a)
+    cluster.finish()
+    require({stored_values(cluster, it) for it in cluster.nodes} == {1}, "G3: an overwritten value stays")
+
+
+def stored_values(cluster: Script, host) -> int:
+    versions = filter(None, map(decode, host.disk.scan(SIBLINGS_KEYSPACE, b"", None)))
+    return sum(it.entry.value is not None for it in versions)
 
 
 def delete_is_removed_first() -> None:
@@ -181,6 +240,11 @@ def test_nothing_is_purged_until_all_members_support_it() -> None:
     cluster.await_purge(a)
 
 
+def test_an_overwritten_value_is_erased_after_a_restart() -> None:
+    """The periodic scan finds the keys that were waiting."""
+    overwritten_while_a_member_is_away(restarts=True)
+
+
 def test_a_listing_does_not_read_deleted_keys() -> None:
     """The index for listings has no entry for a deleted key, even before it is purged."""
     cluster = Script()
@@ -213,8 +277,34 @@ def restarts_row_counter(patch):
 
 @caught_by(deleted_before_it_arrives, "G1")
 def purges_without_context(patch):
-    """A node purges a delete although it has not had a version that the delete supersedes."""
-    patch.setattr(DeadKeyPurger, "_has_had_contexts", lambda *_: True)
+    """A node purges a delete, and forgets that it supersedes a version that the node has not had."""
+    patch.setattr(DeadKeyPurger, "_awaits_context", lambda *_: False)
+    patch.setattr(SupersededVersions, "remember", noop)
+
+
+@caught_by(stranded_value_is_deleted, "G3")
+def waits_for_missing_author(patch):
+    """A key stays until the version vector covers all its versions."""
+    patch.setattr(DeadKeyPurger, "_is_given_up", lambda *_: False)
+    patch.setattr(ValueEraser, "erase", noop)  # which would replace the stranded row
+
+
+@caught_by(missing_value_is_deleted, "G1")
+def forgets_superseded_versions(patch):
+    """A purged version that no head covers is merged when its author returns."""
+    patch.setattr(SupersededVersions, "includes", lambda *_: False)
+
+
+@caught_by(overwritten_while_a_member_is_away, "G3")
+def keeps_overwritten_values(patch):
+    """Only a delete erases values."""
+    patch.setattr(ValueEraser, "step", lambda *_: True)
+
+
+@caught_by(overwritten_while_a_member_is_away, "G2")
+def erases_too_early(patch):
+    """An overwritten value is erased although a member lacks the new version."""
+    patch.setattr(ValueEraser, "_is_everywhere", lambda *_: True)
 
 
 @caught_by(delete_is_removed_first, "G1")

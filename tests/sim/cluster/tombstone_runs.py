@@ -26,7 +26,13 @@ from typing import Any
 from peernode.protocol.collections.layout import is_header, is_ttl_command, owner_of, prefix_of, written_of
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.core.turn import Turn
-from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, INTERNAL_KEYSPACES, MEMBERS_KEYSPACE
+from peernode.protocol.keyspaces.definitions import (
+    COUNTERS_KEYSPACE,
+    INTERNAL_KEYSPACES,
+    MEMBERS_KEYSPACE,
+    SIBLINGS_KEYSPACE,
+)
+from peernode.protocol.kv.conflicts.siblings import ROW_PREFIX_BYTES, KeyVersions, decode
 from peernode.protocol.kv.counters.layout import counter_of, generation_of
 from peernode.protocol.node import Node
 from peernode.protocol.replica.entry import dead_since_ms
@@ -121,7 +127,10 @@ class GcInvariantChecker(InvariantChecker):
             by_clients = [it for it in tombstones if it.expires_ms or not it.is_lifted]
             was_dead = any(it.write_hlc >= entry.write_hlc for it in by_clients)
             require(
-                was_dead or self._is_converted(entry) or self._has_lost_its_member(entry),
+                was_dead
+                or self._is_superseded(entry)
+                or self._is_converted(entry)
+                or self._has_lost_its_member(entry),
                 f"E2: {host.name} removes {entry.key}, which never expired",
             )
             end(turn, entry)
@@ -199,6 +208,14 @@ class GcInvariantChecker(InvariantChecker):
                 counter = host.disk.get(user_entry.keyspace, user_entry.key)
                 is_stray = counter is None or generation_of(counter) != generation_of(user_entry)
                 require(not is_stray, f"E3: {host.name} keeps a row of {user_entry.key} that is over")
+
+    def _is_superseded(self, row: Entry) -> bool:
+        """Return whether `row` is a version of a key with siblings that the context of another one has named."""
+        if row.keyspace != SIBLINGS_KEYSPACE or (version := decode(row)) is None:
+            return False
+        prefix = row.key[:ROW_PREFIX_BYTES]
+        rows = (it for (_, key), entries in self._history.items() if key.startswith(prefix) for it in entries)
+        return version.counter <= KeyVersions(rows).superseded.get(version.name, 0)
 
     def _is_converted(self, entry: Entry) -> bool:
         """Return whether `entry` is a member row that was converted from a packed (single-value) collection.

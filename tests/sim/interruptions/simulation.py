@@ -7,12 +7,13 @@ Besides the invariants in clients.py and those of `FloorSwarm`, these hold for t
 
 - R4: they show the same keys.
 - R5: their voters can be replaced, and they grant locks.
-- R6: each satisfies the session token of every other, but not a token that names a lost write.
+- R6: each satisfies the session and watch tokens of every other, but not a token that names a lost write.
 - R7: every store is current.
+- R8: few deleted keys with siblings keep their rows.
 """
 
 import sys
-from itertools import permutations
+from itertools import permutations, product
 
 from pytest import MonkeyPatch
 
@@ -26,7 +27,7 @@ from peernode.protocol.outcomes import Done, KeyspaceCreated, VotersChanged
 from ..cluster.checks import Violation, require
 from ..floors.history import DATA, LOCKS
 from ..floors.simulation import FloorSwarm
-from .clients import MANUAL, PLAIN, PlainClients
+from .clients import MANUAL, PLAIN, PlainClients, watch_token
 
 LAYOUTS = ("v v v n", "v v v n n", "v v n w")
 LOWERED_LIMITS = {"TRANSFER_VALUES_MAX": 8, "SYNC_SCANNED_MAX": 24, "GC_ROWS_MAX": 8}
@@ -44,6 +45,7 @@ class InterruptedSwarm(FloorSwarm):
         self._is_busy = True
         self._frames_left, self._on_last_frame = 0, None
         self._last_token = ()
+        self._watch_tokens = []
 
     def run(self):
         try:
@@ -130,6 +132,7 @@ class InterruptedSwarm(FloorSwarm):
         if self.gone is None:
             self.gone, self._on_last_frame = self.site, None
             self.full.remove(self.site)
+            self._watch_tokens = [watch_token(it) for it in self.full if it.node is not None]
             if self.site.node is not None:
                 self._last_token = tuple(self.site.node.queries.root_store.token_heads)
                 self.crash(self.site, power=self.rng.random() < 0.5)
@@ -189,6 +192,15 @@ class InterruptedSwarm(FloorSwarm):
             token = tuple(issuer.node.queries.root_store.token_heads)
             outcome = self._request(host, lambda ref, token=token: WaitForHeads(ref, token))
             require(isinstance(outcome, Done), f"R6: {host.name} fails the token of {issuer.name}: {outcome}")
+        for token, host in product([*self._watch_tokens, *map(watch_token, self.full)], self.full):
+            outcome = self._request(host, lambda ref, token=token: WaitForHeads(ref, token))
+            require(isinstance(outcome, Done), f"R6: {host.name} cannot resume a watch: {outcome}")
+        kept_max = 2 * self.plan.tombstones_kept
+        self.until(
+            lambda: all(len(self.plain.deleted_keys_with_rows(it)) <= kept_max for it in self.full),
+            RECOVERY_S,
+            "R8: deleted keys are not purged",
+        )
         return shown
 
     def _request(self, host, make_input):

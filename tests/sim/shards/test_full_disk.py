@@ -6,7 +6,7 @@ from peernode.protocol.antientropy import full_disk
 from peernode.protocol.errors import RequestError
 from peernode.protocol.inputs import CreateKeyspace, Delete, Increment, Put, WriteKeys
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
-from peernode.protocol.kv.conflicts.resolution import SiblingWrites
+from peernode.protocol.kv.conflicts.erasure import ValueEraser
 from peernode.protocol.outcomes import CountResult, Written
 from peernode.protocol.recovery.first_sync import FirstSync
 from peernode.protocol.replica.replica import Replica
@@ -156,7 +156,7 @@ def pushed_batch_is_whole(patch):
 @caught_by(delete_after_restart, "space")
 def delete_keeps_values(patch):
     """A delete overwrites only the row of its own run."""
-    patch.setattr(SiblingWrites, "_erase_values", noop)
+    patch.setattr(ValueEraser, "erase", noop)
 
 
 @caught_by(room_before_catch_up, "first write")

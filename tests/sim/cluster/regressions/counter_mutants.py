@@ -55,6 +55,7 @@ def counter_admits_deleted_value(patch):
 def old_delete_outranks_new_counter(patch):
     """The age of a counter's delete is measured when the next counter is created, and not now."""
     wrap(patch, GcHorizons, "counter_supersedes", lambda original, *args: original(*args[:-1], 0))
+    patch.setattr(CounterReset, "may_restore", noop)  # a redundant safeguard
 
 
 @caught_by(counters.adopted_after_its_delete, "outcome")

@@ -8,6 +8,7 @@ from peernode.protocol.antientropy import pre_horizon
 from peernode.protocol.antientropy.pre_horizon import PreHorizonEntries
 from peernode.protocol.gc import orphan_entry_rewrite
 from peernode.protocol.kv import writes
+from peernode.protocol.kv.counters.reset import CounterReset
 from peernode.protocol.kv.gc_tasks import StrayCounterRowsTask
 from peernode.protocol.replica import entry as entry_module
 from peernode.protocol.replica import write_provenance
@@ -118,12 +119,14 @@ def unwritable_node_merges_by_rank(patch):
 def early_reset_row_is_stray(patch):
     """A reset row is deleted as stray although the row that it cancels has yet to arrive."""
     during(patch, StrayCounterRowsTask, "step", Replica, "is_durable", lambda *_: True)
+    patch.setattr(CounterReset, "awaits_increments", noop)  # a redundant safeguard
 
 
 @caught_by(write_order.refreshed_behind_a_new_counter, "outcome")
 def stale_refresh_deletes_new_counter(patch):
     """The tombstone that ends a stale TTL refresh replaces a counter that has since started from zero."""
     patch.setattr(PreHorizonEntries, "_restarted_counter", noop)
+    patch.setattr(CounterReset, "may_restore", noop)  # a redundant safeguard
 
 
 @caught_by(write_order.refreshed_after_a_delete, "E6")

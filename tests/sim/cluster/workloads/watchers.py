@@ -20,6 +20,7 @@ from peernode.protocol.kv.counters.layout import with_stored_sum
 from peernode.protocol.kv.watcher import WatchCursor, Watcher
 from peernode.protocol.replica.pending_writes import SeqReservation
 from peernode.protocol.replica.seq_ranges import NO_COVERAGE
+from peernode.protocol.replica.stand_ins import STAND_IN_PREFIX, WRITER_PREFIX_BYTES
 from peernode.protocol.replica.vector_checkpoints import CHECKPOINT_KEY_PREFIX, VectorCheckpoints
 from peernode.protocol.replica.version_vector import RESERVED_META_KEY
 from peernode.protocol.wire.fields import COUNTER_MAX
@@ -101,13 +102,15 @@ class Watchers:
         for other in self._swarm.hosts.values():
             for entry in other.disk.scan(SYSTEM_KEYSPACE, CHECKPOINT_KEY_PREFIX, None):
                 checkpoints.on_system_entry(entry.key, entry.value, is_durable=False)
+        stand_in_prefix = STAND_IN_PREFIX + host.keys.node_id[:WRITER_PREFIX_BYTES]
         reserved = SeqReservation.decode(host.disk.get_meta(RESERVED_META_KEY)).seq
         for client in (*self._fast.values(), *self._slow.values(), self._roaming):
             for (node, lineage), seq in (
                 () if client.cursor is None else checkpoints.expand(client.cursor.required_heads).items()
             ):
-                head = host.disk.coverage().get((node, lineage), NO_COVERAGE).head
-                if node == host.keys.node_id and seq > (head if client is self._roaming else reserved):
+                head = host.disk.coverage().get((host.keys.node_id, lineage), NO_COVERAGE).head
+                is_own = node == host.keys.node_id or node.startswith(stand_in_prefix)
+                if is_own and seq > (head if client is self._roaming else reserved):
                     client.cursor = None
                     break
 
@@ -174,7 +177,7 @@ class Watchers:
                     client.versions[entry.key] = version_of(entry)
                 else:
                     client.versions.pop(entry.key, None)
-        client.cursor = client.watcher.cursor
+        client.cursor = host.node.queries.root_store.resume_point(client.watcher.cursor)
         if not client.watcher.has_gap and client.watcher.peek() is None and not self._swarm.checks.may_differ:
             # Skipped while a corrupted row may be unrepaired: then the disk is wrong, not the watcher.
             self._compare(client, host)
@@ -182,7 +185,7 @@ class Watchers:
     def _start_watch(self, client: WatchClient, host: Host) -> bool:
         """Resume the client's watch or resync it. Return False if the node must first catch up with the cursor."""
         assert host.node is not None
-        head_of, cursor = host.node.components.replica.versions.checkpoints.head_of, client.cursor
+        head_of, cursor = host.node.components.replica.stand_ins.reached_head, client.cursor
         if cursor is not None and any(
             head_of(origin) < head for origin, head in cursor.required_heads.items()
         ):

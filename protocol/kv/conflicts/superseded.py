@@ -1,0 +1,76 @@
+"""Remembers the versions that a removed version row has superseded, until the version vector covers them.
+
+A covered write is never merged again, and a manifest removes it from a node that still has it. Neither holds for a
+write whose author has disappeared before this node had all its writes. If that author returned after the key was
+purged, the version would be a sibling again. Such a version is therefore deleted when it arrives.
+
+    key   = the key of the version row
+    value = u64, the highest counter of that row that is superseded
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from ...core.component import Component
+from ...core.rows import Entry
+from ...core.turn import Turn
+from ...errors import RequestError
+from ...keyspaces.definitions import SIBLINGS_KEYSPACE
+from ...replica.messages import Horizon
+from ...replica.record_table import RecordTable
+from ...replica.replica import Replica
+from ...replica.store import Store
+from ...types import CommitNumber
+from .row_names import RowAuthors
+from .siblings import ROW_PREFIX_BYTES, KeyVersions, decode
+
+SUPERSEDED_VERSION_RECORD = "superseded"
+
+
+class SupersededVersions(Component):
+    """The superseded versions of one store that no row names any more, and that may still arrive."""
+
+    def __init__(self, replica: Replica, store: Store) -> None:
+        self._replica = replica
+        self._authors = RowAuthors()
+        self.counters = RecordTable(store, SUPERSEDED_VERSION_RECORD, self._is_obsolete)
+
+    def includes(self, row: Entry) -> bool:
+        """Return whether a version row from a peer is known to be superseded."""
+        if self.counters.is_empty or not (counter := self._counter_of(row.key)):
+            return False
+        return (version := decode(row)) is not None and version.counter <= counter
+
+    def remember(self, turn: Turn, prefix: bytes, removed: Iterable[Entry], versions: KeyVersions) -> None:
+        """Record the versions in the `removed` rows of a key, and those in their contexts, unless they are covered.
+
+        `versions` are those of the key before the removal.
+        """
+        had = {*versions.deleted, *(it.name for it in versions.all)}
+        for version in filter(None, map(decode, removed)):
+            for name, counter in (version.seen | {version.name: version.counter}).items():
+                is_covered = self._is_covered(name, counter, if_unknown=name in had)
+                if not is_covered and counter > self._counter_of(prefix + name):
+                    self.counters.put(prefix + name, counter.to_bytes(8, "big"))
+                    # The delete of an arriving version ranks above the horizon, so there has to be one.
+                    self._replica.advance_gc_horizon(turn, {}, [Horizon(SIBLINGS_KEYSPACE, 0, 0)])
+        self.counters.stage(turn)
+
+    def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
+        self.counters.on_durable(commit_number)
+
+    def on_commit_failed(self, turn: Turn, error: RequestError) -> None:
+        self.counters.on_commit_failed()
+
+    def _counter_of(self, row_key: bytes) -> int:
+        return int.from_bytes(self.counters.get(row_key) or b"", "big")
+
+    def _is_obsolete(self, row_key: bytes, counter: bytes) -> bool:
+        return self._is_covered(row_key[ROW_PREFIX_BYTES:], int.from_bytes(counter, "big"), if_unknown=False)
+
+    def _is_covered(self, name: bytes, counter: int, *, if_unknown: bool) -> bool:
+        """`if_unknown` is the result for a name without a known author, such as one from before version 0.4."""
+        vector = self._replica.versions.vector
+        authors = self._authors.of(name, vector)
+        return all(counter <= vector[it] for it in authors) if authors else if_unknown
