@@ -208,9 +208,12 @@ class GcHorizons:
         not be behind the GC horizon: it can have the entry from a node that resurrected it without knowing of the
         delete. `is_remembered` is `UncoveredWrites.includes`.
         """
-        if not entry.source or is_zero_based_counter(entry) or not is_before_horizon(entry, self.by_keyspace):
+        if not entry.source or not is_before_horizon(entry, self.by_keyspace):
             return False
         current = look_up((entry.keyspace, entry.key))
+        if is_zero_based_counter(entry):  # its lifted copy outranks even a delete that is not purged
+            is_undone = isinstance(current, Entry) and current.is_deleted_counter and outranks(entry, current)
+            return is_undone and entry.is_lifted and is_remembered(entry)
         if isinstance(current, RequestError) or (
             current is not None and current.write_hlc >= entry.write_hlc
         ):
