@@ -98,6 +98,9 @@ class Disk:
         """The keys of `entries`, sorted."""
         self._by_origin: dict[Origin, set[tuple[int, FullKey]]] = {}
         """The (seq, key) pairs of each origin. After a disk rollback, two entries may share a sequence number."""
+        self._expiring: dict[FullKey, Entry] = {}
+        self._tombstones: dict[FullKey, Entry] = {}
+        """Like `_expiring`, a subset of `entries` in the same order."""
         self._coverage: dict[Origin, Coverage] = {}
         self.corrupt_keys: set[FullKey] = set()
         self.is_damaged = False
@@ -158,6 +161,8 @@ class Disk:
         old = self.entries.pop(full_key)
         del self._full_keys[bisect_left(self._full_keys, full_key)]
         self._by_origin[old.origin].discard((old.seq, full_key))
+        self._expiring.pop(full_key, None)
+        self._tombstones.pop(full_key, None)
 
     def _put(self, entry: Entry) -> None:
         full_key = (entry.keyspace, entry.key)
@@ -166,6 +171,10 @@ class Disk:
         self.entries[full_key] = entry
         insort(self._full_keys, full_key)
         self._by_origin.setdefault(entry.origin, set()).add((entry.seq, full_key))
+        if entry.expires_ms:
+            self._expiring[full_key] = entry
+        if entry.value is None or (entry.is_counter and entry.has_expiry):
+            self._tombstones[full_key] = entry
 
     def get(self, keyspace: int, key: bytes) -> Entry | None:
         return self.entries.get((keyspace, key))
@@ -239,20 +248,20 @@ class Disk:
 
     def expired_entries(self, after_ms: int, until_ms: int) -> Iterator[Entry]:
         after_ms = max(after_ms, 0)
-        matches = [entry for entry in self.entries.values() if after_ms < entry.expires_ms <= until_ms]
+        matches = [entry for entry in self._expiring.values() if after_ms < entry.expires_ms <= until_ms]
         yield from sorted(matches, key=lambda entry: entry.expires_ms)
 
     def next_expiry(self, after_ms: int) -> int | None:
-        later = (entry.expires_ms for entry in self.entries.values() if entry.expires_ms > max(after_ms, 0))
+        later = (entry.expires_ms for entry in self._expiring.values() if entry.expires_ms > max(after_ms, 0))
         return min(later, default=None)
 
     def next_tombstone_keyspace(self, keyspace: int) -> int | None:
-        return min((it.keyspace for it in self._tombstones() if it.keyspace > keyspace), default=None)
+        return min((it.keyspace for it in self._tombstones.values() if it.keyspace > keyspace), default=None)
 
     def tombstones(self, keyspace: int, from_ms: int, until_ms: int) -> Iterator[Entry]:
         matches = (
             it
-            for it in self._tombstones()
+            for it in self._tombstones.values()
             if it.keyspace == keyspace and from_ms <= dead_since_ms(it) <= until_ms
         )
         yield from sorted(matches, key=dead_since_ms)
@@ -263,9 +272,6 @@ class Disk:
 
     def count_tombstones(self, keyspace: int, from_ms: int, until_ms: int) -> int:
         return len(list(self.tombstones(keyspace, from_ms, until_ms)))
-
-    def _tombstones(self) -> Iterator[Entry]:
-        return (it for it in self.entries.values() if it.value is None or (it.is_counter and it.has_expiry))
 
     @contextmanager
     def snapshot(self) -> Iterator[None]:
