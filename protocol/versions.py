@@ -89,3 +89,5 @@ HELD_SEQS_SINCE = 8
 """A pull lists the entries that the puller holds beyond its heads, and the sender leaves them out."""
 SUPERSEDED_VERSIONS_SINCE = 8
 """A node remembers the uncovered versions of a purged key with siblings, and deletes them when they arrive."""
+STRANDED_HANDOVER_SINCE = 8
+"""A voter hands over its state however many entries it holds beyond its heads."""

@@ -63,11 +63,20 @@ class ReplicaAdapter:
             return None
         entries = [entry for entry in self._replica.staged_in(keyspace) if self._is_uncovered(entry)]
         entries += [entry for entry in stored if entry.keyspace == keyspace]
-        is_small = sum(map(row_bytes, entries)) <= TRANSFER_VALUES_BYTES_MAX
-        if is_small and max(len(stored), len(entries)) <= TRANSFER_VALUES_MAX:
+        if _fits_response(stored, entries):
             return entries
         self._replica.stand_ins.is_awaited = True
         return None
+
+    def has_too_many_beyond_heads(self, keyspace: int) -> bool:
+        """Return whether the entries beyond the heads, announced or not, exceed one response of a state transfer."""
+        versions = self._replica.versions
+        origins = filter(self._replica.advertises, sorted(versions.origins_ahead))
+        beyond = (
+            it for origin in origins for it in self._store.by_origin(origin, versions.staged_head(origin), [])
+        )
+        stored = list(islice(beyond, TRANSFER_VALUES_MAX + 1))
+        return not _fits_response(stored, [entry for entry in stored if entry.keyspace == keyspace])
 
     def purges_tombstones(self, keyspace: int) -> bool:
         return keyspace in self._replica.horizons.gc_keyspaces
@@ -100,3 +109,8 @@ class ReplicaAdapter:
         ):
             if self._store.max_seq(origin) > (head := self._replica.versions.staged_head(origin)):
                 yield from self._store.by_origin(origin, head)
+
+
+def _fits_response(scanned: list[Entry], sent: list[Entry]) -> bool:
+    is_small = sum(map(row_bytes, sent)) <= TRANSFER_VALUES_BYTES_MAX
+    return is_small and max(len(scanned), len(sent)) <= TRANSFER_VALUES_MAX

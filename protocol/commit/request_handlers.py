@@ -49,6 +49,7 @@ from .interfaces import StorageCheck
 from .messages import Steps
 from .reads.quorum_read import QuorumResult
 from .reconfig.auto_replace import AutoReplace
+from .reconfig.handover import Handover
 from .reconfig.voter_change import VoterChange
 from .reconfig.voter_sets import ACTIVE_VOTER_RECORD, VoterSets
 from .replica_adapter import ReplicaAdapter
@@ -121,10 +122,14 @@ class Transactions(Component):
             cannot_store=cannot_store,
         )
 
+        handover = Handover(me, membership, self.voter_sets, self.committed_store)
+        self.commit.voter.handover_blockers = handover.blockers
         self.voter_change = VoterChange(
-            config, replica, keyspaces, membership, clock.time, self.voter_sets, self.commit
+            config, replica, keyspaces, membership, clock.time, self.voter_sets, self.commit, handover
         )
-        self.auto_replace = AutoReplace(config, me, keyspaces, membership, self.voter_sets, self.begin)
+        self.auto_replace = AutoReplace(
+            config, me, keyspaces, membership, self.voter_sets, handover, self.begin
+        )
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
         return {

@@ -112,6 +112,8 @@ class LocalVoter:
         self._recover, self._rank = recover, rank
         self.records = TxnRecords(clock, outbox, rank, config)
         self._cannot_store_value = cannot_store
+        self.handover_blockers: Callable[[VoterGroup, float], list[str]] = lambda voter_group, now_s: []
+        """`Handover.blockers` of this node."""
         self.locks = LockTable()
         self.last_prepared: TxnHeader | None = None
         """The latest transaction on which this voter has voted YES."""
@@ -184,7 +186,10 @@ class LocalVoter:
             self._outbox.send(queued.sender, LockWait(header.txid, index))
             return
         self._queue.pop((header.txid, index), None)
-        if no_vote is None and self._cannot_store(step, index):
+        is_blocked = header.is_reconfig and self.handover_blockers(
+            header.voter_groups[index], turn.now.mono_s
+        )
+        if no_vote is None and (is_blocked or self._cannot_store(step, index)):
             self._outbox.send(queued.sender, Abstain(header.txid, index))
         elif no_vote is None:
             self._prepare(turn, step, index)
