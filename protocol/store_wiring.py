@@ -266,6 +266,7 @@ class StoreComponents(ABC):
         self.withheld_versions = WithheldVersions(replica, store, self.sync_receiver.half_syncs)
         self.sync_receiver.half_syncs.withhold = self.withheld_versions.withhold
         self.sync_receiver.half_syncs.has_rival = self.withheld_versions.has_rival
+        self.clock_repair.on_rewritten = self.sibling_writes.duplicate_if_reused
         self.ephemeral_keys = EphemeralKeys(replica, cluster)
         self.key_writer = KeyWriter(
             replica=replica,

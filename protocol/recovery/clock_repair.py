@@ -70,6 +70,8 @@ class ClockRepair(Component):
         self._cluster = cluster
         self._new_lineage = new_lineage
         self._publish = publish
+        self.on_rewritten: Callable[[Turn, Entry], None] = lambda turn, entry: None
+        """`SiblingWrites.duplicate_if_reused` of this store."""
         self._node = replica.origin[0]
         self.cutoffs: RetractionCutoffs = []
         self._awaited_commit = AwaitedCommit()
@@ -165,5 +167,7 @@ class ClockRepair(Component):
                 self._replica.put(
                     turn, full_key, None, entry.expires_ms if entry.is_versioned else 0, refreshes
                 )
+        for entry in entries:
+            self.on_rewritten(turn, entry)
         turn.stage(MetaRow(RETRACTIONS_META_KEY, msgspec.msgpack.encode(self.cutoffs)))
         turn.stage(MetaRow(HLC_META_KEY, self._clock.last.to_bytes(8, "big")))

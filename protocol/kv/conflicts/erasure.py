@@ -41,7 +41,13 @@ class ValueEraser:
             row = self._replica.newest(row_key)
             if row and row.value is not None and not self._replica.retractions.is_retracted(row):
                 erased = encode(
-                    policy_tag, full_key[1], None, version.counter, version.seen, version.timestamp
+                    policy_tag,
+                    full_key[1],
+                    None,
+                    version.counter,
+                    version.seen,
+                    version.timestamp,
+                    version.original,
                 )
                 self._replica.put_over(turn, row_key, row, erased, 0, row.value_hlc)
 

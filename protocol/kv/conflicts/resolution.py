@@ -45,10 +45,12 @@ from .lww_log import ConflictLog
 from .row_names import RowNames
 from .row_repair import delete_row, newest_rows
 from .siblings import (
+    ROW_PREFIX_BYTES,
     CausalContext,
     KeyVersions,
     encode,
     parse_context,
+    user_entry_of_version,
     version_prefix,
 )
 
@@ -127,6 +129,31 @@ class SiblingWrites(Component):
         except CorruptRow:
             outcome = CORRUPT_VERSION
         turn.reply_after_commit(resolve.ref, Written((outcome,)) if isinstance(outcome, Entry) else outcome)
+
+    def duplicate_if_reused(self, turn: Turn, row: Entry) -> None:
+        """Copy a live version that clock repair has rewritten into a new row, if its row has had an earlier version.
+
+        A peer may have deleted or erased that one. Such an entry ranks by the retracted timestamp, so it can replace
+        the rewritten version.
+        """
+        if row.keyspace != SIBLINGS_KEYSPACE or (placeholder := user_entry_of_version(row)) is None:
+            return
+        prefix, name = row.key[:ROW_PREFIX_BYTES], row.key[ROW_PREFIX_BYTES:]
+        live = KeyVersions(newest_rows(self._replica, self._store, prefix, corrupt=[])).live
+        version = next((it for it in live if it.name == name and name in it.seen), None)
+        if version is None or any(it.original == (name, version.counter) for it in live):
+            return
+        duplicate = encode(
+            policy_tag=placeholder.expires_ms,
+            key=placeholder.key,
+            value=version.entry.value,
+            counter=self._replica.versions.next_seq,
+            seen=version.seen,
+            timestamp=version.timestamp,
+            original=(name, version.counter),
+        )
+        fresh_name = self._row_names.fresh(self._replica.origin)
+        self._replica.put(turn, (SIBLINGS_KEYSPACE, prefix + fresh_name), duplicate, 0)
 
     def _resolve(self, turn: Turn, resolve: Resolve) -> Entry | RequestError:
         keyspace = self._keyspaces.resolve(resolve.keyspace)

@@ -48,6 +48,8 @@ ROW_PREFIX_BYTES = 24
 
 RowName = Annotated[bytes, msgspec.Meta(max_length=ROW_NAME_BYTES)]
 ContextPairs = Annotated[list[tuple[RowName, Counter]], msgspec.Meta(max_length=CONTEXT_ROWS_MAX)]
+Dot = tuple[RowName, Counter]
+"""Identifies one version of a key by the name of its row and its counter."""
 CausalContext = dict[bytes, int]
 """The versions of a key that a reader or writer has seen: the highest counter value for each row name."""
 
@@ -60,7 +62,7 @@ class KeyVersion(msgspec.Struct, frozen=True):
 
     `entry` is the write as clients see it, under the user's key; without a value it is a delete. `timestamp` orders
     the version among its siblings. A version that resolves an `fww` conflict inherits the timestamp of the earliest
-    sibling that it replaces.
+    sibling that it replaces. A duplicate that clock repair has made names its `original`, and is superseded with it.
     """
 
     name: bytes
@@ -68,6 +70,7 @@ class KeyVersion(msgspec.Struct, frozen=True):
     seen: CausalContext
     entry: Entry
     timestamp: int
+    original: Dot | None = None
 
 
 class MergedEntry(Entry, frozen=True):
@@ -115,6 +118,9 @@ class KeyVersions:
         self.superseded: CausalContext = {}
         for version in self.all:
             merge_context(self.superseded, version.seen)
+        for version in self.all:
+            if version.original and version.original[1] <= self.superseded.get(version.original[0], 0):
+                merge_context(self.superseded, {version.name: version.counter})
         current = (it for it in self.all if it.counter > self.superseded.get(it.name, 0))
         self.siblings = sorted(current, key=lambda it: (it.timestamp, it.entry.version))
         """The versions that no other version supersedes, including deletes, oldest first."""
@@ -149,6 +155,8 @@ class KeyVersions:
         for version in versions:
             merge_context(seen, version.seen)
             merge_context(seen, {version.name: version.counter})
+            if version.original:
+                merge_context(seen, dict([version.original]))
         latest = sorted(self.deleted, key=lambda name: (self.deleted[name], name))[-CONTEXT_DELETED_ROWS_MAX:]
         names = sorted(name for name in seen if name not in self.deleted or name in latest)
         return {name: seen[name] for name in names[:CONTEXT_ROWS_MAX]}
@@ -235,21 +243,27 @@ class _VersionRow(msgspec.Struct, frozen=True, array_like=True):
     counter: Counter
     seen: ContextPairs
     timestamp: Timestamp = 0
+    original: Dot | None = None
 
 
 _row_decoder = msgspec.msgpack.Decoder(_VersionRow)
 
 
 def encode(
-    policy_tag: int, key: bytes, value: bytes | None, counter: int, seen: CausalContext, timestamp: int = 0
+    policy_tag: int,
+    key: bytes,
+    value: bytes | None,
+    counter: int,
+    seen: CausalContext,
+    timestamp: int = 0,
+    original: Dot | None = None,
 ) -> bytes:
     """Encode the value of a version row.
 
     `timestamp` orders the version among its siblings; 0 means the row's own timestamp.
     """
-    return msgspec.msgpack.encode(
-        _VersionRow(policy_tag, key, value, counter, sorted(seen.items()), timestamp)
-    )
+    fields = (policy_tag, key, value, counter, sorted(seen.items()), timestamp)
+    return msgspec.msgpack.encode((*fields, original) if original else fields)
 
 
 def decode(row: Entry) -> KeyVersion | None:
@@ -260,7 +274,12 @@ def decode(row: Entry) -> KeyVersion | None:
     keyspace = int.from_bytes(row.key[:8], "big")
     entry = Entry(keyspace, body.key, row.hlc, row.node, row.lineage, row.seq, body.value)
     return KeyVersion(
-        row.key[ROW_PREFIX_BYTES:], body.counter, dict(body.seen), entry, body.timestamp or row.hlc
+        row.key[ROW_PREFIX_BYTES:],
+        body.counter,
+        dict(body.seen),
+        entry,
+        body.timestamp or row.hlc,
+        body.original,
     )
 
 
