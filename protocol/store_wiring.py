@@ -177,6 +177,7 @@ class StoreComponents(ABC):
         self.peer_watermarks = PeerWatermarks(config, replica, store, self.clock, sync, cluster)
         sync.half_syncs.may_be_supplied = self.readiness.may_be_supplied
         sync.half_syncs.is_away = self.readiness.is_away
+        sync.snapshots.withhold_versions = sync.half_syncs.withhold_versions
         sync.snapshots.scrub_step = self.scrubber.scrub_step
         sync.pre_horizon.watermark_of = self.peer_watermarks.synced_until
         self.sync_sender = SyncSender(
@@ -266,6 +267,7 @@ class StoreComponents(ABC):
         self.withheld_versions = WithheldVersions(replica, store, self.sync_receiver.half_syncs)
         self.sync_receiver.half_syncs.withhold = self.withheld_versions.withhold
         self.sync_receiver.half_syncs.has_rival = self.withheld_versions.has_rival
+        self.sync_receiver.half_syncs.rows_of_key = self.withheld_versions.rows_of_key
         self.clock_repair.on_rewritten = self.sibling_writes.duplicate_if_reused
         self.ephemeral_keys = EphemeralKeys(replica, cluster)
         self.key_writer = KeyWriter(

@@ -56,6 +56,8 @@ class HalfSyncs(Component):
         """`WithheldVersions.withhold` of this store."""
         self.has_rival: Callable[[Entry], bool] = lambda row: False
         """`WithheldVersions.has_rival` of this store."""
+        self.rows_of_key: Callable[[Entry], list[Entry]] = lambda row: []
+        """`WithheldVersions.rows_of_key` of this store."""
         self.may_be_supplied: Callable[[NodeId, Mapping[Origin, int]], bool] = lambda sender, heads: True
         """`Readiness.may_be_supplied` of this store."""
         self.is_away: Callable[[NodeId], bool] = lambda sender: True
@@ -77,21 +79,32 @@ class HalfSyncs(Component):
 
     def on_chunk(self, session: PullSession, chunk: Chunk, merged: list[Entry]) -> None:
         """Mark the keyspaces of the entries that a chunk has `merged`, unless the same commit adopts the cut."""
-        if session.refetch_above or self._config.is_witness or self._replica.completeness.filling_error:
-            return
-        is_unfinished = not chunk.last or session.has_omitted
+        is_exempt = session.refetch_above or self._config.is_witness or self._is_filling
+        is_unfinished = not is_exempt and (not chunk.last or session.has_omitted)
         if is_unfinished:
             # A manifest may remove rows from any keyspace that has GC enabled.
             keyspaces = {*map(_keyspace_of, merged), *chunk.gc_keyspaces}
             known = self.marks.get(session.node, Mark()).keyspaces
             if keyspaces - INTERNAL_KEYSPACES - known or (known and chunk.cut is not None):
                 self._add(session.node, session.cut, keyspaces, has_manifest=session.manifest is not None)
-        for row in merged:
-            if row.keyspace == SIBLINGS_KEYSPACE:
-                # A row beyond the cut may be from the sender's own half of a sync.
-                is_beyond_cut = row.seq > self._checkpoints.head_in(session.cut, row.origin)
-                if (is_unfinished or is_beyond_cut) and self.withhold(session, row) and is_beyond_cut:
-                    self._add(row.node, {row.origin: row.seq}, [_keyspace_of(row)], has_manifest=False)
+        self.withhold_versions(session, merged, is_unfinished=is_unfinished)
+
+    def withhold_versions(
+        self, session: PullSession, merged: list[Entry], *, is_unfinished: bool = False
+    ) -> None:
+        """Withhold the `merged` versions whose conflicts may be false.
+
+        A row beyond the cut may be from the sender's own half of a sync. A filling store may get it before its rival.
+        """
+        if self._config.is_witness:
+            return
+        rows = [row for row in merged if row.keyspace == SIBLINGS_KEYSPACE]
+        if self._is_filling:
+            rows = [it for row in rows for it in self.rows_of_key(row)]
+        for row in rows:
+            is_beyond_cut = row.seq > self._checkpoints.head_in(session.cut, row.origin)
+            if (is_unfinished or is_beyond_cut) and self.withhold(session, row) and is_beyond_cut:
+                self._add(row.node, {row.origin: row.seq}, [_keyspace_of(row)], has_manifest=False)
 
     def skip(self, turn: Turn) -> None:
         """End all marks, although their cuts have not been reached."""
@@ -125,6 +138,10 @@ class HalfSyncs(Component):
     def end_turn(self, turn: Turn) -> None:
         if self._stored.is_outdated and turn.rows:
             self._stored.stage(turn, list(self.marks.items()))
+
+    @property
+    def _is_filling(self) -> bool:
+        return self._replica.completeness.filling_error is not None
 
     def _add(
         self, sender: NodeId, cut: Mapping[Origin, int], keyspaces: Iterable[int], *, has_manifest: bool

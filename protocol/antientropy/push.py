@@ -98,8 +98,11 @@ class EntryPusher(Component):
             turn.is_urgent, turn.expects_commit = False, True
 
     def _may_show_false_conflict(self, link: PeerLink, author: NodeId, batch: Batch) -> bool:
-        """Return whether a version in a batch conflicts with one whose delete this store may have missed."""
+        """Return whether a version in a batch conflicts with one whose delete this store may have missed.
+
+        A peer that relays a batch vouches for nothing: it may have received only a part of what the author had.
+        """
         has_gap = batch.first > self._replica.versions.staged_head((author, batch.lineage)) + 1
-        if self._sync.has_compared(link.id) and not has_gap:
+        if link.peer == author and self._sync.has_compared(link.id) and not has_gap:
             return False
         return any(map(self._sync.half_syncs.has_rival, batch.entries(author)))

@@ -74,6 +74,8 @@ class SnapshotReceiver:
         self._first_sync, self._merge = first_sync, merge
         self.scrub_step: Callable[[Turn], None] = lambda turn: None
         """`Scrubber.scrub_step` of this store."""
+        self.withhold_versions: Callable[[PullSession, list[Entry]], None] = lambda session, merged: None
+        """`HalfSyncs.withhold_versions` of this store."""
         self._failures = 0
         self._unreported_rows = 0
 
@@ -160,6 +162,7 @@ class SnapshotReceiver:
                 entries += sorted(contested, key=attrgetter("node", "lineage", "seq"))
             for origin, group in groupby(entries, attrgetter("node", "lineage")):
                 self._merge(turn, session, origin, list(group))
+            self.withhold_versions(session, entries)
         return not session.has_deferred
 
     def _finish_scrub(self, turn: Turn) -> None:

@@ -66,7 +66,7 @@ class WithheldVersions(Component):
         if row.value is None:
             return False
         prefix, name = row.key[:ROW_PREFIX_BYTES], row.key[ROW_PREFIX_BYTES:]
-        live = KeyVersions(newest_rows(self._replica, self._store, prefix, corrupt=[])).live
+        live = KeyVersions(self.rows_of_key(row)).live
         version = next((it for it in live if it.name == name), None)
         rivals = {
             it.name: it.counter
@@ -96,6 +96,10 @@ class WithheldVersions(Component):
         version = next((it for it in live if it.name == name), None)
         return version is not None and any(it is not version and it.name not in version.seen for it in live)
 
+    def rows_of_key(self, row: Entry) -> list[Entry]:
+        """Return the intact version rows, stored or staged, of the key that `row` belongs to."""
+        return newest_rows(self._replica, self._store, row.key[:ROW_PREFIX_BYTES], corrupt=[])
+
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
         if self._withheld:
             self._replica.displaced_entries += self._release()  # the change feed reports their keys
@@ -118,8 +122,7 @@ class WithheldVersions(Component):
         """Return the live versions that a key has with this version row, or none for any other entry."""
         if row.keyspace != SIBLINGS_KEYSPACE or row.value is None:
             return []
-        rows = newest_rows(self._replica, self._store, row.key[:ROW_PREFIX_BYTES], corrupt=[])
-        return KeyVersions([row, *(it for it in rows if it.key != row.key)]).live
+        return KeyVersions([row, *(it for it in self.rows_of_key(row) if it.key != row.key)]).live
 
     def _find_unlisted(self, key: bytes) -> WithheldVersion | None:
         """Describe a row if it is unlisted. The caller may be reading the stored rows or the staged ones."""

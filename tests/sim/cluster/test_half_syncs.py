@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 
 from peernode.protocol.antientropy.half_syncs import HalfSyncs
+from peernode.protocol.antientropy.push import EntryPusher
+from peernode.protocol.antientropy.snapshot.transfer import SnapshotReceiver
 from peernode.protocol.antientropy.write_readiness import Readiness
 from peernode.protocol.core.completeness import Completeness
 from peernode.protocol.inputs import Put, SkipFirstSync
 from peernode.protocol.keyspaces.definitions import SIBLINGS_KEYSPACE
 from peernode.protocol.kv.conflicts import withheld
 from peernode.protocol.kv.conflicts.withheld import WithheldVersions
+from peernode.protocol.replica.entry import to_rows
+from peernode.protocol.replica.messages import Batch
 from peernode.protocol.replica.replica import Replica
 
 from ..mutation import caught_by, despite, mutants_of, noop, planted, scripts_of, wrap
+from ..snapshots.simulation import SnapshotSwarm
 from .checks import require
 from .hosts import Host
 from .scripted import pull_session
@@ -31,8 +37,8 @@ GIVE_UP_S = 15.0
 class Catchup(Script):
     """`away` has a value of `KEY`, and is cut off. Its clients get, list and watch the key."""
 
-    def __init__(self, *, is_deleted: bool = True) -> None:
-        super().__init__()
+    def __init__(self, *, is_deleted: bool = True, **changes: int) -> None:
+        super().__init__(**changes)
         self.source, self.away, self.other = self.nodes
         self._watch = WatchClient()
         self.write(self.source)
@@ -160,6 +166,73 @@ def passed_on_to_a_second_absent_node() -> None:
     cluster.finish()
 
 
+def relayed_to_a_third_site(*, has_gap: bool = True) -> None:
+    """A hub relays the new version to a node that has compared with it. Both have missed the delete."""
+    cluster = Catchup(is_deleted=False)
+    source, site, hub = cluster.nodes
+    cluster.isolate(site, hub)
+    cluster.link(site, hub)
+    cluster.remove(source)
+    cluster.await_purge(source)
+    author = source if has_gap else cluster.join(source)
+    cluster.advance(1)
+    cluster.write(author)
+    (row,) = (it for it in cluster.clients.rows(author, KEY) if it.keyspace == SIBLINGS_KEYSPACE)
+    components = site.node.components
+    (link,) = (it for it in components.links.values() if it.peer == hub.keys.node_id)
+    assert components.sync_receiver.has_compared(link.id)
+    batch = Batch(row.lineage, row.seq if has_gap else 1, row.seq, to_rows([row]))
+    with cluster.turn(site) as turn:
+        components.broadcast._on_batch(turn, link, SimpleNamespace(author=row.node), batch)
+    cluster.advance(0.5)
+    cluster.require_old()
+
+
+def relayed_from_the_neighbor_of_the_deleter() -> None:
+    """Another machine of the absent site has written the new version, so its writes show no gap."""
+    relayed_to_a_third_site(has_gap=False)
+
+
+class SnapshotCatchup(SnapshotSwarm, Catchup):
+    """A new member is filled from a snapshot."""
+
+    def __init__(self) -> None:
+        super().__init__(snapshot_keys_min=2)
+
+
+def new_member_joins(make_cluster: type[Catchup] = Catchup) -> None:
+    """A new member copies both versions from the half synced node."""
+    cluster = make_cluster()
+    new = cluster.break_off()
+    joiner = cluster.join(cluster.away)
+    cluster.advance(GIVE_UP_S)
+    assert cluster.versions_on(joiner) == 2
+    require(values_of(cluster.clients.read(joiner, KEY)) == cluster.old, "conflict: on the new member")
+    cluster.heal()
+    assert values_of(cluster.clients.read(joiner, KEY)) == new
+
+
+def new_member_gets_a_snapshot() -> None:
+    new_member_joins(SnapshotCatchup)
+
+
+def new_member_gets_the_rival_last() -> None:
+    """The origin of the new version precedes that of the deleted one, and each chunk has one row."""
+    cluster = Catchup(is_deleted=False, sync_rows_max=1)
+    cluster.heal()
+    source, other = sorted((cluster.source, cluster.other), key=lambda it: it.keys.node_id)
+    cluster.source = source
+    cluster.write(other)
+    cluster.old = cluster.shown()
+    cluster.isolate(cluster.away)
+    cluster.remove(source)
+    cluster.await_purge(source)
+    cluster.break_off()
+    joiner = cluster.join(cluster.away)
+    cluster.advance(GIVE_UP_S)
+    require(values_of(cluster.clients.read(joiner, KEY)) == cluster.old, "conflict: on the new member")
+
+
 def real_conflict(end: str) -> None:
     """The source has two concurrent values, of which the broken upload has brought the second."""
     cluster = Catchup(is_deleted=False)
@@ -246,6 +319,38 @@ def gossip_overtakes_the_manifest(patch):
         return original(self, *rest)
 
     wrap(patch, Replica, "merge_batch", merge_batch)
+
+
+@caught_by(relayed_to_a_third_site, "conflict")
+@caught_by(relayed_from_the_neighbor_of_the_deleter, "conflict")
+def relay_vouches_for_a_batch(patch):
+    """A version is merged if the link that brings it has had a session."""
+    patch.setattr(
+        EntryPusher, "_may_show_false_conflict", lambda self, link, *_: not self._sync.has_compared(link.id)
+    )
+
+
+@caught_by(new_member_joins, "conflict")
+@caught_by(new_member_gets_a_snapshot, "conflict")
+def filling_store_withholds_nothing(patch):
+    """A first sync is taken to bring a state that its sender shows."""
+    patch.setattr(WithheldVersions, "rows_of_key", rows_unless_filling)
+
+
+def rows_unless_filling(self, row, rows_of_key=WithheldVersions.rows_of_key):
+    return [] if self._replica.completeness.filling_error else rows_of_key(self, row)
+
+
+@caught_by(new_member_gets_a_snapshot, "conflict")
+def snapshot_withholds_nothing(patch):
+    """Only chunks are checked for versions beyond the cut."""
+    patch.setattr(SnapshotReceiver, "withhold_versions", property(lambda _: noop, noop), raising=False)
+
+
+@caught_by(new_member_gets_the_rival_last, "conflict")
+def only_arriving_versions_are_withheld(patch):
+    """A version that has arrived before its rival stays visible."""
+    patch.setattr(HalfSyncs, "rows_of_key", property(lambda _: lambda row: [row], noop), raising=False)
 
 
 @caught_by(passed_on_to_a_second_absent_node, "conflict")

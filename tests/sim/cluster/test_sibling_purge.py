@@ -29,8 +29,8 @@ PURGE_S = 3 * GC_AGE_S
 class Script(ScriptedCluster):
     """Three nodes with a keyspace, on which `clients` write only when they are told to."""
 
-    def __init__(self, policy: str = MANUAL) -> None:
-        super().__init__(3, protocol=PROTOCOL_MAX)
+    def __init__(self, policy: str = MANUAL, **changes: int) -> None:
+        super().__init__(3, protocol=PROTOCOL_MAX, **changes)
         self.clients = self.watchers = PurgeClients(self, policy)
         self.clients.step = noop
         history, self.checks = self.checks._history, PurgeChecker(self, self.clients)
