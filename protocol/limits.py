@@ -389,6 +389,8 @@ SYNC_TIMEOUT_FACTOR_MAX = 16
 """The factor by which the timeout for a chunk can grow on a slow link. It allows for a full chunk at 30 kbit/s."""
 SYNC_SHARE_S = 1.0
 """How long a sync session keeps a store from starting one with another peer."""
+SYNC_PARTNERS_MAX = 4
+"""Peers with which a store exchanges each chunk of a slow sync session, so that they need not fetch it as well."""
 SYNC_SESSIONS_MAX = 32
 """Sync sessions that a store runs at once. Each may have chunks waiting for the disk, and keeps a resume point."""
 HELD_SEQS_MAX = 100_000

@@ -149,7 +149,7 @@ class Link:
         if self._early_frames:
             self._deliver(self._early_frames, receive)
         try:
-            await self._stream.receive_all(self._read_loop, on_chunk)
+            await self._stream.receive_all(self._read_loop, on_chunk, lambda: self._deliver([], receive))
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             raise LinkClosedByPeer(_describe_error(error)) from None
 

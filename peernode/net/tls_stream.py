@@ -107,12 +107,17 @@ class TlsStream:
             on_input()
         return b"".join(records)
 
-    async def receive_all(self, read_loop: ReadLoop, on_chunk: Callable[[bytes], None]) -> None:
-        """Pass all received plaintext to `on_chunk`, and b"" at the end of the stream, until it raises."""
+    async def receive_all(
+        self, read_loop: ReadLoop, on_chunk: Callable[[bytes], None], on_input: Callable[[], None]
+    ) -> None:
+        """Pass all received plaintext to `on_chunk`, and b"" at the end of the stream, until it raises.
+
+        `on_input` is called for bytes that complete no TLS record. A record can take seconds on a slow link.
+        """
         while True:
             on_chunk(await self.receive_some())
             if self._can_read_directly:
-                await read_loop.listen(self.socket, lambda: self._receive_now(on_chunk))
+                await read_loop.listen(self.socket, lambda: self._receive_now(on_chunk, on_input))
 
     async def send_all(self, data: bytes | memoryview) -> None:
         """Send `data`, after any bytes that earlier writes left unsent.
@@ -183,11 +188,14 @@ class TlsStream:
         except OSError as error:
             raise trio.BrokenResourceError from error
 
-    def _receive_now(self, on_chunk: Callable[[bytes], None]) -> bool:
+    def _receive_now(self, on_chunk: Callable[[bytes], None], on_input: Callable[[], None]) -> bool:
         try:
             self._feed(os.read(self.socket.fileno(), RECEIVE_BYTES_MAX))
             received = self._decrypt()
-        except (BlockingIOError, ssl.SSLWantReadError):
+        except BlockingIOError:
+            return True
+        except ssl.SSLWantReadError:
+            on_input()
             return True
         except OSError as error:
             raise trio.BrokenResourceError from error

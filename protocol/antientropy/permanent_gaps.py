@@ -6,6 +6,8 @@ head covers the later entries, so nothing makes another node pull them. A node w
 its peers to pull (`Pull.has_stranded`), which needs no room on its disk or in its version vector. Each peer that
 gains an entry does the same in turn.
 
+A gap that a slow upload is filling may last as long. Its entries are announced if a session token names them.
+
 From then on, the entries no longer keep this node from comparing digests (divergence.py).
 """
 
@@ -18,12 +20,12 @@ from typing import TYPE_CHECKING
 from ..config import Config
 from ..core.component import Component, MessageHandler, by_link
 from ..core.turn import Turn
-from ..limits import ORIGINS_MAX
+from ..limits import ORIGINS_MAX, SYNC_SHARE_S
 from ..replica.messages import Pull
 from ..replica.replica import Replica
 from ..replica.store import Origin
 from ..types import CommitNumber, LinkId, Payload
-from ..versions import STRANDED_SINCE
+from ..versions import HELD_SEQS_SINCE, STRANDED_SINCE
 from .receiver import SyncReceiver
 
 if TYPE_CHECKING:
@@ -39,6 +41,9 @@ class GapMonitor(Component):
         self._config, self._replica, self._sync, self._links = config, replica, sync, links
         self._due_s: dict[Origin, float] = {}
         """For each origin with entries beyond its head that have not been offered, when its gap is checked."""
+        self._poll_at_s = 0.0
+        self._polled_heads: dict[Origin, int] = {}
+        """The head of each origin with a gap, when the promises of session tokens were last checked."""
 
     @property
     def has_unoffered(self) -> bool:
@@ -48,7 +53,7 @@ class GapMonitor(Component):
 
     @property
     def deadline_s(self) -> float:
-        return min(self._due_s.values(), default=inf)
+        return min(self._poll_at_s, *self._due_s.values()) if self._due_s else inf
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {Pull: by_link(self._on_pull)}
@@ -59,6 +64,9 @@ class GapMonitor(Component):
             del self._due_s[origin]
         if stranded := [origin for origin in due if not self._may_close(origin)]:
             self._offer(turn, stranded)
+        if turn.now.mono_s >= self._poll_at_s:
+            self._poll_at_s = turn.now.mono_s + SYNC_SHARE_S
+            self._announce_promised(turn)
         self._track_gaps(turn)
 
     def on_durable(self, turn: Turn, commit_number: CommitNumber) -> None:
@@ -73,13 +81,26 @@ class GapMonitor(Component):
         links = [link.id for link in self._links.values() if link.established.version >= STRANDED_SINCE]
         # A node without links cannot tell whether the gap is permanent, and each stand-in lengthens every vector.
         if links or stand_ins.is_awaited:
-            room = max(0, ORIGINS_MAX // 2 - len(self._replica.versions.checkpoints.heads))
-            for origin in [it for it in stranded if it in stand_ins.unannounced][:room]:
-                stand_ins.announce(turn, origin)
+            self._announce(turn, stranded)
         if gained := [origin for origin in stranded if origin in history.uncovered_seqs]:
             history.accept_gaps(gained, self._replica.digests.durable.row_digest)
             for link in links:
                 self._sync.pull(turn, link, has_stranded=True)
+
+    def _announce_promised(self, turn: Turn) -> None:
+        """Announce the heads that session tokens name, for the gaps that have not shrunk since the last call."""
+        stand_ins, head_of = self._replica.stand_ins, self._replica.versions.checkpoints.head_of
+        # An older peer would fetch all entries beyond the gap again after each announcement.
+        if min((it.established.version for it in self._links.values()), default=0) >= HELD_SEQS_SINCE:
+            stuck = [it for it, head in self._polled_heads.items() if head == head_of(it)]
+            self._announce(turn, [it for it in stuck if it in stand_ins.promised])
+        self._polled_heads = {origin: head_of(origin) for origin in self._due_s}
+
+    def _announce(self, turn: Turn, origins: list[Origin]) -> None:
+        stand_ins = self._replica.stand_ins
+        room = max(0, ORIGINS_MAX // 2 - len(self._replica.versions.checkpoints.heads))
+        for origin in [it for it in origins if it in stand_ins.unannounced][:room]:
+            stand_ins.announce(turn, origin)
 
     def _track_gaps(self, turn: Turn) -> None:
         origins = [*self._replica.digest_history.uncovered_seqs, *self._replica.stand_ins.unannounced]

@@ -199,6 +199,10 @@ class PullSession(msgspec.Struct):
     started_s: float = 0.0
     waiting_since_s: float = inf
     """Since when the next chunk is awaited from the network. It is infinite while the session waits for the disk."""
+    link_transfer_s: float = 0.0
+    """The reading of the link's `TransferClock` when the wait for the next chunk began."""
+    overtaken_rows: int = 0
+    """How many entries that this session had yet to bring have come from other peers since its last chunk."""
     last_wait_s: float = 0.0
     """How long the last chunk was awaited."""
     requested_s: float = 0.0
@@ -236,6 +240,12 @@ class PullSession(msgspec.Struct):
     def snapshot_bytes(self) -> tuple[int, int]:
         """The bytes (done, remaining) of this session's snapshot, or (0, 0) if it has none."""
         return (self.snapshot.bytes_done, self.snapshot.bytes_remaining) if self.snapshot else (0, 0)
+
+    def count_awaited(self, origin: Origin, entries: list[Entry]) -> int:
+        """Return how many of these entries the session has yet to bring. Until its cut is known, that may be any."""
+        after = max(self.start_vector.get(origin, 0), self.resume_vector.get(origin, 0))
+        last = self.cut.get(origin, 0) if self.next_index else inf
+        return sum(after < entry.seq <= last for entry in entries)
 
     def chunk_wait_s(self, now_s: float) -> float:
         """Return how long the last chunk was awaited, or the next one if that is longer."""
@@ -301,7 +311,7 @@ class PullSession(msgspec.Struct):
         self.last_wait_s = now.mono_s - self.waiting_since_s
         self.waiting_since_s = now.mono_s if self.requested_index >= self.next_index else inf
         self.requested_s = self.received_s if self.prefetch else now.steady_s
-        self.last_progress_s, self.received_s = now.mono_s, now.steady_s
+        self.received_s = now.steady_s
 
     def on_chunk_staged(self, turn: Turn) -> None:
         """Record that a chunk is staged, and request more unless too many are waiting for the disk."""

@@ -32,6 +32,7 @@ from ..core.effects import EntriesFetched, Synced
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
+from ..limits import HELD_SEQS_MAX, SYNC_PARTNERS_MAX, SYNC_SHARE_S
 from ..recovery.first_sync import FirstSync
 from ..recovery.write_gate import WriteGate
 from ..replica.held_seqs import list_held
@@ -64,7 +65,6 @@ from .space_wait import SpaceWait
 if TYPE_CHECKING:
     from ..links.peer import PeerLink
     from ..membership.record import Heartbeat
-    from ..wire.hello import EstablishedLink
 
 
 REFETCH_ALL = 1
@@ -105,12 +105,16 @@ class SyncReceiver(Component):
         self._unfit_sessions = 0
         """The number of sessions from stores that awaited their own first sync. It lengthens the retry delay."""
         self._links: dict[LinkId, NodeId] = {}
-        self._established: dict[LinkId, EstablishedLink] = {}
+        self._peer_links: dict[LinkId, PeerLink] = {}
+        self._unfinished_since_s: dict[LinkId, float] = {}
+        """For each link, when the first session began that has been started but not finished since."""
+        self._peer_held: dict[LinkId, tuple[ManifestPart, ...]] = {}
+        """For each link, the `Pull.held` that last made this node pull in return."""
         self._running = RunningPulls(self._versions.checkpoints.head_of)
         self._start_at_s = float("inf")
         """When the running sessions stop holding up the queue."""
         self._queue = PullQueue()
-        self._timeouts = ChunkTimeouts(config.sync_idle_s)
+        self._timeouts = ChunkTimeouts(config.sync_idle_s, lambda link: self._peer_links[link].transfer)
         self.peer_heads = PeerVectors(self._versions, self._links, self._is_witness)
         self.missing_heads = MissingHeads(config, self._versions, self._links, self.peer_heads.head)
         self._awaited_commit = AwaitedCommit()
@@ -136,6 +140,8 @@ class SyncReceiver(Component):
     @property
     def deadline_s(self) -> float:
         due_s = self._retry_at_s
+        if self._running.paused:
+            due_s = min(due_s, *map(self._running.resume_s, self._running.paused.values()))
         if self._running:
             due_s = min(due_s, self._start_at_s, *map(self._timeouts.deadline_s, self._running.values()))
         return min(due_s, self.missing_heads.deadline_s) if self.missing_heads else due_s
@@ -153,7 +159,7 @@ class SyncReceiver(Component):
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         """Pull from a new peer."""
         self._links[link.id] = link.peer
-        self._established[link.id] = link.established
+        self._peer_links[link.id] = link
         if link.established.is_witness:
             self.peer_heads.pop(link.peer, None)
         self._enqueue(turn, QueuedPull(link.id, link.known_run))
@@ -181,7 +187,8 @@ class SyncReceiver(Component):
 
     def on_link_down(self, turn: Turn, link: PeerLink) -> None:
         self._links.pop(link.id, None)
-        self._established.pop(link.id, None)
+        self._peer_links.pop(link.id, None)
+        self._peer_held.pop(link.id, None)
         self.received_from_stale.pop(link.id, None)
         self._compared_links.discard(link.id)
         self._queue.suspended.discard(link.id)
@@ -200,6 +207,8 @@ class SyncReceiver(Component):
         self._queue.cancel(link.id)
         self._timeouts.reset(link.id)
         self._running.pop(link.id, None)
+        self._running.paused.pop(link.id, None)
+        self._unfinished_since_s.pop(link.id, None)
         self._start_next(turn)
 
     def on_heartbeat(self, turn: Turn, link: PeerLink, heartbeat: Heartbeat) -> None:
@@ -212,6 +221,8 @@ class SyncReceiver(Component):
         for session in [it for it in self._running.values() if now_s >= self._timeouts.deadline_s(it)]:
             self._timeouts.on_timeout(session.link)
             self._abort_and_requeue(turn, session)
+        for session in [it for it in self._running.paused.values() if now_s >= self._running.resume_s(it)]:
+            del self._running.paused[session.link]
         for link in self.missing_heads.links_to_pull(now_s):
             self._enqueue(turn, QueuedPull(link))
         is_due = self._space.poll(now_s) or now_s >= self._retry_at_s
@@ -250,6 +261,9 @@ class SyncReceiver(Component):
         if self._is_witness(link):
             return
         self.on_vector(turn, link, pull.vector)
+        if pull.held and pull.held != self._peer_held.get(link) and self._running.has_slow(turn.now.mono_s):
+            self._peer_held[link] = pull.held
+            self._enqueue(turn, QueuedPull(link))  # the peer may be further ahead in the same backlog
         if pull.resume_vector is not None and self._versions.is_behind_horizon(as_vector(pull.vector)):
             # The peer may have rejected our last manifest because it holds entries that its heads do not show.
             self._schedule_retry(turn)
@@ -298,6 +312,14 @@ class SyncReceiver(Component):
     def is_catching_up(self) -> bool:
         """Whether a sync session with a connected peer is queued or unfinished."""
         return self.is_busy or bool(self._queue)
+
+    def awaits_prompt_peer(self, now_s: float) -> bool:
+        """Like `is_catching_up`, but without the peers whose sessions have not finished in `Config.sync_idle_s`."""
+        if self.is_storing or self.reconciler.is_active:
+            return True
+        links = (*self._running, *(queued.link for queued in self._queue))
+        since_s = (self._unfinished_since_s.get(link, now_s) for link in links)
+        return any(now_s < it + self._config.sync_idle_s for it in since_s)
 
     @property
     def is_busy(self) -> bool:
@@ -348,7 +370,7 @@ class SyncReceiver(Component):
     @property
     def replica_peer_count(self) -> int:
         """The number of connected peers that hold a full replica, which excludes witnesses."""
-        return sum(not link.is_witness for link in self._established.values())
+        return sum(not link.established.is_witness for link in self._peer_links.values())
 
     def lag(self, node: NodeId) -> ReplicationLag:
         """Return the replication lag between this node and a peer, in both directions."""
@@ -401,6 +423,7 @@ class SyncReceiver(Component):
             self._start_next(turn)
             return
         session.on_chunk_received(turn.now)
+        self._timeouts.restart(session, turn.now.mono_s)
         if chunk.snapshot_rows:
             self.snapshots.start(turn, session, chunk, self._resume.get(session.node))
         else:
@@ -418,9 +441,10 @@ class SyncReceiver(Component):
         session.has_skipped |= bool(chunk.skipped)
         # Adopting a cut that covers the skipped rows would keep an intact replica from supplying them.
         session.has_deferred |= chunk.skipped is SkippedRows.UNTRACEABLE and self._first_sync.is_new_replica
-        staged = len(turn.rows)
+        staged, rows_before, chunk_rows = len(turn.rows), session.rows, 0
         with self._store.snapshot():  # without a snapshot, each key lookup locks and unlocks the file
             for origin, entries in chunk.entries():
+                chunk_rows += len(entries)
                 self._merge_entries(turn, session, origin, session.storable(self._replica, entries))
         session.has_omitted |= chunk.has_omitted
         session.has_deferred |= session.has_omitted
@@ -445,10 +469,38 @@ class SyncReceiver(Component):
                 for redundant, queued in list(self._running.redundant(session, turn.now.mono_s)):
                     del self._running[redundant.link]
                     self._queue.add(queued)
+            if session.link in self._running and not session.refetch_above:
+                self._share_slow_chunk(turn, session, chunk_rows, session.rows - rows_before)
             if session.link in self._running:
                 session.on_chunk_staged(turn)
                 session.log_progress(turn, self._config.sync_progress_s)
             self._start_next(turn)
+
+    def _share_slow_chunk(self, turn: Turn, session: PullSession, chunk_rows: int, merged_rows: int) -> None:
+        """Pause a session that was overtaken, or else pull from its partners, which then see what this node holds."""
+        if self._running.pause_if_overtaken(session, chunk_rows, merged_rows):
+            self._queue.add(session.queued)
+        elif merged_rows and session.last_wait_s > SYNC_SHARE_S:
+            for link in self._partners(session)[:SYNC_PARTNERS_MAX]:
+                self._queue.add(QueuedPull(link))
+                self._awaited_commit.wait_for(turn.commit_number)  # a pull lists only durable entries
+
+    def _partners(self, session: PullSession) -> list[LinkId]:
+        """Return the links, oldest first, to peers that lack the backlog of the session's peer as well."""
+        head_of = self._versions.checkpoints.head_of
+        backlog = {
+            it: head for it, head in session.cut.items() if it[0] == session.node and head > head_of(it)
+        }
+        if sum(head - head_of(it) for it, head in backlog.items()) > HELD_SEQS_MAX:
+            return []  # each exchange would repeat the entries that a pull cannot list
+        return [
+            link.id
+            for link in self._peer_links.values()
+            if link.id in self._compared_links
+            and link.id != session.link
+            and link.established.version >= HELD_SEQS_SINCE
+            and any(self.peer_heads.head(link.peer, it) < head for it, head in backlog.items())
+        ]
 
     def _merge_entries(self, turn: Turn, session: PullSession, origin: Origin, entries: list[Entry]) -> None:
         if session.is_repair and self._write_gate.seq_reuse.proves_reuse(origin, entries):
@@ -465,6 +517,7 @@ class SyncReceiver(Component):
             session.rows += merged
             fetched = tuple(row for row in turn.rows[staged:] if type(row) is Entry)
             turn.emit(EntriesFetched(session.node, fetched))
+            self._running.on_merged(session, origin, entries, turn.now.mono_s)
         if self._replica.set_aside and not self.pre_horizon.resolve_set_aside(turn, session):
             self._defer(turn, session)
         session.has_deferred = session.has_deferred or origin in self._replica.future.deferred
@@ -550,6 +603,7 @@ class SyncReceiver(Component):
 
     def _close_session(self, turn: Turn, session: PullSession) -> None:
         self._running.pop(session.link, None)
+        self._unfinished_since_s.pop(session.link, None)
         if turn.rows:
             self._awaited_commit.wait_for(turn.commit_number)
         self._start_next(turn)
@@ -580,7 +634,7 @@ class SyncReceiver(Component):
 
     def _is_witness(self, link: LinkId) -> bool:
         """Return whether the peer is a witness: a voter without a full replica (replica/witness.py)."""
-        return link in self._established and self._established[link].is_witness
+        return link in self._peer_links and self._peer_links[link].established.is_witness
 
     def _counts_as_full_sync(self, session: PullSession) -> bool:
         """Return whether completing this session brings the node up to date.
@@ -642,7 +696,9 @@ class SyncReceiver(Component):
             refetch_above = REFETCH_ALL
         session = PullSession(queued, queued.link, node, self.pulls.last_id, now_s, now_s, refetch_above)
         self._running[queued.link] = session
-        established = self._established[queued.link]
+        self._unfinished_since_s.setdefault(queued.link, now_s)
+        self._timeouts.restart(session, now_s)
+        established = self._peer_links[queued.link].established
         session.peer_run = established.run
         session.started_s = session.waiting_since_s = now_s
         session.requested_s = session.received_s = turn.now.steady_s

@@ -3,6 +3,10 @@
 A session has the store to itself for `SYNC_SHARE_S`. Most finish in that time, and leave the next ones little to
 fetch. After that, a session with another peer may start. If its first chunk shows that both would bring mostly the
 same entries, one of them stops until the other has ended, so a backlog is not fetched from every peer.
+
+Nor does a slow peer send its backlog to every node. After each slow chunk, a node exchanges what it has with a few
+peers that lack the backlog too. A session that such a peer has *overtaken* pauses while the entries keep coming
+that way. The node that is furthest ahead is never overtaken, and gets the slow link to itself.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ from math import inf
 
 from msgspec.structs import replace
 
+from ..core.rows import Entry
 from ..limits import SYNC_SESSIONS_MAX, SYNC_SHARE_S
 from ..replica.store import Origin
 from ..types import LinkId
@@ -27,6 +32,37 @@ class RunningPulls(dict[LinkId, PullSession]):
     def __init__(self, head_of: Callable[[Origin], int]) -> None:
         super().__init__()
         self._head_of = head_of
+        self.paused: dict[LinkId, PullSession] = {}
+        """The sessions that were overtaken. Their links get no new session until `resume_s`."""
+
+    def on_merged(self, source: PullSession, origin: Origin, entries: list[Entry], now_s: float) -> None:
+        """Record that `source` has brought new entries, which other sessions may have been about to bring."""
+        for session in self.values():
+            if session is not source:
+                session.overtaken_rows += session.count_awaited(origin, entries)
+        for session in self.paused.values():
+            if session.count_awaited(origin, entries):
+                session.last_progress_s = now_s
+
+    def pause_if_overtaken(self, session: PullSession, chunk_rows: int, merged_rows: int) -> bool:
+        """Pause a slow session if other peers were first with most of its last chunk. Return whether it was."""
+        overtaken_rows, session.overtaken_rows = session.overtaken_rows, 0
+        if (
+            session.last_wait_s <= SYNC_SHARE_S
+            or 2 * min(overtaken_rows, chunk_rows - merged_rows) <= chunk_rows
+        ):
+            return False
+        self.paused[session.link] = self.pop(session.link)
+        return True
+
+    def resume_s(self, session: PullSession) -> float:
+        """Return when a pause ends: once the cut is reached, or the other peers have become slower than this one."""
+        if all(self._head_of(origin) >= head for origin, head in session.cut.items()):
+            return session.last_progress_s
+        return session.last_progress_s + 2 * (session.last_wait_s + SYNC_SHARE_S)
+
+    def has_slow(self, now_s: float) -> bool:
+        return bool(self.paused) or any(it.chunk_wait_s(now_s) > SYNC_SHARE_S for it in self.values())
 
     def next_start_s(self, *, is_filling: bool) -> float:
         """Return when another session may start. A filling store gains nothing by one, unless its source is slow."""
@@ -48,6 +84,7 @@ class RunningPulls(dict[LinkId, PullSession]):
         for it in queue:
             if (
                 it.link not in self
+                and it.link not in self.paused
                 and it.after_session not in ids
                 and not (it.has_stalled and awaits_response)
             ):

@@ -42,12 +42,25 @@ class Readiness:
         """Return whether this node may write users' keys, which a witness never does."""
         return not self._is_witness and self.may_write(turn)
 
-    def is_caught_up(self, turn: Turn) -> bool:
+    def has_fetched_all(self, turn: Turn) -> bool:
         """Return whether this node may write and has fetched all entries that its peers have announced."""
         return not (self._first_sync.is_pending or self._sync.is_catching_up) and self.may_write(turn)
 
+    def is_caught_up(self, turn: Turn) -> bool:
+        """Like `has_fetched_all`, but once this run has synced, a peer with a long session counts as partitioned.
+
+        This does not justify a conclusion from an absent entry, which may be in the other half of that session.
+        """
+        if self._first_sync.is_pending or not self._first_sync.has_synced_this_run:
+            return self.has_fetched_all(turn)
+        return not self._sync.awaits_prompt_peer(turn.now.mono_s) and self.may_write(turn)
+
     def may_run_maintenance(self, turn: Turn) -> bool:
-        """Return whether background tasks may rewrite entries: this node stores all keys and has caught up."""
+        """Return whether background tasks may rewrite entries: this node stores all keys and lacks none."""
+        return not self._is_witness and self.has_fetched_all(turn)
+
+    def may_compact_vector(self, turn: Turn) -> bool:
+        """Return whether this node may write a vector checkpoint, which lists only heads that it has reached."""
         return not self._is_witness and self.is_caught_up(turn)
 
     def may_collect(self, turn: Turn) -> bool:

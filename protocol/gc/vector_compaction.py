@@ -119,7 +119,7 @@ class VectorCompactor(Component):
             self._due_s = now_s + self._rng.uniform(
                 0, JITTER_PER_MEMBER_S * (1 + self._cluster.expected_count())
             )
-        if (now_s >= self._due_s or len(heads) > ORIGINS_MAX // 2) and self._readiness.may_run_maintenance(
+        if (now_s >= self._due_s or len(heads) > ORIGINS_MAX // 2) and self._readiness.may_compact_vector(
             turn
         ):
             self._due_s = inf

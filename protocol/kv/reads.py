@@ -163,6 +163,7 @@ class KeyReader(Component):
         stand_ins = self._replica.stand_ins
         if origin in stand_ins.unannounced and not self._readiness.may_issue_stand_in_tokens:
             return origin, self._replica.versions.max_seqs[origin]
+        stand_ins.promise(origin)
         return stand_ins.stand_in_of(origin), stand_ins.head_for(origin)
 
     def mark_staged_exposed(self) -> None:

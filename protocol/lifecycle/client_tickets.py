@@ -50,6 +50,9 @@ class ClientTickets:
     def is_caught_up(self, turn: Turn) -> bool:
         return self._readiness.is_caught_up(turn)
 
+    def has_fetched_all(self, turn: Turn) -> bool:
+        return self._readiness.has_fetched_all(turn)
+
     def find(self, ticket_id: bytes) -> ClientTicketRow | None:
         """Return a ticket without its recorded uses, or None if it is missing or its issuer was revoked."""
         entry = self._entries(ticket_id).get(b"")

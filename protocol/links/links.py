@@ -150,6 +150,7 @@ class LinkManager:
             return  # the link was closed; discard its remaining messages
         try:
             link.consume_quota(len(event.envelopes), turn.now.mono_s)
+            link.transfer.on_bytes_received(turn.now.mono_s, is_partial=not event.envelopes)
             self._components.membership.on_bytes_received(turn, link.id)
             for envelope in event.envelopes:
                 if envelope or link.established.version < QUIET_SINCE:  # an empty one is a ping

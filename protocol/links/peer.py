@@ -5,6 +5,8 @@ The checks cover message rate, protocol version, author and order. None of them 
 
 from __future__ import annotations
 
+from math import inf
+
 import msgspec
 
 from ..config import Config
@@ -13,6 +15,22 @@ from ..limits import LINK_FRAMES_BURST_MAX, LINK_FRAMES_PER_S_MAX
 from ..types import LinkId, NodeId
 from ..wire.envelope import UnverifiedEnvelope
 from ..wire.hello import EstablishedLink
+
+
+class TransferClock(msgspec.Struct):
+    """Measures the time that a link has spent in the middle of incoming messages, during which others had to wait."""
+
+    total_s: float = 0.0
+    partial_at_s: float = inf
+    """When bytes last arrived, if they completed no message."""
+
+    @property
+    def is_running(self) -> bool:
+        return self.partial_at_s < inf
+
+    def on_bytes_received(self, now_s: float, *, is_partial: bool) -> None:
+        self.total_s += max(0.0, now_s - self.partial_at_s)
+        self.partial_at_s = now_s if is_partial else inf
 
 
 class PeerLink(msgspec.Struct):
@@ -30,6 +48,7 @@ class PeerLink(msgspec.Struct):
 
     They are tracked separately because other messages may overtake bulk ones.
     """
+    transfer: TransferClock = msgspec.field(default_factory=TransferClock)
 
     @property
     def peer(self) -> NodeId:

@@ -38,6 +38,8 @@ class StandIns:
         """For each origin with such entries, the keyspaces that they are in, or None if those are unknown."""
         self.is_awaited = False
         """Whether a request is waiting for the next announcement."""
+        self.promised: set[Origin] = set()
+        """The origins whose next stand-in head a session token has named."""
         self._announced_heads: dict[Origin, int] = {}
         """For each origin, the head of its stand-in that this run has staged last."""
         self._origins_by_prefix: dict[tuple[bytes, int], Origin] = {}
@@ -53,11 +55,17 @@ class StandIns:
         head = self._versions.staged_head(self.stand_in_of(origin))
         return max(head + 1, self._versions.max_seqs.get(origin, 0)) if origin in self.unannounced else head
 
+    def promise(self, origin: Origin) -> None:
+        """Record that a session token names `head_for(origin)`, so that a slow upload must not delay that head."""
+        if origin in self.unannounced:
+            self.promised.add(origin)
+
     def announce(self, turn: Turn, origin: Origin) -> None:
         """Stage the head that stands for the entries of an unannounced origin."""
         head = self._announced_heads[origin] = self.head_for(origin)
         self._versions.advance(turn, self.stand_in_of(origin), head)
         del self.unannounced[origin]
+        self.promised.discard(origin)
         self.is_awaited = False
 
     def durable_head(self, origin: Origin) -> int:
@@ -102,11 +110,13 @@ class StandIns:
         """Cancel an announcement, unless a token may name a higher head than the real origin has."""
         if origin in self.unannounced and self.head_for(origin) <= self._versions.vector[origin]:
             del self.unannounced[origin]
+            self.promised.discard(origin)
 
     def on_commit_failed(self) -> None:
         for origin, head in self._announced_heads.items():
             if self._versions.staged_head(self.stand_in_of(origin)) < head:
                 self.unannounced[origin] = None
+                self.promised.add(origin)
 
     def _real_origin(self, stand_in: Origin) -> Origin:
         """Return the origin whose entries a stand-in announces, or the stand-in itself if that is unknown."""

@@ -247,7 +247,7 @@ class CounterReset(Component, MergeObserver):
             )
 
     def _check_keys(self, turn: Turn, full_keys: list[FullKey]) -> None:
-        if not full_keys or self._replica.is_backlogged or not self._readiness.is_caught_up(turn):
+        if not full_keys or self._replica.is_backlogged or not self._readiness.has_fetched_all(turn):
             return
         if self._cluster.replicas_below(COUNTER_RESETS_SINCE):
             self._pending_checks.clear()

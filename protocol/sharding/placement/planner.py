@@ -142,7 +142,7 @@ class Planner(Component):
 
     def _on_rebalance(self, turn: Turn, request: Rebalance) -> None:
         if self._root.first_sync.is_pending or (
-            request.force and not self._root.readiness.is_caught_up(turn)
+            request.force and not self._root.readiness.has_fetched_all(turn)
         ):
             text = "this node is still catching up, so it may not know where the shards are"
             error = RequestError("unavailable", text, "try again, or use another member", retryable=True)

@@ -379,7 +379,9 @@ class ShardReplica:
         peer = self.peers.connected.get(node)
         if peer is None or (peer.link.id, peer.status.run) != (link.id, status.run):
             self.disconnect(turn, node)
-            own_link = PeerLink(link.id, replace(link.established, run=status.run), turn.now.mono_s)
+            own_link = PeerLink(
+                link.id, replace(link.established, run=status.run), turn.now.mono_s, transfer=link.transfer
+            )
             peer = self.peers.connected[node] = ShardPeer(own_link, status)
             components.sync_sender.on_link_up(turn, own_link)
             turn.send((link.id,), self._status(turn))

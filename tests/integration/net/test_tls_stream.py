@@ -188,7 +188,7 @@ async def test_receive_all_delivers_data_before_a_corrupt_record(secured: Ends, 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(speak)
         with trio.fail_after(DEADLINE_S), pytest.raises(trio.BrokenResourceError):
-            await far.receive_all(arrivals, take)
+            await far.receive_all(arrivals, take, lambda: None)
     assert data == b"hello, the reason"
 
 
@@ -216,7 +216,7 @@ async def test_receive_all_reports_eof_on_close_notify(secured: Ends, arrivals: 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(speak)
         with trio.fail_after(DEADLINE_S), pytest.raises(ValueError, match="all"):
-            await far.receive_all(arrivals, take)
+            await far.receive_all(arrivals, take, lambda: None)
     assert data == [b"hello", b"goodbye", b""]
 
 
