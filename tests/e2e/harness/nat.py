@@ -20,6 +20,7 @@ from .network_namespaces import Host, Namespaces, namespaces
 
 PUBLIC, PRIVATE, PORT = "198.51.100", "192.168.1", 7755
 GATEWAY = f"{PUBLIC}.254"
+TCP_PROXY = Path(__file__).with_name("tcp_proxy.py")
 ROUTER_RULES = """
     add table ip router
     add chain ip router out { type nat hook postrouting priority 100; }
@@ -61,6 +62,9 @@ class Internet:
         self.hosts: dict[str, Host] = {}
         self.routers: dict[str, Router] = {}
         self._commands: dict[str, tuple[tuple[str, ...], tuple[str, ...]]] = {}
+        self._seed = f"{PUBLIC}.1:{PORT}"
+        self._private_seeds: dict[str, str] = {}
+        self.cleanup = ExitStack()
         self._backbone = spaces.add(Host("backbone", GATEWAY))
         self._backbone.add_bridge()
         self._backbone.run(f"sysctl -qw net.ipv4.ip_forward=0 && ip address add {GATEWAY}/24 dev br0")
@@ -72,9 +76,10 @@ class Internet:
 
     def spawn(self, name: str, *options: str, prefix: tuple[str, ...] = ()) -> None:
         """Start a daemon on a new machine. The first one founds the cluster, unless `options` has `--expect`."""
-        self.hosts[name] = self.add_hub(name) if name.startswith("hub") else self.add_site_machine(name)
+        if name not in self.hosts:
+            self.hosts[name] = self.add_hub(name) if name.startswith("hub") else self.add_site_machine(name)
         if self.nodes or "--expect" in options:
-            options += ("--seed", f"{PUBLIC}.1:{PORT}")
+            options += ("--seed", self._private_seeds.get(name, self._seed))
         else:
             options += ("--expect", "1")
         self.nodes[name] = self.daemons(name)
@@ -83,6 +88,26 @@ class Internet:
             (*self.hosts[name].prefix, *prefix),
         )
         self.respawn(name)
+
+    def spawn_forwarded(self, name: str, *options: str) -> None:
+        """Found the cluster on a site's first machine, as a hub behind a forwarded port.
+
+        The router has no hairpin, so the site's second machine has the hub's private address as its seed.
+        """
+        self.hosts[name] = self.add_site_machine(name)
+        self.routers[name].forward_port()
+        self._seed = f"{self.routers[name].address}:{PORT}"
+        self._private_seeds[f"{name}2"] = f"{PRIVATE}.10:{PORT}"
+        self.spawn(name, "--advertise", self._seed, *options)
+
+    def spawn_proxied(self, name: str, *options: str) -> None:
+        """Start a hub that accepts its connections through a TCP proxy on its machine, like a rootless container."""
+        hub = self.hosts[name] = self.add_hub(name)
+        behind = f"127.0.0.1:{PORT + 1}"
+        command = [*hub.prefix, sys.executable, "-P", str(TCP_PROXY), f"{hub.address}:{PORT}", behind]
+        proxy = self.cleanup.enter_context(subprocess.Popen(command))
+        self.cleanup.callback(proxy.kill)
+        self.spawn(name, "--listen", behind, "--advertise", f"{hub.address}:{PORT}", *options)
 
     def respawn(self, name: str) -> None:
         """Start a stopped daemon again, as before."""
@@ -171,4 +196,6 @@ def known_states(client: Client) -> dict[str, str]:
 def internet_in(home: Path) -> Iterator[Internet]:
     """Yield an internet without machines. Its daemons and namespaces are removed after the block."""
     with ExitStack() as stack:
-        yield Internet(stack.enter_context(namespaces()), stack.enter_context(daemons_in(home)))
+        internet = Internet(stack.enter_context(namespaces()), stack.enter_context(daemons_in(home)))
+        with internet.cleanup:
+            yield internet

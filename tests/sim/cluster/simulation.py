@@ -18,6 +18,7 @@ from __future__ import annotations
 import heapq
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from hashlib import blake2b
 from itertools import count
 from random import Random
@@ -50,6 +51,7 @@ from peernode.protocol.inputs import (
     Start,
     Tick,
 )
+from peernode.protocol.membership.detector.evidence import TcpAckState
 from peernode.protocol.membership.table import MemberState
 from peernode.protocol.node import Node
 from peernode.protocol.recovery.write_gate import next_identity
@@ -161,8 +163,11 @@ class Swarm:
         first, *rest = self.hosts.values()
         self.boot(first)
         for host in rest:
-            self.at(self.rng.uniform(0, 0.5), lambda h=host: self.boot(h, first.address))  # type: ignore[misc]
+            self.at(self.rng.uniform(0, 0.5), lambda h=host: self.boot(h, *self.seeds_of(h)))  # type: ignore[misc]
         self._poll_members()
+
+    def seeds_of(self, host: Host) -> list[str]:
+        return [next(iter(self.hosts.values())).address]
 
     # Time
 
@@ -241,6 +246,9 @@ class Swarm:
         """Return whether a connection now delivers what one of its ends sends."""
         return self.reaches(sender, pipe.other(sender)[0])
 
+    def _acks(self, host: Host, link: LinkId) -> TcpAckState | None:
+        return host.acks(link, self.now)
+
     def _can_connect(self, one: str, other: str) -> bool:
         return self.reaches(one, other) and self.reaches(other, one)
 
@@ -267,7 +275,7 @@ class Swarm:
         random = Random(self.rng.random())
         host.node = self._new_node(config, host.keys, host.disk, random, identity, self.instant(host))
         if self.plan.tells_acks:
-            host.node.components.membership.dialer.read_tcp_acks = lambda link: host.acks(link, self.now)
+            host.node.components.membership.dialer.read_tcp_acks = partial(self._acks, host)
         self.trace("boot", host.name, host.run)
         host.seeds = host.seeds or seeds
         self.subscribers.subscribe(host)
@@ -449,8 +457,7 @@ class Swarm:
     def _dial(self, host: Host, boot_count: int, dial: Dial, waited_s: float = 0.0) -> None:
         if host.boot_count != boot_count or host.node is None:
             return
-        target = next((h for h in self.hosts.values() if h.address == dial.address), None)
-        assert target is not None
+        target = self.hosts[dial.address.partition(":")[0]]
         left_s = dial.timeout_s - waited_s
         if target is host:
             self._dial_failed(host, boot_count, dial, DialOutcome.SELF)

@@ -2,7 +2,8 @@
 
 A layout such as "H H a a b" has a letter for each node. `H` is a hub, which every node can dial. `o` is a node in the
 hubs' own network, which only they can dial. Nodes with another letter form a site, and can be dialed only from within
-it. Besides the invariants of every cluster, these hold:
+it. `F` is a hub behind a forwarded port, and `f` is a machine in its office. Their router has no hairpin, so `f` can
+dial `F` only at its private address. Besides the invariants of every cluster, these hold:
 
 - N1: no member is declared dead because a relay has failed. A node that has run for a while is declared dead only
   after it has been cut off from a hub that was running itself. This holds once a hub has told the observing site
@@ -13,13 +14,16 @@ it. Besides the invariants of every cluster, these hold:
 
 from __future__ import annotations
 
+from collections import Counter
 from dataclasses import replace
 
 from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.core.effects import DialOutcome, MemberChanged
 from peernode.protocol.inputs import CreateKeyspace, LinkUp, Put
+from peernode.protocol.membership.detector.evidence import TcpAckState
 from peernode.protocol.membership.relays.messages import JoinRelay, OpenRelay
 from peernode.protocol.membership.table import MemberState
+from peernode.protocol.network_profile import Network
 from peernode.protocol.outcomes import KeyspaceCreated, Written
 from peernode.protocol.types import LinkId
 from peernode.protocol.versions import PROTOCOL_MAX
@@ -37,22 +41,33 @@ CUT_OFF_S = 8.0
 """How long a member must have been out of a running observer's reach before that may declare it dead."""
 
 
-def quiet_plan(layout, **changes):
-    return replace(
-        Plan(nodes=len(layout.split()), protocol=PROTOCOL_MAX, faults_s=0, steps_max=5_000_000), **changes
-    )
+PACKET_BYTES = 126
+"""The overhead of a frame: 22 bytes of TLS, 52 of TCP/IP, and an acknowledgment of 52."""
+
+
+def quiet_plan(layout, profiles="", **changes):
+    """Return a plan without random faults. `profiles` has the network profile of each node, such as "lan wan"."""
+    plan = Plan(nodes=len(layout.split()), protocol=PROTOCOL_MAX, faults_s=0, steps_max=5_000_000)
+    return replace(plan, **{"networks": tuple(map(Network, profiles.split()))} | changes)
 
 
 class NatSwarm(Swarm):
-    """One simulation of a cluster with this `layout`. The first node is the seed of all others."""
+    """One simulation of a cluster with this `layout`. Each node's seed is the first hub that it can dial.
 
-    def __init__(self, seed, layout=None, plan=None):
+    `dialable` overrides the layout for (dialer, target) pairs of names, and `proxied` names the hubs that accept
+    their connections through a TCP proxy. Both can be changed during a run.
+    """
+
+    def __init__(self, seed, layout=None, plan=None, *, dialable=(), proxied=()):
         layout = layout or LAYOUTS[seed % len(LAYOUTS)]
         random_plan = quiet_plan(layout, faults_s=25.0, quiet_s=25.0, writes_per_s=5.0, events_per_s=2.0)
         super().__init__(seed, plan or replace(random_plan, tells_acks=seed % 5 > 0))
         self.site_of = dict(zip(self.hosts, layout.split(), strict=True))
-        self.hubs = [host for name, host in self.hosts.items() if self.site_of[name] == "H"]
-        self.sites = [host for name, host in self.hosts.items() if self.site_of[name] not in "Ho"]
+        self.hubs = [host for name, host in self.hosts.items() if self.site_of[name] in ("H", "F")]
+        self.sites = [host for name, host in self.hosts.items() if self.site_of[name] not in ("H", "F", "o")]
+        self.dialable, self.proxied = dict(dialable), set(proxied)
+        self.traffic, self.dials = Counter(), Counter()
+        """For each host's name, the bytes of IP traffic that its links have sent and received, and its dials."""
         self.streams = []
         """The relayed pipes, each with its relay and that relay's pipes to the two ends."""
         self._offers, self._unmapped = {}, []
@@ -73,6 +88,12 @@ class NatSwarm(Swarm):
             faults.repeat(self, 5.0, lambda _: self.drop_mappings(self.rng.choice(self.sites)))
             faults.repeat(self, 15.0, lambda _: self._long_outage(self.rng.choice(list(self.hosts.values()))))
             faults.repeat(self, 1.0, lambda _: self.put(faults.random_host(self), acks=len(self.hosts) - 1))
+
+    def seeds_of(self, host):
+        hubs = [it for it in self.hubs if it is not host]
+        office = [f"{it.name}:private" for it in hubs if self._shares_network(host.name, it.name)]
+        public = [it.address for it in hubs if self.can_dial(host.name, it.name)]
+        return (office if self.site_of[host.name] == "f" else public)[:1]
 
     def form(self):
         """Start all nodes, and wait until each reaches every other."""
@@ -192,11 +213,46 @@ class NatSwarm(Swarm):
         )
         return is_forwarded and self.reaches(relay.name, receiver)
 
+    def can_dial(self, dialer, target):
+        """Return whether one host can connect to the address that another advertises."""
+        if (dialer, target) in self.dialable:
+            return self.dialable[dialer, target]
+        if self.site_of[target] == "F":
+            return dialer == target or not self._shares_network(dialer, target)
+        return self.site_of[target] == "H" or self._shares_network(dialer, target)
+
+    def _shares_network(self, one, other):
+        letters = {self.site_of[one], self.site_of[other]}
+        return len(letters) == 1 or letters in ({"H", "o"}, {"F", "f"})
+
+    def _acks(self, host, link):
+        pipe = host.pipes.get(link)
+        if pipe is not None and host.name in self.proxied:
+            has_dialed = pipe.ends[0][0] == host.name or hasattr(pipe, "relay")
+            if not has_dialed:
+                return TcpAckState(0.0, 0)  # the proxy's kernel acknowledges, whatever has become of the peer
+        return super()._acks(host, link)
+
+    def _send(self, host, link, frame, bulk):
+        if (pipe := host.pipes.get(link)) is not None and pipe.up:
+            for name, _ in pipe.ends:
+                self.traffic[name] += len(frame) + PACKET_BYTES
+        super()._send(host, link, frame, bulk)
+
     def _dial(self, host, boot_count, dial, waited_s=0.0):
-        own, other = self.site_of[host.name], self.site_of[dial.address.partition(":")[0]]
-        if own == other or other == "H" or (own, other) == ("H", "o"):
-            super()._dial(host, boot_count, dial, waited_s)
-        elif host in self.sites and other != "o" and self.seed % 2:  # all sites use the same private address
+        name, _, port = dial.address.partition(":")
+        target = self.hosts[name]
+        self.dials[host.name] += not waited_s
+        if (self._shares_network if port == "private" else self.can_dial)(host.name, name):
+            if name in self.proxied and target.node is None and self._can_connect(host.name, name):
+                self._dial_failed(
+                    host, boot_count, dial, DialOutcome.STALLED
+                )  # the proxy accepts, and closes
+            else:
+                super()._dial(host, boot_count, dial, waited_s)
+        elif (
+            host in self.sites and target in self.sites and self.seed % 2
+        ):  # all have the same private address
             self._dial_failed(host, boot_count, dial, DialOutcome.SELF)
         else:
             self.at(
