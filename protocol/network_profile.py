@@ -23,6 +23,9 @@ DEAD_AFTER_MIN_S, DEAD_AFTER_MAX_S = 2.0, 24 * 3600.0
 METERED_REDIAL_S, REJECTED_REDIAL_S = 30.0, 300.0
 """The pause between dials on a metered path that has been down for long, and on one whose handshakes fail."""
 
+HUB_REDIAL_S = 30.0
+"""The longest interval between the dials to a hub by a site that reaches none, in every profile."""
+
 SLACK_MAX_S = 5.0
 PING_S, PING_MAX_S = 1.0, 30.0
 """The range of the interval between pings to a neighbor. Within it, four pings fit into a tolerated outage."""
@@ -45,6 +48,14 @@ def redial_pause_s(silent_s: float, tolerated_s: float, *, is_rejected: bool) ->
     if not is_rejected:
         return METERED_REDIAL_S
     return min(max(silent_s, METERED_REDIAL_S), REJECTED_REDIAL_S, left_s - urgent_s if left_s > 0 else inf)
+
+
+def longest_redial_s(dead_after_s: float) -> float:
+    """Return how long a site that tolerates this outage may take to link to a hub that has returned.
+
+    A quarter is added to the interval for the handshake, and for the jitter of version 0.4.
+    """
+    return 1.25 * HUB_REDIAL_S + slack_s(dead_after_s)
 
 
 def slack_s(dead_after_s: float) -> float:
