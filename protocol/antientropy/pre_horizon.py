@@ -220,7 +220,8 @@ class PreHorizonEntries:
                 observer.on_resurrected(entry)
 
     def _rank_above_horizon(self, entry: Entry) -> int:
-        return self._replica.horizons.by_keyspace[entry.keyspace].timestamp + 1
+        horizon = self._replica.horizons.by_keyspace.get(entry.keyspace)
+        return (horizon.timestamp if horizon else 0) + 1
 
     def _is_live(self, entry: Entry) -> bool:
         return entry.is_live_at(self._replica.digests.swept_ms)

@@ -5,7 +5,8 @@ local entries that the peer's version vector covers and the manifest omits.
 
 The peer must pull from this node first. A manifest is applied only if its sender has seen every local entry from
 before the sender's GC horizons. Otherwise this node would cover a delete and yet keep the deleted entry, and no
-node would recognize that entry as pre-horizon any more.
+node would recognize that entry as pre-horizon any more. This holds for versions with siblings too, because a resumed
+session does not send them again.
 
 Nothing is removed until the whole manifest has arrived, and the sender's version vector is adopted only after all
 removals. They take one commit per few thousand entries. A node that is killed in between is still behind the
@@ -293,7 +294,8 @@ class Reconciler(Component, MergeObserver):
             if (
                 _covers_held_version(state.cut, dots)
                 and not is_listed
-                and self._may_be_deleted(entry, self._replica.horizons.by_keyspace)
+                and entry.is_live_at(self._replica.digests.swept_ms)
+                and is_before_horizon(entry, self._replica.horizons.by_keyspace)
             ):
                 yield entry
 
@@ -332,7 +334,12 @@ class Reconciler(Component, MergeObserver):
             after_seq = seqs[-1]
 
     def _may_be_deleted(self, entry: Entry, horizons: Mapping[int, Horizon]) -> bool:
-        return entry.is_live_at(self._replica.digests.swept_ms) and is_before_horizon(entry, horizons)
+        """A keyspace with siblings has no horizon timestamp, but a purged delete is later than what it deleted."""
+        if not entry.is_live_at(self._replica.digests.swept_ms) or entry.keyspace not in horizons:
+            return False
+        if self._replica.keyspaces.holds_siblings(entry.keyspace):
+            return timestamp_ms(entry.hlc) <= horizons[entry.keyspace].dead_since_ms
+        return is_before_horizon(entry, horizons)
 
 
 def _covers_held_version(vector: Vector, dots: Mapping[Dot, bool]) -> bool:

@@ -207,13 +207,17 @@ class GcHorizons:
         That is certain if this node once had the write, and now holds neither it nor a later one. The sender need
         not be behind the GC horizon: it can have the entry from a node that resurrected it without knowing of the
         delete. `is_remembered` is `UncoveredWrites.includes`.
+
+        A counter that starts from zero has no timestamp that orders it against its delete, so its lifted copy is
+        judged in the same way even if nothing has been purged here.
         """
-        if not entry.source or not is_before_horizon(entry, self.by_keyspace):
+        if not entry.source:
+            return False
+        if is_zero_based_counter(entry):
+            return is_remembered(entry) and _undoes_delete(entry, look_up((entry.keyspace, entry.key)))
+        if not is_before_horizon(entry, self.by_keyspace):
             return False
         current = look_up((entry.keyspace, entry.key))
-        if is_zero_based_counter(entry):  # its lifted copy outranks even a delete that is not purged
-            is_undone = isinstance(current, Entry) and current.is_deleted_counter and outranks(entry, current)
-            return is_undone and entry.is_lifted and is_remembered(entry)
         if isinstance(current, RequestError) or (
             current is not None and current.write_hlc >= entry.write_hlc
         ):
@@ -252,3 +256,9 @@ class GcHorizons:
         They are not rolled back, because a horizon that is too high does no harm.
         """
         self._dirty = dict.fromkeys(self.by_keyspace)
+
+
+def _undoes_delete(entry: Entry, current: Entry | RequestError | None) -> bool:
+    if not isinstance(current, Entry):
+        return current is None
+    return (current.value is None or current.is_deleted_counter) and outranks(entry, current)

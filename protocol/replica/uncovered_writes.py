@@ -42,10 +42,12 @@ class UncoveredWrites(MergeObserver):
     def includes(self, entry: Entry) -> bool:
         """Return whether this store has replaced the write whose value `entry` carries, without covering it.
 
-        The lifted copy of a counter that starts from zero counts even if it is covered, as no other rule detects it.
+        A counter that only increments have created is no write of its own (see kv/counters/stranded.py). Only its
+        lifted copy counts, and does so even if it is covered, as no other rule detects it.
         """
-        if entry.source and entry.is_lifted and is_zero_based_counter(entry):
-            return self._is_covered(original_dot(entry))
+        if entry.refreshed_hlc and is_zero_based_counter(entry):
+            dot = original_dot(entry) if entry.is_lifted else b""
+            return bool(dot) and (self._is_covered(dot) or self.dots.get(dot) is not None)
         if self.dots.is_empty or not self._is_tracked(entry):
             return False
         if not any(self.dots.get(dot) is not None for dot in (_dot_of(entry), original_dot(entry))):
@@ -69,10 +71,7 @@ class UncoveredWrites(MergeObserver):
             self.dots.put(dot, b"")
 
     def _is_tracked(self, entry: Entry) -> bool:
-        """A counter that only increments have created is no write of its own (see kv/counters/stranded.py)."""
         if entry.value is None or entry.is_deleted_counter:
-            return False
-        if is_zero_based_counter(entry) and entry.refreshed_hlc:
             return False
         return entry.keyspace == MEMBERS_KEYSPACE or self._is_lww(entry.keyspace)
 

@@ -37,9 +37,9 @@ def source_of(entry: Entry) -> bytes:
     """Return the packed dot of the write that produced this entry's value, or b"" if it is unknown.
 
     A lifted (re-ranked) value without a source stands in for the original write, because its timestamp does not
-    show which nodes have had it. So does a counter that starts from zero, until it is lifted.
+    show which nodes have had it. So does a counter that starts from zero, until it is lifted or rewritten.
     """
-    if is_zero_based_counter(entry) and not entry.is_lifted:
+    if is_zero_based_counter(entry) and not entry.is_lifted and len(entry.source) <= DOT_BYTES_MAX:
         return pack_source(entry.origin, entry.seq)
     is_original = not entry.refreshed_hlc or (entry.is_lifted and not entry.source and not entry.is_counter)
     return pack_source(entry.origin, entry.seq) if is_original else entry.source

@@ -20,7 +20,7 @@ reset observed, and nothing otherwise. The counter entry is encoded as follows (
   expired one. It is weak, unless it replaces a refresh that is not weak.
 - A set writes a counter of the same generation, or an ordinary value if the value is not a number.
 - A delete has `expires_ms` 1 and the value `0 GENERATION EXPIRY`. It is a weak refresh if it replaces a weak
-  counter with base value 0, and otherwise an original write, with `refreshes` equal to 2^61.
+  counter with base value 0 that is not lifted, and otherwise an original write, with `refreshes` equal to 2^61.
 - With a TTL, the value is `BASE GENERATION`, and `refreshes` is 2^61 + timestamp. If the entry is a refresh that is
   not weak, its first TTL adds 1 to that timestamp.
 - The first generation is 1, and each later one is the preceding expiry time.
@@ -194,10 +194,11 @@ def deleted_fields(counter: Entry) -> EntryFields:
     """Return the entry fields that mark a counter as deleted, keeping its generation and expiry time.
 
     If the counter was only ever incremented, the delete is weak, so it loses against a concurrent TTL refresh. This
-    node may not have received the counter's TTL yet, and must not remove it.
+    node may not have received the counter's TTL yet, and must not remove it. The delete of a lifted counter needs its
+    own timestamp, because copies of that counter can have any rank.
     """
     value = b"0 %d %d" % (generation_in(generation_of(counter)), expiry_of(counter))
-    is_weak = counter.is_weak and amount_of(counter) == 0
+    is_weak = counter.is_weak and amount_of(counter) == 0 and not counter.is_lifted
     return value, DELETED_MS, with_counter_flag(counter.refreshed_hlc if is_weak else 0)
 
 

@@ -1,20 +1,26 @@
 """Broken catch-ups, and members that end in one, harm nothing."""
 
 import pytest
+from msgspec.structs import replace
 
+from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.inputs import Delete, Increment, Put, WaitForHeads, WriteMembers
-from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
+from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
+from peernode.protocol.kv.counters import layout
 from peernode.protocol.kv.counters.stranded import StrandedCounters
 from peernode.protocol.kv.watcher import WatchCursor
 from peernode.protocol.outcomes import Done
+from peernode.protocol.replica import gc_horizon
+from peernode.protocol.replica.gc_horizon import GcHorizons
 from peernode.protocol.replica.stand_ins import StandIns
-from peernode.protocol.replica.uncovered_writes import UNCOVERED_WRITE_RECORD
+from peernode.protocol.replica.uncovered_writes import UNCOVERED_WRITE_RECORD, UncoveredWrites
 
 from ..cluster.checks import require
 from ..cluster.scripted import KEY, KEYSPACE, forget_uncovered_writes, pull_session
 from ..cluster.test_permanent_gaps import HOP_S, started, strand
-from ..mutation import Seeded, caught_by, mutants_of, noop, scripts_of
+from ..cluster.test_sibling_purge import Script
+from ..mutation import Seeded, caught_by, despite, mutants_of, noop, scripts_of, wrap
 from .clients import ignore, watch_token
 from .simulation import InterruptedSwarm
 
@@ -107,17 +113,123 @@ def member_returns_after_a_purge():
 @pytest.mark.parametrize(
     "case",
     [
+        ([ADD], DELETE),
         ([members(CollectionKind.SET, b"")], DELETE),
         ([members(CollectionKind.ZSET, b"1")], DELETE),
         ([SET, ADD], DELETE),
         ([ADD, SET], DELETE),
         ([ADD], DELETE, b"5", ADD),
     ],
-    ids=["set", "sorted set", "incremented value", "overwritten counter", "unobserved increment"],
+    ids=["counter", "set", "sorted set", "incremented value", "overwritten counter", "unobserved increment"],
 )
 def test_a_returning_writer_revives_nothing(case):
     """Only the increments that the delete had not observed count."""
     upload_is_deleted_and_purged(*case)
+
+
+def lift_counter(cluster, lifter, author):
+    """Let an isolated node purge a later delete, and then get the counter of `author`. Return the lifted copy."""
+    cluster.delete_and_purge(lifter)
+    cluster.link(lifter, author)
+    cluster.step_until(lambda: lifter.disk.get(KEYSPACE, KEY))
+    cluster.isolate(lifter)
+    assert lifter.disk.get(KEYSPACE, KEY).is_lifted
+    return lifter.disk.get(KEYSPACE, KEY)
+
+
+def deliver_counter(cluster, host, author):
+    """Deliver the counter and its rows, like a sync session that does not finish."""
+    for entry in (author.disk.get(KEYSPACE, KEY), *author.disk.scan(COUNTERS_KEYSPACE, b"", None)):
+        cluster.deliver_entry(host, entry)
+    cluster.advance(0.3)
+
+
+def require_deleted(cluster):
+    cluster.heal()
+    cluster.advance(HOP_S)
+    require(cluster.visible_values() == {None}, f"R2: the key holds {cluster.visible_values()}")
+
+
+def counter_is_lifted_after_its_delete(*, is_covered=True, is_copied_again=False, is_purged=False):
+    """A node that has purged nothing deletes a counter. Another one lifts it without knowing of the delete."""
+    cluster = started(3)
+    deleter, lifter, author = cluster.nodes
+    cluster.keep_tombstones(deleter)
+    cluster.isolate(lifter)
+    if not is_covered:
+        cluster.isolate(author)
+    cluster.handle(author, ADD)
+    cluster.advance(0.5)
+    deliver_counter(cluster, deleter, author)
+    cluster.isolate(deleter)
+    cluster.delete(deleter)
+    copy = lift_counter(cluster, lifter, author)
+    if is_copied_again:
+        cluster.link(deleter, lifter)
+        cluster.step_until(lambda: deleter.disk.get(KEYSPACE, KEY).is_lifted)
+        tombstone = deleter.disk.get(KEYSPACE, KEY)
+        cluster.isolate(deleter)
+        cluster.advance(0.3)
+        refreshes = copy.refreshes_for(tombstone.value_hlc + 1)
+        later = replace(copy, node=author.keys.node_id, lineage=7, refreshes=refreshes)
+        if is_purged:
+            cluster.keep_tombstones(deleter, keeps=False)
+            cluster.until(lambda: not deleter.disk.get(KEYSPACE, KEY), 30, "the delete is not purged")
+        cluster.deliver_entry(deleter, later)
+        cluster.advance(0.3)
+        require(cluster.value(deleter) is None, "R2: the second copy is merged")
+    require_deleted(cluster)
+
+
+def uncovered_counter_is_lifted_after_its_delete():
+    counter_is_lifted_after_its_delete(is_covered=False)
+
+
+def lifted_counter_is_lifted_again():
+    counter_is_lifted_after_its_delete(is_copied_again=True)
+
+
+def lifted_counter_is_lifted_again_after_the_purge():
+    counter_is_lifted_after_its_delete(is_copied_again=True, is_purged=True)
+
+
+def lifted_counter_is_rewritten_after_its_delete():
+    """The node that has lifted a counter deletes it, and dies. Another node rewrites the copy as an orphan."""
+    cluster = started(3)
+    lifter, holder, author = sorted(cluster.nodes, key=lambda host: host.keys.node_id)  # the loser of a tie
+    cluster.delete_and_purge(holder)
+    cluster.isolate(lifter)
+    cluster.handle(author, ADD)
+    copy = lift_counter(cluster, lifter, author)
+    cluster.deliver_entry(holder, copy)
+    deliver_counter(cluster, lifter, author)
+    cluster.delete(lifter)
+    cluster.advance(0.3)
+    cluster.crash(lifter)
+    cluster.until(lambda: holder.disk.get(KEYSPACE, KEY).origin != copy.origin, 40, "it is not rewritten")
+    cluster.boot(lifter)
+    require_deleted(cluster)
+
+
+def version_is_skipped_by_a_resumed_session():
+    """A value with siblings from a broken upload is purged. Its author catches up before the upload resumes."""
+    cluster = Script()
+    author, holder, _ = cluster.nodes
+    cluster.isolate(author)
+    cluster.write(author)
+    cluster.fill(author, 200)
+    cluster.advance(1)
+    cluster.link(author, holder)
+    cluster.step_until(lambda: holder.disk.get(KEYSPACE, b"other/5"))
+    cluster.isolate(author)
+    cluster.advance(HOP_S)
+    cluster.remove(holder)
+    cluster.advance(4 * HOP_S)
+    cluster.await_purge(holder)
+    cluster.hold_pulls(holder, 3.0)
+    cluster.link(author, holder)
+    cluster.advance(2 * HOP_S)
+    cluster.finish()
 
 
 def watch_moves_to_another_survivor():
@@ -132,7 +244,12 @@ def watch_moves_to_another_survivor():
     require(outcomes == [Done()], "R6: the watch cannot resume")
 
 
-@caught_by(counter_returns_after_a_purge, "R2")
+def without_sources(patch):
+    """No copy is recognized by its source. That of a counter which follows a lifted tombstone has none."""
+    patch.setattr(gc_horizon, "_undoes_delete", noop)
+
+
+@caught_by(despite(without_sources, counter_returns_after_a_purge), "R2")
 def purges_stranded_counters(patch):
     """A counter's tombstone is purged although its author can bring the counter back."""
     patch.setattr(StrandedCounters, "_is_needed", lambda *_: False)
@@ -142,6 +259,46 @@ def purges_stranded_counters(patch):
 def forgets_uncovered_members(patch):
     """The member of a collection counts as seen only if the version vector covers it."""
     forget_uncovered_writes(patch)
+
+
+@caught_by(counter_is_lifted_after_its_delete, "R2")
+def judges_copies_only_after_a_purge(patch):
+    """Only a node with a GC horizon recognizes the lifted copy of a counter that it has deleted."""
+    wrap(
+        patch,
+        GcHorizons,
+        "was_superseded",
+        lambda judge, self, *args: self.by_keyspace and judge(self, *args),
+    )
+
+
+@caught_by(uncovered_counter_is_lifted_after_its_delete, "R2")
+def forgets_uncovered_counters(patch):
+    """A counter counts as seen only if the version vector covers it."""
+    patch.setattr(UncoveredWrites, "_remember", noop)
+
+
+@caught_by(lifted_counter_is_lifted_again, "R2")
+@caught_by(lifted_counter_is_lifted_again_after_the_purge, "R2")
+def refutes_only_one_copy(patch):
+    """A lifted copy is recognized only while the key holds the client's own delete."""
+    patch.setattr(gc_horizon, "_undoes_delete", lambda _, current: current and current.is_deleted_counter)
+
+
+@caught_by(despite(without_sources, lifted_counter_is_rewritten_after_its_delete), "R2")
+def deletes_lifted_counters_by_rank(patch):
+    """The delete of a lifted counter is a refresh of it, which ranks no higher than a copy."""
+
+    def deleted_fields(original, counter):
+        return (*original(counter)[:2], counter.refreshes)
+
+    wrap(patch, layout, "deleted_fields", deleted_fields)
+
+
+@caught_by(version_is_skipped_by_a_resumed_session, "C1|G1")
+def accepts_manifests_despite_unseen_versions(patch):
+    """Only an entry of an `lww` keyspace holds up a manifest whose sender does not cover it."""
+    patch.setattr(Reconciler, "_may_be_deleted", lambda _, *args: gc_horizon.is_before_horizon(*args))
 
 
 @caught_by(watch_moves_to_another_survivor, "R6")
