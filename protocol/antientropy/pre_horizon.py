@@ -22,7 +22,8 @@ A new counter ranks at the entry that it replaces, or at timestamp 1 if it start
 look older than it is, and needs further rules (see also replica/gc_horizon.py):
 
 - A counter with base value 0 is pre-horizon only if its own `hlc` is at or before the horizon, and never becomes a
-  delete. A counter row can be pre-horizon only if it has a source, and is never lifted.
+  delete. A counter row is never lifted. It can be pre-horizon only if it has a source, or if it is a reset row whose
+  increment row is absent. The latter is copied with a later `hlc` and a source.
 - A counter that refreshes an expiry or delete at or before the horizon becomes pre-horizon when it is 5 minutes
   old. This holds even if the key has a younger counter that started from nothing, unless the incoming entry is a
   tombstone that outranks that counter.
@@ -37,15 +38,17 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from ..clock import COUNTER_BITS
 from ..core.rows import Entry
 from ..core.turn import Turn
 from ..keyspaces.definitions import COUNTERS_KEYSPACE, MEMBERS_KEYSPACE
 from ..recovery.write_gate import WriteGate
 from ..replica.entry import client_order, is_inverted, is_zero_based_counter
+from ..replica.gc_horizon import is_original_reset
 from ..replica.replica import Replica
 from ..replica.seq_ranges import NO_COVERAGE
 from ..replica.store import Origin
-from ..replica.write_provenance import source_of
+from ..replica.write_provenance import pack_source, source_of
 from ..types import NodeId
 from .pull_session import PullSession
 
@@ -193,6 +196,8 @@ class PreHorizonEntries:
         That is the case if this node has not seen the write, and the entry is a counter row or already ranks above
         the local GC horizon.
         """
+        if is_original_reset(entry):
+            return False
         is_above = entry.is_lifted and entry.value_hlc >= self._rank_above_horizon(entry)
         return (is_above or entry.keyspace == COUNTERS_KEYSPACE) and not self._has_seen(entry, synced_until)
 
@@ -211,6 +216,8 @@ class PreHorizonEntries:
     def _resolve_entry(self, turn: Turn, entry: Entry, synced_until: int) -> None:
         if not self._is_live(entry):
             self._replica.record_purged(turn, entry)
+        elif is_original_reset(entry):
+            self._copy_reset(turn, entry)
         elif self._has_seen(entry, synced_until):
             self.delete_refreshed(turn, entry)
         else:
@@ -218,6 +225,14 @@ class PreHorizonEntries:
             self.resurrected_count += 1
             for observer in self._replica.observers.resurrected:
                 observer.on_resurrected(entry)
+
+    def _copy_reset(self, turn: Turn, row: Entry) -> None:
+        """Rewrite a reset row so that it wins against the purged resets of the same increments.
+
+        Otherwise it would lose on a node that still has one of those, and a manifest would leave that node no row.
+        """
+        hlc = max(row.hlc, self._replica.horizons.by_keyspace[row.keyspace].dead_since_ms + 1 << COUNTER_BITS)
+        self._replica.rewrite(turn, replace(row, hlc=hlc + 1, source=pack_source(row.origin, row.seq)))
 
     def _rank_above_horizon(self, entry: Entry) -> int:
         horizon = self._replica.horizons.by_keyspace.get(entry.keyspace)

@@ -69,6 +69,12 @@ def is_before_horizon(entry: Entry, horizons: Mapping[int, Horizon]) -> bool:
     return not is_header(entry) and (not is_zero_based_counter(entry) or entry.hlc <= horizon.timestamp)
 
 
+def is_original_reset(entry: Entry) -> bool:
+    """Return whether `entry` is a reset row, whose key is that of an increment row and one byte, and not a copy."""
+    is_row = entry.keyspace == COUNTERS_KEYSPACE and entry.value is not None
+    return is_row and len(entry.key) % 2 == 1 and not entry.source
+
+
 class CollectionGcRules(Protocol):
     """The exceptions to tombstone GC that collections need. See collections/gc_protection.py for why."""
 
@@ -181,6 +187,9 @@ class GcHorizons:
         horizon = self.by_keyspace.get(entry.keyspace)
         if horizon is None or not (entry.refreshes or entry.hlc <= horizon.timestamp):
             return False
+        if is_original_reset(entry):
+            keys = ((COUNTERS_KEYSPACE, key) for key in (entry.key, entry.key[:-1]))
+            return entry.value_hlc <= horizon.timestamp and all(look_up(key) is None for key in keys)
         is_stale = self.is_stale_counter(entry, time_ms)
         if not (is_stale or is_before_horizon(entry, self.by_keyspace)):
             return False
@@ -211,6 +220,9 @@ class GcHorizons:
         A counter that starts from zero has no timestamp that orders it against its delete, so its lifted copy is
         judged in the same way even if nothing has been purged here.
         """
+        if entry.is_versioned:  # other nodes may cover this placeholder without receiving it again
+            is_purged = entry.keyspace in self.by_keyspace and is_remembered(entry)
+            return is_purged and look_up((entry.keyspace, entry.key)) is None
         if not entry.source:
             return False
         if is_zero_based_counter(entry):

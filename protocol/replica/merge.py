@@ -89,6 +89,9 @@ def choose_winners(
             if not _resolve(replica, turn, entry, current, include_covered):
                 continue
         elif current is None:
+            if entry.expires_ms and entry.is_versioned and replica.would_resurrect(entry):
+                replica.set_aside.append(entry)
+                continue
             if has_floors and replica.floors.covers((entry.keyspace, entry.key), entry.hlc):
                 continue
             replica.new_writes.record(entry)

@@ -28,7 +28,7 @@ UNCOVERED_WRITE_RECORD = "uncovered"
 
 
 class UncoveredWrites(MergeObserver):
-    """The packed dots of such writes to the `lww` keys and the collections of one store."""
+    """The packed dots of such writes to the `lww` keys, the collections and the placeholders of one store."""
 
     def __init__(
         self, store: Store, versions: VersionVector, horizons: GcHorizons, is_lww: Callable[[int], bool]
@@ -73,7 +73,7 @@ class UncoveredWrites(MergeObserver):
     def _is_tracked(self, entry: Entry) -> bool:
         if entry.value is None or entry.is_deleted_counter:
             return False
-        return entry.keyspace == MEMBERS_KEYSPACE or self._is_lww(entry.keyspace)
+        return entry.keyspace == MEMBERS_KEYSPACE or entry.is_versioned or self._is_lww(entry.keyspace)
 
     def _is_covered(self, dot: bytes) -> bool:
         coverage = self._versions.staged_coverage

@@ -192,13 +192,22 @@ class CounterReset(Component, MergeObserver):
     def awaits_increments(self, row: Entry) -> bool:
         """Return whether `row` is a reset row whose increment row may be on its way.
 
-        Only the reset's author knows that a missing increment row has been purged.
+        Only the reset's author knows that a missing increment row has been purged. A node that has copied the reset
+        (see antientropy/pre_horizon.py) knows that once it covers the original.
         """
         key = increment_key(row.key)
         is_reset = row.keyspace == COUNTERS_KEYSPACE and row.value is not None and key != row.key
-        if not is_reset or row.node == self._node_id:
+        if not is_reset or self._replica.newest((COUNTERS_KEYSPACE, key)) is not None:
             return False
-        return self._replica.newest((COUNTERS_KEYSPACE, key)) is None and not self._cluster.has_left(row.node)
+        if row.node != self._node_id:
+            return not self._cluster.has_left(row.node)
+        vector = self._replica.versions.vector
+        return any(
+            seq > vector.get(origin, 0) and not self._cluster.has_left(origin[0])
+            for origin, seq in self._replica.horizons.sources.unpack(
+                row.source, self._replica.versions.staged_coverage
+            )
+        )
 
     # Hidden increments
 

@@ -7,6 +7,7 @@ from peernode.protocol.antientropy.reconcile import Reconciler
 from peernode.protocol.collections.layout import CollectionKind
 from peernode.protocol.inputs import Delete, Increment, Put, WaitForHeads, WriteMembers
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
+from peernode.protocol.kv.conflicts.purge import PlaceholderScan
 from peernode.protocol.kv.counters import layout
 from peernode.protocol.kv.counters.stranded import StrandedCounters
 from peernode.protocol.kv.watcher import WatchCursor
@@ -211,10 +212,48 @@ def lifted_counter_is_rewritten_after_its_delete():
     require_deleted(cluster)
 
 
-def version_is_skipped_by_a_resumed_session():
+def reset_rows_cross(*, is_relayed):
+    """Two nodes delete a counter. One purges its reset row and gets the other's, which its own then replaces."""
+    cluster = started(3)
+    purger, relay, absent = cluster.nodes
+    cluster.handle(purger, ADD)
+    cluster.advance(0.5)
+    cluster.isolate(absent)
+    for host in (absent, purger):
+        cluster.delete(host)
+        cluster.advance(0.3)
+    for host in (absent, relay):
+        cluster.keep_tombstones(host)
+    _, reset = purger.disk.scan(COUNTERS_KEYSPACE, b"", None)
+    cluster.isolate(relay)
+    cluster.until(lambda: not purger.disk.get(COUNTERS_KEYSPACE, reset.key), 40, "the row is not purged")
+    cluster.hold_pulls(absent, 2.0)
+    if is_relayed:
+        cluster.lose_batches(absent)
+    cluster.link(absent, purger)
+    cluster.step_until(lambda: purger.disk.get(COUNTERS_KEYSPACE, reset.key))
+    cluster.keep_tombstones(purger)
+    if is_relayed:
+        cluster.isolate(absent)
+        cluster.link(absent, relay)
+        cluster.advance(2.0)
+        cluster.step_until(lambda: absent.disk.get(COUNTERS_KEYSPACE, reset.key).hlc >= reset.hlc)
+    cluster.heal()
+    cluster.check_outcome()
+
+
+def purged_row_is_gossiped_late():
+    reset_rows_cross(is_relayed=False)
+
+
+def purged_row_is_relayed_late():
+    reset_rows_cross(is_relayed=True)
+
+
+def version_is_skipped_by_a_resumed_session(*, is_sent_to_another=False):
     """A value with siblings from a broken upload is purged. Its author catches up before the upload resumes."""
     cluster = Script()
-    author, holder, _ = cluster.nodes
+    author, holder, other = cluster.nodes
     cluster.isolate(author)
     cluster.write(author)
     cluster.fill(author, 200)
@@ -227,9 +266,23 @@ def version_is_skipped_by_a_resumed_session():
     cluster.advance(4 * HOP_S)
     cluster.await_purge(holder)
     cluster.hold_pulls(holder, 3.0)
+    if is_sent_to_another:
+        cluster.isolate(other)
+        cluster.link(author, other)
+        cluster.until(lambda: other.node.components.sync_receiver.replica_peer_count, 30, "no link")
+        cluster.advance(1.0)
+        cluster.isolate(other)
+        cluster.link(author, holder)
+        cluster.advance(4.0)
+        cluster.heal()
+        cluster.check_outcome()
     cluster.link(author, holder)
     cluster.advance(2 * HOP_S)
     cluster.finish()
+
+
+def placeholder_is_sent_to_another_node():
+    version_is_skipped_by_a_resumed_session(is_sent_to_another=True)
 
 
 def watch_moves_to_another_survivor():
@@ -295,10 +348,28 @@ def deletes_lifted_counters_by_rank(patch):
     wrap(patch, layout, "deleted_fields", deleted_fields)
 
 
+@caught_by(purged_row_is_gossiped_late, "C1|S5")
+@caught_by(purged_row_is_relayed_late, "C1|S5")
+def merges_late_counter_rows(patch):
+    """A reset row keeps its dot after a purge, although it loses against the purged one on other nodes."""
+    patch.setattr(gc_horizon, "is_original_reset", noop)
+
+
 @caught_by(version_is_skipped_by_a_resumed_session, "C1|G1")
 def accepts_manifests_despite_unseen_versions(patch):
     """Only an entry of an `lww` keyspace holds up a manifest whose sender does not cover it."""
     patch.setattr(Reconciler, "_may_be_deleted", lambda _, *args: gc_horizon.is_before_horizon(*args))
+
+
+def without_placeholder_scan(patch):
+    """The periodic scan, which would delete the placeholder much later, does not run."""
+    patch.setattr(PlaceholderScan, "step", lambda *_: True)
+
+
+@caught_by(despite(without_placeholder_scan, placeholder_is_sent_to_another_node), "G3")
+def keeps_late_placeholders(patch):
+    """The placeholder of a purged version stays on a node that receives it again, while others only cover it."""
+    forget_uncovered_writes(patch)
 
 
 @caught_by(watch_moves_to_another_survivor, "R6")
