@@ -37,7 +37,7 @@ def test_random_interruptions(seed):
 def writer_returns_after_a_purge():
     """A write from a broken upload is deleted, and the delete is purged. Its holder restarts meanwhile."""
     cluster = started(3)
-    holder, _, author = cluster.nodes
+    holder, other, author = cluster.nodes
     strand(cluster, author, holder)
     cluster.delete(holder)
     cluster.advance(0.5)
@@ -47,6 +47,8 @@ def writer_returns_after_a_purge():
     cluster.delete_and_purge(holder)
     require(holder.disk.get(KEYSPACE, KEY) is None, "the delete is not purged")
     cluster.boot(author)
+    cluster.link(author, other)  # the holder's own session would resume after the write
+    cluster.advance(HOP_S)
     cluster.heal()
     cluster.advance(HOP_S)
     require(cluster.visible_values(KEY) == {None}, "R2: the deleted key is back")
