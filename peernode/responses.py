@@ -39,6 +39,8 @@ class Member(TypedDict):
     """The profile of the member's link: lan, wan or metered."""
     dead_after_ms: NotRequired[int]
     """The longest outage of the member that is not a death, or 0 for the timeouts of a LAN."""
+    aliases: NotRequired[list[str]]
+    """The addresses at which members reach it that cannot reach `address`. Since 0.5."""
 
 
 class ServiceInstance(TypedDict):
@@ -52,9 +54,12 @@ class ServiceInstance(TypedDict):
     """An IP address without brackets, or a host name."""
     port: int
     weight: int
-    state: InstanceState
+    state: InstanceState | Literal["unreachable"]
+    """What the check has found, except that a passing instance is `unreachable` unless it is `reachable`."""
     reason: str
     """Why the instance is not passing, or empty."""
+    reachable: NotRequired[bool]
+    """Whether `address` leads to the instance from the machine of the node that answers. Since 0.5."""
 
 
 class Clock(TypedDict):
@@ -591,6 +596,8 @@ class ProbeReport(TypedDict):
     """Whether the node was started with `--no-relay`."""
     dial_failures: NotRequired[dict[str, DialFailureKind]]
     """The kind of each error in `dials`. Since 0.5."""
+    aliases: NotRequired[dict[str, str]]
+    """For the id of each member that has answered only at an address that it does not advertise, that address."""
 
 
 class StoreInfo(TypedDict):

@@ -290,6 +290,8 @@ TICKET_USES_MAX = 1000
 """Uses of one ticket."""
 TICKET_TTL_MS_MAX = 7 * 24 * 3600 * 1000
 """The longest lifetime of a ticket. A forgotten ticket would otherwise admit nodes indefinitely."""
+ALIASES_MAX = 3
+"""Further addresses in a member record: one for IPv4, one for IPv6, and one in the member's own network."""
 TICKET_ADDRESSES_MAX = 8
 """Addresses in one ticket. Tickets are pasted by hand, so they should be short."""
 PATH_LENGTH_MAX = 16

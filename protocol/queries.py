@@ -24,6 +24,7 @@ from .keyspaces.epochs import NextVoters
 from .keyspaces.voter_identity import VoterCandidate, VoterId
 from .lifecycle.removal import PreparedRevocation
 from .membership.admission.revocation import REVOCATION_RECORD
+from .membership.aliases import dialed_alias
 from .membership.detector.evidence import TcpAckState
 from .membership.record import MemberRecord
 from .membership.table import Member, MemberState
@@ -181,6 +182,20 @@ class NodeQueries:
         """Return the round-trip time to a peer, or None if there is no link or no measurement yet."""
         link = self._components.membership.dialer.active_link(node)
         return link.rtt_ms if link is not None else None
+
+    @property
+    def is_mesh(self) -> bool:
+        """Whether the cluster is so small that this node links to every member that it can reach."""
+        return self._components.membership.dialer.overlay.is_mesh
+
+    def direct_link(self, node: NodeId) -> LinkId | None:
+        """Return the link to a peer, or None if there is none or it is relayed."""
+        active = self._components.membership.dialer.direct_link(node)
+        return active.link if active is not None else None
+
+    def dialed_alias(self, member: Member) -> str | None:
+        """Return the address at which this node has reached a member that has not answered at its advertised one."""
+        return dialed_alias(self._components.membership.dialer, member)
 
     def has_reached(self, member: Member) -> bool:
         """Return whether this node has had direct contact with a member. True for members it does not monitor."""

@@ -91,3 +91,5 @@ SUPERSEDED_VERSIONS_SINCE = 8
 """A node remembers the uncovered versions of a purged key with siblings, and deletes them when they arrive."""
 STRANDED_HANDOVER_SINCE = 8
 """A voter hands over its state however many entries it holds beyond its heads."""
+ALIASES_SINCE = 8
+"""A node tells a peer at which address it has reached it, if the advertised one does not work."""

@@ -23,6 +23,7 @@ from ..client import PeernodeError, connect_sync
 from ..limits import ISSUER_WAIT_S, JOIN_ATTEMPT_S
 from ..log import Log
 from ..net.address import expand_address, join_address, resolve_address, split_address
+from ..net.advertise_hint import ADVERTISE_HINT
 from ..net.join import (
     IssuerNotReady,
     IssuerUnreachable,
@@ -209,7 +210,8 @@ async def join_cluster(
             why = f"no member that can admit this node answers at {', '.join(addresses) or 'any address'}"
             hint = (
                 "create the ticket on a member that this machine can reach; "
-                "if the member has another address, press Ctrl-C and add --seed H:P"
+                "if the member has another address, press Ctrl-C and add --seed H:P; "
+                f"{ADVERTISE_HINT}"
             )
             log.warning("join.waiting", why=why, hint=hint)
         await trio.sleep(with_jitter(backoff_s, random))

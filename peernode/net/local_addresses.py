@@ -88,12 +88,13 @@ def reaches_listener(address: str, listen_address: str) -> bool:
     return is_loopback(address, port) or any(local.host == host for local in _own_addresses_or_empty())
 
 
-def external_hosts() -> list[str]:
-    """Return the IPv4 addresses at which other machines may be able to reach this one."""
+def external_hosts(version: int = 4) -> list[str]:
+    """Return the addresses of one version of IP at which other machines may be able to reach this one."""
     return [
         own.host
         for own in _own_addresses_or_empty()
-        if own.cidr.version == 4 and own.is_external and not own.is_secondary and not own.cidr.is_loopback
+        if own.cidr.version == version and own.is_external and not own.is_secondary
+        if not (own.cidr.is_loopback or (version == 6 and own.cidr.is_link_local))
     ]
 
 

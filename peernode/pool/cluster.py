@@ -251,9 +251,8 @@ class Cluster(Client):
         self._discovery_client = self._discovery_client or Client(
             path_for(self._ticket, None, self._password), timeout_s=self._timeout_s, password=self._password
         )
-        return {
-            member["address"] for member in self._discovery_client.members() if member["state"] == "alive"
-        }
+        alive = (member for member in self._discovery_client.members() if member["state"] == "alive")
+        return {address for member in alive for address in (member["address"], *member.get("aliases", ()))}
 
     def path_of(self, node: str) -> Path:
         """Return the socket or tunnel path through which `node` is reached. Raises `PeernodeError`."""

@@ -181,6 +181,11 @@ class PeerLinks:
 
     # Open links
 
+    def remote_host(self, link_id: LinkId | None) -> str | None:
+        """Return the IP address at the other end of a link's connection, or None if there is no such link."""
+        link = self.by_id.get(link_id) if link_id is not None else None
+        return link.remote_host() if link is not None else None
+
     def degraded_paths(self) -> dict[NodeId, str]:
         """Return a description of the problem for each peer whose network path is slow or lossy."""
         for link in self.by_id.values():

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from ..keyspaces.voter_identity import VoterCandidate
 from ..types import LinkId, NodeId, node_text
+from .aliases import dialed_alias, public_first
 from .membership import Membership
 from .table import GONE_STATES, Member, MemberState
 
@@ -171,20 +172,30 @@ class ClusterView:
         """Return whether the cluster is too large for a full mesh, so that broadcasts must be relayed."""
         return self._membership.dialer.overlay.needs_relay()
 
-    def own_address(self) -> str:
-        return self._membership.record.address
+    def own_addresses(self) -> list[str]:
+        """Return this node's advertised address and its aliases, for a ticket."""
+        return public_first(self._membership.record.address, *self._membership.record.aliases)
 
     def serving_addresses(self, version_min: int = 1, *, for_users: bool = False) -> list[str]:
         """Return the addresses of the other live members that store data and support protocol `version_min`.
 
         With `for_users`, members of a version without users are left out. Members behind NAT come last.
         """
-        alive = (it.record for it in self._table.members.values() if it.state is MemberState.ALIVE)
-        alive = (record for record in alive if record.knows_users or not for_users)
-        serving = (it for it in alive if not it.witness and it.protocol_max >= version_min)
-        return [record.address for record in sorted(serving, key=lambda it: it.is_behind_nat)]
+        alive = (it for it in self._table.members.values() if it.state is MemberState.ALIVE)
+        alive = (it for it in alive if it.record.knows_users or not for_users)
+        serving = [it for it in alive if not it.record.witness and it.record.protocol_max >= version_min]
+        serving.sort(key=lambda it: it.record.is_behind_nat)
+        return [address for member in serving for address in self._addresses_of(member)]
 
     def hubs_first(self, addresses: Iterable[str]) -> list[str]:
         """Order the addresses for a ticket. If this node is behind NAT, those of members that are not come first."""
-        hubs = {it.record.address for it in self.expected_peers() if not it.record.is_behind_nat}
-        return sorted(addresses, key=lambda it: self._membership.record.is_behind_nat and it not in hubs)
+        if not self._membership.record.is_behind_nat:
+            return list(addresses)
+        hubs = (it for it in self.expected_peers() if not it.record.is_behind_nat)
+        of_hubs = {address for hub in hubs for address in self._addresses_of(hub)}
+        return sorted(public_first(*addresses), key=lambda it: it not in of_hubs)
+
+    def _addresses_of(self, member: Member) -> list[str]:
+        """A member of 0.4 publishes no aliases, so the one that this node has dialed is added."""
+        dialed = dialed_alias(self._membership.dialer, member) or member.record.address
+        return public_first(member.record.address, dialed, *member.record.aliases)

@@ -25,10 +25,11 @@ from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
 from ..inputs import AddressChanged, DialFailed, Probed
 from ..keyspaces.voter_identity import VoterCandidate
-from ..limits import HEARTBEAT_REPORTS_MAX
+from ..limits import ALIASES_MAX, HEARTBEAT_REPORTS_MAX
 from ..types import Instant, Keys, LinkId, NodeId, Payload
 from ..wire.hello import EstablishedLink
 from .admission.revocation import Revocations
+from .aliases import report_alias
 from .detector.evidence import Suspicion
 from .detector.mesh_quorum import MeshDetector
 from .detector.observer import Observer
@@ -36,7 +37,7 @@ from .detector.quorum import QuorumDetector
 from .detector.ring_quorum import RingDetector
 from .heartbeats.sender import HeartbeatSender, HeartbeatSource
 from .leave_acks import PendingLeave, reachable_members
-from .record import PREFIX_BYTES, Heartbeat, LeaveAck, MemberRecord, initial_record
+from .record import PREFIX_BYTES, DialedAt, Heartbeat, LeaveAck, MemberRecord, initial_record
 from .relays.messages import Neighbors
 from .relays.routes import Routes
 from .ring_messages import FailureReports, PageEnd, TableDigest
@@ -134,6 +135,7 @@ class Membership(Component):
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
         return {
             LeaveAck: by_peer(self.on_leave_ack),
+            DialedAt: by_peer(self._on_dialed_at),
             FailureReports: lambda turn, link, envelope, reports: self.ring_detector.on_failure_reports(
                 turn,
                 link.id,
@@ -252,6 +254,7 @@ class Membership(Component):
         member = self.table.members.get(node)
         if member is not None and member.state is not MemberState.LEFT:
             self._observer.on_dial_failed(turn, member, failed)
+            report_alias(turn, self.dialer, member, failed)
             self._detector.request_evaluation()
         # A site without links learns only from its own dials that its hub is back.
         is_alone = self._record.is_metered and not self.dialer.by_link
@@ -398,6 +401,10 @@ class Membership(Component):
             if self.routes.is_behind_nat != self._record.is_behind_nat:
                 self.publish_record(turn, is_behind_nat=self.routes.is_behind_nat)
 
+    def _on_dialed_at(self, turn: Turn, node: NodeId, message: DialedAt) -> None:
+        if message.address not in (self._record.address, *self._record.aliases):
+            self.publish_record(turn, aliases=(message.address, *self._record.aliases)[:ALIASES_MAX])
+
     def on_leave_ack(self, turn: Turn, node: NodeId, ack: LeaveAck) -> None:
         if self._pending_leave is not None:
             self._pending_leave.on_ack(node, ack, self._run)
@@ -489,7 +496,7 @@ class Membership(Component):
         """Publish this node's new advertised address to all members."""
         turn.log("node.moved", address=address)
         self.dialer.own_address = address
-        self.publish_record(turn, address=address)
+        self.publish_record(turn, address=address, aliases=())
 
     def end_turn(self, turn: Turn) -> None:
         """Submit the changed rows of the member table to the store."""

@@ -20,6 +20,7 @@ from ..core.completeness import Completeness
 from ..keyspaces.voter_identity import STORE_ID_BYTES
 from ..limits import (
     ADDRESS_CHARS_MAX,
+    ALIASES_MAX,
     CERTIFICATE_BYTES_MAX,
     CREDENTIAL_CERTIFICATES_MAX,
     HEARTBEAT_ECHOES_MAX,
@@ -33,11 +34,13 @@ from ..limits import (
 )
 from ..network_profile import DEAD_AFTER_MAX_S, Network
 from ..types import Keys, Payload
+from ..versions import ALIASES_SINCE
 from ..wire.fields import Counter, Head, Timestamp
 from ..wire.registry import MessageRoute, MessageStream
 from .detector.evidence import HeartbeatReport
 
 Text = Annotated[str, msgspec.Meta(max_length=TAG_CHARS_MAX)]
+Address = Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX + 6)]
 PREFIX_BYTES = 8
 """The length of the node id prefix that identifies a peer in a heartbeat."""
 Prefix = Annotated[bytes, msgspec.Meta(max_length=PREFIX_BYTES)]
@@ -53,9 +56,9 @@ Certificate = Annotated[bytes, msgspec.Meta(max_length=CERTIFICATE_BYTES_MAX)]
 class MemberRecord(Payload, frozen=True):
     """A member's signed description of itself: name, address, versions, tags and certificates."""
 
-    later_fields = 12
+    later_fields = 13
     name: Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX, pattern=r"^[a-z0-9-]+\Z")]
-    address: Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX + 6)]
+    address: Address
     software: Text
     protocol_min: Annotated[int, msgspec.Meta(ge=1, le=255)]
     protocol_max: Annotated[int, msgspec.Meta(ge=1, le=255)]
@@ -78,7 +81,7 @@ class MemberRecord(Payload, frozen=True):
     witness: bool = False
     cannot_vote: Text = ""
     """Why the member cannot vote at present, or empty. It is shown to operators, and no decision depends on it."""
-    redis_cluster: Annotated[str, msgspec.Meta(max_length=ADDRESS_CHARS_MAX + 6)] = ""
+    redis_cluster: Address = ""
     """The address of the member's Redis Cluster port, or empty. `:PORT` stands for the host of `address`."""
     forming: bool = False
     """Whether the member was started from a secret and has neither formed a cluster nor synced from one yet."""
@@ -98,6 +101,8 @@ class MemberRecord(Payload, frozen=True):
     """The name of the member's network profile, or empty for `lan`."""
     dead_after_ms: Counter = 0
     """The longest outage of the member that is not a death, or 0 for the failure detector's own timeouts."""
+    aliases: Annotated[tuple[Address, ...], msgspec.Meta(max_length=ALIASES_MAX)] = ()
+    """The addresses at which peers reach the member that cannot reach `address`, newest first. See aliases.py."""
 
     @property
     def is_metered(self) -> bool:
@@ -208,8 +213,15 @@ class LeaveAck(Payload, frozen=True):
     incarnation: Counter
 
 
+class DialedAt(Payload, frozen=True):
+    """Tells the receiver at which address the sender has reached it, because the advertised one does not work."""
+
+    address: Address
+
+
 ROUTES = (
     MessageRoute(10, MemberRecord, MessageStream.RECORD),
     MessageRoute(11, Heartbeat, MessageStream.LINK),
     MessageRoute(12, LeaveAck, MessageStream.LINK),
+    MessageRoute(99, DialedAt, MessageStream.LINK, since=ALIASES_SINCE),
 )

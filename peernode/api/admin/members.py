@@ -93,6 +93,7 @@ def own_view(api: Api) -> MemberView:
         "behind_nat": api.node.record.is_behind_nat,
         "network": api.node.record.network or "lan",
         "dead_after_ms": api.node.record.dead_after_ms,
+        "aliases": list(api.node.record.aliases),
     }
 
 
@@ -116,6 +117,7 @@ def member_view(api: Api, member: Member) -> MemberView:
         "behind_nat": member.record.is_behind_nat,
         "network": member.record.network or "lan",
         "dead_after_ms": member.record.dead_after_ms,
+        "aliases": list(member.record.aliases),
     }
 
 

@@ -12,12 +12,14 @@ from peernode.protocol.identity.tickets import ClientTicketRow, Ticket, UserTick
 from peernode.protocol.inputs import WaitUntilWritable
 from peernode.protocol.lifecycle.users import AccessChanged
 from peernode.protocol.membership.admission.invitations import CreateTicket, RevokeTicket, check_bounds
+from peernode.protocol.membership.aliases import host_of, is_private
 from peernode.protocol.outcomes import Done, TicketCreated
 from peernode.protocol.recovery.first_sync import NOT_FORMED
 from peernode.protocol.types import node_text
 
 from ...limits import ECHOED_CHARS_MAX, USER_CHANGE_WAIT_MS
 from ...net.address import join_address, split_address
+from ...net.advertise_hint import private_address_hint
 from ...net.local_addresses import WILDCARD_HOSTS, external_hosts, reaches_listener
 from ..access.replication import caller_uid, store_change
 from ..access.user import WaitMs, check_user_name
@@ -57,6 +59,8 @@ class TicketCreateResponse(TypedDict):
     ticket: str
     expires_ms: int
     addresses: list[str]
+    hint: str
+    """What to do if the ticket must work from another network, or empty."""
 
 
 class TicketListItem(TypedDict):
@@ -106,6 +110,7 @@ def create(
                 "ticket": ticket.text(),
                 "expires_ms": outcome.expires_ms,
                 "addresses": list(ticket.addresses),
+                "hint": "" if api.node.members else private_address_hint(api.node.record.address),
             }
         )
 
@@ -169,11 +174,12 @@ def extra_addresses(api: Api) -> tuple[str, ...]:
     """Return addresses other than the advertised one at which a joining node may reach this daemon.
 
     Loopback serves nodes on the same machine. A node without peers also lists its outward-facing interfaces,
-    because it cannot know yet which network its peers will use.
+    because it cannot know yet which network its peers will use. A dual-stack node lists both versions of IP.
     """
     host, port = api.shared.listen
-    is_alone = not api.node.members
-    hosts = external_hosts() if is_alone and host in WILDCARD_HOSTS else []
+    other_version = 4 if ":" in host_of(api.node.record.address) else 6
+    hosts = sorted(external_hosts(other_version), key=is_private)[:1] if host == "::" else []
+    hosts += external_hosts() if not api.node.members and host in WILDCARD_HOSTS else []
     hosts += [LOOPBACK] if host in (*WILDCARD_HOSTS, LOOPBACK) else []
     return tuple(join_address(host, port) for host in hosts)
 

@@ -4,6 +4,7 @@ It scans like `kv.scan`. So it hides the instances of dead and silent members, a
 be incomplete. The format of the keys is in service_keys.py.
 
 A node whose disk stores nothing can neither receive nor publish a failure, so its copy of a state is no evidence.
+An instance is offered only where its address leads to it (reachability.py).
 """
 
 from __future__ import annotations
@@ -14,12 +15,14 @@ from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import RequestError
 from peernode.protocol.keyspaces.definitions import DEFAULT_KEYSPACE
 from peernode.protocol.limits import SCAN_ITEMS_MAX
+from peernode.protocol.membership.aliases import is_private
 from peernode.protocol.replica.store import corrupt_row_error
 
 from ...net.address import split_address
 from ...responses import ServiceInstance
 from ...service_keys import parse_instance, service_prefix
 from ..api import Api
+from ..reachability import is_reachable_here
 from ..rpc_types import Params, Responder
 
 
@@ -76,7 +79,9 @@ def instance_view(api: Api, entry: Entry) -> ServiceInstance | None:
         address = registration.address or split_address(record.address)[0]
     except ValueError:
         return None
-    return {
+    is_in_members_network = registration.address is None or is_private(address)
+    is_reachable = not is_in_members_network or is_reachable_here(api, entry.node)
+    instance: ServiceInstance = {
         "service": service,
         "id": entry.key.split(b"/", 2)[2].decode(errors="backslashreplace"),
         "member": record.name,
@@ -85,4 +90,12 @@ def instance_view(api: Api, entry: Entry) -> ServiceInstance | None:
         "weight": registration.weight,
         "state": registration.state,
         "reason": registration.reason,
+        "reachable": is_reachable,
     }
+    if registration.state == "passing" and not is_reachable:
+        instance["state"] = "unreachable"
+        instance["reason"] = (
+            f"{address} does not lead to {record.name} from the network of {api.node.record.name}; "
+            "to offer it here, register it with a public address or a host name as --address"
+        )
+    return instance

@@ -77,6 +77,7 @@ class ProbeRunner:
             "concerns": [],
             "dials": {},
             "dial_failures": {},
+            "aliases": {},
             "is_here": False,
             "hosts": external_hosts(),
         }
@@ -104,9 +105,12 @@ class ProbeRunner:
         return report
 
     async def _probe_dial(self, member: Member, report: ProbeReport) -> None:
-        failure = await self._api.runtime.links.dialer.probe(
-            member.record.address, member.node, DOCTOR_PROBE_S / 2
-        )
+        probe, alias = self._api.runtime.links.dialer.probe, self._api.node.dialed_alias(member)
+        if alias is not None and await probe(alias, member.node, DOCTOR_PROBE_S / 2) is not None:
+            alias = None
+        failure = await probe(member.record.address, member.node, DOCTOR_PROBE_S / 2)
+        if failure and alias is not None:
+            report["aliases"][node_text(member.node)], failure = alias, None
         report["dials"][node_text(member.node)] = failure.detail if failure else ""
         if failure:
             report["dial_failures"][node_text(member.node)] = failure.kind

@@ -6,10 +6,13 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from peernode.protocol.claims.wording import short_list
+from peernode.protocol.membership.aliases import host_of, is_private
 from peernode.protocol.sharding.replicas.shard_map import ShardMap
 from peernode.protocol.types import NodeId
 
-from ...net.address import join_address, split_address
+from ...net.address import is_own_machine, join_address, split_address
+from ..api import Api
+from ..reachability import is_reachable_here
 
 SHARED_ADDRESS_REMEDY = (
     "start each with an address of its own that clients can reach, such as --redis-cluster 0.0.0.0:6380 "
@@ -46,6 +49,14 @@ def find_master(shard_map: ShardMap, node: NodeId) -> Master | None:
 
 def find_masters(shard_map: ShardMap, nodes: Iterable[NodeId]) -> list[Master]:
     return [master for node in sorted(nodes) if (master := find_master(shard_map, node)) is not None]
+
+
+def is_offered(api: Api, master: Master) -> bool:
+    """Return whether clients of this node may be sent to a master: not if its address is another machine's here."""
+    record = api.node.shards.map.record_of(master.node)
+    is_members_host = record is not None and master.host == host_of(record.address)
+    is_in_members_network = is_members_host or (is_private(master.host) and not is_own_machine(master.host))
+    return not is_in_members_network or is_reachable_here(api, master.node)
 
 
 def shared_addresses(shard_map: ShardMap) -> dict[str, str]:

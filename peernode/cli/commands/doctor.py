@@ -9,10 +9,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Literal, TypedDict
 
+from peernode.protocol.membership.aliases import host_of, is_private
+
 from ...client import Client
 from ...client.answers import Member
 from ...client.diagnostic_reports import collect_reports, missing_report_reason
 from ...client.errors import PeernodeError
+from ...net.advertise_hint import private_address_hint
 from ...responses import NodeFinding, ProbeReport
 from ..global_options import Context, client_command
 from ..output import one_line
@@ -77,7 +80,8 @@ def doctor(context: Context) -> int:
             {"healthy": is_healthy, "examined": names, "findings": findings, "topology": topology}
         )
     else:
-        print(*map(one_line, format_findings(findings, names, len(reports), topology)), sep="\n")
+        hint = private_address_hint(reports[0][0]["address"]) if len(reports) == 1 else ""
+        print(*map(one_line, format_findings(findings, names, len(reports), topology, hint)), sep="\n")
     return 0 if is_healthy else EXIT_DEGRADED
 
 
@@ -116,6 +120,7 @@ def merge_findings(reports: MemberReports) -> list[Finding]:
         for finding in (
             *topology.findings(),
             *port_findings(reports, topology.sites),
+            *alias_findings(reports),
             *unresponsive_findings(reports),
             *version_findings(reports),
         )
@@ -203,6 +208,8 @@ def port_findings(reports: MemberReports, sites: set[str]) -> Iterator[NodeFindi
             )
         elif member["id"] in sites or failed.keys() <= relayed:
             continue
+        elif "" in dial_errors.values() and is_mapped(member, own_report):
+            yield mapping_finding(member, own_report, reason)
         elif kinds <= {"handshake_timeout", "handshake_failed"}:
             is_working = own_report is not None and member["state"] == "alive"
             has_timed_out = kinds == {"handshake_timeout"}
@@ -215,6 +222,47 @@ def port_findings(reports: MemberReports, sites: set[str]) -> Iterator[NodeFindi
             )
             remedy = f"allow incoming TCP connections to port {port} of {name}; {advice} (nft list ruleset)"
             yield make_finding("ports", name, f"cannot connect to {name} at {address}: {reason}", remedy)
+
+
+def is_mapped(member: Member, own_report: ProbeReport | None) -> bool:
+    """Return whether a running member is reached at an address that is not one of its machine."""
+    return own_report is not None and (not own_report["is_here"] or bool(member.get("aliases")))
+
+
+def mapping_finding(member: Member, own_report: ProbeReport | None, reason: str) -> NodeFinding:
+    """Return the warning for a member whose mapped address works from some networks only.
+
+    Members that cannot link at all are reported by the `members` check.
+    """
+    name, address = member["name"], member["address"]
+    if own_report is not None and own_report["is_here"]:
+        remedy = f"restart {name} with --advertise {member['aliases'][0]}"
+    else:
+        remedy = (
+            f"if they share a router with {name}, it lacks NAT loopback (hairpinning): "
+            f"give them the private address of {name} with --seed"
+        )
+    text = f"only some members can connect to {name} at {address}: {reason}"
+    return make_finding("address", name, text, remedy, is_warning=True)
+
+
+def alias_findings(reports: MemberReports) -> Iterator[NodeFinding]:
+    """Yield a warning for each member that advertises a private address, and that others reach at a public one."""
+    for member, _ in reports:
+        name, address = member["name"], member["address"]
+        aliases = {
+            dialler["name"]: alias
+            for dialler, report in reports
+            if report and (alias := report.get("aliases", {}).get(member["id"]))
+            if is_private(host_of(address)) and not is_private(host_of(alias))
+        }
+        if aliases:
+            alias = next(iter(aliases.values()))
+            text = f"{name} advertises {address}, but is reached at {alias} by {', '.join(aliases)}"
+            remedy = (
+                f"so that every member learns the address that works, restart {name} with --advertise {alias}"
+            )
+            yield make_finding("address", name, text, remedy, is_warning=True)
 
 
 def handshake_finding(member: Member, reason: str, *, may_be_busy: bool) -> NodeFinding:
@@ -265,7 +313,11 @@ def version_findings(reports: MemberReports) -> Iterator[NodeFinding]:
 
 
 def format_findings(
-    findings: list[Finding], examined: list[str], member_count: int, topology: TopologyView
+    findings: list[Finding],
+    examined: list[str],
+    member_count: int,
+    topology: TopologyView,
+    address_hint: str = "",
 ) -> Iterator[str]:
     width = max(map(len, CHECKS))
     passed = CHECKS | {"ports": PORTS_WITH_NAT} if topology["behind_nat"] else CHECKS
@@ -280,6 +332,8 @@ def format_findings(
                 yield f"{'':<7}  {'':<{width}}  -> {finding['mend']}"
     if topology["behind_nat"]:
         yield f"note     {'topology':<{width}}  {describe(topology)}"
+    if address_hint:
+        yield f"note     {'address':<{width}}  {address_hint}"
     problems = sum(finding["level"] == "problem" for finding in findings)
     fraction = f" ({len(examined)} of {member_count})" if len(examined) < member_count else ""
     yield f"problems: {problems}, warnings: {len(findings) - problems}; examined: {', '.join(examined)}{fraction}"

@@ -153,6 +153,8 @@ def make_ticket(
         params["user"] = user
     with context.connect() as node:
         created = node.call("ticket.create", ttl_ms=ttl, uses=uses, **params)
+    if (hint := created.get("hint")) and not context.output.is_json:
+        context.output.notice(hint)
     return dict(created)
 
 

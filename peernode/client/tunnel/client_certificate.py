@@ -21,6 +21,7 @@ from peernode.protocol.types import ClusterId
 
 from ...limits import NEXT_MEMBER_S, REACH_S, REMOTE_CLIENT_MEMBERS_MAX
 from ...net.address import join_address, split_address
+from ...net.advertise_hint import ADVERTISE_HINT
 from ...net.join import IssuerNotReady, IssuerUnreachable, JoinResult, TicketRefused, join
 from ...net.tls import member_context
 from ...system import daemon_registry
@@ -133,7 +134,8 @@ async def _redeem(ticket: Ticket, directory: Path) -> None:
         raise NotAllowed(f"the ticket was refused: {rejections[0]}", hint=hint)
     raise NoDaemon(
         "; ".join(map(str, failures.values())),
-        hint="check that a member is running at that address and accepts connections from this machine",
+        hint="check that a member is running at that address and accepts connections from this machine; "
+        f"{ADVERTISE_HINT}",
     )
 
 

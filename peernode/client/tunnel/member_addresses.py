@@ -66,9 +66,10 @@ async def refresh_addresses(credential: Credential, stream: TlsStream) -> None:
 def addresses_of(members: list[Member]) -> list[str]:
     """Return the members' addresses, the likeliest to answer first, without witnesses and departed members."""
     return [
-        member["address"]
+        address
         for member in sorted(
             members, key=lambda member: (member.get("behind_nat", False), member["state"] != "alive")
         )
         if member["state"] != "left" and "witness" not in member["roles"]
+        for address in (*member.get("aliases", ()), member["address"])
     ]

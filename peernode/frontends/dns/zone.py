@@ -2,7 +2,7 @@
 
     DOMAIN                                  SOA, NS
     NAME.service, _NAME._tcp.service        A, AAAA and SRV of the passing instances
-    MEMBER.node                             A and AAAA of a live member
+    MEMBER.node                             A and AAAA of a live member, if they lead to it from here
     ADDRESS.addr                            the address that the label spells; the target of SRV records
 
 The parents of these names exist without records. NXDOMAIN for one of them would deny all names below it (RFC 8020).
@@ -32,6 +32,7 @@ from peernode.protocol.membership.table import GONE_STATES
 
 from ...api.api import Api
 from ...api.data.catalog import read_page
+from ...api.reachability import is_reachable_here
 from ...limits import DNS_ANSWERS_MAX, DNS_CACHE_S, DNS_NAMES_KEPT, DNS_PAGES_MAX, DNS_TTL_S
 from ...net.address import split_address
 from ...responses import ServiceInstance
@@ -148,12 +149,16 @@ class Zone:
 
     def _read_member(self, name: str) -> Found | rcode.Rcode:
         node = self._api.node
-        live = [node.record, *(it.record for it in node.members.values() if it.state not in GONE_STATES)]
+        live = {it.node: it.record for it in node.members.values() if it.state not in GONE_STATES}
+        named = {
+            node_id: it for node_id, it in (live | {node.node_id: node.record}).items() if it.name == name
+        }
+        reachable = (it for node_id, it in named.items() if is_reachable_here(self._api, node_id))
         try:
-            endpoints = [Endpoint(split_address(it.address)[0]) for it in live if it.name == name]
+            endpoints = [Endpoint(split_address(it.address)[0]) for it in reachable]
         except ValueError:  # a member may advertise any text as its address
             return rcode.SERVFAIL
-        return found_at(endpoints) if endpoints else rcode.NXDOMAIN
+        return found_at(endpoints) if named else rcode.NXDOMAIN
 
     def _addresses(
         self, query: Query, located: list[tuple[Endpoint, tuple[Address, ...]]]

@@ -17,8 +17,9 @@ async def catalog(api: Api, request: HttpRequest) -> HttpResponse:
 
 async def service_targets(api: Api, request: HttpRequest) -> HttpResponse:
     """List the instances of one `service` or of all, for Prometheus service discovery (`http_sd_configs`).
-    Instances that do not pass their check are included, so that Prometheus can report them as down."""
-    instances = await read_catalog(api, request)
+    Instances that do not pass their check are included, so that Prometheus can report them as down.
+    Those whose address may belong to another machine in this network are not."""
+    instances = [it for it in await read_catalog(api, request) if it["reachable"]]
     # Of several registrations of one address and port, a passing one comes last and remains.
     targets = {(it["service"], it["address"], it["port"]): it for it in instances + offered(instances)}
     return HttpResponse(encode_json([target_group(it) for it in targets.values()]))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from peernode.protocol.errors import RequestError
 from peernode.protocol.membership.table import MemberState
+from peernode.protocol.types import node_text
 
 from ...api.admin.members import members_view
 from ...api.api import Api
+from ...api.reachability import is_reachable_here
 from ...net.address import is_own_machine, join_address, split_address
 from ..dispatch import WITNESS_ERROR
 from .api_adapter import call_for
@@ -67,8 +69,9 @@ async def targets(api: Api, request: HttpRequest) -> HttpResponse:
     """List the members that serve HTTP, for Prometheus service discovery (`http_sd_configs`). Dead members are
     included, so that Prometheus reports them as down."""
     all_members, groups = members_view(api), []
+    hidden = {node_text(node) for node in api.node.members if not is_reachable_here(api, node)}
     for member in all_members:
-        is_hidden = member["behind_nat"] and not member["reached"]
+        is_hidden = member["id"] in hidden
         target = scrape_target(
             member["tags"].get(TAG, ""), member["address"], all_members[0]["address"], is_hidden=is_hidden
         )

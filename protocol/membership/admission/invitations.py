@@ -206,7 +206,7 @@ class Invitations(Component):
 
     def user_addresses(self, extra: tuple[str, ...] = ()) -> tuple[str, ...]:
         """Return the addresses for a user's ticket: this node's, and those of the members that know users."""
-        addresses = (self._cluster.own_address(), *extra, *self._cluster.serving_addresses(for_users=True))
+        addresses = (*self._cluster.own_addresses(), *extra, *self._cluster.serving_addresses(for_users=True))
         return tuple(self._cluster.hubs_first(dict.fromkeys(addresses)))[:TICKET_ADDRESSES_MAX]
 
     def issued(self) -> list[TicketRow]:
@@ -361,7 +361,7 @@ class Invitations(Component):
         if isinstance(row, UserTicketRow):
             return self.user_addresses(extra)
         peer_addresses = self._cluster.serving_addresses() if isinstance(row, ClientTicketRow) else ()
-        addresses = dict.fromkeys((self._cluster.own_address(), *extra, *peer_addresses))
+        addresses = dict.fromkeys((*self._cluster.own_addresses(), *extra, *peer_addresses))
         return tuple(self._cluster.hubs_first(addresses))[:TICKET_ADDRESSES_MAX]
 
     def _load(self) -> dict[bytes, TicketRow]:

@@ -51,8 +51,8 @@ def test_other_keys_are_skipped_and_pages_are_joined(daemons: Daemons) -> None:
         add(node, "web-2/z", port=81, address="::1", state="failing", reason="HTTP status 503")
         instances = node.catalog()
         assert [tuple(it.values()) for it in instances] == [
-            ("web-2", "z", "a", "::1", 81, 1, "failing", "HTTP status 503"),
-            ("web", "z", "a", "127.0.0.1", 80, 1, "passing", ""),
+            ("web-2", "z", "a", "::1", 81, 1, "failing", "HTTP status 503", True),
+            ("web", "z", "a", "127.0.0.1", 80, 1, "passing", "", True),
         ]
         assert node.catalog("WEB") == web.get("/v1/catalog?service=web").json == instances[1:]
     assert anyio.run(listed_async) == instances

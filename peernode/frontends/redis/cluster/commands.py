@@ -27,7 +27,7 @@ def sharded_keyspace(session: RedisSession) -> KeyspaceDefinition:
 
 
 def masters_of(session: RedisSession) -> dict[Master, list[range]]:
-    return slots_by_master(session.context.api.node.shards.map, sharded_keyspace(session))
+    return slots_by_master(session.context.api, sharded_keyspace(session))
 
 
 def give_map(session: RedisSession, *, lists_idle: bool) -> dict[Master, list[range]]:

@@ -156,7 +156,7 @@ class SlotRouter:
         """Hold a request back while this node takes a shard over or gives it up, or else redirect the client."""
         shard_map, now_s = self._shards.map, trio.current_time()
         if shard_map.primary(shard) != shard_map.me and not self._primaries.has_just_resigned(shard):
-            raise redirection(shard_map, shard, slot)
+            raise redirection(self._session.context.api, shard, slot)
         if arguments is not self._held:
             self._held, self._held_until_s = arguments, now_s + self._client.forwarder.primary_wait_s
         elif now_s >= self._held_until_s:
@@ -204,7 +204,7 @@ class SlotRouter:
         """Run a command on all shards, or on the cluster port, on those that this member answers for."""
         own, shard_map, is_cluster = shards_of(keyspace), self._shards.map, self._session.is_cluster
         if is_cluster:
-            check_full_coverage(shard_map, keyspace)
+            check_full_coverage(self._session.context.api, keyspace)
             own = [own[it] for it in shards_by_primary(shard_map, keyspace)[shard_map.me]]
 
         async def extend() -> list[ShardId]:

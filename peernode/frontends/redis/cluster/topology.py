@@ -8,7 +8,14 @@ from peernode.protocol.sharding.replicas.shard_map import ShardMap
 from peernode.protocol.sharding.replicas.supervisor import placement_of
 from peernode.protocol.types import NodeId
 
-from ....api.sharding.redis_addresses import SHARED_ADDRESS_REMEDY, Master, find_master, shared_addresses
+from ....api.api import Api
+from ....api.sharding.redis_addresses import (
+    SHARED_ADDRESS_REMEDY,
+    Master,
+    find_master,
+    is_offered,
+    shared_addresses,
+)
 from ..resp.encoder import CommandError
 
 NOT_SERVED = "CLUSTERDOWN Hash slot not served:"
@@ -28,19 +35,20 @@ def shards_by_primary(shard_map: ShardMap, keyspace: KeyspaceDefinition) -> dict
     return shards
 
 
-def slots_by_master(shard_map: ShardMap, keyspace: KeyspaceDefinition) -> dict[Master, list[range]]:
-    """Return the hash slots of each such member that has a Redis Cluster port."""
+def slots_by_master(api: Api, keyspace: KeyspaceDefinition) -> dict[Master, list[range]]:
+    """Return the hash slots of each such member that has a Redis Cluster port within reach."""
+    shard_map = api.node.shards.map
     return {
         master: list(map(placement_of(keyspace).slots_of, shards))
         for node, shards in shards_by_primary(shard_map, keyspace).items()
-        if (master := find_master(shard_map, node)) is not None
+        if (master := find_master(shard_map, node)) is not None and is_offered(api, master)
     }
 
 
-def redirection(shard_map: ShardMap, shard: ShardId, slot: int) -> CommandError:
+def redirection(api: Api, shard: ShardId, slot: int) -> CommandError:
     """Return the error that sends a client to a shard's primary. Raises CLUSTERDOWN if it cannot go there."""
-    master = master_of(shard_map, shard)
-    check_addresses(shard_map, [master])
+    master = master_of(api.node.shards.map, shard)
+    check_addresses(api, [master])
     return CommandError(f"MOVED {slot} {master.host}:{master.port}")
 
 
@@ -57,17 +65,22 @@ def master_of(shard_map: ShardMap, shard: ShardId) -> Master:
     return master
 
 
-def check_full_coverage(shard_map: ShardMap, keyspace: KeyspaceDefinition) -> None:
+def check_full_coverage(api: Api, keyspace: KeyspaceDefinition) -> None:
     """Raise CLUSTERDOWN if a client that visits every listed master would miss a shard."""
     shards = range(placement_of(keyspace).shards)
-    check_addresses(shard_map, [master_of(shard_map, (keyspace.id, index)) for index in shards])
+    check_addresses(api, [master_of(api.node.shards.map, (keyspace.id, index)) for index in shards])
 
 
-def check_addresses(shard_map: ShardMap, masters: list[Master]) -> None:
-    shared = shared_addresses(shard_map)
+def check_addresses(api: Api, masters: list[Master]) -> None:
+    shared = shared_addresses(api.node.shards.map)
     for master in masters:
         if master.address in shared:
             raise CommandError(f"{NOT_SERVED} {shared[master.address]}; {SHARED_ADDRESS_REMEDY}")
+        if not is_offered(api, master):
+            raise CommandError(
+                f"{NOT_SERVED} {master.host} does not lead to {master.name} from this network; use the port "
+                "of --redis, which forwards requests, or give it a public address with --redis-cluster-advertise"
+            )
 
 
 def not_sharded_error(name: str) -> CommandError:
