@@ -91,5 +91,7 @@ SUPERSEDED_VERSIONS_SINCE = 8
 """A node remembers the uncovered versions of a purged key with siblings, and deletes them when they arrive."""
 STRANDED_HANDOVER_SINCE = 8
 """A voter hands over its state however many entries it holds beyond its heads."""
+RELAY_CALLBACKS_SINCE = 8
+"""A relay dials an end of a relayed connection that cannot dial it."""
 ALIASES_SINCE = 8
 """A node tells a peer at which address it has reached it, if the advertised one does not work."""

@@ -1,8 +1,8 @@
 """The connections of relayed links: those that this node copies for others, and its own ends.
 
-A connection to a relay begins with `RELAY_PREFIX` and a token. Everything after that is the TLS connection of the two
-ends. The relay reads from one side only when the other has taken the last chunk, so a slow end delays only its own
-stream, and a stream holds at most one chunk in each direction.
+Whichever of an end and its relay dials the other sends `RELAY_PREFIX` and a token. Everything after that is the TLS
+connection of the two ends. The relay reads from one side only when the other has taken the last chunk, so a slow end
+delays only its own stream, and a stream holds at most one chunk in each direction.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.identity.keys import Ed25519Keys
-from peernode.protocol.membership.relays.messages import TOKEN_BYTES, JoinRelay, OpenRelay
+from peernode.protocol.membership.relays.messages import TOKEN_BYTES, DialRelayEnd, JoinRelay, OpenRelay
 from peernode.protocol.membership.relays.relayed_links import RelayJoinFailed
 from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import LinkId, NodeId
@@ -44,6 +44,7 @@ class RelayOwner(LinkOwner, Protocol):
     log: Log
     by_id: dict[LinkId, Link]
     bulk: BulkTransport
+    relay: Relay
 
     @property
     def nursery(self) -> trio.Nursery: ...
@@ -66,6 +67,8 @@ class Relay:
         self._owner = owner
         self.streams: dict[tuple[tuple[LinkId, LinkId], bool], RelayedStream] = {}
         self._tokens: dict[bytes, RelayedStream] = {}
+        self._callbacks: dict[bytes, trio.MemorySendChannel[trio.socket.SocketType]] = {}
+        """This node's own ends that wait for their relay to dial, by token."""
         self.bytes_copied = 0
         self._streams_max = min(RELAYED_STREAMS_MAX, files_max() // 8)
 
@@ -85,13 +88,47 @@ class Relay:
                 stream.scope.cancel()
 
     async def accept(self, sock: trio.socket.SocketType) -> ServeConnection | None:
-        """Read the token of an incoming connection, and hand the connection to its stream."""
+        """Read the token of an incoming connection, and hand the connection to its stream or waiting end."""
         token = b""
         with suppress(OSError):
             while len(token) < TOKEN_BYTES and (chunk := await sock.recv(TOKEN_BYTES - len(token))):
                 token += chunk
+        if (waiting := self._callbacks.pop(token, None)) is not None:
+            with suppress(trio.WouldBlock):  # the end has just given up
+                waiting.send_nowait(sock)
+                return trio.lowlevel.checkpoint
         if (stream := self._tokens.pop(token, None)) is None:
             return None
+        self._attach(stream, token, sock)
+        return trio.lowlevel.checkpoint
+
+    async def call_back(self, effect: DialRelayEnd) -> None:
+        """Dial an end that cannot dial this relay. If that fails, the stream expires."""
+        stream = self._tokens.get(effect.token)
+        if stream is None or stream.effect.links[stream.effect.tokens.index(effect.token)] != effect.link:
+            return
+        del self._tokens[effect.token]
+        try:
+            sock = await connect(effect.address, HANDSHAKE_S)
+        except (OSError, *DIAL_ERRORS) as error:
+            self._owner.log.debug("dial.failed", address=effect.address, outcome="relayed", detail=str(error))
+            return
+        with suppress(OSError):  # the first copy fails too, and ends the stream
+            await sock.send(RELAY_PREFIX + effect.token)
+        if stream in self.streams.values():
+            self._attach(stream, effect.token, sock)
+        else:
+            sock.close()
+
+    async def await_callback(self, token: bytes) -> trio.socket.SocketType:
+        """Return the connection on which a relay presents `token`. The caller must set a deadline."""
+        self._callbacks[token], arrivals = trio.open_memory_channel[trio.socket.SocketType](0)
+        try:
+            return await arrivals.receive()
+        finally:
+            self._callbacks.pop(token, None)
+
+    def _attach(self, stream: RelayedStream, token: bytes, sock: trio.socket.SocketType) -> None:
         limit_send_delay(sock)
         end = stream.effect.tokens.index(token)
         if (link := self._owner.by_id.get(stream.effect.links[end])) is not None:
@@ -99,7 +136,6 @@ class Relay:
         stream.sockets[end] = sock
         if all(stream.sockets):
             stream.is_complete.set()
-        return trio.lowlevel.checkpoint
 
     async def _run(self, stream: RelayedStream) -> None:
         try:
@@ -141,8 +177,11 @@ async def join_relay(owner: RelayOwner, effect: JoinRelay) -> None:
     try:
         with trio.move_on_after(3 * HANDSHAKE_S):
             on_socket = partial(owner.inject_faults, peer=effect.relay, dialled=effect.address)
-            sock = await connect(effect.address, HANDSHAKE_S, on_socket)
-            await sock.send(RELAY_PREFIX + offer.token)
+            if effect.awaits_callback:
+                on_socket(sock := await owner.relay.await_callback(offer.token))
+            else:
+                sock = await connect(effect.address, HANDSHAKE_S, on_socket)
+                await sock.send(RELAY_PREFIX + offer.token)
             context = owner.contexts.dial if offer.has_asked else owner.contexts.accept
             stream = TlsStream(sock, context, server_side=not offer.has_asked)
             await stream.do_handshake()

@@ -57,7 +57,7 @@ from peernode.protocol.inputs import (
 )
 from peernode.protocol.links.bulk_dial import DialBulk
 from peernode.protocol.membership.admission.cert_renewal import CertificatesInstalled, InstallCertificates
-from peernode.protocol.membership.relays.messages import JoinRelay, OpenRelay
+from peernode.protocol.membership.relays.messages import DialRelayEnd, JoinRelay, OpenRelay
 from peernode.protocol.node import Node
 from peernode.protocol.sharding.forwarding.inputs import ServeRequest
 from peernode.protocol.sharding.replicas.local_replicas import ShardChanges
@@ -344,6 +344,7 @@ class Runtime:
             FetchBlock: lambda effect: nursery.start_soon(self.snapshots.fetch, effect),
             DialBulk: links.bulk.on_dial_requested,
             OpenRelay: links.relay.open,
+            DialRelayEnd: lambda effect: nursery.start_soon(links.relay.call_back, effect),
             JoinRelay: lambda effect: nursery.start_soon(join_relay, links, effect),
             Disconnect: links.disconnect,
             MemberChanged: self._member_changed,

@@ -398,8 +398,6 @@ class Membership(Component):
         if (active := self.dialer.direct_link(node)) is not None:
             self.routes.on_neighbors(node, active.run, message)
             self._detector.request_evaluation()
-            if self.routes.is_behind_nat != self._record.is_behind_nat:
-                self.publish_record(turn, is_behind_nat=self.routes.is_behind_nat)
 
     def _on_dialed_at(self, turn: Turn, node: NodeId, message: DialedAt) -> None:
         if message.address not in (self._record.address, *self._record.aliases):
@@ -461,6 +459,8 @@ class Membership(Component):
                     turn.close_link(active.link, CloseReason.TIMEOUT, f"declared dead; {change.reason}")
         if not self._overlay.is_mesh:
             self.routes.refresh(now_s)
+        if self.routes.is_behind_nat != self._record.is_behind_nat and not self.is_leaving:
+            self.publish_record(turn, is_behind_nat=self.routes.is_behind_nat)
         # A peer has lost its last relay, or others report it as closed.
         if self.dialer.deadline_s <= now_s < dial_s:
             self.dialer.dial_due(turn, self.table)

@@ -96,7 +96,7 @@ class MemberRecord(Payload, frozen=True):
     departed: bool = False
     """With `left`, whether the member has left on purpose. Otherwise it was only stopped, and is expected back."""
     is_behind_nat: bool = False
-    """Whether a member that it has dialed cannot dial it back."""
+    """Whether a member that it has dialed cannot dial it back. relays/routes.py has the exception for hubs."""
     network: Text = ""
     """The name of the member's network profile, or empty for `lan`."""
     dead_after_ms: Counter = 0
@@ -115,6 +115,12 @@ class MemberRecord(Payload, frozen=True):
     @property
     def is_filling(self) -> bool:
         return self.forming or self.completeness is Completeness.FILLING
+
+    @property
+    def passes_on_writes(self) -> bool:
+        """Whether the member stores what it receives, so that its peers can catch up from it alone."""
+        is_whole = not self.forming and self.completeness <= Completeness.BEHIND
+        return is_whole and not (self.witness or self.cannot_store)
 
 
 def initial_record(

@@ -10,11 +10,12 @@ import msgspec
 from ...core.effects import Effect
 from ...limits import NEIGHBORS_MAX
 from ...types import LinkId, NodeId, Payload
-from ...versions import RELAYS_SINCE
+from ...versions import RELAY_CALLBACKS_SINCE, RELAYS_SINCE
 from ...wire.fields import Counter, Id32
 from ...wire.registry import MessageRoute, MessageStream
 
 TOKEN_BYTES = 16
+Token = Annotated[bytes, msgspec.Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)]
 
 
 class Contact(IntEnum):
@@ -42,10 +43,18 @@ class Neighbor(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Neighbors(Payload, frozen=True):
-    """The sender's contacts, which replace its earlier list. `relays` is whether it offers relayed connections."""
+    """The sender's contacts, which replace its earlier list. `relays` is whether it offers relayed connections.
+
+    `unserved` are the contacts for which it does not, because they can neither dial it nor ask for a callback.
+    """
 
     members: Annotated[list[Neighbor], msgspec.Meta(max_length=NEIGHBORS_MAX)]
     relays: bool
+    unserved: Annotated[list[Id32], msgspec.Meta(max_length=NEIGHBORS_MAX)] = msgspec.field(
+        default_factory=list
+    )
+
+    later_fields = 1
 
 
 class RelayRequest(Payload, frozen=True):
@@ -59,9 +68,15 @@ class RelayOffer(Payload, frozen=True):
     """Invites one end to connect to the relay with `token`. The end that has asked begins the TLS handshake."""
 
     peer: Id32
-    token: Annotated[bytes, msgspec.Meta(min_length=TOKEN_BYTES, max_length=TOKEN_BYTES)]
+    token: Token
     is_bulk: bool
     has_asked: bool
+
+
+class RelayCallback(Payload, frozen=True):
+    """Asks a relay to dial the sender and present the `token` of its offer, instead of waiting to be dialed."""
+
+    token: Token
 
 
 class LinkIdle(Payload, frozen=True):
@@ -73,6 +88,7 @@ ROUTES = (
     MessageRoute(94, RelayRequest, MessageStream.LINK, since=RELAYS_SINCE),
     MessageRoute(95, RelayOffer, MessageStream.LINK, since=RELAYS_SINCE),
     MessageRoute(96, LinkIdle, MessageStream.LINK, since=RELAYS_SINCE),
+    MessageRoute(97, RelayCallback, MessageStream.LINK, since=RELAY_CALLBACKS_SINCE),
 )
 
 
@@ -87,9 +103,21 @@ class OpenRelay(Effect, frozen=True):
     is_bulk: bool
 
 
+class DialRelayEnd(Effect, frozen=True):
+    """Open the connection of a stream's end to `address`, if `token` is the unused one of the peer of `link`."""
+
+    link: LinkId
+    address: str
+    token: bytes
+
+
 class JoinRelay(Effect, frozen=True):
-    """Connect to `relay` at `address`, and report `LinkUp` or `RelayJoinFailed` if the offer is for a link."""
+    """Connect to `relay` at `address`, and report `LinkUp` or `RelayJoinFailed` if the offer is for a link.
+
+    With `awaits_callback`, the relay opens the connection.
+    """
 
     relay: NodeId
     address: str
     offer: RelayOffer
+    awaits_callback: bool = False

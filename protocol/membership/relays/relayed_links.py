@@ -2,11 +2,12 @@
 
 The node that needs a link asks the relay, which sends a single-use token to each end. Both ends connect to the relay,
 which copies bytes between them, and run the ordinary handshake through it. To all other components, the result is a
-link like any other. A relay dials nothing, and cannot read what it copies.
+link like any other. A relay cannot read what it copies. An end that the relay has dialed, and that cannot dial back,
+asks for a *callback*: the relay then dials the address of their link again.
 
 A full mesh of relayed links would carry the heartbeats of all pairs through one machine. A link therefore stays open
-only while it is used, or is pinned. If the relay is a witness, which stores no data, each member also keeps links to
-the next two in the order of ids, so that anti-entropy connects all of them.
+only while it is used, or is pinned. While a relay does not pass on writes, as a witness or with a full disk, each
+member also keeps links to the next two in the order of ids, so that anti-entropy connects all of them.
 """
 
 from __future__ import annotations
@@ -24,10 +25,19 @@ from ...core.turn import Turn
 from ...errors import CloseReason
 from ...inputs import Input
 from ...types import Keys, LinkId, NodeId, Payload
-from ...versions import RELAYS_SINCE
+from ...versions import RELAY_CALLBACKS_SINCE, RELAYS_SINCE
 from ..membership import Membership
 from ..topology.dialer import ActiveLink
-from .messages import TOKEN_BYTES, JoinRelay, LinkIdle, OpenRelay, RelayOffer, RelayRequest
+from .messages import (
+    TOKEN_BYTES,
+    DialRelayEnd,
+    JoinRelay,
+    LinkIdle,
+    OpenRelay,
+    RelayCallback,
+    RelayOffer,
+    RelayRequest,
+)
 
 if TYPE_CHECKING:
     from ...links.peer import PeerLink
@@ -79,7 +89,12 @@ class RelayedLinks(Component):
         return {RequestRelayedBulk: self._request_bulk, RelayJoinFailed: self._on_join_failed}
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
-        return {RelayRequest: self._on_request, RelayOffer: self._on_offer, LinkIdle: self._on_idle}
+        return {
+            RelayRequest: self._on_request,
+            RelayOffer: self._on_offer,
+            RelayCallback: self._on_callback,
+            LinkIdle: self._on_idle,
+        }
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self._pending.pop(link.peer, None)
@@ -113,18 +128,20 @@ class RelayedLinks(Component):
         return self._overlay.needed_routes(turn.now.mono_s) | self._ring_neighbors()
 
     def _ring_neighbors(self) -> set[NodeId]:
-        members, me = self._membership.table.members, self._keys.node_id
-        if self._config.is_witness or not any(
-            members[it].record.witness for it in self._overlay.routes.values()
-        ):
+        """Return the indirect peers to sync with, because a relay cannot stand in for them.
+
+        A member that does not pass on writes would break the ring, but may hold writes of its own, so it comes last.
+        """
+        members, me, routes = self._membership.table.members, self._keys.node_id, self._overlay.routes
+        if self._config.is_witness or all(members[it].record.passes_on_writes for it in routes.values()):
             return set()
-        alive = (
-            it
-            for it in members.values()
-            if self._dialer.direct_link(it.node) or it.node in self._overlay.routes
+        ring = sorted(
+            (not it.record.passes_on_writes, node < me, node)
+            for node, it in members.items()
+            if (node in routes and not it.record.witness)
+            or (self._dialer.direct_link(node) and it.record.passes_on_writes)
         )
-        ring = sorted((it.node for it in alive if not it.record.witness), key=lambda node: (node < me, node))
-        return self._overlay.routes.keys() & ring[:2]
+        return {node for _, _, node in ring[:2] if node in routes}
 
     def _check_link(self, turn: Turn, node: NodeId, active: ActiveLink, *, is_needed: bool) -> None:
         relay = self._overlay.routes.get(node)
@@ -173,7 +190,11 @@ class RelayedLinks(Component):
     def _on_offer(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, offer: RelayOffer) -> None:
         relay, active = self._membership.table.members.get(link.peer), self._dialer.direct_link(link.peer)
         if relay is not None and active is not None and offer.peer not in self._dialer.banned:
-            turn.emit(JoinRelay(link.peer, active.address or relay.record.address, offer))
+            can_dial = active.address is not None or relay.is_dialable
+            awaits_callback = not can_dial and link.established.version >= RELAY_CALLBACKS_SINCE
+            turn.emit(JoinRelay(link.peer, active.address or relay.record.address, offer, awaits_callback))
+            if awaits_callback:
+                turn.send((link.id,), RelayCallback(offer.token))
             if not offer.is_bulk:
                 ends = relay, self._membership.table.members.get(NodeId(offer.peer))
                 join_s = self._config.relay_join_s + 2 * max(map(self._dialer.slack_s, ends))
@@ -199,6 +220,12 @@ class RelayedLinks(Component):
             turn.emit(OpenRelay((link.id, target.link), tokens, request.is_bulk))
             turn.send((link.id,), RelayOffer(node, tokens[0], request.is_bulk, has_asked=True))
             turn.send((target.link,), RelayOffer(link.peer, tokens[1], request.is_bulk, has_asked=False))
+
+    def _on_callback(
+        self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, callback: RelayCallback
+    ) -> None:
+        if (active := self._dialer.direct_link(link.peer)) is not None and active.address is not None:
+            turn.emit(DialRelayEnd(link.id, active.address, callback.token))
 
     def _new_token(self) -> bytes:
         """Derive a token from a signature, which no other node can predict. The core's randomness is not secret."""

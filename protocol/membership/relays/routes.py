@@ -1,7 +1,11 @@
 """Finds out which members are behind NAT, and through which member each of them can be reached.
 
-A member is *behind NAT* if a peer that it has dialed cannot dial it back. The peer tells it so, and it says so in its
-member record. From then on, every node tells its direct peers with which members it is in contact (`Neighbors`).
+Whether a dial succeeds is a fact about a pair, in one direction. A node that cannot dial a peer back tells it so, and
+that peer is one of its *sites*. A member that has sites is a *hub*, even if it is another member's site.
+
+A site says in its member record that it is *behind NAT*. A hub says so only if the peer that cannot dial it has links
+to members that the hub has never had a link to. From then on, every node tells its direct peers with which members it
+is in contact (`Neighbors`).
 
 Two members are *indirect peers* if they have no direct link, at least one of them is behind NAT, and a third member
 has a direct link to both. That member is their *relay*. A path has at most one relay. A broken link between two
@@ -20,7 +24,7 @@ from ...config import Config
 from ...core.turn import Turn
 from ...limits import NEIGHBORS_MAX
 from ...types import LinkId, NodeId
-from ...versions import RELAYS_SINCE
+from ...versions import RELAY_CALLBACKS_SINCE, RELAYS_SINCE
 from ..table import Member, MemberState, MemberTable
 from ..topology.dialer import Dialer
 from .messages import Contact, Neighbor, Neighbors
@@ -34,6 +38,7 @@ class PeerContacts(msgspec.Struct, frozen=True):
     run: int
     members: dict[NodeId, Neighbor]
     relays: bool
+    unserved: frozenset[bytes]
 
 
 class Routes:
@@ -44,29 +49,35 @@ class Routes:
         self._me, self._run = me
         self._received: dict[NodeId, PeerContacts] = {}
         self._sent: dict[LinkId, Neighbors] = {}
-        self._cannot_dial_back: set[NodeId] = set()
-        """The peers that have failed to dial this node. They stay listed when their link is down."""
+        self._cannot_dial_back: dict[NodeId, set[NodeId]] = {}
+        """The peers that have failed to dial this node, each with its contacts. They stay when their link is down."""
+        self._sites: set[NodeId] = set()
+        """The members that have dialed this node, and that it cannot dial. They stay when their link is down."""
+        self.is_behind_nat = False
+        """What this node's record must say, as of the last `refresh`."""
         self.has_nat = False
         """Whether this node or another member was behind NAT at the last `refresh`."""
 
     @property
-    def is_behind_nat(self) -> bool:
-        return bool(self._cannot_dial_back)
-
-    @property
     def relays(self) -> bool:
         """Whether this node relays for others."""
-        return self.has_nat and self._config.relays and not self.is_behind_nat
+        return self.has_nat and self._config.relays and self._accepts_links
+
+    @property
+    def _accepts_links(self) -> bool:
+        return bool(self._sites) or not self.is_behind_nat
 
     def on_neighbors(self, peer: NodeId, run: int, message: Neighbors) -> None:
         members = {NodeId(it.node): it for it in message.members}
-        self._received[peer] = PeerContacts(run, members, message.relays)
-        if (
-            (own := members.get(self._me)) is not None
-            and own.run == self._run
-            and own.is_dialable is not None
-        ):
-            (self._cannot_dial_back.discard if own.is_dialable else self._cannot_dial_back.add)(peer)
+        self._received[peer] = PeerContacts(run, members, message.relays, frozenset(message.unserved))
+        own = members.get(self._me)
+        is_dialable = own.is_dialable if own is not None and own.run == self._run else None
+        if is_dialable:
+            self._cannot_dial_back.pop(peer, None)
+        elif is_dialable is False:
+            linked = {node for node, it in members.items() if it.contact == Contact.LINKED}
+            known = self._cannot_dial_back.get(peer, set()) | linked
+            self._cannot_dial_back[peer] = known & self._table.members.keys()
 
     def on_link_down(self, link: LinkId, peer: NodeId | None) -> None:
         """Forget a closed link, and the contacts of `peer` if no direct link to it remains."""
@@ -100,13 +111,15 @@ class Routes:
         if not self.may_be_indirect(member) or member.record.protocol_max < RELAYS_SINCE:
             return []
         contacts = self.contacts_with(member)
-        relays = sorted(it for it in contacts if contacts[it] == Contact.LINKED and self._received[it].relays)
+        relays = sorted(it for it in contacts if contacts[it] == Contact.LINKED and self._serves(it, member))
         return [it for it in relays if not self._table.members[it].record.is_metered] or relays
 
     def refresh(self, now_s: float) -> None:
         """Choose the relay of each indirect peer. A peer that has lost its last one is dialed again at once."""
         overlay, members = self._dialer.overlay, self._table.members
         present = [it for it in members.values() if it.state is not MemberState.LEFT]
+        self._update_sites()
+        self._update_is_behind_nat()
         self.has_nat = overlay.is_mesh and (
             self.is_behind_nat or any(it.record.is_behind_nat for it in present)
         )
@@ -137,15 +150,20 @@ class Routes:
                 Neighbor(it.node, it.run, contact, it.is_dialable, it.clock_ms) for it, contact in contacts
             ]
             members.sort(key=lambda it: (it.contact, it.node))
-            message = Neighbors(members[:NEIGHBORS_MAX], self.relays)
-            if outdated := [it for it in links if self._sent.get(it) != message]:
-                self._sent |= dict.fromkeys(outdated, message)
-                turn.send(outdated, message)
+            unserved = self._unserved_peers()
+            for relays, group in (
+                (self.relays, [it for it in links if it not in unserved]),
+                (False, [*unserved]),
+            ):
+                message = Neighbors(members[:NEIGHBORS_MAX], relays, [*unserved.values()])
+                if outdated := [it for it in group if self._sent.get(it) != message]:
+                    self._sent |= dict.fromkeys(outdated, message)
+                    turn.send(outdated, message)
 
     def share_clock(self, node: NodeId, offset_ms: int | None) -> bool:
         """Record a direct peer's clock offset for `Neighbors`, and return whether it has changed enough to send."""
         member = self._table.members.get(node)
-        if member is None or offset_ms is None or self.is_behind_nat:
+        if member is None or offset_ms is None or not self._accepts_links:
             return False
         if member.clock_ms is not None and abs(offset_ms - member.clock_ms) <= SHARED_CLOCK_STEP_MS:
             return False
@@ -180,6 +198,50 @@ class Routes:
     def is_forwarder(self, link: LinkId, author: NodeId) -> bool:
         """Return whether a link's peer may forward an author's broadcasts, as opposed to being that author."""
         return self.has_nat and self._dialer.by_link.get(link) != author
+
+    def _update_sites(self) -> None:
+        """A record that says behind NAT counts until the first probe, so that a restarted hub relays at once."""
+        for node, active in self._dialer.linked():
+            if (member := self._table.members.get(node)) is None or active.via is not None:
+                continue
+            if member.is_dialable:
+                self._sites.discard(node)
+            elif active.address is None and (member.is_dialable is False or member.record.is_behind_nat):
+                self._sites.add(node)
+        self._sites = set(filter(self._is_member, self._sites))
+
+    def _update_is_behind_nat(self) -> None:
+        """A peer's failure to dial this node counts while it is a member, or one of its contacts needs a relay.
+
+        Without the second rule, sites whose only hub was removed would declare each other dead.
+        """
+        self.is_behind_nat = False
+        for peer, contacts in list(self._cannot_dial_back.items()):
+            if any(self._is_member(it) and not self._table.members[it].direct_run for it in contacts):
+                self.is_behind_nat = True
+            elif not self._is_member(peer):
+                del self._cannot_dial_back[peer]
+            elif not self._sites:
+                self.is_behind_nat = True
+
+    def _unserved_peers(self) -> dict[LinkId, NodeId]:
+        """Return the links of the peers that can neither dial this relay, nor ask it for a callback."""
+        return {
+            active.link: node
+            for node in sorted(self._cannot_dial_back if self.relays else ())
+            if (active := self._dialer.direct_link(node)) is not None
+            and active.address is not None
+            and self._is_member(node)
+            and self._table.members[node].record.protocol_max < RELAY_CALLBACKS_SINCE
+        }
+
+    def _serves(self, relay: NodeId, member: Member) -> bool:
+        return self._received[relay].relays and member.node not in self._received[relay].unserved
+
+    def _is_member(self, node: NodeId) -> bool:
+        """Return whether a node runs or is expected back, as opposed to having left for good."""
+        member = self._table.members.get(node)
+        return member is not None and not member.record.departed and node not in self._dialer.banned
 
     def _is_healthy(self, peer: NodeId, run: int) -> bool:
         member, active = self._table.members.get(peer), self._dialer.direct_link(peer)

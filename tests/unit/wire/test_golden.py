@@ -33,6 +33,7 @@ from peernode.protocol.keyspaces import definitions
 from peernode.protocol.keyspaces.placement import Placement
 from peernode.protocol.keyspaces.shard_directory import Assignment, Founders, Holdings
 from peernode.protocol.membership.record import Heartbeat, MemberRecord
+from peernode.protocol.membership.relays.messages import Neighbors
 from peernode.protocol.replica.messages import Batch, Chunk, Horizon, ManifestPart, ManifestTrailer, Pull
 from peernode.protocol.replica.write_provenance import pack_source
 from peernode.protocol.sharding.forwarding.messages import Disposition, ForwardedRequest, ForwardedResponse
@@ -161,6 +162,7 @@ GOLDEN["v7/holdings-no-room.bin"] = Golden(
     _HOLDINGS, _HOLDINGS.encode(), msgspec.msgpack.Decoder(Holdings).decode
 )
 GOLDEN["v7/010-memberrecord-behind-nat.bin"] = message(replace(SAMPLES[MemberRecord], is_behind_nat=True))
+GOLDEN["v7/093-neighbors-unserved.bin"] = message(replace(SAMPLES[Neighbors], unserved=[HEAD[0]]))
 GOLDEN["v7/011-heartbeat-quiet.bin"] = message(
     replace(SAMPLES[Heartbeat], pace=1, neighbors=[b"n" * 8], suspected=[b"s" * 8], confirmed=[b"c" * 8])
 )
