@@ -332,6 +332,10 @@ class StoreQueries:
         """Whether a sync session to pull entries from a linked peer is queued or in progress."""
         return self._store.sync_receiver.is_catching_up
 
+    def slow_peers(self, now: Instant) -> set[NodeId] | None:
+        """Return the peers whose long sync sessions count as a partition, or None while others are unfinished."""
+        return self._store.sync_receiver.slow_peers(now.mono_s)
+
     def has_acked(self, node: NodeId, entry: Entry) -> bool:
         """Return whether a member has reported holding this entry, or one that superseded it."""
         return self._store.sync_receiver.peer_heads.head(node, entry.origin) >= entry.seq

@@ -313,13 +313,22 @@ class SyncReceiver(Component):
         """Whether a sync session with a connected peer is queued or unfinished."""
         return self.is_busy or bool(self._queue)
 
-    def awaits_prompt_peer(self, now_s: float) -> bool:
+    def _awaits_prompt_peer(self, now_s: float) -> bool:
         """Like `is_catching_up`, but without the peers whose sessions have not finished in `Config.sync_idle_s`."""
         if self.is_storing or self.reconciler.is_active:
             return True
-        links = (*self._running, *(queued.link for queued in self._queue))
-        since_s = (self._unfinished_since_s.get(link, now_s) for link in links)
+        since_s = (self._unfinished_since_s.get(link, now_s) for link in self._awaited_links())
         return any(now_s < it + self._config.sync_idle_s for it in since_s)
+
+    def slow_peers(self, now_s: float) -> set[NodeId] | None:
+        """Return the peers whose long sessions count as a partition, or None while this node must wait for a sync."""
+        has_synced = self._first_sync.has_synced_this_run and not self._first_sync.is_pending
+        if self._awaits_prompt_peer(now_s) if has_synced else self.is_catching_up:
+            return None
+        return {self._links[link] for link in self._awaited_links() if link in self._links}
+
+    def _awaited_links(self) -> tuple[LinkId, ...]:
+        return *self._running, *(queued.link for queued in self._queue)
 
     @property
     def is_busy(self) -> bool:

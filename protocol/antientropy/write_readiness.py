@@ -51,9 +51,8 @@ class Readiness:
 
         This does not justify a conclusion from an absent entry, which may be in the other half of that session.
         """
-        if self._first_sync.is_pending or not self._first_sync.has_synced_this_run:
-            return self.has_fetched_all(turn)
-        return not self._sync.awaits_prompt_peer(turn.now.mono_s) and self.may_write(turn)
+        must_wait = self._first_sync.is_pending or self._sync.slow_peers(turn.now.mono_s) is None
+        return not must_wait and self.may_write(turn)
 
     def may_run_maintenance(self, turn: Turn) -> bool:
         """Return whether background tasks may rewrite entries: this node stores all keys and lacks none."""

@@ -353,7 +353,8 @@ def ensure_keyspace(api: Api, callback: Callable[[], None], respond: Responder[T
 
     Creation requires a majority of the members to be alive. Otherwise both sides of a network partition could
     create the keyspace and grant the same lock. A node that has just started or was isolated must first catch up,
-    to learn whether the keyspace exists. If either condition fails, respond with `unavailable`.
+    to learn whether the keyspace exists. A member with a long upload does not count toward the majority, and is not
+    waited for. If either condition fails, respond with `unavailable`.
     """
     resolved = api.store.queries.resolve(KEYSPACE)
     if isinstance(resolved, RequestError):
@@ -367,19 +368,20 @@ def ensure_keyspace(api: Api, callback: Callable[[], None], respond: Responder[T
             return
         when_established(api, callback, respond)
         return
-    if api.store.queries.is_catching_up:
+    if (slow_peers := api.store.queries.slow_peers(api.now())) is None:
         text = (
             f"this node does not know yet whether there is a keyspace {KEYSPACE!r}: it is still catching up"
         )
         respond(RequestError("unavailable", text, "try again in a moment", retryable=True))
         return
-    states = [member.state for member in api.node.members.values()]
-    alive_count = 1 + sum(state is MemberState.ALIVE for state in states)
-    member_count = 1 + sum(state is not MemberState.LEFT for state in states)
+    states = {node: member.state for node, member in api.node.members.items()}
+    alive_count = 1 + sum(states[node] is MemberState.ALIVE for node in states.keys() - slow_peers)
+    member_count = 1 + sum(state is not MemberState.LEFT for state in states.values())
     if 2 * alive_count <= member_count:
         text = (
             f"cannot create the keyspace {KEYSPACE!r} automatically: only "
             f"{alive_count} of {member_count} members are alive"
+            + (" and have finished syncing with this node" if slow_peers else "")
         )
         hint = (
             "wait until a majority is alive, or create it yourself: "

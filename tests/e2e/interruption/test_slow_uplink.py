@@ -16,7 +16,7 @@ BACKLOG = 1000
 
 
 def test_a_slow_upload_advances_and_holds_up_nothing(tmp_path: Path) -> None:
-    """No chunk is requested twice. The hub's tokens work on another site, and it admits a new member."""
+    """No chunk is requested twice. The hub's tokens work elsewhere, it admits a member, and it grants a lock."""
     with internet_in(tmp_path) as net:
         net.start("hub", "a", "b")
         net["a"].terminate()
@@ -37,6 +37,7 @@ def test_a_slow_upload_advances_and_holds_up_nothing(tmp_path: Path) -> None:
             joiner = net.daemons("c")
             joiner.launch("--ticket", ticket, listen=None, prefix=net.add_site_machine("c").prefix)
             joiner.await_ready()
+            net.command("--socket", str(net["hub"].directory / "sock"), "lock", "first", "--", "true")
             wait_until(lambda: hub.get("backlog/200"), 60, "the second chunk")
             assert hub.get(f"backlog/{BACKLOG - 1}") is None
         assert "sync.gave_up" not in net["hub"].log.read_text()

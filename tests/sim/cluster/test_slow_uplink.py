@@ -133,7 +133,7 @@ def waits_for_the_gap_to_close(patch):
 @caught_by(purge_during_an_upload, "share")
 def waits_for_every_session(patch):
     """A node is not caught up while any session runs."""
-    patch.setattr(SyncReceiver, "awaits_prompt_peer", lambda self, now_s: self.is_catching_up)
+    patch.setattr(SyncReceiver, "_awaits_prompt_peer", lambda self, now_s: self.is_catching_up)
 
 
 MUTANTS = mutants_of(__name__)
