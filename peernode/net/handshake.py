@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import msgspec
+
 from peernode.protocol.errors import CloseReason, ProtocolViolation
 from peernode.protocol.types import Keys, NodeId
 from peernode.protocol.wire.frames import FrameDecoder, FrameKind
@@ -41,6 +43,7 @@ async def perform_handshake(
 
     Raises `ProtocolViolation` after sending the reason to the peer, or one of trio's stream errors.
     """
+    hello = msgspec.structs.replace(hello, dialer_port=_dialer_port(stream, dialled=dialled))
     handshake = Handshake(keys, registry, hello, peer, dialled=dialled, check_version=check_version)
     decoder = FrameDecoder()
     try:
@@ -62,3 +65,12 @@ async def perform_handshake(
     except ProtocolViolation as violation:
         await lingering_close(stream, close_frame(keys, violation.reason, violation.detail))
         raise
+
+
+def _dialer_port(stream: TlsStream, *, dialled: bool) -> int:
+    """Return the TCP port of the dialing end as this end sees it, or 0 if the connection has none any more."""
+    try:
+        address = stream.socket.getsockname() if dialled else stream.socket.getpeername()
+    except OSError:
+        return 0
+    return int(address[1]) if isinstance(address, tuple) else 0

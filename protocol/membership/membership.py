@@ -35,6 +35,7 @@ from .detector.mesh_quorum import MeshDetector
 from .detector.observer import Observer
 from .detector.quorum import QuorumDetector
 from .detector.ring_quorum import RingDetector
+from .forget_messages import ForgottenBefore
 from .heartbeats.sender import HeartbeatSender, HeartbeatSource
 from .leave_acks import PendingLeave, reachable_members
 from .record import PREFIX_BYTES, DialedAt, Heartbeat, LeaveAck, MemberRecord, initial_record
@@ -182,6 +183,8 @@ class Membership(Component):
         if is_kept and active is not None:
             self.heartbeats.on_link_up(node, active, established.version, turn.now.mono_s)
             self.table_sync.start(turn, link, node)
+            if established.via is None:
+                self._observer.note_path(node, may_be_proxied=established.may_be_proxied)
         else:  # the peer may have dialed because the old link is broken
             self.heartbeats.ask(node, turn.now.mono_s, at_once=True)
         member = self.table.members.get(node)
@@ -191,6 +194,10 @@ class Membership(Component):
             if is_kept and member.record.left:
                 # The peer waits for an acknowledgment, but its leave record will be dropped as already known.
                 turn.send((link,), LeaveAck(run, member.incarnation))
+            if is_kept and self._mesh_detector.indirect.was_declared_dead(member):
+                turn.send(
+                    (link,), ForgottenBefore([(node, run, member.incarnation)])
+                )  # asks for a newer record
             if established.via is None:
                 member.direct_run = run
                 self._observer.on_link_up(member, dialled, turn.now.mono_s)

@@ -31,7 +31,8 @@ CLOSE_DOMAIN = b"peernode/close/v1\0"
 class Hello(msgspec.Struct, frozen=True, array_like=True):
     """The first handshake message: the sender's identity and supported protocol versions.
 
-    `probe` is true if the connection is only a liveness check. `witness` is sent only if it is true.
+    `probe` is true if the connection is only a liveness check. `dialer_port` is the TCP port of the dialing end as
+    the sender sees it, or 0. Neither it nor `witness` is sent unless needed.
     """
 
     protocol_min: Annotated[int, msgspec.Meta(ge=1, le=255)]
@@ -44,6 +45,7 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
     nonce: Annotated[bytes, msgspec.Meta(min_length=16, max_length=16)]
     probe: bool = False
     witness: bool = False
+    dialer_port: Annotated[int, msgspec.Meta(ge=0, le=65535)] = 0
 
 
 class Close(msgspec.Struct, frozen=True, array_like=True):
@@ -75,7 +77,8 @@ class EstablishedLink(msgspec.Struct, frozen=True):
     """The result of a successful handshake: the peer's identity and the negotiated protocol version.
 
     `dialled_at` is the wall time and nonce from the dialing end's HELLO. Both ends use it to order that end's
-    dials. `via` is the relay, if the link has one.
+    dials. `via` is the relay, if the link has one. `may_be_proxied` is whether the two ends see different ports for
+    the dialing end. A TCP proxy connects from a port of its own, whereas most NAT routers keep the port.
     """
 
     peer: NodeId
@@ -87,6 +90,7 @@ class EstablishedLink(msgspec.Struct, frozen=True):
     dialled_at: tuple[int, bytes]
     is_witness: bool = False
     via: NodeId | None = None
+    may_be_proxied: bool = False
 
 
 ROUTES = (MessageRoute(1, Confirm, MessageStream.LINK),)
@@ -117,7 +121,10 @@ class Handshake:
     ) -> None:
         self._keys, self._registry, self._check_version = keys, registry, check_version
         self._own_hello, self._peer, self._dialled = own_hello, peer, dialled
-        self._own_body = _encode(own_hello if own_hello.witness else msgspec.structs.astuple(own_hello)[:-1])
+        fields = msgspec.structs.astuple(own_hello)
+        self._own_body = _encode(
+            fields if own_hello.dialer_port else fields[: -1 if own_hello.witness else -2]
+        )
         self._peer_hello: Hello | None = None
         self._transcript = b""
         self.version = 0
@@ -198,6 +205,7 @@ class Handshake:
                 f"not {self.version}: {_ranges(self._own_hello, peer_hello)}",
             )
         dialer_hello = self._own_hello if self._dialled else peer_hello
+        ports = {self._own_hello.dialer_port, peer_hello.dialer_port} - {0}
         return EstablishedLink(
             peer=self._peer,
             version=self.version,
@@ -207,6 +215,7 @@ class Handshake:
             probe=dialer_hello.probe,
             dialled_at=(dialer_hello.wall_ms, dialer_hello.nonce),
             is_witness=peer_hello.witness,
+            may_be_proxied=len(ports) > 1,
         )
 
 

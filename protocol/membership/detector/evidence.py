@@ -16,7 +16,8 @@ A suspicion makes a member suspect on this node only. Only evidence is reported 
 
 TCP acknowledgments (`TcpAckState`) take precedence over a dial that did not connect. They are queried only for
 silent links and may be unavailable. They stop counting when the link is closed after `silent_link_close_s`, because
-a proxy also acknowledges on behalf of a dead process.
+a proxy also acknowledges on behalf of a dead process. Only the link of a member behind NAT stays open, if it has no
+proxy (`EstablishedLink.may_be_proxied`).
 
 Evidence may count only after a grace period: a refusal right after a link broke must not get a member declared dead
 while it is dialing back. Each observer sends its own reports in its signed heartbeats, and quorum.py counts them.

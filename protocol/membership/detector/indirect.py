@@ -8,11 +8,15 @@ for one that this node does not observe. For any other member they only add a wa
 - alive: a relay has a healthy link to it.
 - stalled: an observer finds that only its process is silent.
 - dead: no observer that this node hears has had contact with it for `unlinked_s`, and this node is an observer that
-  has reached a majority of the members for all that time; or a peer has declared it dead. An observer that is
-  silent itself does not count, or two nodes of a site that has lost power would protect each other for ever.
+  reaches a majority of the members; or a peer has declared it dead. An observer that is silent itself does not
+  count, or two nodes of a site that has lost power would protect each other for ever.
 - suspect: otherwise.
 
-A member's `dead_after_s` replaces `unlinked_s` if it is longer.
+A member's `dead_after_s` replaces `unlinked_s` if it is longer. For this node's own verdict, so does its own, because
+the silence may be an outage of its own link. Time without a majority does not count (reprieves.py).
+
+A verdict spreads to nodes that can never hear the member, and only a newer record ends it there. A member that
+returns is therefore asked for one.
 
 A node that has lost its relay observes no member behind it, and so declares none of them dead.
 """
@@ -30,6 +34,7 @@ from ..table import GONE_STATES, Member, MemberState, MemberTable
 from ..topology.dialer import Dialer
 from .evidence import Evidence
 from .quorum import StateChange
+from .reprieves import Reprieves
 
 
 class IndirectRules:
@@ -37,24 +42,39 @@ class IndirectRules:
 
     def __init__(self, config: Config, dialer: Dialer, table: MemberTable, routes: Routes) -> None:
         self._config, self._dialer, self._table, self._routes = config, dialer, table, routes
-        self._majority_since_s = inf
+        self._reprieves = Reprieves(config, table)
+        self._majority_since_s, self._majority_until_s = inf, -inf
+        self._alive_count = 0
         self._is_hub = False
         """Whether this node can be dialed, and a member behind NAT has done so."""
         self.deadline_s = inf
 
     def begin_evaluation(self, now_s: float) -> None:
         expected = [it for it in self._table.members.values() if it.state not in GONE_STATES]
-        has_majority = 2 * (1 + sum(it.state is MemberState.ALIVE for it in expected)) > 1 + len(expected)
+        alive_count = sum(it.state is MemberState.ALIVE for it in expected)
+        has_majority = 2 * (1 + alive_count) > 1 + len(expected)
+        if self._majority_since_s < inf:
+            self._majority_until_s = now_s
+        elif has_majority or alive_count > self._alive_count:
+            self._reprieves.on_return(self._majority_until_s, now_s)
+        self._alive_count = alive_count
         self._majority_since_s = min(self._majority_since_s, now_s) if has_majority else inf
         self._is_hub = not self._routes.is_behind_nat and any(
             it.record.is_behind_nat and self._dialer.direct_link(it.node) for it in expected
         )
         self.deadline_s = inf
 
-    def on_local_pause(self, lag_s: float) -> None:
-        self._majority_since_s += lag_s
+    def on_local_pause(self, lag_s: float, now_s: float) -> None:
         for member in self._table.members.values():
             member.heard_until_s += lag_s
+        self._reprieves.on_local_pause(lag_s, now_s)
+
+    def was_declared_dead(self, member: Member) -> bool:
+        """Return whether a verdict against the member's current run may have spread beyond its observers."""
+        is_dead = member.state is MemberState.DEAD
+        return self._routes.has_nat and (
+            is_dead or Contact.DEAD in self._routes.contacts_with(member).values()
+        )
 
     def own_contacts(self, now_s: float) -> Iterator[tuple[Member, Contact]]:
         """Yield what this node knows at first hand, for its direct peers."""
@@ -100,34 +120,36 @@ class IndirectRules:
         return member.direct_run == member.run or (self._is_hub and member.heard_until_s == -inf)
 
     def _overdue_s(self, member: Member) -> float:
-        if member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED:
-            return -inf
-        heard_s = (
-            member.heard_until_s - self._config.silence_s
-        )  # a peer's contact outlasts the member by that
-        return max(member.last_seen_s, heard_s) + self._unlinked_s(member)
+        is_closed = member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED
+        return -inf if is_closed else self._reprieves.due_s(member)
 
-    def _unlinked_s(self, member: Member) -> float:
-        return max(self._config.unlinked_s, member.record.dead_after_s)
+    def _waits_until(self, due_s: float, now_s: float) -> bool:
+        if now_s < due_s:
+            self.deadline_s = min(self.deadline_s, due_s)
+        return now_s < due_s
 
     def _death(self, member: Member, contacts: dict[NodeId, int], now_s: float) -> str:
         """Return why a member that no peer hears is dead, or "" if it is not."""
         if member.state is MemberState.DEAD:
             return member.reason
         can_judge = self._can_judge(member)
-        if can_judge and now_s < (overdue_s := self._overdue_s(member)):
-            self.deadline_s = min(self.deadline_s, overdue_s)
+        if can_judge and self._waits_until(self._overdue_s(member), now_s):
             return ""
-        if Contact.LOST in contacts.values():
+        # Right after a member has refuted its death, a peer's verdict is the one that it has refuted.
+        if Contact.LOST in contacts.values() or self._waits_until(
+            member.refuted_s + self._config.unlinked_s, now_s
+        ):
             return ""
         if judges := sorted(self._name(it) for it in contacts if contacts[it] == Contact.DEAD):
             return f"declared dead by {', '.join(judges)}"
-        if can_judge and now_s < (due_s := self._majority_since_s + self._unlinked_s(member)):
-            self.deadline_s = min(self.deadline_s, due_s)
+        if not can_judge or now_s < self._majority_since_s:
             return ""
-        if can_judge and member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED:
+        if member.suspicion is not None and member.suspicion.evidence is Evidence.CLOSED:
             return member.suspicion.reason
-        return f"no link to {self._config.name} for {self._unlinked_s(member):g} s" if can_judge else ""
+        if self._waits_until(self._reprieves.silent_since_s(member) + self._config.outage_s, now_s):
+            return ""
+        unlinked_s = max(self._reprieves.tolerated_s(member), self._config.outage_s)
+        return f"no link to {self._config.name} for {unlinked_s:g} s"
 
     def _doubt(
         self, member: Member, contacts: dict[NodeId, int], own: Contact | None, now_s: float
@@ -145,8 +167,7 @@ class IndirectRules:
         # A record may arrive before the contacts that follow from it, and a link may be replaced at once.
         heard_s = member.heard_until_s if member.heard_until_s < inf else -inf
         until_s = max(member.last_seen_s, heard_s) + self._config.relink_s
-        if member.state is MemberState.ALIVE and now_s < until_s:
-            self.deadline_s = min(self.deadline_s, until_s)
+        if member.state is MemberState.ALIVE and self._waits_until(until_s, now_s):
             return StateChange(member, MemberState.ALIVE, member.reason)
         if linked := names(Contact.LINKED):
             reason = f"heard by {linked}, but no member can relay to it"

@@ -147,7 +147,7 @@ class MeshDetector(QuorumDetector):
         return [change for change in changes if change.is_new]
 
     def on_local_pause(self, lag_s: float, now_s: float) -> None:
-        self.indirect.on_local_pause(lag_s)
+        self.indirect.on_local_pause(lag_s, now_s)
         super().on_local_pause(lag_s, now_s)
 
     def _evaluate_with_nat(self, view: ObserverView, now_s: float) -> list[StateChange]:

@@ -24,6 +24,9 @@ the run back.
 A member's `dead_after_s` replaces `silence_s` in the grace period. So does this node's own, because the silence may
 be an outage of its own link, unless a peer that it hears reports the member too.
 
+A TCP proxy accepts and acknowledges on behalf of a dead member. If the member's last link may have had one, STALLED
+therefore lasts only for `silent_link_close_s`. A connection to an address that is not the member's shows nothing.
+
 A node considers itself isolated (`is_isolated`) if it expects at least two other members, receives from none, and
 finds more than half of them unreachable. It does not report them as unreachable. When contact resumes, it resets
 its suspicions as after a start, so no member is blamed for the outage.
@@ -59,6 +62,8 @@ SILENT_ANSWERS_MAX = 4
 
 After that, it gets a new link only when the old one is closed.
 """
+STALLED_PROBES_MIN = 4
+"""From which probe of a healthy member's address an unanswered handshake is a failure. Before, it may be busy."""
 STILL_ACKING_REASON = "the member's process sends nothing, but its machine still acknowledges TCP packets"
 
 
@@ -73,6 +78,8 @@ class Observer:
         self._last_input_s = inf
         self._resumed_s = -inf
         self._sent_reports: list[HeartbeatReport] = []
+        self._proxied: set[NodeId] = set()
+        """The peers whose last direct link may have led through a TCP proxy."""
         self.is_reported_failed: Callable[[NodeId], bool] = lambda node: False
         """Returns whether a peer that this node does not suspect reports a member as failed."""
 
@@ -114,6 +121,15 @@ class Observer:
         member.last_seen_s, member.suspicion = seen_s if restarted else max(member.last_seen_s, seen_s), None
         if restarted:
             member.had_contact = False
+        elif member.state is MemberState.DEAD:
+            member.refuted_s = now_s
+
+    def note_path(self, node: NodeId, *, may_be_proxied: bool) -> None:
+        """Remember whether the TCP connection of a new direct link ends at the peer's machine."""
+        self._proxied.discard(node)
+        if may_be_proxied:
+            known = {it for it in self._proxied if it in self._table.members or self._dialer.active_link(it)}
+            self._proxied = known | {node}
 
     def on_link_up(self, member: Member, dialled: str | None, now_s: float) -> None:
         self._note_dial_answered(member, now_s)
@@ -209,9 +225,10 @@ class Observer:
         has_moved = failed.address != member.record.address
         if spans_local_pause or has_moved or (active is not None and active.via is not None):
             return
+        may_be_busy = failed.outcome is DialOutcome.STALLED and member.probe_attempts < STALLED_PROBES_MIN
         if not was_seen_recently:
             self._suspect(member, failed, now_s)
-        elif active is not None and active.address is None and failed.outcome is not DialOutcome.STALLED:
+        elif active is not None and active.address is None and not may_be_busy:
             member.failed_probes += 1 if failed.outcome in TIMED_OUT else FAILED_PROBES_MIN
 
     def check_links(self, turn: Turn) -> bool:
@@ -240,8 +257,14 @@ class Observer:
     def _close_s(self, member: Member | None, active: ActiveLink, now_s: float) -> float:
         """Return when to close a silent link. That of a paused member behind NAT is the only sign of its machine."""
         close_s = active.last_rx_s + self._config.silent_link_close_s
-        is_hidden = now_s >= close_s and member is not None and member.record.is_behind_nat
-        return inf if is_hidden and member and self._dialer.is_acknowledged(member.node, now_s) else close_s
+        if (
+            now_s < close_s
+            or member is None
+            or not member.record.is_behind_nat
+            or member.node in self._proxied
+        ):
+            return close_s
+        return inf if self._dialer.is_acknowledged(member.node, now_s) else close_s
 
     def confirm_evidence(self, member: Member, now_s: float) -> None:
         """End the grace period of the local evidence against a member that another observer reports as CLOSED."""
@@ -265,7 +288,9 @@ class Observer:
                 and member.suspicion is not None
                 and member.suspicion.evidence is not Evidence.CLOSED
             ):
-                member.last_seen_s, member.had_contact = turn.now.mono_s, False
+                member.had_contact = False
+                if not member.record.is_behind_nat:  # see reprieves.py
+                    member.last_seen_s = turn.now.mono_s
                 member.suspicion = Suspicion("the member was not reached since this node was isolated")
 
     def _appears_isolated(self, now_s: float) -> bool:
@@ -330,7 +355,13 @@ class Observer:
         if is_closed or not (self._dialer.overlay.observes(member.node) and self._routes.observes(member)):
             return
         was_reached = (member.run, failed.address) in (member.reached, member.port_seen_open)
-        evidence, reason = classify_dial_failure(failed, was_reached=was_reached)
+        is_foreign = member.is_dialable is False
+        evidence, reason = classify_dial_failure(failed, was_reached=was_reached and not is_foreign)
+        may_be_proxy = member.node in self._proxied and (
+            now_s >= member.last_seen_s + self._config.silent_link_close_s
+        )
+        if evidence is Evidence.STALLED and (is_foreign or may_be_proxy):
+            evidence, reason = Evidence.UNREACHABLE, f"{reason}; a proxy may have accepted the connection"
         if evidence is Evidence.UNREACHABLE and self._dialer.is_acknowledged(member.node, now_s):
             evidence, reason = Evidence.STALLED, f"{STILL_ACKING_REASON}; {reason}"
         if evidence is Evidence.STALLED and member.silent_answers:

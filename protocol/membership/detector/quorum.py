@@ -11,7 +11,7 @@ applies determines a member's state:
   live observer reports CLOSED, none is left to object, and the quorum need not last.
 - stalled: this node finds that the machine is up and only the process is silent; or another observer does, and none
   is in contact. This does not apply if any observer reports CLOSED, because a dying process also looks stalled. The
-  state has no time limit: a paused process is never declared dead because of its pause.
+  state has no time limit unless a proxy may have caused it (observer.py), so a pause alone is no death.
 - suspect: this node has some other suspicion, or an observer reports one; or the member was dead, and another
   observer is in contact with it again.
 - alive: in all other cases. The member has announced itself and there is no evidence against it; or its link has

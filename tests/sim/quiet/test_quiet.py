@@ -7,8 +7,8 @@ from math import inf
 import pytest
 
 from peernode.protocol.config import Config
-from peernode.protocol.membership.detector.indirect import IndirectRules
 from peernode.protocol.membership.detector.quorum import ObserverReport, ObserverView
+from peernode.protocol.membership.detector.reprieves import Reprieves
 from peernode.protocol.membership.heartbeats import sender
 from peernode.protocol.membership.heartbeats.link_pace import LinkPace
 from peernode.protocol.membership.heartbeats.sender import HeartbeatSender
@@ -195,7 +195,7 @@ def profile_is_ignored(patch):
 @caught_by(fault("outage", "H a b", "lan lan wan", 15.0), "Q1")
 def profile_is_ignored_behind_nat(patch):
     """A site is dead after the usual time without a link, whatever its profile."""
-    patch.setattr(IndirectRules, "_unlinked_s", lambda self, member: self._config.unlinked_s)
+    patch.setattr(Reprieves, "tolerated_s", lambda self, member: self._config.unlinked_s)
 
 
 @caught_by(fault("heard_by_one", "H H H H H"), "I9")

@@ -1,0 +1,117 @@
+"""A member is declared dead in time and only then, also after a hub's outage, in a chain, and through a proxy."""
+
+from __future__ import annotations
+
+import os
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+import pytest
+
+from ...waiting import wait_until
+from ..bridges.running import pause_for
+from ..harness.nat import Internet, known_states
+from ..harness.network_namespaces import Host
+
+pytestmark = pytest.mark.sampled(0)
+
+SILENCE_S = 13.0
+"""A silence that is long enough for a member behind NAT to be declared dead."""
+
+
+def drop(host: Host, table: str, match: str = "") -> None:
+    """Make a machine drop the incoming packets that match, until the firewall table is deleted."""
+    chain = f"add chain inet {table} in {{ type filter hook prerouting priority -300; }}"
+    host.run(f"nft 'add table inet {table}; {chain}; add rule inet {table} in {match} drop'")
+
+
+@contextmanager
+def outage(host: Host) -> Iterator[None]:
+    drop(host, "outage")
+    yield
+    host.run("nft delete table inet outage")
+
+
+def state(net: Internet, observer: str, name: str) -> str | None:
+    with net[observer].connect() as client:
+        return known_states(client).get(name)
+
+
+def test_restarted_hub_waits_for_its_sites(net: Internet) -> None:
+    """A site that dials the restarted hub much later than the majority does is not declared dead."""
+    net.start("hub", "a", "b")
+    net.spawn("c", "--network", "metered", "--dead-after", "5s")
+    net.await_alive()
+    net["hub"].terminate()
+    with outage(net.routers["c"]):
+        net.respawn("hub")
+        net["hub"].await_ready()
+        net.await_states("hub", {"a": "alive", "b": "alive"})
+        pause_for(SILENCE_S)
+    assert net.deaths() == []
+
+
+def test_site_of_two_machines_tolerates_its_own_outage(net: Internet) -> None:
+    """The two machines are a majority, but do not declare the hub dead within their own `--dead-after`."""
+    net.start("hub")
+    for name in ("a", "a2"):
+        net.spawn(name, "--network", "metered", "--dead-after", "30s")
+    net.await_alive()
+    wait_until(lambda: "behind NAT" in net.command("--node", "hub", "members"), what="the probes")
+    with outage(net.hosts["hub"]):
+        net.await_states("a", {"hub": "suspect"})
+        pause_for(SILENCE_S)
+    net.await_alive()
+    assert net.deaths() == []
+
+
+def test_site_returns_in_a_chain(net: Internet) -> None:
+    """A site that has returned is not dead for a site that has no hub in common with it."""
+    net.start("hub", "hub2", "a", "b")
+    drop(net.hosts["hub2"], "chain", f"ip saddr {net.routers['a'].address}")
+    drop(net.hosts["hub"], "chain", f"ip saddr {net.routers['b'].address}")
+    with outage(net.routers["b"]):
+        net.await_states("a", {"b": "dead"})
+    net.await_states("hub", {"b": "alive"})
+    net.await_states("a", {"b": "suspect"})
+
+
+def test_proxy_keeps_no_member_alive(net: Internet) -> None:
+    """Through a proxy, a site without power is dead, and a killed hub does not stay stalled."""
+    net.spawn_proxied("hub")
+    net.start("a", "b", "c")
+    net.routers["c"].run("ip link set eth0 down")
+    net["c"].kill()
+    net.await_states("a", {"c": "dead"})
+    net["hub"].kill()
+    net.await_states("a", {"hub": "stalled"})
+    net.await_states("a", {"hub": "suspect"})
+
+
+def test_paused_site_without_a_proxy_is_not_dead(net: Internet) -> None:
+    """A router that keeps the site's port leaves no doubt whose acknowledgements the hub gets."""
+    net.start("hub", "a", "b")
+    os.kill(net["a"].pid, signal.SIGSTOP)
+    try:
+        pause_for(SILENCE_S)
+        net.await_states("b", {"a": "stalled"})
+    finally:
+        os.kill(net["a"].pid, signal.SIGCONT)
+    assert net.deaths() == []
+
+
+def test_stalling_link_keeps_no_other_site_alive(net: Internet) -> None:
+    """A site without power is declared dead, although the hub never has a majority for 10 s on end."""
+    net.start("hub", "a", "b")
+    net.routers["a"].run("ip link set eth0 down")
+    net["a"].kill()
+
+    def is_dead_after_a_stall() -> bool:
+        with outage(net.routers["b"]):
+            pause_for(3.0)
+        pause_for(7.0)
+        return state(net, "hub", "a") == "dead"
+
+    assert any(is_dead_after_a_stall() for _ in range(6))
+    assert [it for it in net.deaths() if "member=a " not in it] == []

@@ -1,0 +1,237 @@
+"""A member is declared dead in time and only then, also after a hub's outage, in a chain, and through a proxy."""
+
+from functools import partial
+from math import inf
+
+import msgspec
+import pytest
+
+from peernode.protocol.config import Config
+from peernode.protocol.core.effects import DialOutcome
+from peernode.protocol.inputs import LinkUp
+from peernode.protocol.lifecycle.drain import Leave
+from peernode.protocol.membership.detector import observer
+from peernode.protocol.membership.detector.indirect import IndirectRules
+from peernode.protocol.membership.detector.observer import Observer
+from peernode.protocol.membership.detector.reprieves import Reprieves
+from peernode.protocol.membership.table import MemberState
+
+from ..cluster.checks import require
+from ..cluster.scenarios.membership import partition
+from ..mutation import caught_by, mutants_of
+from .simulation import DEATH_S, NatSwarm, quiet_plan
+
+
+class ProxySwarm(NatSwarm):
+    """Shows both ends of a link that a proxy has changed the dialer's port. `accepting` hosts swallow all dials."""
+
+    accepting = ()
+
+    def handle(self, host, *inputs):
+        super().handle(host, *(self._mark(host, it) if isinstance(it, LinkUp) else it for it in inputs))
+
+    def _mark(self, host, event):
+        listener = self.by_id[event.established.peer] if event.dialled else host
+        link = msgspec.structs.replace(event.established, may_be_proxied=listener.name in self.proxied)
+        return msgspec.structs.replace(event, established=link)
+
+    def _dial(self, host, boot_count, dial, waited_s=0.0):
+        if dial.address.partition(":")[0] in self.accepting:
+            self._dial_failed(host, boot_count, dial, DialOutcome.STALLED)
+        else:
+            super()._dial(host, boot_count, dial, waited_s)
+
+
+def formed(layout, profiles="", **options):
+    swarm = ProxySwarm(0, layout, quiet_plan(layout, profiles), **options)
+    swarm.form()
+    return swarm
+
+
+def require_deaths(swarm, *allowed):
+    dead = {subject for _, subject, state in swarm.views.said if state is MemberState.DEAD}
+    require(dead <= {it.name for it in allowed}, f"N1: {dead} were declared dead")
+
+
+def until_dead(swarm, host, within_s):
+    swarm.until(lambda: swarm.sees(host, MemberState.DEAD), within_s, f"N2: {host.name} is not dead")
+
+
+def cut_off(swarm, *hosts):
+    names = [it.name for it in hosts]
+    partition(swarm, names, [it for it in swarm.hosts if it not in names])
+
+
+def hub_waits_for_a_slow_dialer(fault="restart"):
+    """After a hub has been away, a metered site may take its longest pause between dials, whatever it tolerates."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Config, "outage_s", property(lambda config: 5.0 * (config.network == "metered")))
+        swarm = formed("H a b c", "lan lan lan metered")
+        hub, late = swarm.hubs[0], swarm.sites[-1]
+        {"restart": swarm.crash, "pause": swarm.pause, "uplink": partial(cut_off, swarm)}[fault](hub)
+        swarm.advance(20.0)
+        swarm.clear_faults()
+        cut_off(swarm, late)
+        swarm.advance(30.0)
+        require_deaths(swarm, hub)
+        until_dead(swarm, late, 15.0)
+
+
+def hub_of_many_sites_restarts(sites=24):
+    """The sites of a hub that was stopped dial it rarely, and none is declared dead before it has."""
+    swarm = formed(" ".join(["H", *(f"s{it}" for it in range(sites))]))
+    hub = swarm.hubs[0]
+    swarm.handle(hub, Leave(2.0, 2.0))
+    swarm.advance(3.0)
+    swarm.boot(hub)
+    swarm.until(swarm.is_settled, 40.0, "the sites do not return")
+    require_deaths(swarm)
+
+
+def site_tolerates_its_own_outage():
+    """Two machines of a site are a majority, but wait for the hub as long as their own link may be down."""
+    swarm = formed("H a a", "lan wan wan")
+    cut_off(swarm, hub := swarm.hubs[0])
+    swarm.advance(14.5)
+    require_deaths(swarm)
+    until_dead(swarm, hub, DEATH_S)
+
+
+def another_link_keeps_stalling(layout="H a b", stall_s=4.0):
+    """A site is declared dead although the hub loses its majority in every 24 s. The stalling site is not."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Config, "outage_s", property(lambda config: 30.0 * (config.network == "wan")))
+        swarm = formed(layout, "lan wan")
+        victim, flaky = swarm.sites[0], swarm.sites[-1]
+        swarm.crash(victim, power=False)
+        for _ in range(4):
+            swarm.advance(12.0 - stall_s)
+            cut_off(swarm, flaky)
+            swarm.advance(stall_s)
+            swarm.blocked.clear()
+            swarm.advance(12.0)
+        until_dead(swarm, victim, 0.0)
+        require_deaths(swarm, victim)
+
+
+def site_returns_in_a_chain():
+    """A site that has returned is no longer dead for a site at the other end of a chain, which cannot hear it."""
+    swarm = formed("H H H a a b")
+    _, near, far = swarm.hubs
+    *distant, site = swarm.sites
+    apart = [(it.name, site.name) for it in swarm.hubs if it is not near]
+    apart += [(hub.name, it.name) for hub in swarm.hubs if hub is not far for it in distant]
+    for one, other in apart:
+        partition(swarm, [one], [other])
+    for host in swarm.hosts.values():
+        swarm.put(host)
+    swarm.advance(15.0)
+    chain = set(swarm.blocked)
+    cut_off(swarm, site)
+    until_dead(swarm, site, 2 * DEATH_S)
+    swarm.unblock(*(swarm.blocked - chain))
+    swarm.advance(20.0)
+    states = [swarm.views.state(it, site.name) for it in swarm.hosts if it != site.name]
+    require(MemberState.DEAD not in states, f"N2: a site that has returned is dead\n{swarm.views.text()}")
+
+
+def site_loses_power_behind_a_proxy(profiles="", within_s=DEATH_S):
+    """The acknowledgements of the proxy before the hub do not keep a site alive."""
+    swarm = formed("H a b c", profiles, proxied=["n1"])
+    swarm.crash(victim := swarm.sites[0], power=False)
+    until_dead(swarm, victim, within_s)
+
+
+def hub_dies_behind_a_proxy():
+    """A proxy that accepts the sites' dials does not keep its hub alive for long. A short pause is still no death."""
+    swarm = formed("H H a b c", proxied=["n1"])
+    swarm.pause(hub := swarm.hubs[0])
+    swarm.advance(8.0)
+    swarm.resume(hub)
+    swarm.advance(2.0)
+    require_deaths(swarm)
+    swarm.crash(hub)
+    until_dead(swarm, hub, 10.0 + DEATH_S)
+
+
+def other_machine_accepts_at_a_sites_address():
+    """A site is behind NAT although something accepts connections at its address, and that does not keep it alive."""
+    swarm = ProxySwarm(0, "H a b c", quiet_plan("H a b c"))
+    swarm.accepting = [it.name for it in swarm.sites]
+    swarm.form()
+    swarm.crash(victim := swarm.sites[0], power=False)
+    until_dead(swarm, victim, DEATH_S)
+
+
+SCENARIOS = {
+    **{f"hub-{it}": partial(hub_waits_for_a_slow_dialer, it) for it in ("restart", "pause", "uplink")},
+    "few-sites": partial(hub_of_many_sites_restarts, 6),
+    "own-outage": site_tolerates_its_own_outage,
+    "stalls": another_link_keeps_stalling,
+    "long-stalls": partial(another_link_keeps_stalling, "H a b c", 7.0),
+    "chain": site_returns_in_a_chain,
+    "proxy-site": site_loses_power_behind_a_proxy,
+    "proxy-wan-site": partial(site_loses_power_behind_a_proxy, "lan wan", 27.0),
+    "proxy-hub": hub_dies_behind_a_proxy,
+    "other-machine": other_machine_accepts_at_a_sites_address,
+}
+
+
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_scenario(name):
+    """Each scenario has the outcome that its docstring describes."""
+    SCENARIOS[name]()
+
+
+@pytest.mark.rotating
+def test_hub_of_many_sites_restarts():
+    """The wait of a restarted hub grows with the pauses between its sites' dials."""
+    hub_of_many_sites_restarts()
+
+
+@caught_by(hub_waits_for_a_slow_dialer, "N1")
+def does_not_wait_for_redials(patch):
+    """A hub that has returned gives its sites no more time than after a lost link."""
+    patch.setattr(Reprieves, "_redial_s", lambda *_: 10.0)
+
+
+@caught_by(SCENARIOS["hub-pause"], "N1")
+def trusts_what_it_reads_after_a_pause(patch):
+    """A hub that resumes takes the bytes in its buffers for a sign that its sites are back."""
+    patch.setattr(Reprieves, "on_local_pause", lambda *_: None)
+
+
+@caught_by(another_link_keeps_stalling, "N2")
+def starts_counting_again(patch):
+    """Each loss of the majority restarts the time that a member may be away."""
+    extend = Reprieves._extend
+    patch.setattr(
+        Reprieves,
+        "_extend",
+        lambda self, member, _, now_s: (self._granted.clear(), extend(self, member, -inf, now_s))[1],
+    )
+
+
+@caught_by(site_returns_in_a_chain, "N2")
+def asks_for_no_record(patch):
+    """A member that returns is not told that it was declared dead."""
+    patch.setattr(IndirectRules, "was_declared_dead", lambda *_: False)
+
+
+@caught_by(site_loses_power_behind_a_proxy, "N2")
+@caught_by(hub_dies_behind_a_proxy, "N2")
+def trusts_proxies(patch):
+    """Whatever acknowledges or accepts is taken for the member's machine."""
+    patch.setattr(Observer, "note_path", lambda *_, **__: None)
+
+
+@caught_by(other_machine_accepts_at_a_sites_address, "the cluster does not form")
+def accepted_probe_never_fails(patch):
+    """An address that accepts connections is taken for a busy member for ever."""
+    patch.setattr(observer, "STALLED_PROBES_MIN", inf)
+
+
+@pytest.mark.parametrize("mutant", mutants_of(__name__), ids=str)
+def test_mutant_is_caught(mutant):
+    """Each mutant fails the check that is meant to catch it."""
+    mutant.assert_caught()
