@@ -61,7 +61,7 @@ def old_prefix(net: Internet) -> tuple[str, ...]:
 
 
 def test_office_machine_cannot_dial_the_hub(net: Internet) -> None:
-    """The hub relays links and blobs between all members, of which one site runs 0.4, and `doctor` names it."""
+    """The hub relays links and blobs between all members, of which one site runs 0.4, and `doctor` passes."""
     restart_office_hub(net, b=old_prefix(net))
     net.await_alive()
     for name in ("a", "b", "office2"):
@@ -73,9 +73,7 @@ def test_office_machine_cannot_dial_the_hub(net: Internet) -> None:
         await_key(net, "a", "blob")
         assert load(a, "default", "blob") == content
     assert behind_nat(net, "a") == {"a", "b"}
-    report = json.loads(
-        net.daemons.command("--socket", str(net["a"].directory / "sock"), "doctor", "--json").stdout
-    )
+    report = json.loads(net.command("--socket", str(net["a"].directory / "sock"), "doctor", "--json"))
     assert report["topology"] == {"behind_nat": ["a", "b"], "relays": ["office"]}
 
 
