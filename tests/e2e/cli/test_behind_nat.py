@@ -167,3 +167,26 @@ def test_doctor_says_why_there_is_no_relay(old: str, size: int, remedy: str) -> 
 def test_private_address_is_no_scrape_target(tag: str, target: str | None) -> None:
     """A site does not list its own HTTP port as that of another site with the same private address."""
     assert scrape_target(tag, "192.168.1.10:7755", "192.168.1.10:7755", is_hidden=True) == target
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(
+    ("is_here", "aliases", "level", "option"),
+    [
+        (False, [], "warning", "--seed"),
+        (True, ["203.0.113.1:7755"], "warning", "--advertise 203.0.113.1:7755"),
+        (True, [], "problem", "firewall"),
+    ],
+)
+def test_doctor_blames_no_firewall_for_a_mapped_address(
+    is_here: bool, aliases: list[str], level: str, option: str
+) -> None:
+    """One member cannot dial a hub that another can. That is a firewall only if the hub's address is not mapped."""
+
+    def row(name: str, **dials: str) -> Any:
+        member = {"name": name, "id": name, "state": "alive", "version": "0.5.0", "address": f"{name}:7755"}
+        report = {"concerns": [], "dials": dials, "is_here": is_here, "hosts": []}
+        return member | {"aliases": aliases}, report
+
+    (found,) = merge_findings([row("hub"), row("a", hub=""), row("b", hub="no answer")])
+    assert (found["level"], option in found["mend"]) == (level, True)
