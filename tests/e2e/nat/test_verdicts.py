@@ -69,8 +69,8 @@ def test_site_of_two_machines_tolerates_its_own_outage(net: Internet) -> None:
 def test_site_returns_in_a_chain(net: Internet) -> None:
     """A site that has returned is not dead for a site that has no hub in common with it."""
     net.start("hub", "hub2", "a", "b")
-    drop(net.hosts["hub2"], "chain", f"ip saddr {net.routers['a'].address}")
-    drop(net.hosts["hub"], "chain", f"ip saddr {net.routers['b'].address}")
+    drop(net.hosts["hub2"], "apart", f"ip saddr {net.routers['a'].address}")
+    drop(net.hosts["hub"], "apart", f"ip saddr {net.routers['b'].address}")
     with outage(net.routers["b"]):
         net.await_states("a", {"b": "dead"})
     net.await_states("hub", {"b": "alive"})
