@@ -268,6 +268,10 @@ disconnect."""
 RECORD_BYTES_PER_S_MAX = 64 * 1024
 """The sustained rate of member records and failure reports from one author. It is enough to report half of a large
 cluster as failed."""
+RIVALS_MAX = 32
+"""Refused runs that are remembered for each member. With more clones at once, some are refused without halting."""
+CLONE_REPORTED_S = 600.0
+"""How long `health` reports a clone after its last start. Supervisors wait up to five minutes between restarts."""
 TABLE_PUSH_MAX = 512
 """Member records that are sent to a new peer without a request. They take 1 MiB, half of a link's control queue."""
 TABLE_PAGE_BYTES_MAX = 128 * 1024

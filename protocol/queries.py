@@ -149,6 +149,10 @@ class NodeQueries:
             it for it in members if it.state is not MemberState.LEFT and it.record.protocol_max < FLOORS_SINCE
         ]
 
+    def cloned_nodes(self, now: Instant) -> list[NodeId]:
+        """Return the running nodes, possibly including this one, whose key another process has recently used."""
+        return self._components.clone_guard.cloned_nodes(now.mono_s)
+
     def outdated_reason(self, peer: NodeId, now: Instant, version: int) -> str:
         """Return why a handshake with a peer that has missed purged deletes must fail, or "" if it need not."""
         return self._components.sync_sender.outdated_peers.rejection_reason(peer, version, now.mono_s)

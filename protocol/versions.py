@@ -95,3 +95,5 @@ RELAY_CALLBACKS_SINCE = 8
 """A relay dials an end of a relayed connection that cannot dial it."""
 ALIASES_SINCE = 8
 """A node tells a peer at which address it has reached it, if the advertised one does not work."""
+RIVALS_SINCE = 8
+"""A node confirms that it is still running when another run with its key connects to a peer."""

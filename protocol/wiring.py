@@ -49,7 +49,7 @@ from .lifecycle.removal import MemberRemoval
 from .lifecycle.user_tickets import UserTickets
 from .lifecycle.users import AccessWriter
 from .limits import DIGEST_HISTORY_MAX, ORIGINS_MAX, TOMBSTONE_AGE_S
-from .links import bulk_dial
+from .links import bulk_dial, clones
 from .links.verification import EnvelopeVerifier
 from .membership import forget_messages, record, ring_messages
 from .membership.admission import cert_renewal, revocation
@@ -93,6 +93,7 @@ def build_registry() -> MessageRegistry:
         event_messages,
         primary_messages,
         bulk_dial,
+        clones,
     )
     return MessageRegistry(
         route for module in (*membership, *data, sharding_wiring, claim_messages) for route in module.ROUTES
@@ -216,6 +217,9 @@ class Components(StoreComponents):
         self.formation = ClusterFormation(
             self.config, self.membership, self.known_peers, self.first_sync, self.sync_receiver, self.links
         )
+        self.clone_guard = clones.CloneGuard(
+            self.config, self.keys, self.identity.run, self.registry, self.membership, self.links
+        )
         self.bans = Bans(self.config, self.keys, self.membership, revocations)
         self.removal = MemberRemoval(
             self.keys,
@@ -278,6 +282,7 @@ class Components(StoreComponents):
             self.events,
         )
         membership = (
+            self.clone_guard,
             self.renewal,
             self.tags,
             self.voting_status,

@@ -18,7 +18,11 @@ from ..store.wal import StorageFull
 from ..store.writer import StoreFilesReplaced
 
 HALTS = {
-    CloseReason.CLONED: (1, "stop the other daemon, or give this daemon its own data directory"),
+    CloseReason.CLONED: (
+        1,
+        "keep this directory, which may hold writes that no member has; on the other machine, run `peernode leave`, "
+        "move its data directory away, and join it as a new node with another --name; then start this daemon again",
+    ),
     CloseReason.REVOKED: (
         7,
         "the data directory keeps its data, but this machine can only join as a new node: "

@@ -140,7 +140,7 @@ class PeerLinks:
             cluster_id=self.keys.cluster_id,
             node_id=self.keys.node_id,
             run=node.identity.run,
-            previous_run=node.identity.previous_run,
+            previous_run=node.identity.predecessor,
             wall_ms=environment.now().wall_ms,
             nonce=environment.entropy(16),
             probe=probe,

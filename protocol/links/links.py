@@ -16,7 +16,7 @@ from ..inputs import LinkDown, LinkUp, Received
 from ..membership.record import Heartbeat, MemberRecord
 from ..types import LinkId, NodeId, Payload
 from ..versions import QUIET_SINCE
-from ..wire.envelope import UnverifiedEnvelope, check_signature, read_header
+from ..wire.envelope import UnverifiedEnvelope
 from ..wire.frames import HEADER
 from ..wire.registry import MessageStream, UnknownGossip
 from ..wiring import Components
@@ -44,7 +44,7 @@ class LinkManager:
         return peer_link.established.version if peer_link is not None else 0
 
     def on_link_up(self, turn: Turn, event: LinkUp) -> None:
-        """Register a new link, unless it is a duplicate or its peer is revoked, too old or superseded."""
+        """Register a new link, unless it is a duplicate or its peer is revoked, too old, superseded or a clone."""
         established = event.established
         known_run = self._components.membership.table.known_run(established.peer, established.run)
         link = PeerLink(event.link, established, turn.now.mono_s, event.credential, known_run)
@@ -58,6 +58,9 @@ class LinkManager:
             return
         if reason := self._components.collection_gate.rejection_reason(established.version):
             self._refuse_older_version(turn, event, reason)
+            return
+        if self._components.clone_guard.refuse_rival(turn, event.link, established):
+            self._redial_later(turn, event)
             return
         later_record = self._components.membership.table.later_record(established.peer, established.run)
         if later_record is not None:
@@ -111,8 +114,8 @@ class LinkManager:
             )
 
     def on_link_down(self, turn: Turn, event: LinkDown) -> None:
-        if event.reason is CloseReason.CLONED and self._proves_later_run(event.proof):
-            turn.emit(Halt(f"this node's data directory is used twice: {event.detail}", event.reason))
+        if event.reason is CloseReason.CLONED and self._components.clone_guard.proves_clone(event.proof):
+            self._halt_as_clone(turn, event)
         if event.reason is CloseReason.UNUSED and event.link in self._links:
             self._components.membership.dialer.overlay.release(self._links[event.link].peer)
         self.remove(
@@ -122,18 +125,15 @@ class LinkManager:
             duplicate=event.reason in (CloseReason.DUPLICATE, CloseReason.UNUSED),
         )
 
-    def _proves_later_run(self, envelope: bytes) -> bool:
-        """Return whether `envelope` was signed with this node's key in a later run than the current one.
-
-        A node halts as a clone only with this proof. Otherwise any member could stop any other.
-        """
-        try:
-            unverified = read_header(envelope)
-            check_signature(unverified, self._components.keys)
-        except ProtocolViolation:
-            return False
-        is_ours = unverified.author == self._components.keys.node_id
-        return is_ours and unverified.header.run > self._components.identity.run
+    def _halt_as_clone(self, turn: Turn, event: LinkDown) -> None:
+        """Stop, and count as an old copy from now on, because the other process writes and votes as this node."""
+        link = self._links.get(event.link)
+        self._components.write_gate.on_rollback_detected(
+            turn, link.peer if link else self._components.keys.node_id
+        )
+        turn.emit_after_commit(
+            Halt(f"this node's data directory is used twice: {event.detail}", CloseReason.CLONED)
+        )
 
     def remove(self, turn: Turn, link: LinkId, reason: str, *, duplicate: bool = False) -> None:
         """Remove a closed link, and notify the components of it and, if no link remains, of the lost peer."""

@@ -55,6 +55,7 @@ if TYPE_CHECKING:
 
 
 RUN_META_KEY = "run"
+FOREIGN_RUN_META_KEY = "foreign_run"
 STORE_ID_META_KEY = "store"
 LOCATION_META_KEY = "place"
 FORMER_META_KEY = "former"
@@ -80,7 +81,8 @@ class RunIdentity(msgspec.Struct, frozen=True):
     `run` orders the node's member records and messages. `lineage` is the writer id in its entries. `previous_run`
     is 0 in a new data directory. `former` is set while the directory is suspected of being a copy, until an
     operator vouches for it or a peer proves the rollback. `is_copy` means that the suspicion arose at this start.
-    `copy_id` identifies the latest start at which it arose, and is empty if there was none.
+    `copy_id` identifies the latest start at which it arose, and is empty if there was none. `is_outdated` means
+    that `previous_run` did not take place in this directory, but was learned from a peer.
     """
 
     run: int
@@ -90,6 +92,12 @@ class RunIdentity(msgspec.Struct, frozen=True):
     former: FormerIdentity | None = None
     is_copy: bool = False
     copy_id: bytes = b""
+    is_outdated: bool = False
+
+    @property
+    def predecessor(self) -> int:
+        """The run that has certainly ended because this one has its data directory, or 0 if none is known."""
+        return 0 if self.is_outdated else self.previous_run
 
 
 def next_identity(
@@ -120,7 +128,8 @@ def next_identity(
         MetaRow(FORMER_META_KEY, encode_former(former)),
         *([MetaRow(COPY_META_KEY, copy_id)] if is_copy else []),
     )
-    return RunIdentity(run, previous, lineage, store_id, former, is_copy, copy_id), rows
+    is_outdated = store.get_meta(FOREIGN_RUN_META_KEY) == previous.to_bytes(8, "big")
+    return RunIdentity(run, previous, lineage, store_id, former, is_copy, copy_id, is_outdated), rows
 
 
 def next_run(previous: int, wall_ms: int, rng: Random) -> int:
@@ -237,7 +246,8 @@ class WriteGate(Component):
         Such a run means that this node's clock or data directory was rolled back.
         """
         turn.log("run.outdated", known=str(run), link=str(link.id))
-        turn.stage(MetaRow(RUN_META_KEY, run.to_bytes(8, "big")))
+        for key in (RUN_META_KEY, FOREIGN_RUN_META_KEY):
+            turn.stage(MetaRow(key, run.to_bytes(8, "big")))
         # The next start would not detect the rollback, because it takes `run` for its previous run.
         self.on_rollback_detected(turn, link.peer)
         turn.emit_after_commit(Restart())

@@ -51,8 +51,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 class Close(msgspec.Struct, frozen=True, array_like=True):
     """The last message on a link: a `CloseReason` value, and a text for the log.
 
-    For the reason `cloned`, `proof` is an envelope signed with the receiver's own key by a process that started
-    later.
+    For the reason `cloned`, `proof` is an envelope signed with the receiver's own key by another process (see
+    links/clones.py).
     """
 
     fault: Annotated[str, msgspec.Meta(max_length=64)]

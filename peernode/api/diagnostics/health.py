@@ -36,6 +36,11 @@ RENAME_REMEDY = (
     "restart all but one of these members under a new name, keeping the data directory: "
     "peernode run --name OTHER --data-dir DIR"
 )
+CLONED = (
+    "{name} is cloned: another machine starts from a copy of its data directory, and is refused; on the machine "
+    "where {name} is running, run `peernode leave`, move the data directory away, and join as a new node with "
+    "another --name; keep the directory of the refused machine, which then continues as {name}"
+)
 ISOLATED = (
     "this node is isolated and cannot reach any other member: check this machine's network; "
     "if the other members have new addresses, run: peernode join HOST:PORT"
@@ -223,6 +228,12 @@ def check_members(api: Api) -> Iterator[NodeFinding]:
         )
 
 
+def check_clones(api: Api) -> Iterator[NodeFinding]:
+    for node in api.node.cloned_nodes(api.now()):
+        name = api.node.label_of(node)
+        yield problem("members", f"{name} cloned", CLONED.format(name=name), is_public=True)
+
+
 def check_broken_links(api: Api) -> Iterator[NodeFinding]:
     """Report the members that had a direct link to this node until recently, and are now reached through a relay."""
     for node, member in api.node.members.items():
@@ -323,6 +334,7 @@ def skew_text(api: Api, skew: ClockSkew) -> str:
 CHECKS = (
     check_isolation,
     check_members,
+    check_clones,
     check_broken_links,
     check_second_cluster,
     check_clock,

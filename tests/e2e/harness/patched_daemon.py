@@ -18,6 +18,9 @@ main(sys.argv[5:])
 ONE_GIB = "import resource\nresource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 << 30))"
 """Code that limits the daemon's address space."""
 
+SAME_INODES = "from peernode.runtime.data_dir import DataDir\nDataDir.location_id = lambda self: b'card'"
+"""Code that hides copies of a data directory from the daemon, as copying a whole disk does."""
+
 
 def patched(code: str) -> tuple[str, ...]:
     """Return a prefix for `Daemon.start` or `Daemon.launch` that first runs `code` in the daemon's process."""

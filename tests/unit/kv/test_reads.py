@@ -18,7 +18,7 @@ from peernode.protocol.outcomes import Done
 from peernode.protocol.replica.entry import WireEntry
 from peernode.protocol.replica.messages import Batch
 
-from ..fixtures.messages import ORIGINS, histories
+from ..fixtures.histories import ORIGINS, histories
 from ..fixtures.node import Peer, Rig, effects_of
 from ..fixtures.replica import KEYSPACE, ReplicaRig, winners
 

@@ -167,6 +167,8 @@ def test_node_restarts_on_seeing_its_own_newer_run() -> None:
     assert len(effects_of(rig.commit(), Restart)) == 1
     identity = start_run(rig.disk, 1)
     assert identity.run > identity.previous_run == LATER.run
+    assert identity.predecessor == 0  # that run may be a clone, which this one must not replace unchecked
+    assert start_run(rig.disk, 1).predecessor == identity.run
 
 
 def test_node_starts_new_lineage_on_seeing_its_own_newer_run() -> None:
@@ -214,9 +216,8 @@ def test_forged_own_record_is_rejected() -> None:
 def test_cloned_node_halts() -> None:
     """A proven clone halts permanently, because only the operator can decide which copy should run."""
     rig = linked(B)
-    (halt,) = effects_of(
-        rig.drop_link(B, "another process has this key", CloseReason.CLONED, LATER.signed_record()), Halt
-    )
+    rig.drop_link(B, "another process has this key", CloseReason.CLONED, LATER.signed_record())
+    (halt,) = effects_of(rig.commit(), Halt)
     assert halt.message == "this node's data directory is used twice: another process has this key"
     for fault in (None, *CloseReason):
         if fault is not CloseReason.CLONED:
@@ -235,4 +236,4 @@ def test_clone_claim_without_proof_is_ignored() -> None:
 
 def linked_and_lost(fault: CloseReason | None, proof: bytes = b"") -> list[Effect]:
     rig = linked(B)
-    return rig.drop_link(B, "", fault, proof)
+    return rig.drop_link(B, "", fault, proof) + rig.commit()

@@ -22,7 +22,7 @@ from peernode.protocol.replica.messages import Batch, Chunk, OriginRows, Pull, a
 from peernode.protocol.replica.store import Origin
 
 from ...sim.cluster.fakes import Disk
-from ..fixtures.messages import ORIGINS, histories
+from ..fixtures.histories import ORIGINS, histories
 from ..fixtures.node import EPOCH_MS, Peer, Rig, effects_of, payloads, sent_messages
 from ..fixtures.replica import ReplicaRig
 

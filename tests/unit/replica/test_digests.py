@@ -15,7 +15,7 @@ from peernode.protocol.limits import DEFERRED_HASH_BYTES_MAX, SCRUB_BYTES_MAX
 from peernode.protocol.replica import digests
 from peernode.protocol.replica.digests import StoreDigests
 
-from ..fixtures.messages import histories
+from ..fixtures.histories import histories
 from ..fixtures.replica import ME, ReplicaRig, totals_of
 
 keys = st.sampled_from([b"a", b"b", b"c"])

@@ -26,7 +26,7 @@ from peernode.protocol.replica.version_vector import RESERVED_META_KEY
 from peernode.protocol.types import Instant, NodeId
 
 from ...sim.cluster.fakes import Disk
-from ..fixtures.messages import ORIGINS, histories
+from ..fixtures.histories import ORIGINS, histories
 from ..fixtures.replica import KEYSPACE, ME, NOW, ReplicaRig, winners
 
 FULL_KEY = (KEYSPACE, b"k")

@@ -25,7 +25,7 @@ from peernode.protocol.types import LinkId, NodeId
 from peernode.protocol.wire.fields import Heads
 
 from ...sim.cluster.fakes import Disk
-from ..fixtures.messages import ORIGINS, histories
+from ..fixtures.histories import ORIGINS, histories
 from ..fixtures.node import Peer, Rig, payloads
 from ..fixtures.replica import KEYSPACE, ME, ReplicaRig, winners
 

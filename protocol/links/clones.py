@@ -1,0 +1,201 @@
+"""Keeps one of several processes with the same node key in the cluster, and stops the others.
+
+A new run normally replaces the known one at once, because its HELLO names that run as its predecessor. Any other
+new run is a *rival*: a clone, or the same machine after a restore or after a start that reached no one. A rival is
+refused while the known run, the *incumbent*, seems to be running, and the incumbent is asked whether it is. Its
+signed answer names the rival, which halts when it is shown that answer. If there is no answer, the rival is accepted.
+
+The incumbent wins because a supervisor restarts the loser, whose run is then always the later one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+
+import msgspec
+
+from ..config import Config
+from ..core.component import Component, MessageHandler
+from ..core.turn import Turn
+from ..errors import CloseReason, ProtocolViolation
+from ..limits import CLONE_REPORTED_S, RIVALS_MAX
+from ..membership.membership import Membership
+from ..membership.table import Member, MemberState
+from ..types import Keys, LinkId, NodeId, Payload
+from ..versions import RIVALS_SINCE
+from ..wire.envelope import UnverifiedEnvelope, check_signature, read_header
+from ..wire.fields import Counter
+from ..wire.frames import HEADER
+from ..wire.hello import EstablishedLink
+from ..wire.registry import MessageRegistry, MessageRoute, MessageStream
+from .peer import PeerLink
+
+
+class RivalSeen(Payload, frozen=True):
+    """Tells a node that another run with its key has connected to the sender."""
+
+    rival_run: Counter
+
+
+class StillRunning(Payload, frozen=True):
+    """The response to `RivalSeen`. It proves that its author was running after the rival had started."""
+
+    rival_run: Counter
+
+
+STILL_RUNNING_ROUTE = MessageRoute(111, StillRunning, MessageStream.LINK, since=RIVALS_SINCE)
+ROUTES = (MessageRoute(110, RivalSeen, MessageStream.LINK, since=RIVALS_SINCE), STILL_RUNNING_ROUTE)
+
+
+class Rival(msgspec.Struct):
+    """A run that first connected at `since_s`. `proof` is the incumbent's `StillRunning`, once it has arrived."""
+
+    since_s: float
+    proof: bytes = b""
+
+
+class Contest(msgspec.Struct):
+    """The latest rivals of a member's run, by their runs, and when that run last answered one of them."""
+
+    incumbent_run: int
+    rivals: dict[int, Rival] = {}
+    proven_s: float = -inf
+
+
+class CloneGuard(Component):
+    """Refuses the rivals of other members, and answers for this node's own `run`."""
+
+    def __init__(
+        self,
+        config: Config,
+        keys: Keys,
+        run: int,
+        registry: MessageRegistry,
+        membership: Membership,
+        links: Mapping[LinkId, PeerLink],
+    ) -> None:
+        self._config, self._keys, self._run, self._registry = config, keys, run, registry
+        self._membership, self._links = membership, links
+        self._contests: dict[NodeId, Contest] = {}
+        self._own_rival_s = -inf
+        """When this node last heard of a rival of its own."""
+
+    def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
+        return {RivalSeen: self._on_rival_seen, StillRunning: self._on_still_running}
+
+    def cloned_nodes(self, now_s: float) -> list[NodeId]:
+        """Return the running nodes, possibly including this one, that have recently had a clone."""
+        own = [self._keys.node_id] if now_s < self._own_rival_s + CLONE_REPORTED_S else []
+        return own + [node for node in sorted(self._contests) if self._cloned_member(node, now_s)]
+
+    def refuse_rival(self, turn: Turn, link: LinkId, established: EstablishedLink) -> bool:
+        """Close a new link if it leads to a later run that must not replace the known one. Return whether it does."""
+        node, now_s = established.peer, turn.now.mono_s
+        incumbent_run = self._incumbent_run(node)
+        if not incumbent_run or incumbent_run == established.run:
+            return False
+        if incumbent_run == established.previous_run:
+            return False
+        rival = self._note_rival(turn, node, incumbent_run, established.run)
+        if established.run < incumbent_run:
+            return False  # the record of the later run is proof enough
+        if rival.proof:
+            text = "another process with this node's key is running, and is already connected"
+            turn.close_link(link, CloseReason.CLONED, text, proof=rival.proof)
+        elif self._may_be_running(node, rival, now_s):
+            turn.close_link(link, CloseReason.DUPLICATE, "an earlier start of this node is being checked")
+        else:
+            return False
+        return True
+
+    def proves_clone(self, envelope: bytes) -> bool:
+        """Return whether `envelope` shows that another process has used this node's key during the current run.
+
+        A node halts as a clone only with this proof. Otherwise any member could stop any other.
+        """
+        try:
+            unverified = read_header(envelope)
+            check_signature(unverified, self._keys)
+            header = unverified.header
+            if unverified.author != self._keys.node_id or header.run == self._run:
+                return False
+            if header.type == STILL_RUNNING_ROUTE.number:
+                return self._registry.decode(STILL_RUNNING_ROUTE, header.payload) == StillRunning(self._run)
+        except ProtocolViolation:
+            return False
+        return header.run > self._run
+
+    def _incumbent_run(self, node: NodeId) -> int:
+        """Return the latest run of a node that is linked or expected, or 0 if there is none that could answer."""
+        table, link = self._membership.table, self._link_to(node)
+        member = table.members.get(node)
+        if link is not None and (member is None or link.established.run > member.run):
+            return link.established.run if link.established.version >= RIVALS_SINCE else 0
+        if member is None or not table.is_expected(node):
+            return 0
+        version = min(member.record.protocol_max, self._config.protocol_max)
+        return member.run if version >= RIVALS_SINCE else 0
+
+    def _link_to(self, node: NodeId) -> PeerLink | None:
+        active = self._membership.dialer.active_link(node)
+        return self._links.get(active.link) if active is not None else None
+
+    def _note_rival(self, turn: Turn, node: NodeId, incumbent_run: int, run: int) -> Rival:
+        """Remember a rival, and ask the incumbent about it until it has answered."""
+        now_s = turn.now.mono_s
+        contest = self._contests.get(node)
+        if contest is None or contest.incumbent_run != incumbent_run:
+            self._contests = {key: it for key, it in self._contests.items() if self._incumbent_run(key)}
+            contest = self._contests[node] = Contest(incumbent_run)
+        rival = contest.rivals.setdefault(run, Rival(now_s))
+        if len(contest.rivals) > RIVALS_MAX:
+            del contest.rivals[next(iter(contest.rivals))]
+        link = self._link_to(node)
+        if link is None or link.established.run != incumbent_run:
+            self._membership.link_to(node)  # dials on demand
+        # The last handshake of a process can arrive after that of its successor.
+        elif (
+            not rival.proof
+            and link.established.version >= RIVALS_SINCE
+            and link.established.previous_run != run
+        ):
+            turn.send((link.id,), RivalSeen(run))
+            self._membership.heartbeats.ask(node, now_s, at_once=True)  # a quiet link must now show life
+        return rival
+
+    def _may_be_running(self, node: NodeId, rival: Rival, now_s: float) -> bool:
+        """Return whether the incumbent may still answer. One that has had a clone keeps its place in an outage."""
+        dialer, patience_s = self._membership.dialer, self._config.unlinked_s
+        cloned = self._cloned_member(node, now_s)
+        if cloned is not None and now_s < rival.since_s + patience_s + cloned.record.dead_after_s:
+            return True
+        if dialer.direct_link(node) is not None:
+            return dialer.is_link_live(node, now_s)
+        member = self._membership.table.members.get(node)
+        if member is None or member.state is not MemberState.ALIVE:
+            return False
+        has_lost_link = member.direct_run == member.run and member.suspicion is not None
+        return not has_lost_link and now_s < rival.since_s + patience_s
+
+    def _cloned_member(self, node: NodeId, now_s: float) -> Member | None:
+        """Return a member if its current run has recently been proven to have a clone."""
+        contest = self._contests.get(node)
+        if contest is None or contest.incumbent_run != self._incumbent_run(node):
+            return None
+        is_recent = now_s < contest.proven_s + CLONE_REPORTED_S
+        return self._membership.table.members.get(node) if is_recent else None
+
+    def _on_rival_seen(self, turn: Turn, link: PeerLink, _: UnverifiedEnvelope, seen: RivalSeen) -> None:
+        if seen.rival_run != self._run:
+            self._own_rival_s = turn.now.mono_s
+            turn.send((link.id,), StillRunning(seen.rival_run))
+
+    def _on_still_running(
+        self, turn: Turn, link: PeerLink, unverified: UnverifiedEnvelope, answer: StillRunning
+    ) -> None:
+        contest = self._contests.get(link.peer)
+        if contest is None or contest.incumbent_run != link.established.run:
+            return
+        if (rival := contest.rivals.get(answer.rival_run)) is not None:
+            rival.proof, contest.proven_s = unverified.frame[HEADER.size :], turn.now.mono_s
