@@ -251,7 +251,7 @@ class Config(msgspec.Struct, frozen=True):
     head_announce_s: float = 1.0
     """How long heartbeats repeat a head (the latest sequence number of a writer) after it changed."""
     record_resend_s: float = 1.0
-    """The minimum interval between transfers of the whole member table to a peer whose table differs."""
+    """The delay before the member table is sent to a peer whose table differs. It doubles while neither changes."""
 
     event_gap_s: float = 1.0
     """How long an out-of-order event waits for gossip to deliver its predecessors before a replay is requested."""

@@ -5,6 +5,8 @@ messages of one run form a *stream*. Every node retains received messages for a 
 signed. Its heartbeats announce the highest sequence number of each recently active stream, and a peer that lacks
 messages requests them (`Want`). A message thus crosses any number of hops where a direct link is missing, without
 being sent to nodes that have it. On a new link, both ends exchange their positions in all streams (`GossipHeads`).
+A node that advances in a stream without receiving the messages has nothing to relay or announce. It sends its new
+position instead, so that a member that hears of the author only through this node learns what it has missed.
 
 In a cluster too large for a full mesh, messages are also relayed eagerly, along one spanning tree per author. An
 author's first message is flooded over all links, and a node that receives a duplicate asks that peer to stop
@@ -64,7 +66,10 @@ StreamId = tuple[NodeId, int]
 
 
 class GossipHeads(Payload, frozen=True):
-    """The sender's position in each gossip stream, as (author, run, seq). Sent on every new link."""
+    """The sender's position in each gossip stream, as (author, run, seq).
+
+    Sent for all streams on a new link, and later for those in which the sender has skipped messages.
+    """
 
     streams: Annotated[list[Head], msgspec.Meta(max_length=GOSSIP_STREAMS_MAX)]
 
@@ -103,6 +108,8 @@ class ReceivedSeqs:
 
     def __init__(self, head: int) -> None:
         self.head, self.max_seq = head, 0
+        self.passed_on = 0
+        """The highest `head` that was sent to the peers because messages were skipped."""
         self._beyond: set[int] = set()
 
     def has(self, seq: int) -> bool:
@@ -185,8 +192,8 @@ class Gossip(Component):
         self.announcements = Announcements(config.head_announce_s, HEARTBEAT_STREAMS_MAX)
         self.duplicates = self.lost = 0
         """The number of duplicate messages received, and the number of messages given up."""
-        self._missed_authors: dict[NodeId, None] = {}
-        """Authors of messages that were given up in this turn."""
+        self._skipped: dict[StreamId, None] = {}
+        """The streams in which messages were skipped in this turn."""
 
     @property
     def deadline_s(self) -> float:
@@ -202,9 +209,9 @@ class Gossip(Component):
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
         self._pruned[link.id] = set()
         heads: list[Head] = [
-            (*stream, min(state.head, state.max_seq))
+            (*stream, state.head)
             for stream, state in sorted(self._streams.items())
-            if state.max_seq or stream == self._me
+            if state.head or stream == self._me
         ]
         turn.send((link.id,), GossipHeads(heads))
 
@@ -271,7 +278,7 @@ class Gossip(Component):
             if not self._track(stream, seq - 1):
                 return
         self._streams[stream] = self._streams.pop(stream)  # keep the streams in LRU order
-        self._count_lost(author, self._streams[stream].add(seq))
+        self._count_lost(stream, self._streams[stream].add(seq))
         self.announcements.add(stream)
         self._frames[author, run, seq] = frame
         self._frame_bytes += len(frame) + FRAME_OVERHEAD_BYTES
@@ -301,7 +308,7 @@ class Gossip(Component):
                 self._note_gap(turn.now, link, stream, max_seq)
 
     def on_heads(self, turn: Turn, link: LinkId, heads: GossipHeads) -> None:
-        """Schedule requests for the messages that a newly linked peer has and this node lacks.
+        """Schedule requests for the messages that a peer has passed and this node lacks.
 
         A previously unknown stream is tracked from the peer's position, without fetching its history.
         """
@@ -333,7 +340,7 @@ class Gossip(Component):
             elif now_s < gap.request_at_s:
                 continue
             elif gap.attempts == self._config.gossip_tries:
-                self._count_lost(stream[0], self._streams[stream].skip_to(gap.max_seq))
+                self._count_lost(stream, self._streams[stream].skip_to(gap.max_seq))
                 del self._gaps[stream]
             else:
                 turn.send((gap.link,), Want(*stream, missing))
@@ -342,15 +349,21 @@ class Gossip(Component):
                 self._gaps[stream] = StreamGap(gap.max_seq, gap.link, retry_at_s, gap.attempts + 1)
 
     def end_turn(self, turn: Turn) -> None:
-        """Invalidate the whole cache if a message was given up, because it may have been an invalidation."""
-        for author in self._missed_authors:
-            turn.emit(Invalidated(author, b"*", is_glob=True))
-        self._missed_authors.clear()
+        """Invalidate the whole cache for a skipped message, which may have been an invalidation. Tell the peers."""
+        heads: list[Head] = []
+        for stream in self._skipped:
+            turn.emit(Invalidated(stream[0], b"*", is_glob=True))
+            if (state := self._streams.get(stream)) is not None and state.head > state.passed_on:
+                state.passed_on = state.head
+                heads.append((*stream, state.head))
+        self._skipped.clear()
+        if heads:
+            turn.send(self._pruned, GossipHeads(heads))
 
-    def _count_lost(self, author: NodeId, count: int) -> None:
+    def _count_lost(self, stream: StreamId, count: int) -> None:
         if count:
             self.lost += count
-            self._missed_authors[author] = None
+            self._skipped[stream] = None
 
     def _note_gap(self, now: Instant, link: LinkId, stream: StreamId, max_seq: int) -> None:
         """Schedule a request for messages that a peer has and we lack, after a grace period for those in flight."""
@@ -383,8 +396,8 @@ class Gossip(Component):
             self._forget((author, runs[0]))
         if len(self._streams) >= GOSSIP_STREAMS_MAX:
             return False
-        if head and runs:  # a known member restarted, and we missed its first messages
-            self._missed_authors[author] = None
+        if head:
+            self._skipped[stream] = None
         self._streams[stream] = ReceivedSeqs(head)
         self._runs[author] = sorted([*runs, stream[1]])
         return True

@@ -64,7 +64,7 @@ class Invalidations(Component):
         return {Invalidation: self._on_invalidation}
 
     def _broadcast(self, turn: Turn, request: Invalidate) -> None:
-        turn.send(self._cluster.links(), Invalidation(request.subject, request.is_glob))
+        self._cluster.broadcast(turn, Invalidation(request.subject, request.is_glob))
 
     def _on_invalidation(
         self, turn: Turn, _: PeerLink, envelope: UnverifiedEnvelope, message: Invalidation

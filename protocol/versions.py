@@ -89,6 +89,8 @@ HELD_SEQS_SINCE = 8
 """A pull lists the entries that the puller holds beyond its heads, and the sender leaves them out."""
 SUPERSEDED_VERSIONS_SINCE = 8
 """A node remembers the uncovered versions of a purged key with siblings, and deletes them when they arrive."""
+EVENT_HEADS_SINCE = 8
+"""A node announces the events that it has received by replay."""
 STRANDED_HANDOVER_SINCE = 8
 """A voter hands over its state however many entries it holds beyond its heads."""
 RELAY_CALLBACKS_SINCE = 8

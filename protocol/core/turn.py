@@ -65,6 +65,10 @@ class Turn:
         if links:
             self.effects.append(Outgoing(links, payload, seq))
 
+    def broadcast(self, links: Iterable[LinkId], payload: Payload) -> None:
+        """Gossip a message. It is numbered and retained even without links, so that members can request it later."""
+        self.effects.append(Outgoing(tuple(links), payload))
+
     def stage(self, row: StoreRow, *, can_wait: bool = False) -> None:
         """Add a row to this turn's commit, which `Node.finish` returns as a `Stage` effect.
 

@@ -35,6 +35,7 @@ from .messages import (
     EventAck,
     EventBatch,
     EventBody,
+    EventHeads,
     EventReply,
     RelayedEventReply,
     ReplayRequest,
@@ -138,6 +139,7 @@ class EventBus(Component):
                 turn, link.id, (envelope.author, envelope.header.run), events
             ),
             EventAck: by_link(self.on_ack),
+            EventHeads: by_link(self.reorder_buffer.on_heads),
             EventReply: by_peer(self.requests.on_reply),
             RelayedEventReply: self._on_relayed_reply,
             ReplayRequest: lambda _, link, __, request: self.reorder_buffer.on_replay_request(
@@ -162,7 +164,7 @@ class EventBus(Component):
     def end_turn(self, turn: Turn) -> None:
         """Send this turn's events, acknowledge received events, and notify subscribers of new ones."""
         while self._unsent:
-            turn.send(self._cluster.links(), self._next_message())
+            self._cluster.broadcast(turn, self._next_message())
         if self._is_link_lost or not self._peers:
             self._is_link_lost = False
             self._request_ack(turn)

@@ -8,7 +8,7 @@ import msgspec
 
 from ..limits import CLOSE_TEXT_CHARS_MAX, EVENT_OVERHEAD_BYTES, GOSSIP_STREAMS_MAX, TOPIC_CHARS_MAX
 from ..types import Payload
-from ..versions import EVENTS_SINCE
+from ..versions import EVENT_HEADS_SINCE, EVENTS_SINCE
 from ..wire.fields import Counter, Head, Id32, ValueBytes
 from ..wire.registry import MessageRoute, MessageStream
 
@@ -72,6 +72,12 @@ class ReplayResponse(Payload, frozen=True):
     next: Counter
 
 
+class EventHeads(Payload, frozen=True):
+    """Announces events that the sender has received by replay, as the last (author, run, seq) of each stream."""
+
+    streams: StreamHeads
+
+
 class EventReply(Payload, frozen=True):
     """One subscriber's reply to the request event that the receiver published as (`run`, `seq`).
 
@@ -97,6 +103,7 @@ ROUTES = (
     MessageRoute(61, ReplayRequest, MessageStream.LINK, since=EVENTS_SINCE),
     MessageRoute(62, ReplayResponse, MessageStream.LINK, since=EVENTS_SINCE, bulk=True),
     MessageRoute(63, EventReply, MessageStream.LINK, since=EVENTS_SINCE, bulk=True),
+    MessageRoute(64, EventHeads, MessageStream.LINK, since=EVENT_HEADS_SINCE),
     MessageRoute(1000, EventBatch, MessageStream.GOSSIP, since=EVENTS_SINCE, bulk=True),
     MessageRoute(1001, RelayedEventReply, MessageStream.GOSSIP, since=EVENTS_SINCE, bulk=True),
 )

@@ -7,7 +7,8 @@ the events, or if no peer sends them within a few seconds. Subscribers are then 
 lost.
 
 Every newly linked peer also gets a `ReplayRequest`. The two sides of a healed partition thus exchange their events,
-and a node that has just started gets earlier events for replay.
+and a node that has just started gets earlier events for replay. Other peers may never get a link to the source of a
+replay, so a node announces what a replay has brought (`EventHeads`), and a peer that lacks it requests it in turn.
 
 Until its first complete replay response, a node is *starting*. Replayed events then count as *past* events, which
 predate its subscribers: they are not delivered as new, and missing ones are not reported as lost. The responding
@@ -32,7 +33,7 @@ from ..limits import (
 from ..membership.cluster_view import ClusterView
 from ..types import LinkId, NodeId
 from ..wire.fields import COUNTER_MAX, Head
-from .messages import EventBody, ReplayRequest, ReplayResponse
+from .messages import EventBody, EventHeads, ReplayRequest, ReplayResponse
 from .replay_buffer import BufferedEvent, EventGap, ReplayBuffer, StreamId
 
 RUNS_PER_AUTHOR = 2
@@ -52,6 +53,13 @@ class EventStreamState(msgspec.Struct):
     """The highest sequence number that peers replayed to this node while it was starting."""
     live_from: int = COUNTER_MAX
     """The lowest sequence number that arrived live rather than by replay."""
+    evicted_seq: int = 0
+    """The highest sequence number that a peer has had, but could no longer replay."""
+
+    @property
+    def has_gap(self) -> bool:
+        """Whether the event after `head` is known to exist."""
+        return bool(self.out_of_order) or self.evicted_seq > (self.head or 0)
 
     def is_past(self, seq: int) -> bool:
         """Return whether event `seq` predates this node's start, and thus its subscribers."""
@@ -93,6 +101,9 @@ class ReorderBuffer:
         """The latest replay request received on each link in this turn."""
         self._round_started_s = float("-inf")
         """When the last round of replay requests to peers began."""
+        self._unannounced: dict[StreamId, int] = {}
+        """The heads that replays have advanced, which are announced at `_announce_at_s`."""
+        self._announce_at_s = inf
         self._is_starting = True
         self._grace_until_s = float("-inf")
         self.lost = 0
@@ -109,6 +120,10 @@ class ReorderBuffer:
 
     @property
     def deadline_s(self) -> float:
+        return min(self._query_at_s, self._announce_at_s)
+
+    @property
+    def _query_at_s(self) -> float:
         return self._gap_due_s() if self._pending is None else self._pending.deadline_s
 
     def add_local(self, event: BufferedEvent) -> None:
@@ -141,9 +156,12 @@ class ReorderBuffer:
     def on_link_up(self, turn: Turn, link: LinkId, peer: StreamId) -> None:
         """Register a new peer that supports events, and queue a request to it for events that we lack."""
         self._links[link] = peer
-        self._links_to_query[link] = None
-        if self._pending is None:
-            self._query_next_peer(turn)
+        self._queue_query(turn, link)
+
+    def on_heads(self, turn: Turn, link: LinkId, heads: EventHeads) -> None:
+        """Request a replay from a peer that announces events which this node lacks."""
+        if any(head > self.head((NodeId(author), run)) for author, run, head in heads.streams):
+            self._queue_query(turn, link)
 
     def on_link_down(self, turn: Turn, link: LinkId) -> None:
         self._links.pop(link, None)
@@ -154,8 +172,13 @@ class ReorderBuffer:
             self._query_next_peer(turn)
 
     def tick(self, turn: Turn) -> None:
-        if turn.now.mono_s >= self.deadline_s:
+        if turn.now.mono_s >= self._query_at_s:
             self._query_next_peer(turn)
+        if turn.now.mono_s >= self._announce_at_s:
+            turn.send(
+                self._links, EventHeads([(*stream, head) for stream, head in self._unannounced.items()])
+            )
+            self._unannounced, self._announce_at_s = {}, inf
 
     # Replay requests and responses
 
@@ -194,14 +217,17 @@ class ReorderBuffer:
         """Process a page of replayed events, even if its request has timed out."""
         for author, run, evicted_seq in response.evicted_seqs:
             stream = (NodeId(author), run)
-            if self._predates_start(turn, stream) and self._cluster.is_known_run(stream):
-                self._start_after(turn, stream, evicted_seq)
+            if self._cluster.is_known_run(stream):
+                self._on_evicted(turn, stream, evicted_seq)
         by_stream: dict[StreamId, list[tuple[int, EventBody]]] = {}
         for author, run, seq, body in response.events:
             by_stream.setdefault((NodeId(author), run), []).append((seq, body))
         for stream, events in by_stream.items():
             if self._cluster.is_known_run(stream):
+                old_head = self.head(stream)
                 self.receive(turn, stream, events, is_replay=True)
+                if self.head(stream) > old_head:
+                    self._announce_later(turn, stream)
         if link not in self._links:
             return
         if response.next:
@@ -214,6 +240,21 @@ class ReorderBuffer:
             self._skip_gap(turn, peer)
         if self._pending is not None and self._pending.link == link:
             self._query_next_peer(turn)
+
+    def _on_evicted(self, turn: Turn, stream: StreamId, evicted_seq: int) -> None:
+        """Note that a peer no longer has a stream's events up to `evicted_seq`. No later event may reveal the gap."""
+        if self._predates_start(turn, stream):
+            self._start_after(turn, stream, evicted_seq)
+        elif (
+            evicted_seq > self.head(stream) and stream != self._me and (state := self._track(turn, stream, 1))
+        ):
+            state.evicted_seq = max(state.evicted_seq, evicted_seq)
+            self._deliver(turn, stream, state)
+
+    def _announce_later(self, turn: Turn, stream: StreamId) -> None:
+        """Announce a stream's present head once gossip has had the time to bring the same events to the peers."""
+        self._unannounced[stream] = self.head(stream)
+        self._announce_at_s = min(self._announce_at_s, turn.now.mono_s + self._config.event_gap_s)
 
     def _finish_startup(self, turn: Turn) -> None:
         """Leave the starting state, in which replayed events count as history rather than as new events.
@@ -228,6 +269,11 @@ class ReorderBuffer:
     def _predates_start(self, turn: Turn, stream: StreamId) -> bool:
         """Return whether replayed events of this stream count as published before this node started."""
         return self._is_starting or (turn.now.mono_s < self._grace_until_s and stream[1] < self._me[1])
+
+    def _queue_query(self, turn: Turn, link: LinkId) -> None:
+        self._links_to_query[link] = None
+        if self._pending is None:
+            self._query_next_peer(turn)
 
     def _query_next_peer(self, turn: Turn) -> None:
         """Request missing events from the next queued peer. If none is left and a gap is due, start a new round."""
@@ -267,11 +313,12 @@ class ReorderBuffer:
             self._skip_gap(turn, stream)
 
     def _skip_gap(self, turn: Turn, stream: StreamId) -> None:
-        """Give up the missing events before a stream's first out-of-order event, and resume delivery there."""
+        """Give up the first gap of a stream, and resume delivery after it."""
         state = self._streams[stream]
-        if state.out_of_order:
-            self._skip_to(stream, state, min(state.out_of_order) - 1)
+        if state.has_gap:
+            self._skip_to(stream, state, min(state.out_of_order, default=state.evicted_seq + 1) - 1)
             self._deliver(turn, stream, state)
+            self._announce_later(turn, stream)
 
     def _skip_to(self, stream: StreamId, state: EventStreamState, last: int) -> None:
         first, is_past = (state.head or 0) + 1, state.head is None or state.is_past(last)
@@ -287,7 +334,7 @@ class ReorderBuffer:
             state.head += 1
             self._out_of_order_bytes -= body.size
             self._replay_buffer.add(BufferedEvent(*stream, state.head, body, state.is_past(state.head)))
-        if not state.out_of_order:
+        if not state.has_gap:
             self._gaps.pop(stream, None)
         elif stream not in self._gaps or state.head != old_head:
             self._gaps[stream] = turn.now.mono_s
@@ -335,4 +382,5 @@ class ReorderBuffer:
         if not self._runs[author]:
             del self._runs[author]
         self._gaps.pop(stream, None)
+        self._unannounced.pop(stream, None)
         self._replay_buffer.evicted_seqs.pop(stream, None)

@@ -12,12 +12,15 @@ a ticket that this key has used. They stay in the member list as `left`. Their e
 replicating, because the members that relay stored entries vouch for them. Their gossip that is still in flight is
 dropped.
 
+Both are gossiped, but gossip is kept only in memory. A node therefore sends all that it knows on each new link, and
+the receiver passes on what is news to it, because some members never get a link to the sender.
+
 The revoked node is sent its own revocation. It verifies the signature and halts.
 """
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Container, Mapping
 from contextlib import suppress
 from itertools import chain
@@ -28,7 +31,7 @@ import msgspec
 
 from ..antientropy.receiver import SyncReceiver
 from ..clock import ClusterTime
-from ..core.component import Component, InputHandler, MessageHandler
+from ..core.component import Component, InputHandler, MessageHandler, by_link
 from ..core.effects import Halt
 from ..core.turn import Turn
 from ..errors import CloseReason, ProtocolViolation, RequestError
@@ -45,6 +48,7 @@ from ..membership.table import GONE_STATES, Member, MemberState, voter_candidate
 from ..outcomes import Done, MemberForgotten
 from ..types import Keys, LinkId, NodeId, Payload, node_text, parse_node_id
 from ..versions import REVOCATION_SINCE
+from ..wire.fields import Head
 from .bans import Bans, admitted_by
 
 REFUTE_INTERVAL_S = 0.1
@@ -121,7 +125,7 @@ class MemberRemoval(Component):
         """The incarnation of this node's record that peers have dropped from their member lists, or -1 if no
         refutation is pending.
         """
-        self._has_new_revocations = False
+        self._new_revocations: list[Revoked] = []
         self._last_present_s: dict[NodeId, float] = {}
         """For each dead or departed member, the time of the last scan at which it was not gone yet, or -inf if it
         was gone before this node started.
@@ -131,7 +135,7 @@ class MemberRemoval(Component):
         return {ForgetMember: self.forget, Revoke: self.revoke}
 
     def message_handlers(self) -> Mapping[type[Payload], MessageHandler]:
-        forgotten: MessageHandler = lambda turn, _, __, message: self.on_forgotten(turn, message)  # noqa: E731
+        forgotten = by_link(self.on_forgotten)
         revoked: MessageHandler = lambda _, __, ___, message: self.add_revocation(message)  # noqa: E731
         return {Forgotten: forgotten, ForgottenBefore: forgotten, Revocation: revoked, Revoked: revoked}
 
@@ -276,11 +280,15 @@ class MemberRemoval(Component):
             self._forget(turn, member)
         if members:
             forgotten = Forgotten([(member.node, *member.record_version) for member in members])
-            turn.send(self._membership.dialer.links(), forgotten)
+            turn.broadcast(self._membership.dialer.links(), forgotten)
 
-    def on_forgotten(self, turn: Turn, forgotten: Forgotten) -> None:
-        """Forget members that another node has forgotten, except those that this node has a link to."""
-        membership = self._membership
+    def on_forgotten(self, turn: Turn, link: LinkId, forgotten: Forgotten) -> None:
+        """Forget members that another node has forgotten, and pass that on unless gossip does.
+
+        A member that this node reaches is kept. It is told instead, so that it publishes a newer record.
+        """
+        membership, dialer = self._membership, self._membership.dialer
+        news: defaultdict[LinkId, list[Head]] = defaultdict(list)
         for node, run, incarnation in forgotten.members:
             member = membership.table.members.get(NodeId(node))
             if node == self._keys.node_id and run == self._run:
@@ -288,11 +296,15 @@ class MemberRemoval(Component):
                 self._refute_if_due(turn)
             elif member is None or member.record_version > (run, incarnation):
                 continue
-            elif (
-                membership.dialer.active_link(member.node) is None
-                and node not in membership.dialer.overlay.routes
-            ):
+            elif next_hop := dialer.active_link(dialer.overlay.routes.get(member.node, member.node)):
+                news[next_hop.link].append((node, run, incarnation))
+            else:
                 self._forget(turn, member)
+                for other in dialer.links():
+                    news[other].append((node, run, incarnation))
+        if isinstance(forgotten, ForgottenBefore):
+            for other in sorted(news.keys() - {link}):
+                turn.send((other,), ForgottenBefore(news[other]))
 
     def _refute_if_due(self, turn: Turn) -> None:
         if self._forgotten_incarnation >= 0 and turn.now.mono_s >= self._last_refute_s + REFUTE_INTERVAL_S:
@@ -305,14 +317,9 @@ class MemberRemoval(Component):
         self._sync.forget(member.node)
 
     def on_link_up(self, turn: Turn, link: PeerLink) -> None:
-        """Send all known revocations and forgotten members to a newly linked peer."""
+        """Send all known revocations to a newly linked peer."""
         for revoked in self._revocations.all:
             turn.send((link.id,), revoked)
-        forgotten = self._membership.table.forgotten.values()
-        if forgotten:
-            turn.send(
-                (link.id,), ForgottenBefore([(member.node, *member.record_version) for member in forgotten])
-            )
 
     def revoke(self, turn: Turn, request: Revoke) -> None:
         """Handle a request to revoke a member: verify and gossip it, and reply `Done` or `RequestError`."""
@@ -330,18 +337,22 @@ class MemberRemoval(Component):
                 ),
             )
             return
-        turn.send(self._membership.dialer.links(), revocation)
+        turn.broadcast(self._membership.dialer.links(), revocation)
         turn.reply_after_commit(request.ref, Done())
 
     def add_revocation(self, revocation: Revocation) -> None:
         """Record a revocation, to be enforced at the end of the turn. Raises `ProtocolViolation` if invalid."""
-        self._has_new_revocations |= self._revocations.add(revocation)
+        if self._revocations.add(revocation):
+            self._new_revocations.append(Revoked(revocation.statement, revocation.signature))
 
     def enforce_pending(self, turn: Turn) -> None:
-        """Enforce the revocations received in this turn. They are batched because enforcing scans all members."""
-        if self._has_new_revocations:
-            self._has_new_revocations = False
+        """Enforce and pass on this turn's new revocations. They are batched because enforcing scans all members."""
+        if self._new_revocations:
             self.enforce(turn)
+            links = [link for link in self._links if link not in turn.closed_links]
+            for revoked in self._new_revocations:
+                turn.send(links, revoked)
+            self._new_revocations.clear()
 
     def enforce(self, turn: Turn) -> None:
         """Ban and disconnect all revoked nodes, or halt if this node itself is revoked."""

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 
+from ..core.turn import Turn
 from ..keyspaces.voter_identity import VoterCandidate
-from ..types import LinkId, NodeId, node_text
+from ..types import LinkId, NodeId, Payload, node_text
 from .aliases import dialed_alias, public_first
 from .membership import Membership
 from .table import GONE_STATES, Member, MemberState
@@ -137,6 +138,11 @@ class ClusterView:
     def links(self) -> list[LinkId]:
         """Return the links for a broadcast. Relays forward it, so relayed links are left out."""
         return [active.link for _, active in self._membership.dialer.linked() if active.via is None]
+
+    def broadcast(self, turn: Turn, payload: Payload) -> None:
+        """Gossip a message, even without a link. Only a node without other members saves the signature."""
+        if (links := self.links()) or not self._table.is_alone():
+            turn.broadcast(links, payload)
 
     def relayed_link(self, node: NodeId) -> LinkId | None:
         """Return the link to an indirect peer, if it is open."""

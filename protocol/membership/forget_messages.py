@@ -27,9 +27,9 @@ class Forgotten(Payload, frozen=True):
 
 
 class ForgottenBefore(Forgotten, frozen=True):
-    """Sent on a new link: all members that the sender remembers as dropped from the member list.
+    """Members that were dropped from the member list, for a peer that may have missed that, or is one of them.
 
-    The peer may have missed the announcements, or may itself be one of these members.
+    Every sync of member tables lists all that the sender remembers. The receiver passes on those that are news.
     """
 
 

@@ -4,11 +4,16 @@ In a full mesh, the whole table is sent to a new peer, and to a peer whose diges
 cluster, or one with many dead or departed members, a `TableDigest` is sent first (see ring_messages.py), followed
 by only the differing buckets, page by page. A table of any size therefore crosses a link without filling its queue,
 and comparing two equal tables costs two kilobytes.
+
+A sync also lists the forgotten members, since a table can differ by a record that the peer will not take back. A
+sync that changes neither table is repeated with exponential backoff.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
+
+import msgspec
 
 from ..config import Config
 from ..core.effects import Send
@@ -19,6 +24,17 @@ from .forget_messages import ForgottenBefore
 from .ring_messages import BUCKET_HASH_BYTES, PageEnd, TableDigest
 from .table import MemberState, MemberTable
 from .topology.overlay import Overlay
+
+RESYNC_DELAY_MAX_S = 3600.0
+"""The longest pause between syncs of two tables that stay different. A table of 64 members then costs 2 MB a day."""
+
+
+class Resync(msgspec.Struct):
+    """The next sync with a peer whose table differs. `digests` are those of both tables when last compared."""
+
+    digests: tuple[bytes, bytes]
+    delay_s: float
+    due_s: float
 
 
 class TableSync:
@@ -35,7 +51,7 @@ class TableSync:
         self._table = table
         self._overlay = overlay
         self._send_own_record = send_own_record
-        self._resync_due_s: dict[LinkId, float] = {}
+        self._resyncs: dict[LinkId, Resync] = {}
 
     def start(self, turn: Turn, link: LinkId, new_peer: NodeId | None = None) -> None:
         """Start a member table sync, with a newly linked peer or with one whose digest keeps differing."""
@@ -49,20 +65,27 @@ class TableSync:
                 self._send(turn, link, node)
         else:
             turn.send((link,), TableDigest(self._table.bucket_hashes(), b"", is_response=False))
+        if forgotten := self._table.forgotten.values():
+            turn.send((link,), ForgottenBefore([(it.node, *it.record_version) for it in forgotten]))
 
     def on_link_down(self, link: LinkId) -> None:
-        self._resync_due_s.pop(link, None)
+        self._resyncs.pop(link, None)
 
     def compare(self, turn: Turn, link: LinkId, digest: bytes) -> None:
         """Compare a peer's member table digest with ours, and start a sync if they keep differing.
 
         Brief differences are ignored, because the missing records are probably in flight.
         """
-        now_s = turn.now.mono_s
         if digest == self._table.digest:
-            self._resync_due_s.pop(link, None)
-        elif now_s >= self._resync_due_s.setdefault(link, now_s + self._config.record_resend_s):
-            del self._resync_due_s[link]
+            self._resyncs.pop(link, None)
+            return
+        now_s, first_s, digests = turn.now.mono_s, self._config.record_resend_s, (self._table.digest, digest)
+        resync = self._resyncs.setdefault(link, Resync(digests, first_s, now_s + first_s))
+        if resync.digests != digests:
+            resync = self._resyncs[link] = Resync(digests, first_s, min(resync.due_s, now_s + first_s))
+        if now_s >= resync.due_s:
+            resync.delay_s = min(2 * resync.delay_s, RESYNC_DELAY_MAX_S)
+            resync.due_s = now_s + resync.delay_s
             self.start(turn, link)
 
     def on_table_digest(self, turn: Turn, link: LinkId, theirs: TableDigest) -> None:

@@ -169,7 +169,7 @@ def test_received_invalidation_becomes_an_effect() -> None:
     """A peer's invalidation becomes one `Invalidated` effect that names its author."""
     rig, ann = Rig().start(), Peer("ann")
     rig.join(ann)
-    effects = rig.receive(ann, ann.envelope(Invalidation(b"k", False)))
+    effects = rig.receive(ann, ann.envelope(Invalidation(b"k", False), seq=1))
 
     assert effects_of(effects, Invalidated) == [Invalidated(ann.node_id, b"k", False)]
 

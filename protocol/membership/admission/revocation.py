@@ -63,7 +63,7 @@ class Revocation(Payload, frozen=True):
 
 
 class Revoked(Revocation, frozen=True):
-    """A revocation sent on a single link: to a new peer that may have missed it, or as the final message to a
+    """A revocation sent on a single link: to a peer that may have missed it, or as the final message to a
     revoked node.
     """
 

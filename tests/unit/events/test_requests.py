@@ -79,7 +79,7 @@ def test_request_does_not_wait_for_departed_member() -> None:
 
 
 def deliver_request(peer: Peer, rig: Rig) -> list[Effect]:
-    return rig.receive(peer, peer.envelope(EventBatch(1, [EventBody("q", b"?", True)])))
+    return rig.receive(peer, peer.envelope(EventBatch(1, [EventBody("q", b"?", True)]), seq=1))
 
 
 def test_node_without_responders_sends_empty_reply() -> None:
@@ -152,7 +152,7 @@ def test_reply_is_relayed_without_direct_link() -> None:
     ann, bob = Peer("ann"), Peer("bob")
     rig = linked(ann, bob)
     rig.drop_link(ann)
-    effects = rig.receive(bob, ann.envelope(EventBatch(1, [EventBody("q", b"?", True)])))
+    effects = rig.receive(bob, ann.envelope(EventBatch(1, [EventBody("q", b"?", True)]), seq=1))
     relayed = RelayedEventReply(ann.run, 1, 0, None, "", ann.node_id)
     assert sent_messages(effects) == [((rig.links["bob"],), relayed)]
 
