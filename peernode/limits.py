@@ -591,8 +591,8 @@ FOREIGN_DIALS_MIN = 3
 """Recent connections from another cluster at which a node reports it. A single mistyped `join` stays below this."""
 FOREIGN_DIAL_GAP_S = 0.5
 """Connections from another cluster within this time count as one, such as those that queue while a node is paused."""
-FOREIGN_DIALS_WINDOW_S = 20.0
-"""How long a connection from another cluster counts. A cluster dials a missing member about once a second."""
+FOREIGN_DIALS_WINDOW_S = 90.0
+"""How long a connection from another cluster counts. A site dials a missing hub at least every 30 s."""
 FOREIGN_LOG_INTERVAL_S = 600.0
 """The minimum interval between log warnings about another cluster, which anyone can provoke."""
 CLOSE_S = 1.0
@@ -605,8 +605,16 @@ SEED_LOOKUP_IDLE_S = 30.0
 """The interval at which a node with a secret resolves its seeds' names while all members are alive."""
 SEED_LOOKUP_METERED_S = 600.0
 """The interval at which a metered node with a secret resolves its seeds' names while any other member is alive."""
-SEED_LOOKUP_TIMEOUT_S = 30.0
-"""The time for resolving a seed's name. The C library waits 5 s for each name server that does not respond."""
+LOOKUP_S = 30.0
+"""The time for resolving a host name. The C library waits 5 s for each name server that does not respond."""
+LOOKUP_PATIENCE_S = 0.2
+"""How long a dial waits for a name server before it tries the name's previous addresses."""
+LOOKUPS_MAX = 16
+"""Simultaneous lookups of the names of members and seeds. Each occupies one of the process's 40 threads."""
+NAMES_KEPT = 1024
+"""Host names whose last answer is kept for dials. It also bounds the lookups that wait for a thread."""
+FAILED_HANDSHAKES_KEPT = 256
+"""Addresses at which a node remembers that handshakes fail, so that it knocks first."""
 SEED_FAILURES_SHOWN_MAX = 8
 """Unreachable seed addresses that a forming node lists in its log."""
 SECRET_FILE_BYTES_MAX = 64 << 10

@@ -78,13 +78,17 @@ class Probed(Input, frozen=True):
 
 
 class DialFailed(Input, frozen=True):
-    """A `Dial` effect led to neither a link nor a successful probe."""
+    """A `Dial` effect led to neither a link nor a successful probe.
+
+    `is_unresolved` means that no name server answered, so the failure says nothing about the member.
+    """
 
     address: str
     node: NodeId | None
     outcome: DialOutcome
     detail: str
     probe: bool = False
+    is_unresolved: bool = False
 
 
 class Received(Input, frozen=True):

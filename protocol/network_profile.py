@@ -25,6 +25,11 @@ METERED_REDIAL_S, REJECTED_REDIAL_S = 30.0, 300.0
 
 HUB_REDIAL_S = 30.0
 """The longest interval between the dials to a hub by a site that reaches none, in every profile."""
+HUB_PAUSE_S = (26.0, 28.0)
+"""The range of that interval after a long outage. The rest is for connecting. A shorter one costs traffic."""
+
+UNANSWERED_HANDSHAKE_S = 1800.0
+"""The longest interval between handshakes at a hub's address while knocks there get no answer."""
 
 SLACK_MAX_S = 5.0
 PING_S, PING_MAX_S = 1.0, 30.0

@@ -8,7 +8,6 @@ own cluster.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
-from itertools import count
 from random import Random
 
 import trio
@@ -19,6 +18,7 @@ from peernode.protocol.identity.keys import NodeKey
 from peernode.protocol.identity.tickets import Ticket, parse
 from peernode.protocol.types import node_text
 
+from ..api.connection_limit import files_reserved
 from ..client import PeernodeError, connect_sync
 from ..limits import ISSUER_WAIT_S, JOIN_ATTEMPT_S
 from ..log import Log
@@ -34,6 +34,8 @@ from ..net.join import (
     TicketRefused,
     join,
 )
+from ..net.knock import KNOCK_PREFIX, is_knock_for
+from ..net.listener import PeerListener
 from ..net.local_addresses import reaches_listener
 from ..runtime.data_dir import DataDir
 from ..runtime.time_and_random import Environment
@@ -185,32 +187,79 @@ async def join_cluster(
     seeds: tuple[str, ...],
     environment: Environment,
     log: Log,
+    listener: trio.socket.SocketType | None = None,
 ) -> None:
-    """Redeem the ticket at the first address that accepts it, and save the certificates in the data directory.
+    """Redeem the ticket at the first member that accepts it, and save the certificates in the data directory.
 
-    Retries with exponential backoff. `seeds` are saved too, for later starts. Raises `JoinRefused` if the ticket is
-    refused.
+    If none does at `addresses`, members that knock at `listener` are asked too: sites that have lost their hub cannot
+    be dialed. `seeds` are saved for later starts. Raises `JoinRefused` if the ticket is refused.
     """
     key = data_dir.node_key(environment.entropy(32))
+    outcomes: list[tuple[str, JoinResult] | JoinRefused] = []
+    has_failed = trio.Event()
+
+    def finish(outcome: tuple[str, JoinResult] | JoinRefused) -> None:
+        outcomes.append(outcome)
+        nursery.cancel_scope.cancel()
+
+    async def answer_knock(sock: trio.socket.SocketType) -> None:
+        try:
+            if await is_knock_for(sock, cluster_id_of(ticket.cluster_key)):
+                caller, nonce = join_address(*sock.getpeername()[:2]), environment.entropy(16)
+                joined = await join(ticket, caller, key, nonce, any_member=True, sock=sock)
+                finish((caller, joined))
+        except (RefusedByIssuer, RefusedByHolder) as refusal:
+            finish(JoinRefused(f"the ticket was refused: {refusal}"))
+        except (OSError, TicketRefused, IssuerUnreachable) as failure:
+            log.debug("join.retry", address="a member that has connected", why=str(failure))
+
+    async def await_knocks(sock: trio.socket.SocketType) -> None:
+        await has_failed.wait()
+        await PeerListener({KNOCK_PREFIX: answer_knock}, lambda *_: None, log, files_reserved()).serve(sock)
+
+    dialed: tuple[str, ...] = ()
+    async with trio.open_nursery() as nursery:
+        if listener is not None:
+            nursery.start_soon(await_knocks, listener)
+        try:
+            finish(granted := await keep_asking(ticket, addresses, key, environment, log, has_failed))
+            dialed = granted[:1]
+        except JoinRefused as refused:
+            finish(refused)
+    if isinstance(outcome := outcomes[0], JoinRefused):
+        raise outcome
+    address, joined = outcome
+    data_dir.save_membership(joined.grant, tuple(dict.fromkeys((*seeds, *dialed, *joined.addresses))))
+    log.event("join.enrolled", address=address, id=node_text(key.node_id)[:8])
+
+
+async def keep_asking(
+    ticket: Ticket,
+    addresses: tuple[str, ...],
+    key: NodeKey,
+    environment: Environment,
+    log: Log,
+    has_failed: trio.Event,
+) -> tuple[str, JoinResult]:
+    """Repeat `join_first` with exponential backoff until it succeeds. `has_failed` is set before the first retry."""
     random = environment.random()
     backoff_s = RETRY_MIN_S
-    warn_at = FIRST_WARNING_ATTEMPT
+    attempt, warn_at = 0, FIRST_WARNING_ATTEMPT
     waits_until_s = trio.current_time() + ISSUER_WAIT_S
-    for attempt in count(1):
+    while True:
+        attempt += 1
         may_wait = trio.current_time() < waits_until_s
         granted = await join_first(ticket, addresses, key, environment, log, may_wait=may_wait)
         if granted is not None:
-            address, joined = granted
-            members = tuple(dict.fromkeys((*seeds, address, *joined.addresses)))
-            data_dir.save_membership(joined.grant, members)
-            log.event("join.enrolled", address=address, id=node_text(key.node_id)[:8])
-            return
+            return granted
+        has_failed.set()
         if attempt == warn_at:
             warn_at *= 2
             why = f"no member that can admit this node answers at {', '.join(addresses) or 'any address'}"
             hint = (
                 "create the ticket on a member that this machine can reach; "
                 "if the member has another address, press Ctrl-C and add --seed H:P; "
+                "if this node replaces the only hub at its address, the sites connect within 30 s; "
                 f"{ADVERTISE_HINT}"
             )
             log.warning("join.waiting", why=why, hint=hint)

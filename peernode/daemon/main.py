@@ -178,7 +178,7 @@ async def run(options: RunOptions, environment: Environment) -> bool:
         if secret is not None:
             enroll(data_dir, secret, environment)
         with answering_probes(http, "has not joined its cluster yet"):
-            seeds, is_new = await ensure_membership(options, data_dir, listens_at, environment, log)
+            seeds, is_new = await ensure_membership(options, data_dir, listener, listens_at, environment, log)
         follows = advertised is None and host in WILDCARD_HOSTS
         if follows:
             host = own_host((*(data_dir.known_peers() or ()), *seeds))
@@ -336,7 +336,12 @@ async def stop_on_signal(signals: AsyncIterator[int], stop: trio.Event) -> None:
 
 
 async def ensure_membership(
-    options: RunOptions, data_dir: DataDir, listens_at: str, environment: Environment, log: Log
+    options: RunOptions,
+    data_dir: DataDir,
+    listener: trio.socket.SocketType,
+    listens_at: str,
+    environment: Environment,
+    log: Log,
 ) -> tuple[tuple[str, ...], bool]:
     """Create or join a cluster unless the node is a member. Return the seeds, and whether the cluster is new."""
     with caused_by_option("seeds"):
@@ -368,7 +373,7 @@ async def ensure_membership(
             addresses = tuple(it for it in seeds or ticket.addresses if not reaches_listener(it, listens_at))
             data_dir.save_pending_join(addresses)
             with notice_if_slow(admission_text(addresses)):
-                await join_cluster(data_dir, ticket, addresses, seeds, environment, log)
+                await join_cluster(data_dir, ticket, addresses, seeds, environment, log, listener)
         elif not data_dir.is_member:
             data_dir.save_pending_join(seeds)
             with notice_if_slow(admission_text(seeds)):

@@ -15,7 +15,7 @@ from peernode.protocol.lifecycle.known_peers import SeedsResolved
 from peernode.protocol.limits import MEMBERS_MAX
 from peernode.protocol.membership.table import MemberState
 
-from ..limits import SEED_LOOKUP_IDLE_S, SEED_LOOKUP_METERED_S, SEED_LOOKUP_S, SEED_LOOKUP_TIMEOUT_S
+from ..limits import SEED_LOOKUP_IDLE_S, SEED_LOOKUP_METERED_S, SEED_LOOKUP_S
 from ..net.address import look_up
 from ..run_options import RunOptions
 from ..runtime.data_dir import DataDir
@@ -85,7 +85,7 @@ async def resolve_seeds(runtime: Runtime, seeds: tuple[str, ...]) -> None:
 
     async def refresh(seed: str) -> None:
         # After a failure the previous answer stays in use. Dialing the name itself reports the error.
-        with suppress(OSError, ValueError), trio.move_on_after(SEED_LOOKUP_TIMEOUT_S):
+        with suppress(OSError, ValueError):
             answers[seed] = (await look_up(seed))[:MEMBERS_MAX]
 
     while True:

@@ -37,7 +37,10 @@ from ..frontends.socket.server import serve as serve_clients
 from ..limits import CLOSE_WAIT_S, FIRST_SYNC_S, MEMORY_TIGHT_BYTES, NOT_READY_MAX_S, NOT_READY_S
 from ..log import Log
 from ..memory_budget import FULL_BUDGET, MemoryBudget
-from ..net.listener import PeerListener
+from ..net.bulk_connection import BULK_PREFIX
+from ..net.join import JOIN_PREFIX
+from ..net.knock import KNOCK_PREFIX
+from ..net.listener import RELAY_PREFIX, TLS_HANDSHAKE, PeerListener
 from ..net.server_certificate import ServerCertificate
 from ..net.tls import TlsContexts
 from ..runtime.data_dir import DataDir
@@ -220,11 +223,15 @@ def start_tasks(
 ) -> None:
     runtime.log.event("daemon.started", version=VERSION, address=setup.address)
     inbound = InboundHandler(runtime, serve_remote_client)
+    runtime.links.dialer.admit_joiner = inbound.accept_joiner
     listener = PeerListener(
-        inbound.accept_peer,
-        inbound.accept_joiner,
-        runtime.links.bulk.accept,
-        runtime.links.relay.accept,
+        {
+            TLS_HANDSHAKE: inbound.accept_peer,
+            JOIN_PREFIX: inbound.accept_joiner,
+            KNOCK_PREFIX: inbound.answer_knock,
+            BULK_PREFIX: runtime.links.bulk.accept,
+            RELAY_PREFIX: runtime.links.relay.accept,
+        },
         inbound.on_refused,
         runtime.log,
         files_reserved(),

@@ -10,15 +10,17 @@ import errno
 import os
 import re
 import socket
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from math import inf
 
 import trio
 
 from peernode.protocol.core.effects import DialOutcome
 
-from ..limits import ADDRESSES_OF_NAME_MAX, CONNECT_S, OWN_MACHINE_S
+from ..limits import ADDRESSES_OF_NAME_MAX, CONNECT_S, LOOKUP_PATIENCE_S, LOOKUP_S, OWN_MACHINE_S
 from ..text.pasted_input import normalize_pasted
+from .resolver import Lookup, Target, is_unanswered, start_lookup
 from .tcp_info import FirewallRejected, detect_firewall_rejection
 
 DEFAULT_PORT = 7755
@@ -34,6 +36,10 @@ class DialError(Exception):
         self.outcome, self.detail = outcome, detail
 
 
+class LookupUnanswered(DialError):
+    """No name server has answered, and the name has no earlier answer, so no connection was attempted."""
+
+
 NO_ROUTE_ERRNOS = (errno.ENETUNREACH, errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT)
 """The errors that mean that this machine has no route to an address.
 
@@ -45,21 +51,61 @@ SocketHook = Callable[[trio.socket.SocketType], None]
 
 
 async def connect(
-    address: str, timeout_s: float = CONNECT_S, on_socket: SocketHook = lambda sock: None
+    address: str,
+    timeout_s: float = CONNECT_S,
+    on_socket: SocketHook = lambda sock: None,
+    *,
+    extends: trio.CancelScope | None = None,
+    lookup_s: float = LOOKUP_S,
 ) -> trio.socket.SocketType:
-    """Open a TCP connection to `host:port`, resolving the host name again on every call.
+    """Open a TCP connection to `host:port`, resolving the host name again on every call. Raises `DialError`.
 
-    `on_socket` is called with each socket before it connects. Raises `DialError` on failure, or after `timeout_s`.
+    `timeout_s` does not include the wait for a name server, which has `lookup_s`. Neither does the deadline of the
+    caller's scope `extends`. During a slow lookup, the name's previous addresses are tried. `on_socket` is called
+    with each socket before it connects.
     """
+    tried: list[Target] = []
+    failure: DialError | None = None
+    lookup = Lookup([])
+    try:
+        host, port = split_address(address)
+        lookup = await start_lookup(host, port)
+        with _paused(extends), trio.move_on_after(LOOKUP_PATIENCE_S):
+            await lookup.done.wait()
+        if lookup.targets and not lookup.done.is_set():
+            try:
+                return await _connect_within(tried := lookup.targets, timeout_s, on_socket)
+            except DialError as error:
+                failure = error
+        with _paused(extends):
+            targets = await lookup.result(lookup_s)
+    except ValueError as error:  # a peer may advertise any text as its address
+        raise DialError(DialOutcome.UNREACHABLE, str(error)) from None
+    except OSError as error:
+        kind = LookupUnanswered if is_unanswered(error) else DialError
+        if kind is DialError or not (targets := lookup.targets):
+            raise kind(DialOutcome.UNREACHABLE, f"cannot resolve {host}: {error.strerror}") from None
+    if failure is not None and set(targets) == set(tried):
+        raise failure
+    return await _connect_within(targets, timeout_s, on_socket)
+
+
+@contextmanager
+def _paused(scope: trio.CancelScope | None) -> Iterator[None]:
+    """Keep the time that the block takes from counting toward the deadline of `scope`."""
+    scope = scope or trio.CancelScope()
+    left_s, scope.deadline = scope.deadline - trio.current_time(), inf
+    try:
+        yield
+    finally:
+        scope.deadline = trio.current_time() + left_s
+
+
+async def _connect_within(
+    targets: list[Target], timeout_s: float, on_socket: SocketHook
+) -> trio.socket.SocketType:
     with trio.move_on_after(timeout_s):
-        try:
-            host, port = split_address(address)
-            addresses = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        except ValueError as error:  # a peer may advertise any text as its address
-            raise DialError(DialOutcome.UNREACHABLE, str(error)) from None
-        except OSError as error:
-            raise DialError(DialOutcome.UNREACHABLE, f"cannot resolve {host}: {error.strerror}") from None
-        return await _connect_first([(family, target) for family, _, _, _, target in addresses], on_socket)
+        return await _connect_first(targets, on_socket)
     raise DialError(DialOutcome.UNREACHABLE, f"no answer within {timeout_s:.1f} s")
 
 
@@ -71,21 +117,19 @@ async def expand_address(address: str) -> list[str]:
 
 async def resolve_address(address: str) -> list[str]:
     """Return a `host:port` for each IP address of a name, or `[address]` if it cannot be resolved."""
-    with suppress(OSError, ValueError), trio.move_on_after(CONNECT_S):  # a later dial reports the error
+    with suppress(OSError, ValueError):  # a later dial reports the error
         return (await look_up(address))[:ADDRESSES_OF_NAME_MAX]
     return [address]
 
 
 async def look_up(address: str) -> list[str]:
-    """Return a `host:port` for each IP address of a name, without a timeout. Raises `OSError` or `ValueError`."""
+    """Return a `host:port` for each IP address of a name. Raises `OSError` or `ValueError`."""
     host, port = split_address(address)
-    addresses = await trio.socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    return [join_address(scoped_host(target), port) for *_, target in addresses]
+    lookup = await start_lookup(host, port)
+    return [join_address(scoped_host(target), port) for _, target in await lookup.result()]
 
 
-async def _connect_first(
-    targets: list[tuple[int, tuple[object, ...]]], on_socket: SocketHook
-) -> trio.socket.SocketType:
+async def _connect_first(targets: list[Target], on_socket: SocketHook) -> trio.socket.SocketType:
     """Connect to all addresses of a host name in parallel, and return the first connection that succeeds.
 
     An unresponsive address therefore does not use up the timeout of the others. A connection to the local machine

@@ -98,17 +98,19 @@ async def join(
     *,
     as_client: bool = False,
     any_member: bool = False,
+    sock: trio.socket.SocketType | None = None,
 ) -> JoinResult:
     """Redeem a ticket at one address, as a node or as a remote client.
 
-    A node accepts only the ticket's issuer, unless `any_member` is set. Raises `TicketRefused` or
-    `IssuerUnreachable`.
+    A node accepts only the ticket's issuer, unless `any_member` is set. `sock` is a connection on which a member at
+    `address` has knocked, and replaces the dial. Raises `TicketRefused` or `IssuerUnreachable`.
     """
     try:
-        began_s = trio.current_time()
         with trio.move_on_after(JOIN_ATTEMPT_S) as attempt:
-            sock = await connect(address)
-            attempt.deadline += 4 * (trio.current_time() - began_s)  # the connect took one round trip
+            if sock is None:
+                sock = await connect(address, extends=attempt)
+                round_trip_s = JOIN_ATTEMPT_S - (attempt.deadline - trio.current_time())
+                attempt.deadline += 4 * round_trip_s
             stream = TlsStream(sock, joiner_context())
             try:
                 await sock.send(JOIN_PREFIX)

@@ -1,4 +1,4 @@
-"""Accepts connections on the peer port. The first byte distinguishes links, bulk and relayed ones, and joiners.
+"""Accepts connections on the peer port. The first byte distinguishes links, other connections, joiners and knocks.
 
 A connection is unauthenticated until its handshake completes, which must happen within `HANDSHAKE_S`. At most
 `UNAUTHENTICATED_MAX` such connections are open: a new one evicts the oldest from the host that has the most. Those
@@ -10,7 +10,7 @@ from __future__ import annotations
 import socket
 import ssl
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 
 import trio
 
@@ -19,8 +19,6 @@ from peernode.protocol.errors import CloseReason, ProtocolViolation
 from ..limits import ACCEPT_RETRY_S, BACKLOG_MAX, HANDSHAKE_S, UNAUTHENTICATED_MAX
 from ..log import Log
 from .address import STREAM_ERRORS, join_address
-from .bulk_connection import BULK_PREFIX
-from .join import JOIN_PREFIX
 from .tcp_info import reset_if_unacked
 
 TLS_HANDSHAKE, RELAY_PREFIX = b"\x16", b"R"
@@ -77,27 +75,19 @@ class PendingHandshake:
 class PeerListener:
     """Accepts connections on the peer port, and limits how many are unauthenticated.
 
-    The `accept_*` functions perform the handshakes, and `on_refused` is called when one fails.
+    `handlers` perform the handshake that each first byte starts, and `on_refused` is called when one fails.
     `reserved_fds` is the number of file descriptors that the daemon keeps for itself. Unauthenticated connections
     get at most a quarter of them.
     """
 
     def __init__(
         self,
-        accept_peer: HandshakeHandler,
-        accept_joiner: HandshakeHandler,
-        accept_bulk: HandshakeHandler,
-        accept_relayed: HandshakeHandler,
+        handlers: Mapping[bytes, HandshakeHandler],
         on_refused: Callable[[ProtocolViolation, str], None],
         log: Log,
         reserved_fds: int,
     ) -> None:
-        self._handlers = {
-            TLS_HANDSHAKE: accept_peer,
-            JOIN_PREFIX: accept_joiner,
-            BULK_PREFIX: accept_bulk,
-            RELAY_PREFIX: accept_relayed,
-        }
+        self._handlers = handlers
         self._on_refused = on_refused
         self._log = log
         self._pending_max = max(1, min(UNAUTHENTICATED_MAX, reserved_fds // 4))
@@ -159,7 +149,7 @@ class PeerListener:
     ) -> ServeConnection | None:
         try:
             first = await accepted.recv(1, socket.MSG_PEEK)
-            if first in (JOIN_PREFIX, BULK_PREFIX, RELAY_PREFIX):
+            if first in self._handlers and first != TLS_HANDSHAKE:
                 await accepted.recv(1)
         except OSError:
             return None  # the connection is already closed

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -17,6 +18,7 @@ from peernode.protocol.types import node_text
 from ..limits import JOIN_CATCH_UP_S
 from ..net.handshake import perform_handshake
 from ..net.join import NO_TICKET_ALERT, serve_joiner
+from ..net.knock import KNOCK_PREFIX, is_knock_for
 from ..net.lingering_close import reject_plain_connection
 from ..net.listener import ServeConnection
 from ..net.tls import ALPN, peer_of, remote_client_of
@@ -81,6 +83,13 @@ class InboundHandler:
             check_version=lambda version: check_format(version) or check_purges(version),
         )
         return partial(runtime.links.run_link, stream, handshake, None, seed=False)
+
+    async def answer_knock(self, sock: trio.socket.SocketType) -> None:
+        """Tell a node of this cluster that a member listens here. Another cluster gets no answer."""
+        with suppress(OSError):
+            if not await is_knock_for(sock, self._runtime.keys.cluster_id):
+                raise HandshakeAborted(is_explicit=True)
+            await sock.send(KNOCK_PREFIX)
 
     async def accept_joiner(self, sock: trio.socket.SocketType) -> None:
         """Let a joiner redeem its ticket. If this node has no valid ticket, reject it before the TLS handshake."""

@@ -6,6 +6,7 @@ Nothing is reported if the peer has established a link to this node in the meant
 from __future__ import annotations
 
 import ssl
+from contextlib import suppress
 from enum import StrEnum
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -21,11 +22,14 @@ from peernode.protocol.queries import NodeQueries
 from peernode.protocol.types import NodeId
 from peernode.protocol.wire.hello import Hello
 
-from ..limits import HANDSHAKE_S, SEED_FAILURES_SHOWN_MAX
+from ..limits import FAILED_HANDSHAKES_KEPT, HANDSHAKE_S, LOOKUP_S, SEED_FAILURES_SHOWN_MAX
 from ..log import Log
-from ..net.address import STREAM_ERRORS, DialError, connect
+from ..net.address import STREAM_ERRORS, DialError, LookupUnanswered, connect
 from ..net.handshake import HandshakeResult, perform_handshake
+from ..net.join import JOIN_PREFIX
+from ..net.knock import KNOCK_PREFIX, knock
 from ..net.lingering_close import lingering_close
+from ..net.listener import HandshakeHandler
 from ..net.parked_connections import StalledDials
 from ..net.tls import TlsContexts, peer_of
 from ..net.tls_stream import TlsStream
@@ -34,6 +38,7 @@ from .foreign_cluster import SAME_SECRET_REMEDY
 from .time_and_random import Environment
 
 DIAL_ERRORS = (DialError, ProtocolViolation, *STREAM_ERRORS)
+NOT_CONNECTED = (DialOutcome.REFUSED, DialOutcome.UNREACHABLE)
 
 
 class HandshakeTimeout(DialError):
@@ -58,12 +63,25 @@ class DialFailure(NamedTuple):
     detail: str
     is_timeout: bool = False
     is_other_cluster: bool = False
+    is_unresolved: bool = False
 
     @property
     def kind(self) -> DialFailureKind:
         if self.outcome is not DialOutcome.STALLED:
             return "other"
         return "handshake_timeout" if self.is_timeout else "handshake_failed"
+
+
+class FailedHandshakes(NamedTuple):
+    """The handshakes that have failed in a row at an address: the times of the first and the last, and why."""
+
+    first_s: float
+    last_s: float
+    failure: DialFailure
+
+    def is_due(self, now_s: float, interval_max_s: float) -> bool:
+        """Return whether to try another without an answer to a knock, which 0.4 never gives. The pause doubles."""
+        return now_s >= self.last_s + min(self.last_s - self.first_s, interval_max_s)
 
 
 class LinkOwner(Protocol):
@@ -102,10 +120,16 @@ class OutboundConnector:
         self.unreachable_seeds: dict[str, str] = {}
         """The reason for each of the seed addresses whose dials have failed most recently."""
         self.stalled_dials = StalledDials()
+        self.admit_joiner: HandshakeHandler | None = None
+        """Serves a node that answers a knock with a request to join. The daemon sets it when it starts to listen."""
+        self._failed_handshakes: dict[str, FailedHandshakes] = {}
 
     async def dial(self, effect: Dial) -> None:
         """Connect to a peer, perform the handshake, and serve the link until it closes. A probe closes at once."""
         try:
+            if (unchanged := await self._knock(effect)) is not None:
+                self._report_failure(effect, unchanged)
+                return
             connection = await self._connect_and_handshake(effect)
         except HandshakeTimeout as error:
             self._report_failure(effect, _classify_error(error, effect))
@@ -117,11 +141,17 @@ class OutboundConnector:
             if isinstance(error, ProtocolViolation):
                 self._node.close_counts[error.reason] += 1
             refusal = await self._refusal(effect, error)
-            self._report_failure(effect, _classify_error(refusal or error, effect))
+            failure = _classify_error(refusal or error, effect)
+            self._note_failure(effect, failure)
+            self._report_failure(effect, failure)
         else:
             if connection is None:
                 return
             stream, handshake = connection
+            if effect.node not in (None, handshake.established.peer):
+                detail = f"a new member answers at {effect.address}"
+                self._report_failure(effect, DialFailure(DialOutcome.UNEXPECTED_PEER, detail))
+            self._failed_handshakes.pop(effect.address, None)
             self.refusing_seeds.pop(effect.address, None)
             self.unreachable_seeds.pop(effect.address, None)
             if effect.probe:
@@ -136,7 +166,7 @@ class OutboundConnector:
         """Probe a member without notifying the core. Return why the probe failed, or None if it succeeded."""
         effect = Dial(address, node, timeout_s, probe=True)
         try:
-            if (connection := await self._connect_and_handshake(effect)) is not None:
+            if (connection := await self._connect_and_handshake(effect, lookup_s=timeout_s)) is not None:
                 with trio.move_on_after(timeout_s):
                     await lingering_close(connection[0], b"")
         except DIAL_ERRORS as error:
@@ -144,6 +174,40 @@ class OutboundConnector:
                 error.sock.close()
             return _classify_error(error, effect)
         return None
+
+    async def _knock(self, effect: Dial) -> DialFailure | None:
+        """Knock if the last handshake at a hub's address has failed, and admit a node that waits there with a ticket.
+
+        Return the earlier failure if another handshake is not worthwhile. Raises `DialError`.
+        """
+        failed = self._failed_handshakes.get(effect.address)
+        if failed is None or not effect.knock_s or self.stalled_dials.is_stalled(effect.address):
+            return None
+        on_socket = partial(self._owner.inject_faults, peer=effect.node, dialled=effect.address)
+        with await connect(effect.address, effect.timeout_s, on_socket) as sock:
+            answer = await knock(sock, self._keys.cluster_id, 2 * self._node.config.connect_timeout_max_s)
+            if answer == JOIN_PREFIX and await self._admit(sock):
+                return None
+        is_worthwhile = answer == KNOCK_PREFIX or failed.is_due(trio.current_time(), effect.knock_s)
+        return None if is_worthwhile else failed.failure
+
+    async def _admit(self, sock: trio.socket.SocketType) -> bool:
+        """Let the node at the other end redeem a ticket, as if it had dialed. Return whether it has joined."""
+        with suppress(ProtocolViolation, *STREAM_ERRORS), trio.move_on_after(2 * HANDSHAKE_S):
+            if self.admit_joiner is not None:
+                await self.admit_joiner(sock)
+                return True
+        return False
+
+    def _note_failure(self, effect: Dial, failure: DialFailure) -> None:
+        """Remember a dial in search of a hub that has failed after its connect."""
+        if not effect.knock_s or failure.outcome in NOT_CONNECTED:
+            return
+        now_s, earlier = trio.current_time(), self._failed_handshakes.pop(effect.address, None)
+        if len(self._failed_handshakes) >= FAILED_HANDSHAKES_KEPT:
+            del self._failed_handshakes[next(iter(self._failed_handshakes))]
+        first_s = earlier.first_s if earlier is not None else now_s
+        self._failed_handshakes[effect.address] = FailedHandshakes(first_s, now_s, failure)
 
     async def _refusal(self, effect: Dial, error: Exception) -> DialError | None:
         """If the peer has cut a dial short, connect once more, and return the error if the port is closed now.
@@ -166,7 +230,9 @@ class OutboundConnector:
         theirs_s = member.record.dead_after_s if member is not None else 0.0
         return max(self._node.record.dead_after_s, theirs_s)
 
-    async def _connect_and_handshake(self, effect: Dial) -> tuple[TlsStream, HandshakeResult] | None:
+    async def _connect_and_handshake(
+        self, effect: Dial, lookup_s: float = LOOKUP_S
+    ) -> tuple[TlsStream, HandshakeResult] | None:
         """Connect to a peer and perform the handshake.
 
         Return None if the peer has meanwhile established a link to this node, which makes the handshake unnecessary.
@@ -176,7 +242,7 @@ class OutboundConnector:
                 DialOutcome.STALLED, "connected, but still no HELLO (handshake message) from the peer"
             )
         on_socket = partial(self._owner.inject_faults, peer=effect.node, dialled=effect.address)
-        sock = await connect(effect.address, effect.timeout_s, on_socket)
+        sock = await connect(effect.address, effect.timeout_s, on_socket, lookup_s=lookup_s)
         if self._node.is_dial_obsolete(effect, self._environment.now()):
             sock.close()
             return None
@@ -191,7 +257,8 @@ class OutboundConnector:
                 self._owner.inject_faults(sock, peer, effect.address)
                 if peer == self._keys.node_id:
                     raise ProtocolViolation(CloseReason.SELF, f"{effect.address} is an address of this node")
-                if effect.node is not None and effect.node != peer:
+                is_successor = effect.knock_s > 0 and peer not in self._node.members
+                if effect.node not in (None, peer) and not is_successor:
                     raise ProtocolViolation(
                         CloseReason.WRONG_PEER, f"another member answers at {effect.address}"
                     )
@@ -231,13 +298,20 @@ class OutboundConnector:
                 self._log.warning("dial.refused", address=effect.address, detail=detail, hint=hint)
             elif is_new:
                 self._log.event("dial.refused", address=effect.address, detail=detail)
-        self._owner.dispatch(DialFailed(effect.address, effect.node, outcome, detail, effect.probe))
+        self._owner.dispatch(
+            DialFailed(effect.address, effect.node, outcome, detail, effect.probe, failure.is_unresolved)
+        )
 
 
 def _classify_error(error: Exception, effect: Dial) -> DialFailure:
     """Translate one of `DIAL_ERRORS`."""
     if isinstance(error, DialError):
-        return DialFailure(error.outcome, error.detail, is_timeout=isinstance(error, HandshakeTimeout))
+        return DialFailure(
+            error.outcome,
+            error.detail,
+            is_timeout=isinstance(error, HandshakeTimeout),
+            is_unresolved=isinstance(error, LookupUnanswered),
+        )
     if isinstance(error, ProtocolViolation):
         return DialFailure(outcome_of(error), str(error))
     cause = error.__cause__ or error

@@ -175,12 +175,12 @@ async def join_relay(owner: RelayOwner, effect: JoinRelay) -> None:
     """Connect to a relay, authenticate the member at the other end, and serve the connection until it closes."""
     offer, sock, serve = effect.offer, None, None
     try:
-        with trio.move_on_after(3 * HANDSHAKE_S):
+        with trio.move_on_after(3 * HANDSHAKE_S) as attempt:
             on_socket = partial(owner.inject_faults, peer=effect.relay, dialled=effect.address)
             if effect.awaits_callback:
                 on_socket(sock := await owner.relay.await_callback(offer.token))
             else:
-                sock = await connect(effect.address, HANDSHAKE_S, on_socket)
+                sock = await connect(effect.address, HANDSHAKE_S, on_socket, extends=attempt)
                 await sock.send(RELAY_PREFIX + offer.token)
             context = owner.contexts.dial if offer.has_asked else owner.contexts.accept
             stream = TlsStream(sock, context, server_side=not offer.has_asked)

@@ -51,12 +51,16 @@ class Dial(Effect, frozen=True):
 
     A connection that is not made within `timeout_s` counts as UNREACHABLE. A probe only checks that the node
     responds, within another `timeout_s`, and then disconnects.
+
+    `knock_s` is positive in a search for a hub. After a failed handshake, the next dials then knock first, and repeat
+    the handshake without an answer at least this often. A new member that has taken the address is accepted too.
     """
 
     address: str
     node: NodeId | None
     timeout_s: float
     probe: bool = False
+    knock_s: float = 0.0
 
 
 class DialOutcome(StrEnum):

@@ -55,7 +55,7 @@ class KnownPeers(Component):
         self._has_stored_member = bool(membership.table.members)
 
     def input_handlers(self) -> Mapping[type, InputHandler]:
-        return {Join: lambda turn, join: self._add_seeds(turn, join.seeds), SeedsResolved: self._on_resolved}
+        return {Join: self._on_join, SeedsResolved: self._on_resolved}
 
     @property
     def has_tried_all_seeds(self) -> bool:
@@ -139,6 +139,11 @@ class KnownPeers(Component):
         if (is_new or self._first_sync.is_from_copy) and (has_seeds or members):
             return FirstSyncCause.NEW_MEMBER if is_new else FirstSyncCause.COPIED
         return None
+
+    def _on_join(self, turn: Turn, join: Join) -> None:
+        for address in join.seeds:
+            self._membership.dialer.retry_seed(address, turn.now.mono_s)
+        self._add_seeds(turn, join.seeds)
 
     def _on_resolved(self, turn: Turn, resolved: SeedsResolved) -> None:
         """Dial the seeds' addresses at which no live member is known, and stop dialing those that are gone."""

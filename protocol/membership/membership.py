@@ -45,6 +45,7 @@ from .ring_messages import FailureReports, PageEnd, TableDigest
 from .table import GONE_STATES, Member, MemberState, MemberTable, encode_member, voter_candidate
 from .table_sync import TableSync
 from .topology.dialer import DEAD_DIAL_GAP_S, Dialer
+from .topology.redial import REJECTIONS, RedialPolicy
 from .write_behind import DirtySet
 
 if TYPE_CHECKING:
@@ -82,6 +83,7 @@ class Membership(Component):
         self._record = initial_record(config, keys, started_ms, voided, store_id)
         self.table = MemberTable(lambda: (keys.node_id, run, self.incarnation))
         self.add_members(stored_members)
+        self._redials = RedialPolicy(config, self.dialer, self.table, rng)
         self.routes = Routes(config, (keys.node_id, run), self.dialer, self.table)
         self._observer = Observer(config, self.dialer, self.table, self.routes)
         self._mesh_detector = MeshDetector(config, keys.node_id, self.dialer, self.table, self.routes)
@@ -161,6 +163,7 @@ class Membership(Component):
             self.dialer.ensure_link(
                 node, now.mono_s + self._config.redial_dead_max_s + index * DEAD_DIAL_GAP_S
             )
+        self._redials.start_search(now.mono_s)
 
     def compensate_pause(self, now_s: float) -> None:
         """Detect a pause of this process, so that peers are not blamed for it. Called before each input."""
@@ -229,6 +232,7 @@ class Membership(Component):
             self._detector.request_evaluation()
         elif self.routes.has_nat:
             self._detector.request_evaluation()
+        self._redials.start_search(turn.now.mono_s)
         self.dialer.dial_due(turn, self.table)
 
     def on_bytes_received(self, turn: Turn, link: LinkId) -> None:
@@ -251,33 +255,24 @@ class Membership(Component):
         """Pass a failed dial or probe to the failure detector, and schedule the next attempt."""
         now_s = turn.now.mono_s
         node = failed.node
-        is_rejected = failed.outcome in (DialOutcome.FAULT, DialOutcome.UNEXPECTED_PEER)
         if node is None:
             answered = self._keys.node_id if failed.outcome is DialOutcome.SELF else None
-            self.dialer.on_seed_result(failed.address, answered, now_s, is_rejected=is_rejected)
+            self.dialer.on_seed_result(
+                failed.address, answered, now_s, is_rejected=failed.outcome in REJECTIONS
+            )
             return
-        if failed.outcome is DialOutcome.UNEXPECTED_PEER:
-            self.dialer.on_unexpected_peer(failed.address, now_s)
         member = self.table.members.get(node)
         if member is not None and member.state is not MemberState.LEFT:
-            self._observer.on_dial_failed(turn, member, failed)
+            # A FAULT ends the dial, and is no evidence.
+            seen = (
+                msgspec.structs.replace(failed, outcome=DialOutcome.FAULT) if failed.is_unresolved else failed
+            )
+            self._observer.on_dial_failed(turn, member, seen)
             report_alias(turn, self.dialer, member, failed)
             self._detector.request_evaluation()
-        # A site without links learns only from its own dials that its hub is back.
-        is_alone = self._record.is_metered and not self.dialer.by_link
-        may_return = is_alone and failed.outcome is not DialOutcome.UNEXPECTED_PEER
-        if member is None or (member.state in GONE_STATES and not may_return):
-            must_find = not is_rejected and (self._record.is_behind_nat or not self.dialer.by_link)
-            pause_s = self.dialer.dead_pause_s(self.table.find(node), now_s, must_find=must_find)
-            self.dialer.schedule_dead_redial(node, now_s, self._overlay.dialer_count(node), pause_s)
-        else:
-            backoff_max_s = self._config.redial_max_s
-            if failed.outcome is DialOutcome.STALLED:
-                backoff_max_s = self._config.redial_stalled_s
-            pause_s = self.dialer.redial_pause_s(member, now_s, is_rejected=is_rejected)
-            self.dialer.schedule_redial(
-                node, now_s, backoff_max_s, had_contact=member.had_contact, pause_s=pause_s
-            )
+        if failed.outcome is DialOutcome.UNEXPECTED_PEER:
+            self.dialer.on_unexpected_peer(failed.address, now_s)
+        self._redials.on_dial_failed(node, failed.outcome, now_s)
 
     def link_to(self, node: NodeId) -> LinkId | None:
         """Return the link for a direct message to a member. If None is returned, the caller must retry later."""
@@ -498,6 +493,7 @@ class Membership(Component):
     def update_record(self, **changes: object) -> None:
         """Change fields of this node's member record. Only valid before the current incarnation is sent."""
         self._record = msgspec.structs.replace(self._record, **changes)
+        self.dialer.was_behind_nat |= self._record.is_behind_nat
 
     def on_address_changed(self, turn: Turn, address: str) -> None:
         """Publish this node's new advertised address to all members."""
@@ -565,6 +561,7 @@ class Membership(Component):
             member.previous_run = member.run
         member.run = run
         member.incarnation = incarnation
+        member.was_behind_nat |= member.record.is_behind_nat
         member.record = record
         member.frame = frame
         self._observer.on_record(member, turn.now.mono_s, restarted=restarted)

@@ -73,6 +73,7 @@ class Member(msgspec.Struct):
     )  # until when a peer had contact with it; tracked only if a member is behind NAT
     clock_ms: int | None = None  # its clock offset, as this node has passed it on to members behind NAT
     refuted_s: float = -inf  # when a newer record of the same run last ended its death
+    was_behind_nat: bool = False  # whether an earlier record has said so
     previous_run: int = 0  # the latest known run before its current one
     forgotten_ms: int = 0  # when it was dropped from the member list; 0 if it is listed
 

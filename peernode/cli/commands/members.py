@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import stat
 import time
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from shlex import quote
@@ -113,6 +114,7 @@ def leave(context: Context, force: bool, cancel: bool) -> None:
     peernode leave --node b
     """
     with context.connect() as node:
+        is_only_hub = not cancel and is_needed_by_sites(node.members())
         if cancel:
             node.call("cluster.leave", cancel=True)
         elif replicas := node.status().get("shard_replicas"):
@@ -127,6 +129,19 @@ def leave(context: Context, force: bool, cancel: bool) -> None:
         context.output.document({"leaving": not cancel})
     else:
         context.output.notice("staying" if cancel else "leaving")
+    if is_only_hub:
+        context.output.notice(
+            "warning: this was the only hub, so the members behind NAT cannot reach each other now; start it again, "
+            "or start a new hub at the same address, with the cluster secret or a ticket from one of them"
+        )
+
+
+def is_needed_by_sites(members: Sequence[Mapping[str, Any]]) -> bool:
+    """Return whether the first member is a hub, other members are behind NAT, and no other hub is alive."""
+    own, *others = members
+    has_sites = any(it.get("behind_nat") and it["state"] != "left" for it in others)
+    has_other_hub = any(not it.get("behind_nat") and it["state"] == "alive" for it in others)
+    return has_sites and not has_other_hub and not own.get("behind_nat")
 
 
 @client_command("forget")

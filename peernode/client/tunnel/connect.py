@@ -53,11 +53,13 @@ async def connect_any_member(credential: Credential) -> TlsStream:
     connections: list[tuple[str, TlsStream]] = []
     refusals: list[NotAllowed] = []
     failures = dict.fromkeys(credential.addresses, "no answer")
+    deadline_s = trio.current_time() + REACH_S
 
     async def attempt(address: str, has_failed: trio.Event) -> None:
         try:
-            connections.append((address, await connect_member(credential, address)))
-            nursery.cancel_scope.cancel()
+            with trio.move_on_at(deadline_s) as scope:
+                connections.append((address, await connect_member(credential, address, scope)))
+                nursery.cancel_scope.cancel()
         except NotAllowed as refusal:
             refusals.append(refusal)
             nursery.cancel_scope.cancel()
@@ -66,12 +68,11 @@ async def connect_any_member(credential: Credential) -> TlsStream:
             has_failed.set()
 
     try:
-        with trio.move_on_after(REACH_S):
-            async with trio.open_nursery() as nursery:
-                for address in credential.addresses:
-                    nursery.start_soon(attempt, address, has_failed := trio.Event())
-                    with trio.move_on_after(NEXT_MEMBER_S):
-                        await has_failed.wait()
+        async with trio.open_nursery() as nursery:
+            for address in credential.addresses:
+                nursery.start_soon(attempt, address, has_failed := trio.Event())
+                with trio.move_on_at(min(deadline_s, trio.current_time() + NEXT_MEMBER_S)):
+                    await has_failed.wait()
     except BaseException:
         for _, stream in connections:
             stream.socket.close()
@@ -87,9 +88,14 @@ async def connect_any_member(credential: Credential) -> TlsStream:
     return stream
 
 
-async def connect_member(credential: Credential, address: str) -> TlsStream:
-    """Open a TLS stream to `address`, and verify that the peer belongs to the credential's cluster."""
-    sock = await connect(address, REACH_S, close_on_fork)
+async def connect_member(
+    credential: Credential, address: str, scope: trio.CancelScope | None = None
+) -> TlsStream:
+    """Open a TLS stream to `address`, and verify that the peer belongs to the credential's cluster.
+
+    The deadline of `scope` is extended by the wait for a name server.
+    """
+    sock = await connect(address, REACH_S, close_on_fork, extends=scope)
     try:
         stream = TlsStream(sock, credential.context)
         await stream.do_handshake()

@@ -10,6 +10,7 @@ reconnects after a network partition. All members that dial a dead member share 
 redialed at once, but several short-lived links in a row also cause backoff, so that two incompatible ends do not
 spend their time reconnecting. The first dials have a short connect timeout, because the failure detector may be
 waiting for their result. Later dials have longer timeouts, so that slow networks connect too.
+redial.py chooses among these rates, and describes the search for a hub.
 """
 
 from __future__ import annotations
@@ -25,8 +26,16 @@ from ...core.effects import Dial
 from ...core.turn import Turn
 from ...errors import CloseReason
 from ...limits import HEARTBEAT_ECHOES_MAX
-from ...network_profile import METERED_REDIAL_S, Network, redial_pause_s, slack_s
+from ...network_profile import (
+    HUB_PAUSE_S,
+    METERED_REDIAL_S,
+    UNANSWERED_HANDSHAKE_S,
+    Network,
+    redial_pause_s,
+    slack_s,
+)
 from ...types import LinkId, NodeId
+from ...versions import KNOCKS_SINCE
 from ...wire.hello import EstablishedLink
 from ..detector.evidence import TcpAckState
 from ..record import PREFIX_BYTES, Echo, Heartbeat
@@ -49,6 +58,9 @@ The wait scales because dials take longer when many nodes connect at once.
 
 CONNECT_SLACK_S = 0.5
 """What a profile adds to the connect timeout unless round trips are known to be slow. More would cost SYNs."""
+
+EAGER_SEED_DIALS = 100
+"""How many dials to a seed, about two minutes' worth, a member without a profile makes at the full rate."""
 
 DEAD_DIAL_GAP_S = 0.02
 """The minimum average interval between dials across all dead members. A cluster with high churn has many of them."""
@@ -107,6 +119,9 @@ class Seed(msgspec.Struct):
     node: NodeId | None = None
     dialed_as_member: bool = False
     rejections: int = 0
+    dialed_s: float = -inf  # when the last dial to any node at this address started
+    is_searched: bool = False  # whether that dial was part of a search for a hub
+    knocks: bool = False  # whether knocks make its failed handshakes cheap
 
 
 class Dialer:
@@ -116,6 +131,8 @@ class Dialer:
         self._config, self._me, self._rng = config, me, rng
         self.own_address = config.address
         """This node's current advertised address."""
+        self.was_behind_nat = False
+        """Whether this node's record has said so in this run. It may stop doing so when the only hub leaves."""
         self._prefix = me[:PREFIX_BYTES]
         self.overlay = Overlay(config, me)
         self.throttle = DialThrottle(config, self.overlay)
@@ -176,6 +193,12 @@ class Dialer:
     def add_seed(self, address: str, now_s: float) -> None:
         self.seeds.setdefault(address, Seed(ScheduledDial(now_s)))
         self.deadline_s = min(self.deadline_s, now_s)
+
+    def retry_seed(self, address: str, now_s: float) -> None:
+        """Dial a seed at once and accept any node there, because an operator has asked for it."""
+        if (seed := self.seeds.get(address)) is not None and isinstance(seed.contact, ScheduledDial):
+            del self.seeds[address]
+            self.add_seed(address, now_s)
 
     def set_banned(self, node: NodeId, reason: str) -> None:
         """Stop dialing a revoked node. An empty `reason` lifts the ban."""
@@ -323,6 +346,35 @@ class Dialer:
                 shared_s = self._config.redial_indirect_max_s
             self._schedule_dial(node, now_s + shared_s * self._rng.uniform(0.75, 1.25), contact.attempts + 1)
 
+    def redial_at(self, node: NodeId, due_s: float, attempts: int, now_s: float) -> None:
+        """Schedule the next dial to a member without a link, at a time that the caller has chosen."""
+        self._schedule_dial(node, due_s, attempts)
+        self._resume_throttled(now_s)
+
+    def must_search(self, member: Member | None, table: MemberTable) -> bool:
+        """Return whether `member` may be a hub that this node needs, and that cannot dial it. None stands for a seed.
+
+        A node that has started during an outage does not know yet whether it is behind NAT.
+        """
+        if not self.overlay.is_mesh or (member is not None and member.record.is_behind_nat):
+            return False
+        if self.was_behind_nat:
+            peers = (table.members.get(node) for node in self.by_link.values() if self.direct_link(node))
+            return all(peer is None or peer.was_behind_nat or peer.record.is_behind_nat for peer in peers)
+        is_alone = self._config.network is Network.METERED and not self.by_link
+        return is_alone or member is None or not member.direct_run
+
+    def must_search_seed(self, seed: Seed, table: MemberTable) -> bool:
+        """Return whether a seed may be such a hub."""
+        has_joined = bool(table.members or table.forgotten)
+        return has_joined and self.must_search(table.find(seed.node) if seed.node else None, table)
+
+    def _knock_s(self, member: Member | None, table: MemberTable) -> float:
+        """Return `Dial.knock_s` for a search. A hub of an older version answers no knock, and needs handshakes."""
+        hubs = [member] if member else [it for it in table.members.values() if not it.record.is_behind_nat]
+        answers = all(hub.record.protocol_max >= KNOCKS_SINCE for hub in hubs)
+        return UNANSWERED_HANDSHAKE_S if answers else self._config.redial_min_s
+
     def on_unexpected_peer(self, address: str, now_s: float) -> None:
         """Handle a dial that reached the wrong member. If `address` is a seed, redial it and accept any member."""
         seed = self.seeds.get(address)
@@ -345,7 +397,13 @@ class Dialer:
         seed.node = node or seed.node
         backoff_s = self._backoff_s(attempts)
         seed.rejections = seed.rejections + 1 if is_rejected else 0
-        if self._config.network is Network.METERED:
+        is_metered = self._config.network is Network.METERED
+        if seed.is_searched and (seed.knocks or not is_rejected):
+            if attempts >= EAGER_SEED_DIALS or (is_metered and attempts >= HUB_PAUSE_S[0]):
+                backoff_s = max(0.0, seed.dialed_s + self._rng.uniform(*HUB_PAUSE_S) - now_s)
+            elif is_metered:
+                backoff_s += attempts
+        elif is_metered:
             limit_s = self._config.redial_indirect_max_s if self.by_link or is_rejected else METERED_REDIAL_S
             backoff_s += min(2.0 ** min(seed.rejections, 16) if is_rejected else attempts, limit_s)
         seed.contact = ScheduledDial(now_s + backoff_s, attempts + 1)
@@ -357,18 +415,6 @@ class Dialer:
             return 0.0
         tolerated_s = max(self._config.outage_s, member.record.dead_after_s)
         return redial_pause_s(now_s - member.last_seen_s, tolerated_s, is_rejected=is_rejected)
-
-    def dead_pause_s(self, member: Member | None, now_s: float, *, must_find: bool) -> float:
-        """Return the least pause between dials to a dead metered member, which grows with its absence.
-
-        The member dials when it returns. `must_find` is whether it may be unable to dial this node.
-        """
-        if member is None or not member.record.is_metered:
-            return 0.0
-        absent_s = now_s - member.last_seen_s
-        if must_find:
-            return min(METERED_REDIAL_S, absent_s / 10)
-        return min(self._config.redial_indirect_max_s, absent_s / 2)
 
     def connect_timeout_s(self, member: Member, attempts: int = 0) -> float:
         """Return a dial's connect timeout, based on the peer's minimum round-trip time and doubled per attempt."""
@@ -413,7 +459,9 @@ class Dialer:
                     continue
                 capacity -= 1
             self.by_node[node] = DialInFlight(contact.attempts, now_s)
-            turn.emit(Dial(member.record.address, node, self.connect_timeout_s(member, contact.attempts)))
+            timeout_s = self.connect_timeout_s(member, contact.attempts)
+            knock_s = self._knock_s(member, table) if self.must_search(member, table) else 0.0
+            turn.emit(Dial(member.record.address, node, timeout_s, knock_s=knock_s))
         idle = (contact for contact in self.by_node.values() if isinstance(contact, ScheduledDial))
         waiting = [contact.dial_s for contact in idle if contact.dial_s > now_s]
         waiting += [self._seed_due_s(seed) for seed in self.seeds.values()]
@@ -438,7 +486,10 @@ class Dialer:
                 is_patient = not table.members and seed.contact.attempts % 4 == 3
                 is_slow = is_patient or self.slack_s(table.find_by_address(address)) > 0
                 extra_s = CONNECT_SLACK_S if is_slow else 0.0
-                turn.emit(Dial(address, None, self._config.connect_timeout_max_s + extra_s))
+                seed.dialed_s, seed.is_searched = now_s, self.must_search_seed(seed, table)
+                knock_s = self._knock_s(None, table) if seed.is_searched else 0.0
+                seed.knocks = knock_s == UNANSWERED_HANDSHAKE_S
+                turn.emit(Dial(address, None, self._config.connect_timeout_max_s + extra_s, knock_s=knock_s))
 
     def close_unused_links(self, turn: Turn) -> None:
         """Close links to members that are not overlay neighbors and have not been needed recently."""
@@ -503,9 +554,9 @@ class Dialer:
     def _seed_due_s(self, seed: Seed) -> float:
         """Return when to dial a seed next, or inf if no dial is needed.
 
-        A seed is not dialed while the node that last answered there is linked or revoked, nor before that node's
-        own next dial. If this node itself answered, the address may also lead to other nodes, now or later, so it
-        is retried while this node has no links.
+        A seed is not dialed while the node that last answered there is linked or revoked, nor, outside a search,
+        before that node's own next dial. If this node itself answered, the address may also lead to other nodes,
+        now or later, so it is retried while this node has no links.
         """
         if seed.node == self._me and self.by_link:
             return inf
@@ -520,7 +571,7 @@ class Dialer:
             return inf
         return (
             max(seed.contact.dial_s, node_contact.dial_s)
-            if isinstance(node_contact, ScheduledDial)
+            if isinstance(node_contact, ScheduledDial) and not seed.is_searched
             else seed.contact.dial_s
         )
 

@@ -55,7 +55,7 @@ async def test_handshake_timeout_resets_the_connection(monkeypatch) -> None:
         await trio.sleep_forever()
 
     listener = PeerListener(
-        greet, greet, greet, greet, lambda *_: None, Log("info", lambda: 0, io.StringIO()), 256
+        {TLS_HANDSHAKE: greet}, lambda *_: None, Log("info", lambda: 0, io.StringIO()), 256
     )
     with await open_listener("127.0.0.1", 0) as port, trio.socket.socket() as dialling:
         async with trio.open_nursery() as nursery:
