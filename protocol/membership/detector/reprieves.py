@@ -12,7 +12,7 @@ from math import inf
 import msgspec
 
 from ...config import Config
-from ...network_profile import SLACK_MAX_S, Network, longest_redial_s
+from ...network_profile import SLACK_MAX_S, longest_redial_s
 from ...types import NodeId
 from ..table import Member, MemberTable
 
@@ -83,13 +83,9 @@ class Reprieves:
     def _redial_s(self, member: Member, away_s: float) -> float:
         """Return how long a member may take to dial this node after it has been away for `away_s`.
 
-        After a short time, the member has not slowed its dials yet. Otherwise it may take this node for dead. Unless
-        an end is metered, it then dials once in `redial_dead_s` for each member, which is doubled here for jitter.
+        After a short time, the member has not slowed its dials yet. A node that starts cannot know the time.
         """
         config = self._config
         if away_s + config.silence_s < config.silent_link_close_s:
             return config.unlinked_s
-        longest_s = longest_redial_s(max(member.record.dead_after_s, config.outage_s))
-        if member.record.is_metered or config.network is Network.METERED:
-            return longest_s
-        return min(longest_s, max(config.unlinked_s, 2 * config.redial_dead_s * len(self._table.members)))
+        return longest_redial_s(max(member.record.dead_after_s, config.outage_s))

@@ -10,6 +10,7 @@ from peernode.protocol.membership.detector.observer import Observer
 from peernode.protocol.membership.relays.relayed_links import RelayedLinks
 from peernode.protocol.membership.relays.routes import Routes
 from peernode.protocol.membership.table import MemberState
+from peernode.protocol.network_profile import longest_redial_s
 
 from ..cluster.checks import require
 from ..mutation import caught_by, mutants_of
@@ -113,14 +114,13 @@ def hub_fails(layout, seed=0, fault="crash"):
 
 
 def site_dies_while_the_hub_is_down(seed=0):
-    """A hub that has restarted declares the site dead that does not dial it again."""
+    """A hub that has restarted declares the site dead that does not dial it within the longest redial time."""
     swarm = formed("H a b c", seed)
     for host in (swarm.hubs[0], victim := swarm.sites[0]):
         swarm.crash(host)
     swarm.boot(swarm.hubs[0])
-    swarm.until(
-        lambda: swarm.sees(victim, MemberState.DEAD), DEATH_S + 4, "N2: the site is not dead everywhere"
-    )
+    within_s = longest_redial_s(0.0) + 4
+    swarm.until(lambda: swarm.sees(victim, MemberState.DEAD), within_s, "N2: the site is not dead everywhere")
 
 
 def one_of_two_hubs_fails(seed=0, *, power=False):
