@@ -28,6 +28,7 @@ from ...errors import CloseReason
 from ...limits import HEARTBEAT_ECHOES_MAX
 from ...network_profile import (
     HUB_PAUSE_S,
+    HUB_REDIAL_S,
     METERED_REDIAL_S,
     UNANSWERED_HANDSHAKE_S,
     Network,
@@ -150,6 +151,8 @@ class Dialer:
         """The time by which `dial_due` must be called."""
         self._is_throttled = False
         """Whether the throttle is holding back due dials until another dial finishes."""
+        self._probers: set[NodeId] = set()
+        """The members that were linked for long enough to tell this node if they cannot dial it."""
         self._flap_counts: dict[NodeId, int] = {}
         """For each node, the number of consecutive short-lived links to it."""
 
@@ -213,6 +216,7 @@ class Dialer:
         """Discard the dial state of a member that was purged from the member table."""
         self.overlay.purge(node)
         self._flap_counts.pop(node, None)
+        self._probers.discard(node)
         if self.active_link(node) is None:
             self.by_node.pop(node, None)
 
@@ -274,6 +278,8 @@ class Dialer:
         node = self.by_link.pop(link, None)
         active = self.active_link(node) if node is not None else None
         if node is not None and active is not None:
+            if active.via is None and now_s - active.since_s >= HUB_REDIAL_S:
+                self._probers.add(node)
             self._schedule_dial(
                 node, now_s + max(delay_s, self._flap_backoff_s(node, now_s - active.since_s))
             )
@@ -354,15 +360,16 @@ class Dialer:
     def must_search(self, member: Member | None, table: MemberTable) -> bool:
         """Return whether `member` may be a hub that this node needs, and that cannot dial it. None stands for a seed.
 
-        A node that has started during an outage does not know yet whether it is behind NAT.
+        A node that has started during an outage, or just before it, does not know yet whether it is behind NAT.
         """
         if not self.overlay.is_mesh or (member is not None and member.record.is_behind_nat):
             return False
         if self.was_behind_nat:
             peers = (table.members.get(node) for node in self.by_link.values() if self.direct_link(node))
             return all(peer is None or peer.was_behind_nat or peer.record.is_behind_nat for peer in peers)
-        is_alone = self._config.network is Network.METERED and not self.by_link
-        return is_alone or member is None or not member.direct_run
+        if member is None or not member.direct_run:
+            return True
+        return self._config.network is Network.METERED and not (self.by_link and member.node in self._probers)
 
     def must_search_seed(self, seed: Seed, table: MemberTable) -> bool:
         """Return whether a seed may be such a hub."""
