@@ -3,6 +3,7 @@
 To add a fault, write a generator with the decorator `fault`. It forms the cluster, and yields a description whenever
 the claims are to be asked. When it returns, the fault has ended and the operator has done what the manual requires.
 A state that would pass in a moment, such as that of a new node, is held by cutting the links that would end it.
+The rows with a hub and its sites are in hub_rows.py.
 """
 
 from __future__ import annotations
@@ -24,8 +25,9 @@ from ...release import NEWEST, SCHEMA_6
 from ...soak.store_growth import tombstone_gc_prefix
 from ...waiting import wait_until
 from ..access.users import add_user, login_outcome
-from ..harness.daemons import environment
+from ..harness.daemons import Daemon, environment
 from ..harness.full_disk import enlarge, fill_up
+from ..harness.patched_daemon import SAME_INODES, patched
 from .testbed import Testbed, await_none
 from .truth import SHARDED
 
@@ -243,6 +245,32 @@ def old_copy_of_the_cluster(bed: Testbed) -> Moments:
 
 
 @fault
+def cloned_machine(bed: Testbed) -> Moments:
+    """A second machine starts from a copy of a replica's disk, and is restarted. In the end it takes over."""
+    node = bed.nodes["a"]
+    node.prefix = patched(SAME_INODES)
+    bed.form()
+    bed.stop("a")
+    copy = bed.copy("a")
+    bed.start("a")
+    bed.write("abc")
+    bed.settle()
+    clone = Daemon(bed.new_path("clone"), "a")
+    clone.home.mkdir()
+    bed.daemons.all.append(clone)
+    for _ in range(2):
+        clone.launch("--data-dir", str(copy.directory), prefix=node.prefix)
+        assert clone.wait() == 1
+    assert any("a is cloned" in it for it in bed.call("a", "node.health")["reasons"])
+    bed.write("abc")
+    yield "the clone of a has been refused twice"
+    bed.command("a", "ok-to-stop", "--wait", "1m").check_returncode()
+    bed.stop("a")
+    bed.restore(copy)
+    bed.start("a")
+
+
+@fault
 def two_new_nodes(bed: Testbed) -> Moments:
     bed.form()
     bed.admit_without_sync("de", through="a")
@@ -324,35 +352,6 @@ def no_inbound_connections(bed: Testbed) -> Moments:
     bed.write("a")
     bed.start("b")
     yield "b has restarted, and must wait until a dials it"
-
-
-@fault
-def behind_nat(bed: Testbed) -> Moments:
-    """Both replicas are sites, and c is their hub. That never ends."""
-    yield from sites(bed, "ab", hub="c")
-
-
-@fault
-def behind_nat_without_a_replica(bed: Testbed) -> Moments:
-    """One replica is the hub, and both hosts of the bridges are sites. That never ends."""
-    yield from sites(bed, "ac", hub="b")
-
-
-def sites(bed: Testbed, names: str, hub: str) -> Moments:
-    for number, node in enumerate((bed.nodes[it] for it in names), 1):
-        node.address = node.listen.replace(
-            "127.0.0.1", f"127.0.1.{number}"
-        )  # as in `cluster up --behind-nat`
-    bed.truth.hub = hub
-    bed.form()
-    bed.write("abc")
-    yield f"{hub} relays between the others"
-    bed.kill(hub)
-    bed.truth.cuts = {frozenset(names)}
-    bed.write(names, ["default", "plain"])
-    yield "the hub is dead"
-    bed.truth.cuts = set()
-    bed.start(hub)
 
 
 # Interruption

@@ -1,4 +1,4 @@
-"""Every claim of columns.py and bridge_columns.py under every fault of rows.py, through each member.
+"""Every claim of columns.py and bridge_columns.py under every fault of rows.py and hub_rows.py, through each member.
 
 By default, a sample of the faults runs. These commands run all of them, and one:
 
@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from . import hub_rows  # noqa: F401 (adds its rows to FAULTS)
 from .bridge_columns import BRIDGE_CLAIMS
 from .bridged_testbed import BridgedTestbed
 from .columns import CLAIMS, Claim

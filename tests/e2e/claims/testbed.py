@@ -134,7 +134,7 @@ class Testbed:
             node.options += ["--secret-file", str(secret), "--expect", str(len(self.nodes)), "--seed", seeds]
         self.start(self.nodes)
         self.await_ready(self.nodes)
-        if sum(it.address.startswith("127.0.1.") for it in self.nodes.values()) < 2:  # sites link on demand
+        if not self.truth.hub:  # sites link on demand
             self.daemons.await_links()
         wait_until(
             lambda: all(self.alive(it) >= {*self.nodes} for it in self.nodes), what="all member records"
