@@ -70,9 +70,7 @@ class StopCheck:
             verdict.reasons.append(
                 "this node awaits its first sync, and may not know all keyspaces and shards"
             )
-        if not self._has_other_relay(survey) and (
-            cut_off := [it for it in survey.paths if survey.without_other_relay(it)]
-        ):
+        if cut_off := [it for it in survey.paths if survey.without_other_relay(it)]:
             names = short_list(sorted(map(self._label_of, cut_off)))
             verdict.warnings.append(
                 f"{names} would lose their paths to each other, and any majority or shard that needs them, "
