@@ -64,7 +64,8 @@ class Invalidations(Component):
         return {Invalidation: self._on_invalidation}
 
     def _broadcast(self, turn: Turn, request: Invalidate) -> None:
-        self._cluster.broadcast(turn, Invalidation(request.subject, request.is_glob))
+        """Gossip an invalidation, even if no member is known yet: nodes serve their caches before they have met."""
+        turn.broadcast(self._cluster.links(), Invalidation(request.subject, request.is_glob))
 
     def _on_invalidation(
         self, turn: Turn, _: PeerLink, envelope: UnverifiedEnvelope, message: Invalidation

@@ -160,9 +160,9 @@ def test_invalidation_does_not_overtake_earlier_writes() -> None:
     assert [send.bulk for send in written] == [send.bulk for send in invalidated] == [True]
 
 
-def test_standalone_node_sends_no_invalidation() -> None:
-    """Without peers, an invalidation sends nothing and consumes no gossip sequence number."""
-    assert Rig().start().handle(Invalidate(b"k", False)) == []
+def test_standalone_node_keeps_its_invalidation() -> None:
+    """Without peers, an invalidation is sent on no link, but is numbered for the members that it meets later."""
+    assert [send.links for send in effects_of(Rig().start().handle(Invalidate(b"k", False)), Send)] == [()]
 
 
 def test_received_invalidation_becomes_an_effect() -> None:
