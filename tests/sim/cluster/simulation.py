@@ -108,6 +108,8 @@ class Swarm:
         self.blocked: set[tuple[str, str]] = set()
         self.mute: set[tuple[str, str]] = set()
         """The (sender, receiver) paths on which dials succeed but links deliver no frames."""
+        self.proxied: set[str] = set()
+        """The hosts that accept their connections through a TCP proxy."""
         self._block_apart()
         self.checks = InvariantChecker(self.hosts)
         self.views = MembershipViews(self.hosts, self.reaches)
@@ -498,10 +500,18 @@ class Swarm:
         host.pipes[mine] = target.pipes[theirs] = pipe
         self.trace("link", host.name, target.name)
         dialled_at = self.wall_ms_of(host), mine.to_bytes(16, "big")
-        there = EstablishedLink(
-            target.keys.node_id, *self.plan.link_versions, target.run, 0, False, dialled_at
+        here, there = (
+            EstablishedLink(
+                end.keys.node_id,
+                *self.plan.link_versions,
+                end.run,
+                0,
+                False,
+                dialled_at,
+                may_be_proxied=target.name in self.proxied,
+            )
+            for end in (host, target)
         )
-        here = EstablishedLink(host.keys.node_id, *self.plan.link_versions, host.run, 0, False, dialled_at)
         self.handle(host, LinkUp(mine, there, dial.address, dial.node is None))
         self.handle(target, LinkUp(theirs, here, None))
 

@@ -4,7 +4,7 @@ import argparse
 import sys
 
 from ..cluster.checks import Violation
-from .simulation import NatSwarm
+from .random_runs import RandomRun
 
 
 def main():
@@ -14,7 +14,7 @@ def main():
     options, failed, links = parser.parse_args(), 0, 0
     for seed in range(options.first, options.first + options.seeds):
         try:
-            (swarm := NatSwarm(seed)).run()
+            (swarm := RandomRun(seed)).run()
         except Violation as violation:
             failed += 1
             print(f"seed {seed}: {violation}", flush=True)

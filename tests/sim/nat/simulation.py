@@ -16,14 +16,15 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
+from math import inf
 
 from peernode.protocol.commit.request_types import TxnCommitted
 from peernode.protocol.core.effects import DialOutcome, MemberChanged
 from peernode.protocol.inputs import CreateKeyspace, LinkUp, Put
 from peernode.protocol.membership.detector.evidence import TcpAckState
-from peernode.protocol.membership.relays.messages import JoinRelay, OpenRelay
+from peernode.protocol.membership.relays.messages import DialRelayEnd, JoinRelay, OpenRelay
 from peernode.protocol.membership.table import MemberState
-from peernode.protocol.network_profile import Network
+from peernode.protocol.network_profile import DEAD_AFTER_S, Network
 from peernode.protocol.outcomes import KeyspaceCreated, Written
 from peernode.protocol.types import LinkId
 from peernode.protocol.versions import PROTOCOL_MAX
@@ -68,9 +69,12 @@ class NatSwarm(Swarm):
         self.dialable, self.proxied = dict(dialable), set(proxied)
         self.traffic, self.dials = Counter(), Counter()
         """For each host's name, the bytes of IP traffic that its links have sent and received, and its dials."""
+        self._networks = {
+            name: self.plan.config_of(name, it.address).network for name, it in self.hosts.items()
+        }
         self.streams = []
         """The relayed pipes, each with its relay and that relay's pipes to the two ends."""
-        self._offers, self._unmapped = {}, []
+        self._offers, self._callbacks, self._unmapped = {}, set(), []
         self._last_reached = {}
 
     def run(self):
@@ -134,6 +138,15 @@ class NatSwarm(Swarm):
         self.require_success(outcomes, f"creating a {policy} keyspace")
         self.advance(2.0)
 
+    def has_write_of(self, host, writer):
+        return any(key == b"probe %b" % writer.name.encode() for _, key in host.disk.entries)
+
+    def network_of(self, host):
+        return self._networks[host.name]
+
+    def tolerated_s(self, host):
+        return DEAD_AFTER_S[self.network_of(host)]
+
     def sees(self, subject, state):
         """Return whether all other running members give a member this state."""
         running = (name for name, host in self.hosts.items() if host.node is not None and host is not subject)
@@ -169,7 +182,7 @@ class NatSwarm(Swarm):
 
     def _poll_members(self):
         for site in self.sites:
-            running = [it for it in self.hubs if it.node is not None and not it.is_paused]
+            running = [it for it in self.hubs if it.node and not it.is_paused and self.can_link(site, it)]
             if site.node is not None and (
                 not running or any(self._can_connect(site.name, it.name) for it in running)
             ):
@@ -181,10 +194,14 @@ class NatSwarm(Swarm):
                     self.break_pipe(pipe, "the relay closed the connection")
         super()._poll_members()
 
+    def _cut_off_s(self, site):
+        return CUT_OFF_S
+
     def _check_death(self, observer, subject):
-        cut_off_s = self.now - self._last_reached.get(subject.name, -CUT_OFF_S)
+        cut_off_s = self.now - self._last_reached.get(subject.name, -inf)
+        needed_s = self._cut_off_s(subject)
         member = self.views.member(observer.name, subject.name)
-        is_innocent = subject.node is not None and member.run == subject.run and cut_off_s < CUT_OFF_S
+        is_innocent = subject.node is not None and member.run == subject.run and cut_off_s < needed_s
         knows_nat = member.record.is_behind_nat or observer.node.queries.record.is_behind_nat
         was_declared = any(
             self.views.state(it, subject.name) is MemberState.DEAD
@@ -221,6 +238,13 @@ class NatSwarm(Swarm):
             return dialer == target or not self._shares_network(dialer, target)
         return self.site_of[target] == "H" or self._shares_network(dialer, target)
 
+    def can_link(self, one, other):
+        return self.can_dial(one.name, other.name) or self.can_dial(other.name, one.name)
+
+    def _can_dial_address(self, host, address):
+        name, _, port = address.partition(":")
+        return (self._shares_network if port == "private" else self.can_dial)(host.name, name)
+
     def _shares_network(self, one, other):
         letters = {self.site_of[one], self.site_of[other]}
         return len(letters) == 1 or letters in ({"H", "o"}, {"F", "f"})
@@ -240,10 +264,10 @@ class NatSwarm(Swarm):
         super()._send(host, link, frame, bulk)
 
     def _dial(self, host, boot_count, dial, waited_s=0.0):
-        name, _, port = dial.address.partition(":")
+        name = dial.address.partition(":")[0]
         target = self.hosts[name]
         self.dials[host.name] += not waited_s
-        if (self._shares_network if port == "private" else self.can_dial)(host.name, name):
+        if self._can_dial_address(host, dial.address):
             if name in self.proxied and target.node is None and self._can_connect(host.name, name):
                 self._dial_failed(
                     host, boot_count, dial, DialOutcome.STALLED
@@ -267,6 +291,10 @@ class NatSwarm(Swarm):
                     "until_s": self.now + 2 * HANDSHAKE_S,
                 }
                 self._offers |= dict.fromkeys(tokens, stream)
+            case DialRelayEnd(_, address, token) if self._can_dial_address(host, address):
+                self._callbacks.add(token)
+            case JoinRelay(awaits_callback=False) if not self._can_dial_address(host, effect.address):
+                pass
             case JoinRelay():
                 self._join(host, host.boot_count, effect)
             case MemberChanged(node, _, MemberState.DEAD) if self.by_id[node] in self.sites:
@@ -277,6 +305,9 @@ class NatSwarm(Swarm):
         """Connect one end to the relay. The end that has asked then completes the link."""
         relay, stream = self.by_id[effect.relay], self._offers[effect.offer.token]
         if host.boot_count != boot_count or self.now > stream["until_s"]:
+            return
+        if effect.awaits_callback and effect.offer.token not in self._callbacks:
+            self.at(POLL_S, lambda: self._join(host, boot_count, effect))
             return
         if not effect.offer.has_asked:
             stream["target"] = host, boot_count
