@@ -44,6 +44,7 @@ from ..types import CommitNumber, LinkId, NodeId, Payload, node_text
 from ..versions import COMPLETENESS_SINCE, HELD_SEQS_SINCE, PREFETCH_SINCE, SNAPSHOTS_SINCE
 from ..wire.fields import Head
 from .chunk_timeouts import ChunkTimeouts
+from .deferral_wait import DeferralWait
 from .half_syncs import HalfSyncs
 from .missing_heads import MissingHeads
 from .peer_vectors import PeerVectors
@@ -126,6 +127,7 @@ class SyncReceiver(Component):
         self.pulls = pulls
         self._disk = disk
         self._space = SpaceWait(config, disk, self.missing_heads)
+        self._deferral = DeferralWait(config, replica.floors, write_gate)
         self._refetched_peers: set[NodeId] = set()
         """The peers that have completed a re-fetch session since the last call of `refetch`."""
         self._resume = ResumePoints(store)
@@ -139,7 +141,7 @@ class SyncReceiver(Component):
 
     @property
     def deadline_s(self) -> float:
-        due_s = self._retry_at_s
+        due_s = min(self._retry_at_s, self._deferral.deadline_s)
         if self._running.paused:
             due_s = min(due_s, *map(self._running.resume_s, self._running.paused.values()))
         if self._running:
@@ -225,7 +227,7 @@ class SyncReceiver(Component):
             del self._running.paused[session.link]
         for link in self.missing_heads.links_to_pull(now_s):
             self._enqueue(turn, QueuedPull(link))
-        is_due = self._space.poll(now_s) or now_s >= self._retry_at_s
+        is_due = any((self._space.poll(now_s), self._deferral.poll(turn), now_s >= self._retry_at_s))
         if self._replica.future.release_deferred(turn.now) or is_due:
             self._retry_at_s = float("inf")
             self.missing_heads.clear()  # the pulls below request all of them
@@ -408,7 +410,8 @@ class SyncReceiver(Component):
             session.source = chunk.source
             session.floors = chunk.floors
             if self._replica.floors.may_be_too_high(chunk.floors):
-                self._defer(turn, session)  # the next session must repeat the rows that this one discards
+                session.has_deferred = True  # the next session must repeat the rows that this one discards
+                self._deferral.await_voters(turn, chunk.floors)
             has_manifest = chunk.has_manifest and not session.refetch_above
             session.manifest = self.reconciler.expect_manifest(chunk.gc_keyspaces) if has_manifest else None
             if not (chunk.last or session.sent_checkpoints <= session.cut.keys()):
@@ -428,7 +431,10 @@ class SyncReceiver(Component):
         if session.sender_is_stale and (session.refetch_above or not self._write_gate.try_open(turn)):
             # Retry later: this node cannot resurrect entries yet, or a re-fetch could bring back deleted keys.
             del self._running[link]
-            self._schedule_retry(turn, self._config.sync_idle_s if session.refetch_above else 0.0)
+            if session.refetch_above:
+                self._schedule_retry(turn, self._config.sync_idle_s)
+            else:
+                self._deferral.await_write_gate(turn)
             self._start_next(turn)
             return
         session.on_chunk_received(turn.now)
@@ -528,13 +534,9 @@ class SyncReceiver(Component):
             turn.emit(EntriesFetched(session.node, fetched))
             self._running.on_merged(session, origin, entries, turn.now.mono_s)
         if self._replica.set_aside and not self.pre_horizon.resolve_set_aside(turn, session):
-            self._defer(turn, session)
+            session.has_deferred = True
+            self._deferral.await_write_gate(turn)
         session.has_deferred = session.has_deferred or origin in self._replica.future.deferred
-
-    def _defer(self, turn: Turn, session: PullSession) -> None:
-        """Keep a session's cut from being adopted, and pull again."""
-        session.has_deferred = True
-        self._schedule_retry(turn)
 
     def _end_partial_session(self, turn: Turn, session: PullSession) -> None:
         """End a session that brought only what a full disk can store. It proves nothing, and is repeated later."""

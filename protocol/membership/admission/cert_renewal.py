@@ -46,6 +46,9 @@ A handshake takes 2 ms with one inviter, and 9 ms with 16.
 RETRY_INTERVAL_S = 2.0
 """The interval between attempts to find a member that can issue a shorter certificate chain."""
 
+RETRY_INTERVAL_MAX_S = 3600.0
+"""The longest pause between requests on one link. The pause doubles, and ends when there is a better link."""
+
 Chain = Annotated[list[Certificate], msgspec.Meta(max_length=CREDENTIAL_CERTIFICATES_MAX)]
 
 
@@ -76,7 +79,9 @@ class CertificateRenewal(Component):
 
     def __init__(self, keys: Keys, revocations: Revocations, membership: Membership) -> None:
         self._keys, self._revocations, self._membership = keys, revocations, membership
-        self._next_request_s = 0.0
+        self._next_check_s = 0.0
+        self._repeat_at_s = 0.0
+        self._pause_s = RETRY_INTERVAL_S
         self._requested_link: LinkId | None = None
         self._served_links: set[LinkId] = set()
         """The links on which a renewal request was served.
@@ -92,21 +97,28 @@ class CertificateRenewal(Component):
 
     def on_heartbeat(self, turn: Turn, link: PeerLink, heartbeat: Heartbeat) -> None:
         """Request a renewal if one is due and a linked member can issue a shorter certificate chain."""
-        if turn.now.mono_s < self._next_request_s:
+        if turn.now.mono_s < self._next_check_s:
             return
-        self._next_request_s = turn.now.mono_s + RETRY_INTERVAL_S
+        self._next_check_s = turn.now.mono_s + RETRY_INTERVAL_S
         if len(self._keys.inviters(self._keys.credential)) <= INVITERS_MAX:
-            self._next_request_s = inf
+            self._next_check_s = inf
             return
         members, linked = self._membership.table.members, self._membership.dialer.linked()
         lengths = {up.link: len(members[node].record.credential) for node, up in linked if node in members}
         nearest = min(lengths, key=lengths.__getitem__, default=None)
         if nearest is not None and lengths[nearest] + 1 < len(self._keys.credential):
-            self._requested_link = nearest
-            turn.send((nearest,), Certificates([], []))
+            self._request(turn, nearest)
 
     def on_link_down(self, turn: Turn, link: PeerLink) -> None:
         self._served_links.discard(link.id)
+
+    def _request(self, turn: Turn, link: LinkId) -> None:
+        is_repeated = link == self._requested_link
+        if is_repeated and turn.now.mono_s < self._repeat_at_s:
+            return
+        self._pause_s = min(2 * self._pause_s, RETRY_INTERVAL_MAX_S) if is_repeated else RETRY_INTERVAL_S
+        self._requested_link, self._repeat_at_s = link, turn.now.mono_s + self._pause_s
+        turn.send((link,), Certificates([], []))
 
     def _on_installed(self, turn: Turn, _: CertificatesInstalled) -> None:
         """Publish this node's new certificates in its member record."""

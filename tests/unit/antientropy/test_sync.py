@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from peernode.protocol.antientropy.pull_session import ReplicationLag
 from peernode.protocol.clock import AHEAD_MAX_MS, COUNTER_BITS
-from peernode.protocol.core.effects import Disconnect, Effect, EmitLog, Synced
+from peernode.protocol.core.effects import Disconnect, Effect, EmitLog, Stage, Synced
 from peernode.protocol.core.rows import Entry
 from peernode.protocol.errors import CloseReason
 from peernode.protocol.inputs import Put, Tick
+from peernode.protocol.keyspaces.epochs import FIRST_EPOCH, NextVoters, encode, epoch_key
 from peernode.protocol.limits import ORIGINS_MAX, ORIGINS_SPARE
 from peernode.protocol.replica.entry import WireEntry
-from peernode.protocol.replica.messages import Batch, Chunk, ChunkRequest, DurableAck, OriginRows, Pull
+from peernode.protocol.replica.messages import Batch, Chunk, ChunkRequest, DurableAck, Floor, OriginRows, Pull
 from peernode.protocol.types import LinkId
+from peernode.protocol.versions import PROTOCOL_MAX
 from peernode.protocol.wire.fields import Head, Heads
 
-from ..fixtures.node import EPOCH_MS, Peer, Rig, effects_of, heartbeat, payloads, sent_messages
+from ..fixtures.node import EPOCH_MS, Peer, Rig, effects_of, heartbeat, payloads, sent_messages, store_id
 
 B, C, D = Peer("b"), Peer("c"), Peer("d")
 LINEAGE = 7
@@ -99,6 +101,27 @@ def test_pull_reports_known_run_and_seqs_of_the_peer() -> None:
     vector = ((B.node_id, 3, 0), (B.node_id, LINEAGE, 0))
     again = Peer("b", run=B.run + 1)
     assert pulls(rig.link(again)) == [pull(3, *vector, known_run=B.run, known=[(3, 5), (LINEAGE, 4)])]
+
+
+def test_deferred_sessions_back_off_until_the_voters_are_known() -> None:
+    """A peer knows later voters of a keyspace with a floor, and their entry does not arrive for ten minutes."""
+    peer, rig = Peer("b", version=PROTOCOL_MAX), Rig().start()
+    replica, turn = rig.node.components.replica, rig.node.begin(rig.now)
+    replica.floors.raise_to(turn, 1, FIRST_EPOCH, 5)
+    rig.staged += effects_of(rig.node.finish(turn), Stage)
+    floors = (Floor(1, FIRST_EPOCH + 1, 5),)
+    effects, sessions = rig.join(peer), 0
+    for _ in range(1200):
+        for request in pulls(effects):
+            sessions += 1
+            rig.receive(
+                peer, peer.envelope(Chunk(request.session, 0, LINEAGE, [], [], None, True, floors=floors))
+            )
+        effects = rig.receive(peer, heartbeat_from(peer)) + rig.wait(0.5)
+    assert sessions == 11
+    voters = NextVoters(((peer.node_id, store_id("b")),))
+    replica.floors._epochs.apply_entry(epoch_key(1, FIRST_EPOCH + 1), encode(voters))
+    assert len(pulls(rig.wait(0.5))) == 1
 
 
 def test_one_session_is_pulled_at_a_time() -> None:

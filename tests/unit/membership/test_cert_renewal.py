@@ -59,6 +59,18 @@ def test_node_with_long_chain_requests_renewal_from_peer_nearest_root() -> None:
     assert renewal_requests(rig) == request
 
 
+def test_unanswered_requests_back_off_until_there_is_a_new_link() -> None:
+    """A member that cannot issue certificates is asked ever more rarely, but a new link is used at once."""
+    rig, requests = rig_with(*MANY_INVITERS), []
+    for _ in range(300):
+        requests += renewal_requests(rig)
+        rig.now_s += 2
+    assert len(requests) == 9
+    rig.drop_link(B)
+    rig.join(B)
+    assert renewal_requests(rig) == [((rig.links["b"],), Certificates([], []))]
+
+
 def test_renewal_is_granted_once_per_link() -> None:
     """Renewals are limited to one per link, because issuing certificates costs more than requesting them."""
     rig = rig_with()
