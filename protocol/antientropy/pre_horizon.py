@@ -16,7 +16,7 @@ lifts the later write above the earlier one. Rank therefore stays a total order,
 last write wins. Each repair raises the `write_hlc` of the key's winning entry, so repairs terminate.
 
 A batch that contains a pre-horizon entry or an inverted pair is left to anti-entropy. Ephemeral keys are never
-pre-horizon. A TTL refresh of a lifted entry keeps `hlc` and adds 1 to the rank.
+pre-horizon. A TTL refresh of a lifted entry keeps `hlc` and adds `LIFTED_REFRESH_STEP` to the rank.
 
 A new counter ranks at the entry that it replaces, or at timestamp 1 if it started from nothing. It can therefore
 look older than it is, and needs further rules (see also replica/gc_horizon.py):

@@ -25,7 +25,8 @@ from ...limits import COUNTER_CHECKS_MAX
 from ...membership.cluster_view import ClusterView
 from ...replica.observers import MergeObserver
 from ...replica.replica import Replica
-from ...replica.store import CorruptRow, Store
+from ...replica.store import CorruptRow, Origin, Store
+from ...replica.write_provenance import original_dot
 from ...types import CommitNumber, FullKey
 from ...versions import COUNTER_RESETS_SINCE, REFRESH_SINCE
 from . import layout as counters
@@ -174,20 +175,20 @@ class CounterReset(Component, MergeObserver):
 
         A reset row must therefore stay while a later version of its increment row can arrive, and only the
         increment row's author knows that none will. Unless that author has left, other nodes keep both rows, and
-        reset the remaining amount instead.
+        reset the remaining amount instead. They do the same for an increment that they do not cover: after a purge
+        of its delete, the author would send it again to some nodes, and resume past it with others.
         """
         if self.awaits_increments(row):
             return
         key = increment_key(row.key)
         pair = [self._replica.newest((COUNTERS_KEYSPACE, it)) for it in (key, key + RESET_SUFFIX)]
         share = next(iter(shares_in(filter(None, pair))), None)
-        if share is not None and share.reset is not None:
-            if row.key != key:
-                return
-            if row.node != self._node_id and not self._cluster.has_left(row.node):
-                self._write_resets(turn, [share])
-                return
-        self._replica.put(turn, (COUNTERS_KEYSPACE, row.key), None, 0, row.value_hlc)
+        if share is not None and row.key != key:
+            return
+        if share is not None and self._is_left_to_author(share):
+            self._write_resets(turn, [share])
+        else:
+            self._replica.put(turn, (COUNTERS_KEYSPACE, row.key), None, 0, row.value_hlc)
 
     def awaits_increments(self, row: Entry) -> bool:
         """Return whether `row` is a reset row whose increment row may be on its way.
@@ -298,6 +299,20 @@ class CounterReset(Component, MergeObserver):
             _, separator, encoded_id = (row.value or b"").partition(b" ")
             value = b"%d%b%b" % (-amount_of(row), separator, encoded_id)
             self._replica.put(turn, (COUNTERS_KEYSPACE, row.key + RESET_SUFFIX), value, 0, row.value_hlc)
+
+    def _is_left_to_author(self, share: CounterShare) -> bool:
+        origin, seq = self._original_dot(share.row)
+        author, _ = origin
+        if author == self._node_id or self._cluster.has_left(author):
+            return False
+        return share.reset is not None or seq > self._replica.versions.staged_head(origin)
+
+    def _original_dot(self, row: Entry) -> tuple[Origin, int]:
+        """Return the dot of the increment. A node that rewrites a row as an orphan does not become its author."""
+        dots = self._replica.horizons.sources.unpack(
+            original_dot(row), self._replica.versions.staged_coverage
+        )
+        return dots[0] if dots else (row.origin, row.seq)
 
     def _has_expired(self, entry: Entry, rows: list[Entry], time_ms: int) -> bool:
         """Return whether `entry` has expired, so that the next counter under its key needs a new generation.

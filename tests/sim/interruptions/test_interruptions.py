@@ -9,18 +9,20 @@ from peernode.protocol.inputs import Delete, Increment, Put, WaitForHeads, Write
 from peernode.protocol.keyspaces.definitions import COUNTERS_KEYSPACE, DEFAULT_KEYSPACE
 from peernode.protocol.kv.conflicts.purge import PlaceholderScan
 from peernode.protocol.kv.counters import layout
+from peernode.protocol.kv.counters.reset import CounterReset
 from peernode.protocol.kv.counters.stranded import StrandedCounters
 from peernode.protocol.kv.watcher import WatchCursor
 from peernode.protocol.outcomes import Done
-from peernode.protocol.replica import gc_horizon
+from peernode.protocol.replica import gc_horizon, replica
 from peernode.protocol.replica.gc_horizon import GcHorizons
 from peernode.protocol.replica.stand_ins import StandIns
 from peernode.protocol.replica.uncovered_writes import UNCOVERED_WRITE_RECORD, UncoveredWrites
 
 from ..cluster.checks import require
-from ..cluster.scripted import KEY, KEYSPACE, forget_uncovered_writes, pull_session
+from ..cluster.scripted import KEY, KEYSPACE, LONG_MS, forget_uncovered_writes, pull_session
 from ..cluster.test_permanent_gaps import HOP_S, started, strand
 from ..cluster.test_sibling_purge import Script
+from ..cluster.tombstone_runs import GC_AGE_S
 from ..mutation import Seeded, caught_by, despite, mutants_of, noop, scripts_of, wrap
 from .clients import ignore, watch_token
 from .simulation import InterruptedSwarm
@@ -252,6 +254,78 @@ def purged_row_is_relayed_late():
     reset_rows_cross(is_relayed=True)
 
 
+def return_after_row_deletes(cluster):
+    """The author of a broken upload stays away for a scan and a purge. It resumes the upload last."""
+    holder, other, author = cluster.nodes
+    cluster.advance(8 * GC_AGE_S)
+    for host in cluster.nodes:
+        cluster.keep_tombstones(host)
+    own = author.node.components.replica.versions
+    for peer in (other, holder):
+        cluster.isolate(other)
+        cluster.link(author, peer)
+        versions = peer.node.components.replica.versions
+        cluster.until(lambda it=versions: it.vector[own.origin] >= own.own_head, 30, "the upload never ends")
+    cluster.heal()
+    cluster.check_outcome()
+    for host in cluster.nodes:
+        cluster.keep_tombstones(host, keeps=False)
+    cluster.until(lambda: len(list(holder.disk.scan(COUNTERS_KEYSPACE, b"", None))) < 2, 40, "the rows stay")
+
+
+def stray_increment_is_rewritten():
+    """The rows of a deleted counter arrive after a purge, which leaves them without a tombstone."""
+    cluster = started(3)
+    holder, _, author = cluster.nodes
+    cluster.isolate(author)
+    cluster.handle(author, ADD, DELETE)
+    cluster.keep_tombstones(author)
+    cluster.advance(0.5)
+    cluster.handle(holder, replace(ADD, key=b"passing"))
+    cluster.delete_and_purge(holder)
+    cluster.until(
+        lambda: COUNTERS_KEYSPACE in holder.node.components.replica.horizons.by_keyspace, 40, "no purge"
+    )
+    break_upload(cluster, [])
+    cluster.lose_batches(author)
+    row, _ = author.disk.scan(COUNTERS_KEYSPACE, b"", None)
+    cluster.until(lambda: holder.disk.get(COUNTERS_KEYSPACE, row.key) != row, 90, "it is not rewritten")
+    return_after_row_deletes(cluster)
+
+
+def uncovered_increment_expires():
+    """A counter from a broken upload expires, and its holder starts the next one."""
+    cluster = started(3)
+    holder, _, author = cluster.nodes
+    break_upload(cluster, [replace(ADD, ttl_ms=4000)])
+    cluster.keep_tombstones(author)
+    cluster.advance(5)
+    cluster.handle(holder, ADD)
+    return_after_row_deletes(cluster)
+
+
+def lifted_value_is_refreshed_and_rewritten():
+    """The node that has lifted a value refreshes its TTL, and dies. Another node rewrites the copy as an orphan."""
+    cluster = started(3)
+    lifter, holder, author = sorted(cluster.nodes, key=lambda host: host.keys.node_id)  # the loser of a tie
+    cluster.delete_and_purge(holder)
+    cluster.isolate(lifter)
+    cluster.put(author)
+    copy = lift_counter(cluster, lifter, author)
+    cluster.deliver_entry(holder, copy)
+    cluster.touch(lifter, ttl_ms=2 * LONG_MS)
+    cluster.advance(0.3)
+    expires_ms = lifter.disk.get(KEYSPACE, KEY).expires_ms
+    cluster.crash(lifter)
+    cluster.until(lambda: holder.disk.get(KEYSPACE, KEY).origin != copy.origin, 40, "it is not rewritten")
+    cluster.boot(lifter)
+    cluster.heal()
+    require(
+        {it.disk.get(KEYSPACE, KEY).expires_ms for it in cluster.nodes} == {expires_ms},
+        "R2: the old TTL is back",
+    )
+
+
 def version_is_skipped_by_a_resumed_session(*, is_sent_to_another=False):
     """A value with siblings from a broken upload is purged. Its author catches up before the upload resumes."""
     cluster = Script()
@@ -348,6 +422,7 @@ def deletes_lifted_counters_by_rank(patch):
         return (*original(counter)[:2], counter.refreshes)
 
     wrap(patch, layout, "deleted_fields", deleted_fields)
+    patch.setattr(replica, "LIFTED_REFRESH_STEP", 1)
 
 
 @caught_by(purged_row_is_gossiped_late, "C1|S5")
@@ -355,6 +430,29 @@ def deletes_lifted_counters_by_rank(patch):
 def merges_late_counter_rows(patch):
     """A reset row keeps its dot after a purge, although it loses against the purged one on other nodes."""
     patch.setattr(gc_horizon, "is_original_reset", noop)
+
+
+@caught_by(stray_increment_is_rewritten, "C1|S5")
+def takes_the_rewriter_for_the_author(patch):
+    """The node that has rewritten an increment row as an orphan deletes it like one of its own."""
+    patch.setattr(CounterReset, "_original_dot", lambda _, row: (row.origin, row.seq))
+
+
+@caught_by(uncovered_increment_expires, "C1|S5")
+def deletes_uncovered_increments(patch):
+    """Any node deletes an increment row that has no reset row."""
+    wrap(
+        patch,
+        CounterReset,
+        "_is_left_to_author",
+        lambda judge, self, share: share.reset and judge(self, share),
+    )
+
+
+@caught_by(lifted_value_is_refreshed_and_rewritten, "R2")
+def refreshes_tie_with_rewrites(patch):
+    """The TTL refresh of a lifted entry ranks no higher than a copy of that entry."""
+    patch.setattr(replica, "LIFTED_REFRESH_STEP", 1)
 
 
 @caught_by(version_is_skipped_by_a_resumed_session, "C1|G1")
