@@ -324,11 +324,12 @@ class Dialer:
         *,
         had_contact: bool = True,
         pause_s: float = 0.0,
+        routed_max_s: float = inf,
     ) -> None:
         """Schedule a retry of a failed dial, with exponential backoff of at most `backoff_max_s`, after `pause_s`.
 
         If there has been no contact with the member yet, the retry may wait longer, because the member may be about
-        to dial this node.
+        to dial this node. A member that has a relay gets a further backoff, of at most `routed_max_s`.
         """
         contact = self.by_node.get(node)
         self.overlay.avoid(node, now_s)
@@ -337,7 +338,9 @@ class Dialer:
             backoff_s = pause_s + min(backoff_max_s, self._backoff_s(contact.attempts))
             backoff_s += 0.0 if had_contact else self._yield_delay_s(node)
             if node in self.overlay.routes:  # its address may belong to another device in this node's network
-                backoff_s += min(2.0 ** min(contact.attempts, 16), self._config.redial_indirect_max_s)
+                backoff_s += min(
+                    2.0 ** min(contact.attempts, 16), self._config.redial_indirect_max_s, routed_max_s
+                )
             self._schedule_dial(node, now_s + backoff_s, contact.attempts + 1)
 
     def schedule_dead_redial(

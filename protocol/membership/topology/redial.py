@@ -7,6 +7,7 @@ handshakes fail (peernode/net/knock.py).
 
 from __future__ import annotations
 
+from math import inf
 from typing import TYPE_CHECKING
 
 from ...config import Config
@@ -41,8 +42,15 @@ class RedialPolicy:
         elif self._table.is_expected(node):
             pause_s = dialer.redial_pause_s(member, now_s, is_rejected=is_rejected)
             pause_s = max(pause_s, self._other_site_pause_s(member, now_s))
+            # A hub that this node has had a link to may be its only relay to some sites.
+            is_own_hub = member.direct_run and not member.record.is_behind_nat
             dialer.schedule_redial(
-                node, now_s, backoff_max_s, had_contact=member.had_contact, pause_s=pause_s
+                node,
+                now_s,
+                backoff_max_s,
+                had_contact=member.had_contact,
+                pause_s=pause_s,
+                routed_max_s=HUB_PAUSE_S[0] if is_own_hub else inf,
             )
         else:
             pause_s = self._dead_pause_s(member, now_s, must_find=not (is_rejected or dialer.by_link))

@@ -7,11 +7,12 @@ from peernode.protocol.membership import table_sync
 from peernode.protocol.membership.detector.observer import Observer
 from peernode.protocol.membership.record import MemberRecord
 from peernode.protocol.membership.relays.routes import Routes
-from peernode.protocol.membership.table import MemberTable
+from peernode.protocol.membership.table import MemberState, MemberTable
 from peernode.protocol.membership.topology.dialer import Dialer
 
 from ..mutation import Seeded, caught_by, mutants_of, noop, wrap
-from .random_runs import RandomRun
+from .random_runs import RETURN_S, RandomRun
+from .simulation import NatSwarm, quiet_plan
 
 
 @pytest.mark.seeds(96, sample=4)
@@ -30,6 +31,20 @@ def test_invalidation_before_the_first_link(author):
     run.broadcasts.send(run.hosts[author])
     run.clear_faults()
     run.until_none(run.broadcasts.missing, 10.0, "N5: the invalidation does not arrive")
+
+
+def test_site_returns_to_both_hubs():
+    """A site that reaches one hub again soon dials the other, which is its only relay to a second site."""
+    swarm = NatSwarm(0, "H H a b", quiet_plan("H H a b"), dialable={("n4", "n1"): False})
+    swarm.start()
+    swarm.advance(5.0)
+    to_first, to_second = ([("n3", hub), (hub, "n3")] for hub in ("n1", "n2"))
+    swarm.block(*to_first, *to_second)
+    swarm.advance(45.0)
+    swarm.unblock(*to_first)
+    swarm.advance(8.0)
+    swarm.unblock(*to_second)
+    swarm.until(lambda: swarm.sees(swarm.sites[0], MemberState.ALIVE), RETURN_S, "the site stays away")
 
 
 def runs_with(outage, suits=lambda _: True, first=()):
