@@ -6,6 +6,7 @@ from operator import itemgetter
 import pytest
 
 from peernode.protocol.antientropy.reconcile import Reconciler
+from peernode.protocol.antientropy.sender import SyncSender
 from peernode.protocol.commit.reads.quorum_read import GroupRead
 from peernode.protocol.commit.request_types import VersionedValue
 from peernode.protocol.inputs import Delete, Put, SetVoters
@@ -92,7 +93,10 @@ def damaged_voter_is_joined_by_new_ones():
 
 
 def damaged_voter_sends_a_manifest():
-    """An intact voter has missed purged deletes of another keyspace, and meets only the damaged voter."""
+    """An intact voter has missed purged deletes of another keyspace, and meets only the damaged voter.
+
+    That voter does not verify its manifest, as in version 0.4.
+    """
 
     def purge_without_n3(swarm):
         swarm.crash(swarm.hosts["n3"])
@@ -104,8 +108,10 @@ def damaged_voter_sends_a_manifest():
     swarm = with_unnoticed_loss("v v v", before_loss=purge_without_n3)
     damaged, other, intact = swarm.hosts.values()
     swarm.crash(other)
-    swarm.boot(intact)
-    swarm.advance(3.0)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(SyncSender, "_is_sound", lambda *_: True)
+        swarm.boot(intact)
+        swarm.advance(3.0)
     require(damaged.node.components.sync_sender.manifests_sent, "no manifest is sent")
     require(b"k" in swarm.values_on(intact), "Q2: a manifest has removed the intact copy")
     claim_lost_key(swarm, intact)
