@@ -191,7 +191,10 @@ def port_findings(reports: MemberReports, sites: set[str]) -> Iterator[NodeFindi
         relayed = {
             it["name"] for it, report in reports if report and member["id"] in report.get("relays", ())
         }
-        if "" not in dial_errors.values() and (
+        is_working = own_report is not None and member["state"] == "alive"
+        may_be_busy = is_working and kinds == {"handshake_timeout"}
+        has_connected = "" in dial_errors.values() or (is_working and "handshake_timeout" in kinds)
+        if not has_connected and (
             (own_report and not own_report["is_here"]) or has_stray_loopback(member, reports)
         ):
             hosts = own_report["hosts"] if own_report else []
@@ -208,12 +211,10 @@ def port_findings(reports: MemberReports, sites: set[str]) -> Iterator[NodeFindi
             )
         elif member["id"] in sites or failed.keys() <= relayed:
             continue
-        elif "" in dial_errors.values() and is_mapped(member, own_report):
+        elif has_connected and not may_be_busy and is_mapped(member, own_report):
             yield mapping_finding(member, own_report, reason)
         elif kinds <= {"handshake_timeout", "handshake_failed"}:
-            is_working = own_report is not None and member["state"] == "alive"
-            has_timed_out = kinds == {"handshake_timeout"}
-            yield handshake_finding(member, reason, may_be_busy=is_working and has_timed_out)
+            yield handshake_finding(member, reason, may_be_busy=may_be_busy)
         else:
             advice = (
                 "the node is running, so check its firewall"

@@ -190,3 +190,27 @@ def test_doctor_blames_no_firewall_for_a_mapped_address(
 
     (found,) = merge_findings([row("hub"), row("a", hub=""), row("b", hub="no answer")])
     assert (found["level"], option in found["mend"]) == (level, True)
+
+
+@pytest.mark.fast
+@pytest.mark.parametrize(
+    ("kinds", "level", "advice"),
+    [
+        (("handshake_timeout", "handshake_timeout"), "warning", "busy"),
+        (("", "handshake_timeout"), "warning", "busy"),
+        (("handshake_timeout", "other"), "warning", "--seed"),
+        (("other", "other"), "problem", "--advertise"),
+    ],
+)
+def test_doctor_keeps_the_forwarded_address_of_a_busy_hub(
+    kinds: tuple[str, str], level: str, advice: str
+) -> None:
+    """A late handshake shows that the address works. With its private address, the hub would lose its sites."""
+
+    def row(name: str, kind: str = "") -> Any:
+        member = {"name": name, "id": name, "state": "alive", "version": "0.5.0", "address": f"{name}:7755"}
+        dials = {"dials": {} if name == "hub" else {"hub": kind}, "dial_failures": {"hub": kind}}
+        return member, {"concerns": [], "is_here": False, "hosts": ["192.168.1.10"], **dials}
+
+    (found,) = merge_findings([row("hub"), row("a", kinds[0]), row("b", kinds[1])])
+    assert (found["level"], advice in found["mend"]) == (level, True)
