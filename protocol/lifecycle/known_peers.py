@@ -2,6 +2,9 @@
 
 Member addresses are kept outside the store and passed in with the `Start` input. A node that has lost its store can
 therefore find its cluster again, and knows that it has lost state.
+
+The public aliases of members are dialed like seeds, because a node that was admitted by a site, or whose hub has
+moved, has no seed of its own that leads to the hub.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ from ..core.rows import RecordRow
 from ..core.turn import Turn
 from ..inputs import Input, Start
 from ..limits import KNOWN_PEERS_MAX, SEEDS_MAX
+from ..membership.aliases import host_of, is_private
 from ..membership.membership import MEMBER_RECORD, Membership
 from ..membership.table import GONE_STATES, MemberState
 from ..recovery.first_sync import FIRST_SYNC_META_KEY, FirstSync, FirstSyncCause
@@ -49,6 +53,11 @@ class KnownPeers(Component):
         self._replica, self._first_sync, self._membership = replica, first_sync, membership
         self._resolved: set[str] = set()
         """The addresses that are dialed only because a seed's name resolves to them. They are not stored."""
+        self._aliases: dict[str, NodeId] = {}
+        """The addresses that are dialed only because they are a member's alias. They are stored with its record."""
+        self._aliases_digest = b""
+        """The digest of the member table from which `_aliases` was taken."""
+        self._start_seeds: tuple[str, ...] = ()
         self._has_resolved = False
         self._seed_ips: tuple[str, ...] = ()
         """The addresses in the last `SeedsResolved`, including those that are not dialed."""
@@ -91,6 +100,12 @@ class KnownPeers(Component):
             self._has_stored_member or not members.keys().isdisjoint(self._store.records(MEMBER_RECORD))
         )
 
+    def end_turn(self, turn: Turn) -> None:
+        table, dialer = self._membership.table, self._membership.dialer
+        if dialer.overlay.is_mesh and self._aliases_digest != table.digest:
+            self._aliases_digest = table.digest
+            self._update_aliases(turn)
+
     def discover(self, turn: Turn, start: Start) -> None:
         """Dial the known addresses at startup, and require a first sync if this node may lack cluster data.
 
@@ -98,6 +113,7 @@ class KnownPeers(Component):
         they will dial it.
         """
         stored_seeds = tuple(address.decode() for address in self._store.records(SEED_RECORD))
+        self._start_seeds = start.seeds
         self._add_seeds(turn, (*start.seeds, *stored_seeds))
         dialer = self._membership.dialer
         if self._has_lost_members(start):
@@ -143,7 +159,23 @@ class KnownPeers(Component):
     def _on_join(self, turn: Turn, join: Join) -> None:
         for address in join.seeds:
             self._membership.dialer.retry_seed(address, turn.now.mono_s)
+        self._make_room(turn, join.seeds)
         self._add_seeds(turn, join.seeds)
+
+    def _make_room(self, turn: Turn, addresses: tuple[str, ...]) -> None:
+        """Drop the seeds of earlier joins to make room for `addresses`, first those that have never answered."""
+        seeds, configured = self._membership.dialer.seeds, self._configured_seeds()
+        earlier = [it for it in configured if it not in (*addresses, *self._start_seeds)]
+        earlier.sort(key=lambda address: seeds[address].node is not None)
+        for address in earlier[: max(0, len({*configured, *addresses}) - SEEDS_MAX)]:
+            del seeds[address]
+            turn.stage(RecordRow(SEED_RECORD, address.encode(), None))
+
+    def _configured_seeds(self) -> list[str]:
+        seeds = self._membership.dialer.seeds
+        return [
+            address for address in seeds if address not in self._resolved and address not in self._aliases
+        ]
 
     def _on_resolved(self, turn: Turn, resolved: SeedsResolved) -> None:
         """Dial the seeds' addresses at which no live member is known, and stop dialing those that are gone."""
@@ -164,12 +196,28 @@ class KnownPeers(Component):
         self._resolved, self._has_resolved = set(wanted), True
         self._seed_ips = resolved.addresses
 
+    def _update_aliases(self, turn: Turn) -> None:
+        """Dial new aliases, and drop replaced ones. A restarted member lists none until it has been reached again."""
+        table, dialer = self._membership.table, self._membership.dialer
+        for address, node in list(self._aliases.items()):
+            member = table.find(node)
+            if member is None or (member.record.aliases and address not in member.record.aliases):
+                del self._aliases[address]
+                dialer.seeds.pop(address, None)
+        for node, member in table.members.items():
+            for address in () if member.is_dialable else member.record.aliases:
+                if address not in dialer.seeds and not is_private(host_of(address)):
+                    self._aliases[address] = node
+                    dialer.add_seed(address, turn.now.mono_s)
+                    dialer.seeds[address].node = node
+
     def _add_seeds(self, turn: Turn, addresses: tuple[str, ...]) -> None:
         """Dial new seed addresses and store them, because the node may be killed before it reaches a peer."""
         dialer = self._membership.dialer
         for address in addresses:
-            configured = dialer.seeds.keys() - self._resolved
+            configured = self._configured_seeds()
             if address not in configured and len(configured) < SEEDS_MAX:
                 self._resolved.discard(address)
+                self._aliases.pop(address, None)
                 dialer.add_seed(address, turn.now.mono_s)
                 turn.stage(RecordRow(SEED_RECORD, address.encode(), b""))

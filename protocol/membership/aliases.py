@@ -2,7 +2,7 @@
 
 A machine whose public address is mapped to a private one knows only the private one. A peer that has reached it as a
 seed, and fails to probe its advertised address, tells it the address that works (`DialedAt`). The member publishes
-that *alias* in its record, so that every node can put it into tickets. No node dials an alias.
+that *alias* in its record, so that every node can put it into tickets, and dial it if it is public.
 """
 
 from __future__ import annotations

@@ -116,6 +116,27 @@ def test_mapped_hub_learns_its_address_from_a_site(net: Internet) -> None:
     )
 
 
+def test_second_machine_of_a_site_dials_the_alias_of_a_mapped_hub(net: Internet) -> None:
+    """A machine that its own site has admitted finds the hub, also after `join` on the other machine for a move."""
+    net.hosts["cloud"] = net.add_site_machine("cloud")
+    router = net.routers["cloud"]
+    router.forward_port()
+    join(net, "cloud")
+    net["cloud"].await_ready()
+    join(net, "a", "--ticket", ticket(net, "cloud")["ticket"], "--seed", f"{router.address}:{PORT}")
+    net.await_alive()
+    join(net, "a2", "--ticket", ticket(net, "a")["ticket"])
+    net.await_alive()
+
+    net["cloud"].terminate()
+    net.await_states("a2", {"cloud": "left"})
+    router.reconnect(f"{PUBLIC}.77")
+    net.routers["a"].run("ip neighbour flush all")  # or the old address would still lead to the router
+    join(net, "cloud")
+    net.command("--node", "a", "join", f"{router.address}:{PORT}")
+    net.await_alive()
+
+
 def test_dual_stack_hub_admits_a_machine_without_ipv4(net: Internet) -> None:
     """A hub's ticket has its IPv6 address, also when the hub is no longer alone."""
     for number, name in enumerate(("hub", "hub2"), 1):

@@ -226,6 +226,30 @@ def test_seeds_are_bounded_and_survive_a_crash() -> None:
     assert len(rig.node.components.membership.dialer.seeds) == SEEDS_MAX
 
 
+def test_join_is_dialled_and_remembered_after_many_earlier_ones() -> None:
+    """A site is given its hub's address after each move, so an old seed must make room for the new one."""
+    rig = Rig()
+    rig.start("seed:1")
+    for number in range(SEEDS_MAX + 9):
+        assert (f"{number}:1", None) in dialled(rig.handle(Join((f"{number}:1",))) + rig.wait(0.01))
+    restarted = dialled(Rig(disk=rig.disk).handle(Start(seeds=("seed:1",))))
+    assert {("seed:1", None), (f"{SEEDS_MAX + 8}:1", None)} <= set(restarted)
+    assert len(restarted) == SEEDS_MAX
+
+
+def test_public_aliases_of_an_unreached_member_are_dialled_until_replaced() -> None:
+    """A private alias may be another machine here. A record without aliases, as after a restart, replaces none."""
+    rig, site, hub = Rig().start(), Peer("site"), Peer("hub")
+    rig.join(site)
+    seeds = rig.node.components.membership.dialer.seeds
+    rig.receive(site, hub.signed_record(1, aliases=("203.0.113.1:1", "10.0.0.1:1")))
+    assert list(seeds) == ["203.0.113.1:1"]
+    rig.receive(site, hub.signed_record(2))
+    assert list(seeds) == ["203.0.113.1:1"]
+    rig.receive(site, hub.signed_record(3, aliases=("203.0.113.2:1",)))
+    assert list(seeds) == ["203.0.113.2:1"]
+
+
 def rig_with_newcomers(*newcomers: str) -> Rig:
     """Return a node that has learned of `newcomers` over its only link. It has the lowest id, so it dials."""
     rig = Rig("n")
